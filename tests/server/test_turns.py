@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftkv.server.turns import Turns
+from raftkv.server.driver import Turns
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import serving, until
 

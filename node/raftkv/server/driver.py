@@ -56,7 +56,6 @@ from raftkv.server.disk_lanes import DiskLanes
 from raftkv.server.metrics import LogTimes, Metrics
 from raftkv.server.tls import PeerTls
 from raftkv.server.transport import PeerTransport
-from raftkv.server.turns import Turns
 from raftkv.storage.disk import Lane
 from raftkv.storage.identity import Identity
 from raftkv.storage.os_disk import OsDisk
@@ -67,6 +66,7 @@ Wanted = TypeVar("Wanted")
 
 #: Takes the answer to a request, once.
 Done = Callable[[Answer], None]
+Work = Callable[[], None]
 
 # Refused when too many are in flight. What operates the node is taken in even then.
 _OF_CLIENTS: Final = frozenset({WriteRequest, ReadRequest, LockRequest})
@@ -409,6 +409,60 @@ class Driver:
         # full pass over all sockets in both.
         tick = Tick(is_watched=self.is_watched())
         self._loop.call_soon(self._loop.call_soon, self.post, tick)
+
+
+class Turns:
+    """The order of a turn: take what clients sent, run the node, write what they are answered.
+
+    There is at most one for each turn of the event loop, and each step is done for all clients in
+    one go. Between two calls to the kernel for each client, the same code runs slower, as the
+    processor has forgotten it: a read costs up to a fifth more.
+
+    What is given to `before` and `after` is called once, and raises nothing.
+    """
+
+    def __init__(self, run: Work) -> None:
+        """``run`` gives the node what came; it raises nothing either."""
+        self._loop: Final = asyncio.get_running_loop()
+        self._run = run
+        self._before: list[Work] = []
+        self._after: list[Work] = []
+        self._is_running = False
+        #: Whether a turn will come soon.
+        self.is_due = False
+
+    def request(self) -> None:
+        """Have a turn soon."""
+        if not self.is_due:
+            self.is_due = True
+            self._loop.call_soon(self._turn)
+
+    def before(self, take: Work) -> None:
+        """Have a turn soon, and ``take`` called at its beginning."""
+        self._before.append(take)
+        if not self.is_due:
+            self.request()
+
+    def after(self, write: Work) -> None:
+        """Have ``write`` called at the end of the turn under way, or soon if there is none."""
+        if self._is_running:
+            self._after.append(write)
+        else:
+            self._loop.call_soon(write)
+
+    def _turn(self) -> None:
+        self._is_running = True
+        arrived, self._before = self._before, []
+        for take in arrived:
+            take()
+        self.is_due = False
+        if self._before:  # came meanwhile
+            self.request()
+        self._run()
+        self._is_running = False
+        answered, self._after = self._after, []
+        for write in answered:
+            write()
 
 
 def _resolve(future: asyncio.Future[Any], answer: Answer) -> None:

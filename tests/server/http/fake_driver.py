@@ -51,8 +51,7 @@ from raftkv.node.messages import ConfigChanged, Failure, RequestId, Transferred
 from raftkv.node.status import ClusterStatus, MemberStatus, State, Status
 from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Entry, EntryType, Member, NodeId
-from raftkv.server.driver import Done
-from raftkv.server.turns import Turns
+from raftkv.server.driver import Done, Turns
 from raftkv.storage.identity import Identity
 
 NODE_ID = 0x00AB_CDEF_0123_4567

@@ -17,6 +17,7 @@ from functools import cached_property
 from time import perf_counter
 from typing import Final, cast
 
+from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.frames import (
     ACK,
@@ -38,7 +39,6 @@ from raftkv.server.grpc.frames import (
 from raftkv.server.grpc.head import CompressionError, Heads, MalformedError
 from raftkv.server.http.connection import common_name, is_plain, keep_alive, limit_unread
 from raftkv.server.http.settings import HttpSettings
-from raftkv.server.turns import Turns
 
 if sys.version_info >= (3, 12):
     from typing import override

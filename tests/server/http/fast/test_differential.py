@@ -25,9 +25,9 @@ from raftkv.kv.outcomes import (
 )
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.access import Authenticate
+from raftkv.server.driver import Work
 from raftkv.server.http.settings import HttpSettings
 from raftkv.server.tokens import Tokens
-from raftkv.server.turns import Work
 from tests.server.http import harness
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import SECONDS_MAX, Served, serving
