@@ -221,14 +221,28 @@ def test_news_of_a_commit_travel_with_what_is_next() -> None:
     first, second = (Append(1, peer, 1, 1, 1, 5, 5, ()) for peer in (2, 3))
     newer = Append(1, 2, 1, 1, 1, 6, 6, ())
     for message in (first, second, newer):
-        news.hold(message)
+        assert news.hold(message, 0.0)
     assert effects == [TellCommitSoon(0.5)]
     assert news.take(3) == second
     assert news.take(3) is None
     assert news.take_all() == [newer]
     assert news.take_all() == []
-    news.hold(first)
+    assert news.hold(first, 0.0)
     assert effects == [TellCommitSoon(0.5)] * 2
+
+
+def test_news_of_a_commit_wait_only_while_entries_follow_in_time() -> None:
+    news = CommitNews(0.5, lambda _: None)
+    commit = Append(1, 2, 1, 1, 1, 5, 5, ())
+    entry = Append(1, 2, 1, 1, 1, 5, 5, (Entry(1, 6, EntryType.NORMAL, b""),))
+    assert news.hold(commit, 0.0)
+    assert news.take_all() == [commit]
+    assert not news.hold(entry, 0.6)
+    assert not news.hold(commit, 1.0), "the last ones waited in vain"
+    assert news.take_all() == []
+    assert not news.hold(entry, 1.4)
+    assert not news.hold(entry, 3.0)  # only the first one could have carried them
+    assert news.hold(commit, 4.0), "however long a commit takes"
 
 
 def applied(script: Script, machine: Machine) -> int:

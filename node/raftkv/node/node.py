@@ -480,9 +480,7 @@ class Node:
         if ready.contacts is not None:
             self._peers_changed(core)
         for message in ready.messages:
-            if type(message) is Append and not message.entries:
-                self._commit_news.hold(message)
-            else:
+            if not (type(message) is Append and self._commit_news.hold(message, self._now)):
                 self._send(message.receiver, message)
         if ready.write is not None:
             self._start_write(core, ready.write)

@@ -109,6 +109,8 @@ class CommitNews:
     answer, and the leader two of each. The next Append tells the same, and whoever writes one key
     after another sends it within a millisecond. So the news wait for it, or for anything else that
     goes to the same peer, or for `NodeSettings.commit_news_seconds` to pass.
+    Where the last entry came later than that, they leave at once: watches on the followers would
+    wait for nothing.
 
     To lose, delay or overtake such a message is harmless to the core (`raftkv.raft.rawnode`).
     """
@@ -117,12 +119,23 @@ class CommitNews:
         self._soon = TellCommitSoon(seconds)
         self._emit = emit
         self._held: dict[NodeId, Append] = {}
+        self._news_at: float | None = None  # of the last ones, until an entry follows them
+        self._is_worth_waiting = True
 
-    def hold(self, message: Append) -> None:
-        """Keep an Append without entries, instead of one that was kept before."""
+    def hold(self, message: Append, now: float) -> bool:
+        """Keep ``message`` if it may wait, instead of one that was kept before; whether it is."""
+        if message.entries:
+            if self._news_at is not None:
+                self._is_worth_waiting = now - self._news_at <= self._soon.seconds
+                self._news_at = None
+            return False
+        self._news_at = now
+        if not self._is_worth_waiting:
+            return False
         if not self._held:
             self._emit(self._soon)
         self._held[message.receiver] = message
+        return True
 
     def take(self, peer: NodeId) -> Append | None:
         """What is held for ``peer``: something else is on its way there."""
