@@ -312,9 +312,10 @@ class Store:
         No more of them than up to the one whose value takes all of them beyond ``bytes_max``.
         """
         items: list[Item | None] = []
+        known: dict[bytes, Item | None] = {}  # many may ask for the same key
         with self.engine.read() as reader:
             for key in keys:
-                item = _get(reader, key)
+                item = known[key] = known.get(key) or _get(reader, key)
                 items.append(item)
                 if item is not None:
                     bytes_max -= len(item.value)

@@ -373,9 +373,10 @@ def answer_some(store: Store, queries: Sequence[Query]) -> list[Found | Failure]
 
     Present values share one read of the engine.
     """
-    if len(queries) > 1 and all(type(query) is Get and not query.revision for query in queries):
+    keys = [query.key for query in queries if type(query) is Get and not query.revision]
+    if len(keys) == len(queries):
         revision = store.revision
-        keys = [query.key for query in queries[:TURN_QUERIES_MAX] if type(query) is Get]
+        del keys[TURN_QUERIES_MAX:]
         return [ReadResult(item, revision) for item in store.get_each(keys, TURN_BYTES_MAX)]
     found: list[Found | Failure] = []
     cost_bytes = 0

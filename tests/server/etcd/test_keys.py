@@ -45,6 +45,17 @@ async def test_the_first_put_is_at_revision_two(client):
     assert (found.count, found.header.revision) == (1, 2)
 
 
+async def test_a_key_that_is_read_again_is_told_as_it_is_and_as_it_is_asked_for(client):
+    await client.put(b"k", b"1")
+    for keys_only, value in ((False, b"1"), (False, b"1"), (True, b""), (False, b"1")):
+        assert (await client.get(b"k", keys_only=keys_only)).kvs[0].value == value
+    await client.put(b"other", b"1")
+    assert (await client.get(b"k")).header.revision == 3
+    await client.put(b"k", b"1")
+    assert (await client.get(b"k")).kvs[0].mod_revision == 4
+    assert keys(await client.get(b"other")) == [b"other"]
+
+
 async def test_http_and_etcd_see_the_same_data(client):
     await client.put(b"a/b", b"v")
     answer = await client.served.ask("GET", "/v1/kv/a/b")

@@ -91,6 +91,8 @@ class Keys:
         # How many keys a range has at a revision from a key on. Clients read a long list page by
         # page and want to know the rest each time: it is counted once.
         self._rests: OrderedDict[tuple[int, bytes | None, bytes], int] = OrderedDict()
+        # An item and its part of an answer: a key that many read is encoded once.
+        self._last_found: tuple[Item | None, bytes] = None, b""
 
     @property
     def methods(self) -> dict[str, Method]:
@@ -112,7 +114,8 @@ class Keys:
         wanted, is_serializable = asked
         if wanted.revision < 0:
             wanted = replace(wanted, revision=0)
-        caller.must_be_allowed(_reads(wanted.start, wanted.end))
+        if caller.grants is not None:
+            caller.must_be_allowed(_reads(wanted.start, wanted.end))
         how = _HERE if is_serializable else _HOW
         if wanted.end != b"" or takes_all(wanted):
             call.run(self._answer_range(call, wanted, how))
@@ -124,16 +127,19 @@ class Keys:
     def _found(self, call: Call, wanted: EtcdRange, answer: Answer) -> None:
         """For the driver, which is in the middle of a turn: raises nothing."""
         try:
-            assert isinstance(answer, ReadResult | Stale | Failure), "the answer to a read"
-            found = reading(answer, Consistency.LINEARIZABLE, ReadResult).found
-            header, item = self._etcd.header_field(found.revision), found.item
+            if not isinstance(answer, ReadResult):
+                assert isinstance(answer, Stale | Failure), "the answer to a read"
+                answer = reading(answer, Consistency.LINEARIZABLE, ReadResult).found
+            header, item = self._etcd.header_field(answer.revision), answer.item
             if item is None:
                 call.answer(header)
             elif wanted.count_only:
                 call.answer(header + _ONE)
             else:
                 item = item if wanted.with_values else replace(item, value=b"")
-                call.answer(header + field(2, key_value(item).SerializeToString()) + _ONE)
+                if item != self._last_found[0]:
+                    self._last_found = item, field(2, key_value(item).SerializeToString()) + _ONE
+                call.answer(header + self._last_found[1])
         except Exception as error:  # noqa: BLE001 - told to the client
             call.failed(error)
 
@@ -266,9 +272,9 @@ class Keys:
     ) -> None:
         """Apply ``command``, which does ``branch``, if the caller may."""
         puts = [op for op in _each_op(branch) if isinstance(op, EtcdPut)]
-        most = self._service.settings.value_bytes_max
-        if any(len(op.value or b"") > most for op in puts):
-            raise EtcdError(errors.TOO_LARGE)
+        for op in puts:
+            if op.value and len(op.value) > self._service.settings.value_bytes_max:
+                raise EtcdError(errors.TOO_LARGE)
         if caller.grants is not None:
             caller.must_be_allowed(*_accesses(branch))
             leases = {op.lease for op in puts if op.lease}

@@ -4,7 +4,7 @@ What etcd refuses before it looks at any key is refused here, in its order and w
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftkv.kv.commands import (
     ETCD_LEASE,
@@ -56,6 +56,7 @@ _TARGETS: Final = {
     Compare.VALUE: Target.VALUE,
     Compare.LEASE: Target.LEASE,
 }
+_FIRST_FIELD: Final = 1 << 3 | 2  # the tag of field 1, where it has a length
 _SUCCEEDED: Final = TxnResponse(succeeded=True).SerializeToString()
 _ORDERS: Final = {RangeRequest.NONE: None, RangeRequest.ASCEND: False, RangeRequest.DESCEND: True}
 
@@ -85,21 +86,18 @@ def bounds(key: bytes, end: bytes) -> tuple[bytes, bytes | None]:
     return key, None if end == TO_THE_END else end
 
 
-class AskedRange(NamedTuple):
-    """A `RangeRequest`."""
-
-    wanted: EtcdRange
-    is_serializable: bool  # any node may answer from what it has
+#: A `RangeRequest`: what is wanted, and whether any node may answer from what it has.
+AskedRange = tuple[EtcdRange, bool]
 
 
 def parse_range(message: bytes) -> AskedRange:
     """What an encoded `RangeRequest` asks."""
     size = len(message) - 2
-    if 0 < size < 128 and message.startswith(b"\n%c" % size):
+    if 0 < size < 128 and message[0] == _FIRST_FIELD and message[1] == size:
         # As most: a key, which is field 1, and nothing else.
-        return AskedRange(EtcdRange(message[2:]), is_serializable=False)
+        return EtcdRange(message[2:]), False
     request = RangeRequest.FromString(message)
-    return AskedRange(range_of(request), request.serializable)
+    return range_of(request), request.serializable
 
 
 def range_of(request: RangeRequest) -> EtcdRange:

@@ -39,6 +39,7 @@ Work = Callable[[Caller, Request], Awaitable[Message]]
 
 TIMEOUT_SECONDS: Final = LINEARIZABLE.timeout_seconds
 _ASK_AGAIN_SECONDS: Final = 0.1
+_ANYBODY: Final = Caller()  # shared: without grants, nobody looks at `is_allowed`
 
 
 @lru_cache(maxsize=4)
@@ -82,7 +83,7 @@ class EtcdService:
         callers, head = self._callers, call.head
         is_stream = head.method is not None and head.method.is_stream
         if callers.are_free and not is_stream:
-            return Caller()
+            return _ANYBODY
         callers.must_know()
         user = None
         if callers.must_be_users:

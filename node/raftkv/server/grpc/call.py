@@ -20,7 +20,6 @@ from raftkv.server.grpc.frames import (
     END_HEADERS,
     END_STREAM,
     FIRST_WINDOW,
-    FRAME,
     NUMBER,
     BrokenError,
     ErrorCode,
@@ -82,8 +81,10 @@ _STATUS_200: Final = b"\x88"  # from HPACK's static table
 _HEADERS: Final = _STATUS_200 + literal(b"content-type", b"application/grpc")
 _TRAILERS_OK: Final = literal(b"grpc-status", b"0")
 _NO_GRPC: Final = b"this node speaks gRPC by HTTP/2; for all else use HTTP/1.1\n"
-# Headers, and the beginning of the data of an answer that fits into one frame.
-_BEGINNING: Final = struct.Struct(f">BHBBL{len(_HEADERS)}sBHBBLBL")
+# The frames of a small answer. Of the first and the last: all before the number of the call.
+_OF_HEADERS: Final = frame(Kind.HEADERS, END_HEADERS, 0, _HEADERS)[:5]
+_OF_TRAILERS: Final = frame(Kind.HEADERS, END, 0, _TRAILERS_OK)[:5]
+_DATA: Final = struct.Struct(">LxLxL")  # length and type (0), the call, the message's `_PREFIX`
 
 
 def _trailers(code: int, text: str) -> bytes:
@@ -152,12 +153,9 @@ class Call:
             return
         # As `send` and `end` would do it, which takes several times as long.
         self.is_over = True
-        begin = _BEGINNING.pack(
-            0, len(_HEADERS), Kind.HEADERS, END_HEADERS, stream, _HEADERS,
-            length >> 16, length & 0xFFFF, Kind.DATA, 0, stream, 0, size,
-        )  # fmt: skip
-        end = FRAME.pack(0, len(_TRAILERS_OK), Kind.HEADERS, END, stream)
-        connection.write(b"".join((begin, message, end, _TRAILERS_OK)))
+        number, data = stream.to_bytes(4), _DATA.pack(length << 8, stream, size)
+        parts = _OF_HEADERS, number, _HEADERS, data, message, _OF_TRAILERS, number, _TRAILERS_OK
+        connection.write(b"".join(parts))
         connection.forget(self)
         self.observe(Code.OK)
 
@@ -361,8 +359,5 @@ class Call:
 
 def _is_message(data: bytes) -> bool:
     """Whether this is one whole message."""
-    return (
-        _PREFIX_BYTES <= len(data) <= MESSAGE_BYTES_MAX
-        and data[0] == 0
-        and int.from_bytes(data[1:_PREFIX_BYTES], "big") == len(data) - _PREFIX_BYTES
-    )
+    size = len(data) - _PREFIX_BYTES
+    return 0 <= size <= MESSAGE_BYTES_MAX and _PREFIX.unpack_from(data) == (0, size)

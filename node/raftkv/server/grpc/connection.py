@@ -237,15 +237,16 @@ class GrpcConnection(asyncio.Protocol):
 
     def _take(self, data: bytes) -> None:
         position, size = 0, len(data)
-        while size - position >= FRAME.size:
-            high, low, kind, flags, stream = FRAME.unpack_from(data, position)
+        head_bytes, unpack = FRAME.size, FRAME.unpack_from
+        while size - position >= head_bytes:
+            high, low, kind, flags, stream = unpack(data, position)
             length = high << 16 | low
             if length > FRAME_BYTES_MAX:
                 raise BrokenError(ErrorCode.FRAME_SIZE_ERROR, "a frame is too long")
-            end = position + FRAME.size + length
+            end = position + head_bytes + length
             if end > size:
                 break
-            payload = data[position + FRAME.size : end]
+            payload = data[end - length : end]
             position = end
             if self._open_block is not None and kind != Kind.CONTINUATION:
                 raise BrokenError(ErrorCode.PROTOCOL_ERROR, "a frame within headers")
