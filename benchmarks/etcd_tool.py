@@ -41,13 +41,13 @@ def parse(output: str, requests: int) -> ToolResult:
     """What the tool printed. Raises ValueError when it measured nothing."""
     rate = _RATE.search(output)
     percentiles = {float(share): float(seconds) for share, seconds in _PERCENTILE.findall(output)}
-    if rate is None or not {50, 99} <= percentiles.keys():
+    if rate is None or 99 not in percentiles:
         raise ValueError(f"etcd's tool printed no result: {output.strip()[-300:]}")
     _, _, errors = output.partition("Error distribution:")
     return ToolResult(
         requests,
         float(rate[1]),
-        percentiles[50] * 1e3,
+        percentiles.get(50, 0.0) * 1e3,  # it leaves out what is zero
         percentiles[99] * 1e3,
         tuple(line.strip() for line in errors.splitlines() if line.strip()),
     )
@@ -94,6 +94,22 @@ async def gets(
     return await _run(urls, clients, count, arguments, trusted=trusted)
 
 
+async def watches(
+    urls: Sequence[str], *, clients: int, count: int
+) -> tuple[ToolResult, ToolResult]:
+    """``count`` puts, 100 a second, of a key that each client watches.
+
+    How long the puts took, and how long after a put's answer its events came.
+    """
+    arguments = [
+        *("watch-latency", "--conns", str(clients), "--streams", str(clients)),
+        *("--watchers-per-stream", "1", "--put-total", str(count)),
+    ]
+    output = await output_of(_command(urls, clients, arguments, None), 120.0)
+    of_puts, _, of_events = output.partition("Watch events summary:")
+    return parse(of_puts, count), parse(of_events, count * clients)
+
+
 def count_for(probe: ToolResult, seconds: float) -> int:
     """How many requests take about ``seconds``."""
     return max(_COUNT_MIN, round(probe.per_second * seconds))
@@ -108,13 +124,18 @@ async def _run(
     trusted: Path | None,
     seconds_max: float = 120.0,
 ) -> ToolResult:
+    return parse(await output_of(_command(urls, clients, arguments, trusted), seconds_max), count)
+
+
+def _command(
+    urls: Sequence[str], clients: int, arguments: Sequence[str], trusted: Path | None
+) -> list[str]:
     endpoints = ",".join(url.removeprefix("http://") for url in urls)
-    command = [
+    return [
         *(binary() or "etcd-benchmark", *arguments),
         *("--endpoints", endpoints, "--clients", str(clients), "--precise"),
         *(() if trusted is None else ("--cacert", str(trusted))),
     ]
-    return parse(await output_of(command, seconds_max), count)
 
 
 def sequential_key(number: int, size: int = 16) -> str:

@@ -16,6 +16,7 @@ from benchmarks.workloads import KEY_BYTES, KEYS, VALUE_BYTES, key
 PART: Final = "Clients of etcd, by gRPC"
 _CLIENTS: Final = 64
 _PROBE_REQUESTS: Final = 2000
+_WATCHED_PUTS: Final = 300
 
 
 async def run_all(
@@ -45,6 +46,7 @@ async def _round(number: int, system: System, seconds: float, recorder: Recorder
         "txn of one put": partial(etcd_tool.txns, urls, clients=_CLIENTS, **sizes),
         "range of one key": partial(etcd_tool.gets, urls, clients=_CLIENTS, key=key(0)),
     }
+    await loads["put"](count=_PROBE_REQUESTS)  # a probe of cold nodes would make its run short
     for what, ask in loads.items():
         total = etcd_tool.count_for(await ask(count=_PROBE_REQUESTS), seconds)
         before = cpu_seconds(system)
@@ -62,3 +64,12 @@ async def _round(number: int, system: System, seconds: float, recorder: Recorder
             (Metric(PART, f"{what}, CPU of all nodes", "µs", "lower"), used_us),
         ):
             recorder.add(metric, name, value)
+    results = await etcd_tool.watches(urls, clients=_CLIENTS, count=_WATCHED_PUTS)
+    for what, result in zip(("a watched put", "from its answer to an event"), results, strict=True):
+        recorder.tell(
+            f"round {number + 1}  {name:<10}{what:<29}"
+            f"  p50 {result.p50_ms:.1f} ms  p99 {result.p99_ms:.1f} ms"
+        )
+        if not recorder.faults(name, what, result.errors):
+            for share, value in (("p50", result.p50_ms), ("p99", result.p99_ms)):
+                recorder.add(Metric(PART, f"{what}, {share}", "ms", "lower", 1), name, value)

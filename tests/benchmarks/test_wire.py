@@ -99,3 +99,8 @@ def test_both_systems_are_asked_for_the_same() -> None:
     writes = [each.method == "PUT" for each in ours]
     assert writes == [each.path == "/v3/kv/put" for each in theirs]
     assert 0.08 < sum(writes) / len(writes) < 0.12
+
+
+def test_a_median_that_the_tool_leaves_out_is_zero():
+    result = parse("Requests/sec:\t100.0\n  75% in 0.001 secs.\n  99% in 0.004 secs.\n", 100)
+    assert (result.p50_ms, result.p99_ms) == (0.0, 4.0)
