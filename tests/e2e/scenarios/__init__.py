@@ -55,6 +55,7 @@ SCENARIOS: tuple[Scenario, ...] = (
 LONG_SCENARIOS: tuple[Scenario, ...] = (
     *changes.LONG_SCENARIOS,
     *losses.LONG_SCENARIOS,
+    *copies.LONG_SCENARIOS,
     *operators.LONG_SCENARIOS,
     *bootstrap.LONG_SCENARIOS,
     *backups.LONG_SCENARIOS,

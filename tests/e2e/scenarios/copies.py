@@ -12,19 +12,19 @@ PODS = ("copied-0", "copied-1", "copied-2")
 _WATCH_SECONDS = 8.0
 
 
-def volumes_copied(suite: Suite) -> None:
+def volumes_copied(suite: Suite, *, has_policies: bool = False) -> None:
     """The copies join nobody, whoever comes first, and become a cluster of their own when asked."""
     suite.need_operator()
     original = suite.cluster("copied")
-    # Nothing but the members themselves keeps the two apart.
-    open_to_all = {"networkPolicy": {"enabled": False}}
-    original.apply(**open_to_all)
+    # Without policies, nothing but the members themselves keeps the two apart.
+    spec = {"networkPolicy": {"enabled": has_policies}}
+    original.apply(**spec)
     original.wait_settled()
     original.put("kept", "1")
     suite.create_namespace(COPY_NAMESPACE)
     copy = suite.cluster("copied", COPY_NAMESPACE)
     _copy_volumes(original, copy)
-    copy.apply(**open_to_all)
+    copy.apply(**spec)
     copy.wait_condition("Available", "False", "ForeignData", seconds=90)
     _require_powerless(copy, "beside")
     # The other order: the original is away when the copies come up, and returns.
@@ -131,7 +131,7 @@ def _loader(copy: RaftCluster, pod: str) -> JsonObject:
 
 
 def _require_powerless(copy: RaftCluster, when: str) -> None:
-    """No copy takes a write, leads or follows."""
+    """No copy takes a write, confirms a read, leads or follows."""
     for pod in PODS:  # the condition may speak of the first that answered
         wait_until(f"{pod} answers", partial(copy.node_status, pod), seconds=60)
     hold(_WATCH_SECONDS)
@@ -142,6 +142,17 @@ def _require_powerless(copy: RaftCluster, when: str) -> None:
         status = copy.node_status(pod)
         if answer.status != 503 or status["leader"] is not None:
             raise E2EError(f"{pod} takes part: {answer.status}, it follows {status['leader_name']}")
+        url = f"{copy.pod_url(pod)}/v1/kv/kept?timeout=200ms"
+        answer = copy.client.request("GET", url, timeout_seconds=5)
+        if answer.status != 503:
+            raise E2EError(f"{pod} answers a linearizable read with {answer.status}")
 
 
 SCENARIOS = (Scenario("volumes-copied", "copies of volumes join nobody", volumes_copied),)
+LONG_SCENARIOS = (
+    Scenario(
+        "volumes-copied-with-policies",
+        "copies of volumes join nobody, behind network policies",
+        partial(volumes_copied, has_policies=True),
+    ),
+)
