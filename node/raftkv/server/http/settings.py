@@ -55,7 +55,7 @@ class HttpSettings:
     linger_seconds: float = 2.0
     # Above the 600 s that the longest-lived common proxies keep their connections.
     keepalive_seconds: float = 620.0
-    connections_max: int = 16384
+    connections_max: int = 16384  # a node sets it by `raftkv.server.capacity`
 
     def __post_init__(self) -> None:
         if not (self.node_name and self.node_name.isascii() and self.node_name.isprintable()):
