@@ -138,7 +138,7 @@ bench-reconcile: $(STAMP) ## what 50 idle clusters cost the operator and the API
 image: ## build the container image
 	docker build -t $(IMAGE) .
 
-bench: $(STAMP) ## side by side with etcd: half an hour; writes docs/benchmarks.md
+bench: $(STAMP) ## side by side with etcd: 45 minutes; writes docs/benchmarks.md
 	$(BIN)/python -m benchmarks
 
 bench-quick: $(STAMP) ## its bars alone: 5 minutes; writes nothing

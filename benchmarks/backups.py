@@ -49,6 +49,10 @@ async def run_all(directory: Path, megabytes: int, recorder: Recorder) -> None:
     if int(str(result["keys"])) < keys:
         recorder.fault(OURS, f"the backup has {result['keys']} of {keys} keys")
         return
+    recorder.note(
+        "**The backup of a full store** follows its filling at once, on a disk that all three "
+        "nodes share: the writes before it also wait for what the disk has left to do."
+    )
     size = f"{int(str(result['size_bytes'])) / 1e6:,.0f} MB"
     _add(recorder, f"`raftkv backup run` of {size}, restored for a try", "s", seconds)
     _add(recorder, "most memory that it took", "MB", memory_bytes / 1e6)

@@ -234,7 +234,7 @@ def _method(outcome: Outcome) -> list[str]:
         *outcome.measured.notes,
     ]
     repeat = (
-        "To repeat it, run `make bench` (half an hour), or `make bench-quick` for the targets (5 "
+        "To repeat it, run `make bench` (45 minutes), or `make bench-quick` for the targets (5 "
         "minutes). You need `wrk` and `etcd` on the path, or `ETCD=/path/to/etcd`, and etcd's tool "
         "as `etcd-benchmark` or `ETCD_BENCHMARK=/path/to/it` (`go build "
         "go.etcd.io/etcd/v3/tools/benchmark`). `python -m benchmarks --only PART` measures one "
