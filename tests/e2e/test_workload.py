@@ -1,5 +1,6 @@
 """The load tells the truth: what is sent again, what stays open, what is lost."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
@@ -9,7 +10,7 @@ from aiohttp import web
 from tests.e2e.kubectl import E2EError
 from tests.e2e.load import Load, judge
 from tests.e2e.pods.client_pod import LoadResult
-from tests.e2e.pods.workload import Settings, Workload
+from tests.e2e.pods.workload import Settings, Workload, _session
 from tests.linearizability.history import Certainty, Kind, Operation
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -148,6 +149,28 @@ async def test_a_write_without_an_answer_is_sent_once_and_stays_open(is_broken: 
     assert open_writes[0].return_ns is None
     assert load.retried_count == 0
     judge(result_of(load))
+
+
+@pytest.mark.parametrize("is_gone", [True, False], ids=["no-connection", "503-not-committed"])
+async def test_a_second_try_that_fails_says_nothing_of_the_first(is_gone: bool) -> None:
+    requests = []
+
+    async def handle(request):
+        requests.append(request)
+        if len(requests) == 1:
+            if is_gone:
+                listener.close()
+            request.transport.abort()
+        return web.json_response({"code": "no_leader", "outcome": "not_committed"}, status=503)
+
+    listener = await asyncio.get_running_loop().create_server(web.Server(handle), "127.0.0.1", 0)
+    port = listener.sockets[0].getsockname()[1]
+    load = Workload(Settings(f"http://127.0.0.1:{port}", "t", is_patient=True))
+    async with listener, _session(10) as session:
+        is_sent_anew = await load._attempt(session, 0, Kind.DELETE, "k", "")
+    assert len(requests) == (1 if is_gone else 2)
+    assert [item.certainty for item in load.history] == [Certainty.UNKNOWN]
+    assert not is_sent_anew
 
 
 async def test_a_refused_request_fails_the_run() -> None:

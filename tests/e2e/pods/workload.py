@@ -27,6 +27,7 @@ from tests.linearizability.history import Certainty, Kind, Operation
 _LEDGER_SHARE = 10  # percent of the operations that write a key of their own, once
 _CONTESTED = {Kind.GET: 40, Kind.PUT: 22, Kind.APPEND: 23, Kind.DELETE: 5}  # percent, the others
 _BEHIND_MAX_SECONDS = 1.0  # what is made up for
+_UNCONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _METHODS = {Kind.GET: "GET", Kind.PUT: "PUT", Kind.APPEND: "POST", Kind.DELETE: "DELETE"}
 
 
@@ -149,16 +150,23 @@ class Workload:
         self.sent_count += 1
         call_ns = time.monotonic_ns()
         asked = Operation(client, key, kind, call_ns, argument=argument)
+        breaks: list[Exception] = []
+
+        def without_effect() -> Certainty:
+            """The last try had none; one before it may have, if it had a connection."""
+            is_unsent = all(isinstance(error, _UNCONNECTED) for error in breaks)
+            return Certainty.NOT_COMMITTED if is_unsent else Certainty.UNKNOWN
+
         try:
-            status, answer_headers, body = await self._send(session, asked, url)
+            status, answer_headers, body = await self._send(session, asked, url, breaks)
             return_ns = time.monotonic_ns()
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            return self._fail(asked, Certainty.NOT_COMMITTED, _describe(error))
+        except _UNCONNECTED as error:
+            return self._fail(asked, without_effect(), _describe(error))
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             return self._fail(asked, Certainty.UNKNOWN, _describe(error))
         answer = _read_answer(asked, status, answer_headers, body)
         if answer is None:
-            return self._refused(asked, status, body)
+            return self._refused(asked, status, body, without_effect())
         self.history.append(_with(asked, return_ns=return_ns, **answer))
         if kind is not Kind.GET:
             self.acknowledged_ns.append(return_ns)
@@ -166,9 +174,12 @@ class Workload:
         return False
 
     async def _send(
-        self, session: aiohttp.ClientSession, asked: Operation, url: str
+        self, session: aiohttp.ClientSession, asked: Operation, url: str, breaks: list[Exception]
     ) -> tuple[int, Mapping[str, str], bytes]:
-        """One request, or two when the connection of the first broke and the load is patient."""
+        """One request, or two when the connection of the first broke and the load is patient.
+
+        What broke it is added to ``breaks``.
+        """
         headers = {}
         if self.settings.is_patient and asked.kind is not Kind.GET:
             headers["Idempotency-Key"] = f"{asked.client}-{asked.call_ns}-{self.settings.prefix}"
@@ -185,6 +196,7 @@ class Workload:
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 if is_last or not self._is_break(error):
                     raise
+                breaks.append(error)
                 self.reconnected_count += 1
         raise AssertionError("the last attempt returns or raises")
 
@@ -198,13 +210,13 @@ class Workload:
             error, (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError, OSError)
         )
 
-    def _refused(self, asked: Operation, status: int, body: bytes) -> bool:
+    def _refused(self, asked: Operation, status: int, body: bytes, at_best: Certainty) -> bool:
         problem = _parse_object(body)
         text = f"{status} {problem.get('code', body[:80].decode('latin-1'))}"
         is_certain = problem.get("outcome") == "not_committed"
         if status < 500 and status != 429:
             self.refusals[text] += 1
-        return self._fail(asked, Certainty.NOT_COMMITTED if is_certain else Certainty.UNKNOWN, text)
+        return self._fail(asked, at_best if is_certain else Certainty.UNKNOWN, text)
 
     def _fail(self, asked: Operation, certainty: Certainty, text: str) -> bool:
         self.failed_count += 1
