@@ -141,12 +141,14 @@ async def test_the_owner_hears_how_many_are_being_opened() -> None:
 
     async with echoing(admit) as found:
         clients = [socket.create_connection(("127.0.0.1", found.port)) for _ in range(5)]
-        await until("all have come", lambda: len(heard) == 5)
-        assert heard == [0, 1, 2, 3, 4]
-        assert await echo(found.port) == b"hello"
-        assert heard[-1] == 0
-        for client in clients:
-            client.close()
+        try:
+            await until("all are open", lambda: len(heard) == 5 and not found._opening)
+            assert heard == [0, 1, 2, 3, 4]
+            assert await echo(found.port) == b"hello"
+            assert heard[-1] == 0
+        finally:
+            for client in clients:
+                client.close()
 
 
 async def test_who_connects_and_shakes_no_hand_makes_room_for_who_does(
