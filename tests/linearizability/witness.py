@@ -11,7 +11,7 @@ at, so the order the system claims can be checked against the order clients saw,
 4. A read served at revision R shows the newest acknowledged write at or below R.
 
 It trusts what `checker` does not, and finds what that cannot: an order across keys, a revision
-given twice. It judges known outcomes only; those of unknown writes enter by rule 3.
+given twice. It judges known outcomes only; an unknown write counts once a read shows it.
 """
 
 from bisect import bisect_right
@@ -61,7 +61,7 @@ def _shown_mod_revision(operation: Operation) -> int | None:
 def _find_disorder(
     operations: Sequence[Operation], revision_of: Callable[[Operation], int | None], reason: str
 ) -> Violation | None:
-    """Rule 1. ``operations`` are in order of their calls."""
+    """Revisions follow real time. ``operations`` are in order of their calls."""
     returned = sorted(
         (operation for operation in operations if operation.return_ns is not None),
         key=lambda operation: operation.return_ns or 0,
@@ -85,7 +85,7 @@ def _find_disorder(
 
 
 def _find_repeated_revision(operations: Sequence[Operation]) -> Violation | None:
-    """Rule 2."""
+    """No two writes took the same revision."""
     taken: dict[int, Operation] = {}
     for operation in operations:
         if operation.is_effective_write and operation.revision is not None:
@@ -96,7 +96,7 @@ def _find_repeated_revision(operations: Sequence[Operation]) -> Violation | None
 
 
 class _KeyWitness:
-    """Rules 3 and 4 for one key."""
+    """Each read of one key shows a real write, and the newest one."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._operations = operations
@@ -140,7 +140,7 @@ class _KeyWitness:
     def _origin_contradiction(
         self, read: Operation, value: str, revision: int
     ) -> tuple[str, tuple[Operation, ...]] | None:
-        """Rule 3."""
+        """Exactly one write made what the read shows."""
         if read.revision is not None and revision > read.revision:
             return "a read shows a revision above the one it was served at", (read,)
         write = self._write_at.get(revision)
@@ -165,7 +165,7 @@ class _KeyWitness:
     def _absence_contradiction(
         self, read: Operation, newest: Operation | None
     ) -> tuple[str, tuple[Operation, ...]] | None:
-        """Rule 4 for a key that was not found."""
+        """A key that was not found had no value at the read's revision."""
         if newest is None or newest.kind is Kind.DELETE:
             return None
         may_be_deleted = any(

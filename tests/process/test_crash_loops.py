@@ -1,6 +1,6 @@
 """SIGKILL again and again at the moments that storage cares about (`make chaos`).
 
-Row 34 of the catalogue of faults, and 11, 12 and 16: while snapshots are made and segments dropped,
+A node is killed while snapshots are made and segments dropped,
 while a snapshot is received and installed, and while a node recovers from the kill before. Settings
 are tiny, so that one of these is always under way; the histories are judged.
 """

@@ -1,8 +1,7 @@
 """Disks that are full, hang or fail, on file systems of their own (`make test-disk`).
 
-Rows 24 to 27 of the catalogue of faults. Each node's data lies on a small ext4 in a file. Whatever
-happens, what was acknowledged is there afterwards; who cannot go on says why and ends; the others
-serve.
+Each node's data lies on a small ext4 in a file. Whatever happens, what was acknowledged is there
+afterwards. A node that cannot go on says why and ends; the others serve.
 """
 
 import asyncio

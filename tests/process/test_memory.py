@@ -1,4 +1,4 @@
-"""Row 15 of the catalogue of faults: the kernel ends a node that wants more memory than it may.
+"""The kernel ends a node that wants more memory than it may.
 
 To the node that is a SIGKILL at the moment of the greatest load, amid large writes, at a place
 that nobody chose.

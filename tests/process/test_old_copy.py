@@ -1,4 +1,4 @@
-"""Row 33 of the catalogue of faults: a member whose disk was restored from an older copy of it.
+"""A member whose disk was restored from an older copy of it.
 
 No file can tell. But its leader remembers what it had acknowledged, and says so in every heartbeat.
 """

@@ -1,7 +1,7 @@
 """Clients that are too many, too slow or too greedy, against a real node (`make chaos`).
 
-Row 42 of the catalogue of faults, rows 1 to 6 of the catalogue of bad inputs. What the node cannot
-take it refuses, in bounded time and memory; others are served meanwhile; after it all is as before.
+The node refuses what it cannot take, in bounded time and memory. It serves others meanwhile, and
+afterwards all is as before.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Row 43 of the catalogue of faults: a thousand watchers of one node, some of which stand still."""
+"""A thousand watchers of one node, some of which stand still."""
 
 import asyncio
 import re

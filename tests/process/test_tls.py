@@ -156,23 +156,22 @@ async def test_three_nodes_with_tls_and_tokens(tmp_path: Path, secrets: Secrets)
             assert await reader("GET", node.url + key) == 200
             assert reader.bodies[-1] == b"value"
 
-        # Row 23: each token does what it may, on whatever node.
+        # Each token does what it may, on whatever node.
         assert await reader("PUT", leader.url + key, b"x") == 403
         assert await writer("PUT", follower.url + "/v1/kv/other", b"x") == 403
         assert await writer("GET", follower.url + "/v1/kv") == 403
         assert await writer("GET", follower.url + "/v1/kv?prefix=app/") == 200
         assert await writer("POST", follower.url + "/v1/maintenance/drain") == 403
         assert await admin("PUT", follower.url + "/v1/kv/other", b"x") == 201
-        # Row 22.
         for caller in (Caller(tls), Caller(tls, UNKNOWN), Caller(tls, "")):
             assert await caller("GET", leader.url + key) == 401
             assert await caller("GET", f"{leader.url}/readyz") == 200
             admin.bodies += caller.bodies
-        # The leader's address comes from its settings (row 34).
+        # The leader's address comes from its settings.
         assert await writer("PUT", follower.url + key + "?redirect=true", b"x") == 307
         assert writer.location == leader.url + key + "?redirect=true"
 
-        # Row 26: no certificate, one of another authority, no TLS.
+        # No certificate, one of another authority, no TLS.
         strangers = Authority(tmp_path / "strangers")
         spy = secrets.servers.client_context(strangers.issue("spy"))
         for wrong in (secrets.servers.client_context(), spy):
@@ -424,7 +423,7 @@ async def test_a_broken_token_file_keeps_the_old_tokens(tmp_path: Path, secrets:
         [warning] = status["warnings"]
         assert "line 4 of the token file" in warning
         assert "my-secret" not in warning
-        # Row 24: what was valid a moment ago is not any more.
+        # What was valid a moment ago is not any more.
         secrets.put("tokens", token_line(ADMIN, "admin").encode())
         secrets.publish()
         for each in cluster.nodes:
@@ -466,7 +465,7 @@ def test_files_that_cannot_be_used_end_the_start_with_one_sentence(
 async def test_metrics_are_served_in_plain_text_on_their_own_port(
     tmp_path: Path, secrets: Secrets
 ) -> None:
-    """Row 35: and nothing else is."""
+    """And nothing else is."""
     port = free_port()
     cluster = Cluster(
         tmp_path,

@@ -233,7 +233,9 @@ class Administrator:
             known = "a member" if is_member else "no member"
             is_one = member_id in conf.ids
             is_possible = is_one == is_member or is_one in self._may_be[member_id]
-            assert is_possible, f"I9: by all answers {member_id:x} is {known}, and it is not so"
+            assert is_possible, (
+                f"membership: by all answers {member_id:x} is {known}, and it is not so"
+            )
 
 
 def _concerned(change: ConfigChange) -> list[tuple[NodeId, bool]]:

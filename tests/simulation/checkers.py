@@ -1,21 +1,23 @@
-"""The invariants of a run: I1 to I7, I9, I10 and I15 here, after every turn of every node.
+"""The invariants of a run. Those that name no module are checked here, after every turn of a node.
 
-A failure names the invariant that it broke:
+A failure names the invariant that it broke. The first five are those of the paper's figure 3.
 
-- I1: a term has at most one leader, and a node votes once a term, also across restarts.
-- I2, I3: a leader only appends; index and term name one entry with one predecessor, everywhere.
-- I4: a new leader has every entry that was ever committed.
-- I5: all nodes hold the same state after the same index, and apply only what is committed.
-- I6: what clients saw is linearizable, and every answer is the model's (`oracle`).
-- I7: what a node called durable is there when it comes back.
-- I8: a request is done once, and never if it was refused (`oracle`).
-- I9: a log holds at most one configuration that is not known to be committed (`administrator`).
-- I10: a node's term never goes back.
-- I11: watchers see each change of their range once and in order, on any node (`followers`).
-- I12: replicas that compare their hashes find no difference; each store is the model's (`oracle`).
-- I13: after all faults end, a leader stands, every request ends and all replicas agree (`run`).
-- I14: a damaged disk is refused with the place of the damage, and never served (`damage`).
-- I15: requests and files stay bounded.
+- election safety: a term has at most one leader; a node votes once a term, also across restarts.
+- leader append-only: a leader never drops an entry.
+- log matching: index and term name one entry with one predecessor, everywhere.
+- leader completeness: a new leader has every entry that was ever committed.
+- state machine safety: nodes apply only what is committed, and agree after the same index.
+- linearizability: what clients saw is linearizable, and every answer is the model's (`oracle`).
+- durability: what a node called durable is there when it comes back.
+- at most once: a request is done once, and never if it was refused (`oracle`).
+- membership: a log holds at most one configuration that is not known to be committed, and the
+  members are what the answers said (`administrator`).
+- rising terms: a node's term never goes back.
+- watch order: watchers see each change of their range once and in order, on any node (`followers`).
+- equal stores: the hashes of all replicas agree, and each store is the model's (`oracle`).
+- liveness: after the faults, a leader stands, every request ends and all replicas agree (`run`).
+- damage: a damaged disk is refused with the place of the damage, and never served (`damage`).
+- bounds: requests and files stay bounded.
 
 The checkers look into the nodes but never touch them. They keep what must stay true for the whole
 run outside of any node: who led which term, what was committed, what was acknowledged. They also
@@ -46,7 +48,7 @@ from tests.linearizability.witness import find_revision_violation
 from tests.simulation.cluster import Cluster, Machine, Process
 from tests.simulation.oracle import Oracle
 
-# I15: what may lie on a disk at once. Snapshots: the newest, the one before, one that is made, one
+# What may lie on a disk at once. Snapshots: the newest, the one before, one that is made, one
 # that is received. Segments: those since the snapshot, with what gathers while one is made.
 SNAPSHOT_FILES_MAX = 4
 SEGMENT_FILES_MAX = 64
@@ -69,18 +71,18 @@ class Invariants:
         self.committed_config_index: Index = 0
         self._payloads: dict[tuple[Index, Term], Entry] = {}
         self._payload_last: dict[NodeId, tuple[Index, Term]] = {}
-        self._led: dict[NodeId, tuple[Term, Index]] = {}  # I2: a leader's term and last index
+        self._led: dict[NodeId, tuple[Term, Index]] = {}  # a leader's term and last index
         self._config_seen: dict[NodeId, tuple[Process, Index]] = {}
         self._last_ids: dict[NodeId, tuple[Term, Index]] = {}
-        self._leaders: dict[Term, NodeId] = {}  # I1
-        self._votes: dict[tuple[NodeId, Term], NodeId] = {}  # I1's cause: one vote a term
-        # I3
+        self._leaders: dict[Term, NodeId] = {}  # for election safety
+        self._votes: dict[tuple[NodeId, Term], NodeId] = {}  # one vote a term
+        # For log matching.
         self._entries: dict[tuple[Index, Term], tuple[Term | None, EntryType, bytes]] = {}
-        self._committed: dict[Index, Term] = {}  # I4
-        self._applied: dict[Index, bytes] = {}  # I5: chain hash after each index
-        self._seen_last: dict[NodeId, tuple[Index, Term]] = {}  # how far I3 is checked
-        self._acknowledged: dict[NodeId, tuple[Index, Term]] = {}  # I7: said to be durable
-        self._terms: dict[NodeId, Term] = {}  # I10: the highest term each node spoke of
+        self._committed: dict[Index, Term] = {}  # for leader completeness
+        self._applied: dict[Index, bytes] = {}  # chain hash after each index
+        self._seen_last: dict[NodeId, tuple[Index, Term]] = {}  # how far its log is checked
+        self._acknowledged: dict[NodeId, tuple[Index, Term]] = {}  # said to be durable
+        self._terms: dict[NodeId, Term] = {}  # the highest term each node spoke of
         self._looked_at: dict[Machine, tuple[object, ...]] = {}
         self._leaver_seen: tuple[NodeId, Term] | None = None
         self.elections = 0
@@ -122,7 +124,7 @@ class Invariants:
         self._check_applied(store.applied_index, store.chain_hash)
 
     def after_recovery(self, machine: Machine) -> None:
-        """What a node said was durable must be there when it comes back (I7, I10)."""
+        """What a node said was durable must be there when it comes back."""
         process = machine.process
         assert process is not None
         core = process.node.core
@@ -134,19 +136,19 @@ class Invariants:
         index, term = self._acknowledged.get(raft.id, (0, 0))
         if raft.last_index < index:
             raise InvariantError(
-                f"I7: {machine.name} said that {index}@{term} is durable, "
+                f"durability: {machine.name} said that {index}@{term} is durable, "
                 f"but came back with a log that ends at {raft.last_index}"
             )
         if machine.harm is not None and machine.harm.is_fatal:
-            raise InvariantError(f"I14: {machine.name} started with damage: {machine.harm.what}")
+            raise InvariantError(f"damage: {machine.name} started with damage: {machine.harm.what}")
         if raft.term < self._terms.get(raft.id, 0):
             raise InvariantError(
-                f"I10: {machine.name} came back in term {raft.term} "
+                f"rising terms: {machine.name} came back in term {raft.term} "
                 f"after it spoke in term {self._terms[raft.id]}"
             )
 
     def check_bounds(self, machine: Machine) -> None:
-        """I15, at checkpoints: queues and files stay bounded whatever happened."""
+        """At checkpoints: queues and files stay bounded whatever happened."""
         process = machine.process
         if process is None or process.node.core is None:
             return
@@ -155,9 +157,9 @@ class Invariants:
         segments = [path for path in paths if path.startswith("wal/")]
         pending = process.node.reads.count + len(process.node.writes)
         if len(snapshots) > SNAPSHOT_FILES_MAX or len(segments) > SEGMENT_FILES_MAX:
-            raise InvariantError(f"I15: {machine.name} holds {snapshots} and {segments}")
+            raise InvariantError(f"bounds: {machine.name} holds {snapshots} and {segments}")
         if pending > PENDING_MAX:
-            raise InvariantError(f"I15: {pending} requests are pending on {machine.name}")
+            raise InvariantError(f"bounds: {pending} requests are pending on {machine.name}")
 
     def _is_as_it_was(self, machine: Machine, process: Process, core: Core) -> bool:
         """Whether nothing changed that `look` looks at, so that it cannot fail."""
@@ -196,7 +198,7 @@ class Invariants:
         match message:
             case VoteResp(sender=voter, receiver=candidate, term=term, granted=True):
                 if self._votes.setdefault((voter, term), candidate) != candidate:
-                    raise InvariantError(f"I1: {voter:x} voted twice in term {term}")
+                    raise InvariantError(f"election safety: {voter:x} voted twice in term {term}")
                 self._terms[voter] = max(term, self._terms.get(voter, 0))
             case VoteResp(sender=voter, receiver=candidate, granted=False):
                 if self._last_ids.get(voter, (0, 0)) > self._last_ids.get(candidate, (0, 0)):
@@ -242,7 +244,9 @@ class Invariants:
         for entry in entries:
             self._payloads[entry.index, entry.term] = entry
             if self._committed.setdefault(entry.index, entry.term) != entry.term:
-                raise InvariantError(f"I4: two different entries are committed at {entry.index}")
+                raise InvariantError(
+                    f"leader completeness: two different entries are committed at {entry.index}"
+                )
 
     def _check_leader(self, raft: RawNode) -> None:
         if raft.role.kind is not Role.LEADER:
@@ -250,7 +254,9 @@ class Invariants:
             return
         term, last_index = self._led.get(raft.id, (raft.term, 0))
         if term == raft.term and raft.last_index < last_index:
-            raise InvariantError(f"I2: the leader of term {term} dropped its entry {last_index}")
+            raise InvariantError(
+                f"leader append-only: the leader of term {term} dropped its entry {last_index}"
+            )
         self._led[raft.id] = (raft.term, raft.last_index)
         # It counts itself without a message.
         if raft.durable_index > self._acknowledged.get(raft.id, (0, 0))[0]:
@@ -267,7 +273,9 @@ class Invariants:
             self.elections += 1
             self._check_completeness(raft)
         elif known != raft.id:
-            raise InvariantError(f"I1: {known:x} and {raft.id:x} both lead term {raft.term}")
+            raise InvariantError(
+                f"election safety: {known:x} and {raft.id:x} both lead term {raft.term}"
+            )
 
     def _check_completeness(self, raft: RawNode) -> None:
         for index, term in self._committed.items():
@@ -275,11 +283,12 @@ class Invariants:
                 index > raft.last_index or raft.term_of(index) != term
             ):
                 raise InvariantError(
-                    f"I4: the leader of term {raft.term} lacks the committed entry {index}@{term}"
+                    f"leader completeness: the leader of term {raft.term} "
+                    f"lacks the committed entry {index}@{term}"
                 )
 
     def _check_log_matching(self, raft: RawNode) -> None:
-        """I2 and I3: an (index, term) names one entry with one predecessor, everywhere.
+        """An (index, term) names one entry with one predecessor, everywhere.
 
         A leader's own entries count once they are durable: before, nobody may have seen them.
         """
@@ -294,7 +303,9 @@ class Invariants:
             previous = raft.term_of(entry.index - 1)
             found = (previous, entry.type, entry.data)
             if self._entries.setdefault((entry.index, entry.term), found) != found:
-                raise InvariantError(f"I3: two different entries are {entry.index}@{entry.term}")
+                raise InvariantError(
+                    f"log matching: two different entries are {entry.index}@{entry.term}"
+                )
         self._seen_last[raft.id] = (last_index, raft.term_of(last_index) or 0)
 
     def _check_indexes(self, raft: RawNode, applied_index: Index) -> None:
@@ -316,14 +327,16 @@ class Invariants:
             self._committed[index] = term
             index -= 1
         if index >= raft.first_index and self._committed[index] != raft.term_of(index):
-            raise InvariantError(f"I4: two different entries are committed at {index}")
+            raise InvariantError(
+                f"leader completeness: two different entries are committed at {index}"
+            )
         following = self.oracle.applied_index + 1
         while following in self._committed:
             self.oracle.feed(self._payloads[following, self._committed[following]])
             following += 1
 
     def _check_configurations(self, raft: RawNode, process: Process) -> None:
-        """I9: a log holds at most one configuration that nobody knows to be committed."""
+        """A log holds at most one configuration that nobody knows to be committed."""
         index, conf = raft.log.conf_at(raft.last_index)
         of_process, before = self._config_seen.get(raft.id, (process, index))
         if of_process is process and index < before:
@@ -337,16 +350,16 @@ class Invariants:
         self.configurations[raft.id] = held
         self.committed_config_index = max(self.committed_config_index, index)
         if len(held) > 2:
-            raise InvariantError(f"I9: {raft.id:x} holds {len(held) - 1} uncommitted ones")
+            raise InvariantError(f"membership: {raft.id:x} holds {len(held) - 1} uncommitted ones")
 
     def _check_applied(self, index: Index, chain_hash: bytes) -> None:
         if self._applied.setdefault(index, chain_hash) != chain_hash:
-            raise InvariantError(f"I5: replicas differ after applying {index}")
+            raise InvariantError(f"state machine safety: replicas differ after applying {index}")
 
 
 def check_history(history: list[Operation]) -> None:
-    """I6: what clients saw is linearizable; by search, and by the revisions themselves."""
+    """What clients saw is linearizable; by search, and by the revisions themselves."""
     for find in (find_revision_violation, find_violation):
         violation = find(history)
         if violation is not None:
-            raise InvariantError(f"I6: {violation.explain()}")
+            raise InvariantError(f"linearizability: {violation.explain()}")

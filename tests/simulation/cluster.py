@@ -372,7 +372,9 @@ class Cluster:
             case Continue():
                 self._make_turn_due(machine, process)
             case Diverged(peer=peer, index=index):
-                raise AssertionError(f"I12: {machine.name} and {peer:x} differ after {index}")
+                raise AssertionError(
+                    f"equal stores: {machine.name} and {peer:x} differ after {index}"
+                )
             case Stop(reason=reason):
                 # It may be down for long: what the kernel knew of the file goes from the cache.
                 machine.engines.forget_errors()

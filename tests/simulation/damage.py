@@ -75,7 +75,7 @@ def rot(disk: SimDisk, rng: Random) -> Harm | None:
     damaged = disk.read(path)
 
     def mend() -> None:
-        assert disk.read(path) == damaged, "I14: a node that refuses its disk changes nothing"
+        assert disk.read(path) == damaged, "damage: a node that refuses its disk changes nothing"
         disk.write(path, content)
 
     return Harm(f"{path} at offset {frame.offset}", "flip in what is durable", mend, is_fatal=True)

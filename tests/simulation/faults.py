@@ -379,7 +379,7 @@ class Faults:
         elif machine.harm is not None and any(place in reason for place in PLACES):
             assert REJOIN_ADVICE in reason or PLACES[-1] in reason, reason
             is_named = machine.harm.what in reason
-            assert is_named or not machine.harm.is_fatal, f"I14: {machine.harm.what}: {reason}"
+            assert is_named or not machine.harm.is_fatal, f"damage: {machine.harm.what}: {reason}"
             self.reached["damage refused"] += 1
             self.world.after(0.2, partial(self._repair, machine, machine.process))
             return

@@ -60,7 +60,9 @@ class Followers:
             end = min(follower.after, store.revision)
             told = [change for change in follower.told if start < change.revision <= end]
             happened = [change for change in history if change.revision <= end]
-            assert told == happened, f"I11: a follower from {start} to {end} was told otherwise"
+            assert told == happened, (
+                f"watch order: a follower from {start} to {end} was told otherwise"
+            )
             if follower.start is not None:
                 self._oracle.check_told(follower.told, follower.start, end, first, last)
 
@@ -126,7 +128,9 @@ class _Follower:
         found = answer.found if isinstance(answer, Stale) else answer
         match found:
             case Page():
-                assert found.revision >= self._least, "I11: it began before what was acknowledged"
+                assert found.revision >= self._least, (
+                    "watch order: it began before what was acknowledged"
+                )
                 self.start = self.after = found.revision
             case Changes():
                 assert self.after is not None

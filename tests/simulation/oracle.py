@@ -8,7 +8,7 @@ and what watchers were to be told. Clients note what they asked and were told, a
   sent once and never again, the list holds none, or one
 - a read shows exactly what there was at the revision that it names
 - real time: an answer's revision is not below one that some client knew before it asked
-- the store of a node is the model's, key for key (I5, I8, I12)
+- the store of a node is the model's, key for key
 """
 
 from collections import Counter, defaultdict
@@ -76,7 +76,9 @@ class Oracle:
         """The same of a linearizable read."""
         if isinstance(answer, Failure):
             is_early = answer.code is FailureCode.FUTURE_REVISION and query.revision <= least
-            assert not is_early, f"I6: revision {least} was known, and is the future: {answer}"
+            assert not is_early, (
+                f"linearizability: revision {least} was known, and is the future: {answer}"
+            )
             if answer.code is FailureCode.COMPACTED:
                 self.reached["history compacted"] += 1
                 assert query.revision < answer.revision, answer
@@ -90,7 +92,7 @@ class Oracle:
 
     def _acknowledge(self, answer: Outcome | ReadResult | Page, least: int) -> None:
         revision = (answer.outcome if isinstance(answer, Returned) else answer).revision
-        assert revision >= least, f"I6: {answer} after revision {least} was known"
+        assert revision >= least, f"linearizability: {answer} after revision {least} was known"
         self.acknowledged = max(self.acknowledged, revision)
 
     # ---- judgement --------------------------------------------------------------------------
@@ -103,23 +105,29 @@ class Oracle:
         """
         for command, answer in self._answers:
             assert answer in self._outcomes[command], (
-                f"I5: answered {answer}, and the applied list says {self._outcomes[command]}"
+                f"state machine safety: answered {answer}, but applied {self._outcomes[command]}"
             )
         for command, is_refused in self._single.items():
             count = len(self._outcomes.get(command, ()))
-            assert count <= 1, f"I8: {command!r} was sent once, and was done {count} times"
-            assert not (is_refused and count), f"I6: {command!r} was refused, and was done"
+            assert count <= 1, (
+                f"at most once: {command!r} was sent once, and was done {count} times"
+            )
+            assert not (is_refused and count), (
+                f"linearizability: {command!r} was refused, and was done"
+            )
         for query, found in self._reads:
             self._check_read(query, found)
 
     def _check_read(self, query: Get | Range, answer: ReadResult | Page) -> None:
         revision = query.revision or answer.revision
-        assert revision <= self.model.revision, f"I7: {answer} shows what was never committed"
+        assert revision <= self.model.revision, (
+            f"durability: {answer} shows what was never committed"
+        )
         state = self.model.states[revision]
         if isinstance(query, Get):
             assert isinstance(answer, ReadResult)
             known = state.get(query.key)
-            assert answer.item == known, f"I6: read {answer}, and there was {known}"
+            assert answer.item == known, f"linearizability: read {answer}, and there was {known}"
             return
         assert isinstance(answer, Page)
         end = query.end
@@ -127,24 +135,30 @@ class Oracle:
         if query.is_descending:
             keys.reverse()
         if query.count_only:
-            assert (answer.count, answer.resume) == (len(keys), None), f"I6: {answer}: {keys}"
+            assert (answer.count, answer.resume) == (len(keys), None), (
+                f"linearizability: {answer}: {keys}"
+            )
             return
         items = tuple(state[key] for key in keys[: query.limit])
-        assert answer.items == items, f"I6: a range shows {answer.items}, and there was {items}"
+        assert answer.items == items, (
+            f"linearizability: a range shows {answer.items}, and there was {items}"
+        )
         assert (answer.resume is None) is (len(keys) <= query.limit), answer
 
     def check_store(self, store: Store) -> None:
         """Whether a node's store, that has applied as much, holds what the model does."""
         assert store.applied_index == self.applied_index
-        assert store.revision == self.model.revision, "I12: another revision than the model's"
+        assert store.revision == self.model.revision, (
+            "equal stores: another revision than the model's"
+        )
         assert store.log_time_ms == self.model.log_time_ms
-        assert store.users == Users(*self.model.users), "I12: other users than the model's"
+        assert store.users == Users(*self.model.users), "equal stores: other users than the model's"
         with store.engine.read() as reader:
             keys = [key for key, _ in reader.scan(Table.CUR, b"", None)]
-        assert keys == sorted(self.model.items), "I12: other keys than the model's"
+        assert keys == sorted(self.model.items), "equal stores: other keys than the model's"
         for key in keys:
             found, known = store.get(key), self.model.items[key]
-            assert found == known, f"I12: {found}, and the model has {known}"
+            assert found == known, f"equal stores: {found}, and the model has {known}"
 
     def check_told(
         self, told: Iterable[Change], start: int, end: int, first: bytes, last: bytes | None
@@ -156,7 +170,7 @@ class Oracle:
         by_revision: dict[int, dict[bytes, Change]] = {}
         before = start
         for change in told:
-            assert before <= change.revision <= end, f"I11: told {change} after {before}"
+            assert before <= change.revision <= end, f"watch order: told {change} after {before}"
             before = change.revision
             by_revision.setdefault(change.revision, {})[change.key] = change
         for revision in range(start + 1, end + 1):
@@ -171,8 +185,12 @@ class Oracle:
             found: dict[bytes, Item | None] = {}
             for key, change in by_revision.pop(revision, {}).items():
                 found[key] = change.item
-                assert change.previous == old.get(key), f"I11: {change} was {old.get(key)} before"
-            assert found == expected, f"I11: at {revision} told {found}, and it was {expected}"
+                assert change.previous == old.get(key), (
+                    f"watch order: {change} was {old.get(key)} before"
+                )
+            assert found == expected, (
+                f"watch order: at {revision} told {found}, and it was {expected}"
+            )
         assert not by_revision
 
 

@@ -310,7 +310,9 @@ class _Run:
         terms = [core.raft.term for core in self._members()]
         until = self.world.now + STABLE_SECONDS
         self._until(lambda: self.world.now > until, "time to pass")
-        assert terms == [core.raft.term for core in self._members()], "I13: a term in calm weather"
+        assert terms == [core.raft.term for core in self._members()], (
+            "liveness: a term in calm weather"
+        )
         # Both at once: while the one is waited for, a lease may end.
         self._until(
             lambda: (
@@ -354,7 +356,7 @@ class _Run:
         deadline = self.world.now + seconds
         while not condition():
             if self.world.now > deadline or not self.world.step():
-                raise InvariantError(f"I13: waited {seconds:.0f} s in vain for {what}")
+                raise InvariantError(f"liveness: waited {seconds:.0f} s in vain for {what}")
 
     def _stores(self) -> list[Store]:
         return [core.store for core in self._members()]

@@ -245,7 +245,7 @@ def _read_after_a_sleep(script: Script, sleepers: list[Machine], asked: Machine)
     script.until(lambda: bool(answers), "an answer")
     if isinstance(answers[0], ReadResult):
         raise InvariantError(
-            f"seed {script.world.seed}: I6: a deposed leader answered {answers[0]}"
+            f"seed {script.world.seed}: linearizability: a deposed leader answered {answers[0]}"
         )
 
 

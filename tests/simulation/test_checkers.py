@@ -86,26 +86,26 @@ def test_what_is_true_is_accepted() -> None:
 def test_a_read_of_another_state_is_refused(query: tuple[Get, ReadResult]) -> None:
     oracle, _ = fed()
     oracle.read_answered(query[0], 0, query[1])
-    with pytest.raises(AssertionError, match=r"I6|I7"):
+    with pytest.raises(AssertionError, match=r"linearizability|durability"):
         oracle.check()
 
 
 def test_an_answer_older_than_what_was_known_is_refused() -> None:
     oracle, _ = fed()
-    with pytest.raises(AssertionError, match="I6"):
+    with pytest.raises(AssertionError, match="linearizability:"):
         oracle.read_answered(Get(b"a"), 3, ReadResult(Item(b"a", b"1", 1, 1, 1), 2))
 
 
 def test_a_known_revision_that_is_called_the_future_is_refused() -> None:
     oracle, _ = fed()
-    with pytest.raises(AssertionError, match="I6"):
+    with pytest.raises(AssertionError, match="linearizability:"):
         oracle.read_answered(Get(b"a", 3), 3, Failure(FailureCode.FUTURE_REVISION, ""))
 
 
 def test_an_answer_that_the_applied_list_does_not_give_is_refused() -> None:
     oracle, _ = fed()
     oracle.write_answered(encode_command(COMMANDS[0]), 0, Written(1, 2))
-    with pytest.raises(AssertionError, match="I5"):
+    with pytest.raises(AssertionError, match="state machine safety:"):
         oracle.check()
 
 
@@ -114,7 +114,7 @@ def test_a_write_that_was_refused_and_done_is_refused() -> None:
     command = encode_command(COMMANDS[0])
     oracle.sent_once(command)
     oracle.write_answered(command, 0, Failure(FailureCode.NO_LEADER, ""))
-    with pytest.raises(AssertionError, match="I6"):
+    with pytest.raises(AssertionError, match="linearizability:"):
         oracle.check()
 
 
@@ -131,7 +131,7 @@ def test_a_write_that_was_sent_once_and_done_twice_is_refused() -> None:
     command = encode_command(COMMANDS[4])
     oracle.sent_once(command)
     oracle.feed(Entry(1, 6, EntryType.NORMAL, join_batch([command])))
-    with pytest.raises(AssertionError, match="I8"):
+    with pytest.raises(AssertionError, match="at most once:"):
         oracle.check()
 
 
@@ -142,7 +142,7 @@ def test_a_retry_that_is_told_another_outcome_than_the_first_is_refused() -> Non
     for index in (6, 7):
         oracle.feed(Entry(1, index, EntryType.NORMAL, join_batch([command])))
     oracle.write_answered(command, 0, Replayed(6, Written(6, 2)))
-    with pytest.raises(AssertionError, match="I5"):
+    with pytest.raises(AssertionError, match="state machine safety:"):
         oracle.check()
 
 
@@ -170,7 +170,7 @@ def _from_nowhere(changes: list[Change]) -> list[Change]:
 @pytest.mark.parametrize(
     "doctor", [_lose_one, _double_one, _swap_two, _other_previous, _from_nowhere]
 )
-def test_i11_a_watcher_that_was_told_otherwise_is_refused(
+def test_a_watcher_that_was_told_otherwise_is_refused(
     doctor: Callable[[list[Change]], list[Change]],
 ) -> None:
     oracle, store = fed()
@@ -178,82 +178,82 @@ def test_i11_a_watcher_that_was_told_otherwise_is_refused(
         oracle.check_told(doctor(told(store)), 0, store.revision, b"", None)
 
 
-def test_i12_a_store_with_another_value_is_refused() -> None:
+def test_a_store_with_another_value_is_refused() -> None:
     oracle, _ = fed()
     store = Store(MemoryEngine())
     for index, command in enumerate(COMMANDS, 1):
         other = Put(b"a", b"x") if index == 1 else command
         data = join_batch([encode_command(other)])
         store.apply([Entry(1, index, EntryType.NORMAL, data)])
-    with pytest.raises(AssertionError, match="I12"):
+    with pytest.raises(AssertionError, match="equal stores:"):
         oracle.check_store(store)
 
 
 # ---- the invariants of consensus ---------------------------------------------------------------
 
 
-def test_i1_two_votes_of_one_node_in_one_term_are_refused() -> None:
+def test_two_votes_of_one_node_in_one_term_are_refused() -> None:
     script = Script(1, 3)
     first, second, third = map(member_id, script.voters)
     script.invariants._check_promise(VoteResp(first, second, 90, granted=True))
-    with pytest.raises(InvariantError, match="I1"):
+    with pytest.raises(InvariantError, match="election safety:"):
         script.invariants._check_promise(VoteResp(first, third, 90, granted=True))
 
 
-def test_i1_two_leaders_of_one_term_are_refused() -> None:
+def test_two_leaders_of_one_term_are_refused() -> None:
     script = Script(1, 3)
     leader = script.elected(script.voters)
     script.invariants._leaders[script.raft(leader).term] = 12345
-    with pytest.raises(InvariantError, match="I1"):
+    with pytest.raises(InvariantError, match="election safety:"):
         script.look(leader)
 
 
-def test_i2_a_leader_that_drops_an_entry_is_refused() -> None:
+def test_a_leader_that_drops_an_entry_is_refused() -> None:
     script = Script(1, 3)
     leader = script.elected(script.voters)
     raft = script.raft(leader)
     script.invariants._led[raft.id] = (raft.term, raft.last_index + 1)
-    with pytest.raises(InvariantError, match="I2"):
+    with pytest.raises(InvariantError, match="leader append-only:"):
         script.look(leader)
 
 
-def test_i3_and_i4_another_entry_under_a_known_name_is_refused() -> None:
+def test_another_entry_under_a_known_name_is_refused() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     raft, invariants = script.raft(machine), script.invariants
     invariants._entries[raft.last_index, raft.last_term] = (1, EntryType.NORMAL, b"another")
     invariants._seen_last.clear()
-    with pytest.raises(InvariantError, match="I3"):
+    with pytest.raises(InvariantError, match="log matching:"):
         script.look(machine)
     leader = script.raft(script.elected(script.voters))
     invariants._committed[leader.last_index] = 99
-    with pytest.raises(InvariantError, match="I4"):
+    with pytest.raises(InvariantError, match="leader completeness:"):
         invariants._check_completeness(leader)
 
 
-def test_i5_another_state_after_the_same_index_is_refused() -> None:
+def test_another_state_after_the_same_index_is_refused() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     script.invariants._applied[script.raft(machine).applied_index] = b"another"
-    with pytest.raises(InvariantError, match="I5"):
+    with pytest.raises(InvariantError, match="state machine safety:"):
         script.look(machine)
 
 
-def test_i7_and_i10_a_node_that_came_back_with_less_is_refused() -> None:
+def test_a_node_that_came_back_with_less_is_refused() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     raft = script.raft(machine)
     answer = AppendResp(raft.id, 1, raft.term, 1, raft.last_index + 1)
     script.invariants._check_promise(answer)
-    with pytest.raises(InvariantError, match="I7"):
+    with pytest.raises(InvariantError, match="durability:"):
         script.invariants.after_recovery(machine)
     script.invariants._acknowledged.clear()
     script.invariants._terms[raft.id] = raft.term + 1
-    with pytest.raises(InvariantError, match="I10"):
+    with pytest.raises(InvariantError, match="rising terms:"):
         script.invariants.after_recovery(machine)
 
 
-def test_i7_a_leader_that_came_back_with_less_than_it_counted_is_refused() -> None:
+def test_a_leader_that_came_back_with_less_than_it_counted_is_refused() -> None:
     script = Script(1, 3)
     leader = script.elected(script.voters)
     raft = script.raft(leader)
@@ -262,11 +262,11 @@ def test_i7_a_leader_that_came_back_with_less_than_it_counted_is_refused() -> No
     script.look(leader)
     raft.log._entries.pop()
     raft.log.last_index -= 1
-    with pytest.raises(InvariantError, match="I7"):
+    with pytest.raises(InvariantError, match="durability:"):
         script.invariants.after_recovery(leader)
 
 
-def test_i14_a_node_that_starts_with_damage_is_refused() -> None:
+def test_a_node_that_starts_with_damage_is_refused() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     script.invariants.after_recovery(machine)
@@ -275,11 +275,11 @@ def test_i14_a_node_that_starts_with_damage_is_refused() -> None:
     )  # perhaps one that does not matter any more
     script.invariants.after_recovery(machine)
     machine.harm = Harm("a frame", "flip in what is durable", lambda: None, is_fatal=True)
-    with pytest.raises(InvariantError, match="I14"):
+    with pytest.raises(InvariantError, match="damage:"):
         script.invariants.after_recovery(machine)
 
 
-def test_i9_two_uncommitted_configurations_are_refused() -> None:
+def test_two_uncommitted_configurations_are_refused() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     raft = script.raft(machine)
@@ -291,17 +291,17 @@ def test_i9_two_uncommitted_configurations_are_refused() -> None:
         log.last_index += 1
     process = machine.process
     assert process is not None
-    with pytest.raises(InvariantError, match="I9"):
+    with pytest.raises(InvariantError, match="membership:"):
         script.invariants._check_configurations(raft, process)
 
 
-def test_i15_a_disk_with_too_many_files_is_refused() -> None:
+def test_a_disk_with_too_many_files_is_refused() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     script.invariants.check_bounds(machine)
     for number in range(10):
         machine.disk.write(f"snapshots/{number}.snapshot", b"")
-    with pytest.raises(InvariantError, match="I15"):
+    with pytest.raises(InvariantError, match="bounds:"):
         script.invariants.check_bounds(machine)
 
 

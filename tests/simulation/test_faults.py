@@ -102,7 +102,7 @@ def test_every_harm_changes_a_file_and_says_which_and_is_undone() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_i14_rot_in_what_is_durable_is_refused_with_its_place(seed: int) -> None:
+def test_rot_in_what_is_durable_is_refused_with_its_place(seed: int) -> None:
     script = _written()
     machine = script.voters[0]
     reasons: list[str] = []
