@@ -1,7 +1,7 @@
 """A cluster's own certificate authority, from which its nodes make their certificates.
 
 Made by `reconcile`, since it takes randomness; the planner gets it as a value. The key goes into a
-Secret that the operator may create and cannot read, and is forgotten after that. Who steals it can
+Secret that the operator may create and cannot read, and is forgotten after that. A thief of it can
 pose as this cluster and as nobody else.
 """
 

@@ -283,7 +283,7 @@ def _manifest_of(path: str) -> str:
 
 
 def _open(url: str) -> ObjectStore:
-    options: ClientConfig = {"allow_http": True}  # who writes AWS_ENDPOINT_URL=http:// means it
+    options: ClientConfig = {"allow_http": True}  # AWS_ENDPOINT_URL=http:// is a choice
     if (authorities := os.environ.get("AWS_CA_BUNDLE")) is not None:
         options["root_certificate"] = Path(authorities).read_bytes()
     return from_url(url, client_options=options, retry_config={"retry_timeout": _RETRY_TIME_MAX})

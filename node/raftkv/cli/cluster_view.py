@@ -11,7 +11,7 @@ from yarl import URL
 
 Json = Mapping[str, Any]
 
-# Who has been asked for so long without an answer has fallen silent.
+# A node counts as silent when it has not answered for this long.
 SILENT_SECONDS: Final = 2.0
 EVENTS_MAX: Final = 200
 

@@ -94,7 +94,7 @@ def show_command(session: Session, *, lease_id: str) -> None:
 @click.option("--forever", is_flag=True, help="Go on until Ctrl-C, or until the lease has ended.")
 @client_options
 def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None:
-    """Begin the life of a lease anew; exit with 3 if it has ended."""
+    """Renew a lease for another ttl; exit with 3 if it has ended."""
 
     async def call(client: Client) -> LeaseInfo:
         while True:

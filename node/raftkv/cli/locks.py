@@ -153,7 +153,7 @@ def acquire_command(
 @click.argument("lock_token", metavar="TOKEN", type=click.IntRange(min=1))
 @client_options
 def keepalive_command(session: Session, *, name: str, lock_token: int) -> None:
-    """Begin the life of a lock anew; exit with 4 if it is lost."""
+    """Renew a lock for another ttl; exit with 4 if it is lost."""
 
     async def call(client: Client) -> LockInfo:
         return await client.keep_lock_alive(name, lock_token)

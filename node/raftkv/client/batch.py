@@ -202,7 +202,7 @@ class Writer(Resident):
             self._sender = None
 
     def _next_group(self) -> list[_Waiting]:
-        """What goes into the next transaction; who was cancelled meanwhile is left out."""
+        """What goes into the next transaction; cancelled writes are left out."""
         group: list[_Waiting] = []
         size = 0
         while self._waiting and len(group) < OPS_MAX:

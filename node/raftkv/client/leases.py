@@ -105,7 +105,7 @@ class LeaseCalls(Caller):
         return decode(answer, _LeaseBody, is_write=True).info()
 
     async def keep_lease_alive(self, lease: str) -> LeaseInfo:
-        """Begin the life of a lease anew; `NotFoundError` if it has ended."""
+        """Renew a lease for another ttl; `NotFoundError` if it has ended."""
         path = f"{_path(lease)}/keepalive"
         # Doing it twice is no harm, so it goes without a key.
         answer = await self._transport.call(

@@ -213,7 +213,7 @@ class LockCalls(Caller):
         return decode(await self._transport.call(request), _LockBody, is_write=True).info()
 
     async def keep_lock_alive(self, name: str, token: int) -> LockInfo:
-        """Begin its life anew; `ConditionFailedError` or `NotFoundError` if it is lost."""
+        """Renew the lock; `ConditionFailedError` or `NotFoundError` if it is lost."""
         path = f"{_path(name)}/keepalive"
         query = {"token": str(checked_number("token", token))}
         request = Request("POST", path, query, has_deadline=True, to_leader=True)

@@ -189,7 +189,7 @@ class Transport:
             self._headers["X-RaftKV-Cluster"] = cluster_id
         self._session: aiohttp.ClientSession | None = None
         self._home: Home | None = None  # of the session
-        self._heard: set[URL] = set()  # who has ever answered
+        self._heard: set[URL] = set()  # the endpoints that have ever answered
 
     def at_home(self) -> Home:
         """Where the client is open. Raises RuntimeError if that is not here."""
@@ -316,7 +316,7 @@ class Transport:
                 self._heard.add(url.origin())
                 yield response
         except (InterruptedRequestError, aiohttp.ClientResponseError) as error:
-            # Who has never answered may have been given the wrong scheme.
+            # An endpoint that has never answered may have the wrong scheme.
             if url.scheme == "http" and url.origin() not in self._heard and await _speaks_tls(url):
                 secure = url.origin().with_scheme("https")
                 raise WrongSchemeError(f"{url.origin()} speaks https: use {secure}") from error

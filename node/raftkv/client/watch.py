@@ -164,7 +164,7 @@ class Watch(Resident):
         return {"from": str(self._from_revision)}
 
     def _headers(self) -> dict[str, str]:
-        # Who takes events alone is told of failures as a browser is, in a stream.
+        # A client that accepts only events gets failures inside the stream, as a browser does.
         headers = {"Accept": f"{_EVENTS}, application/problem+json"}
         if self.last_event_id is not None:
             headers["Last-Event-ID"] = self.last_event_id

@@ -123,7 +123,7 @@ def pass_on(slice_: Slice, name: bytes) -> None:
 
 def _grant(slice_: Slice, name: bytes, to: Waiter, others: tuple[Waiter, ...] = ()) -> int:
     token = slice_.add_lease(to.ttl_ms, _LEASE_KEYS_MAX, lock=name)
-    ticket = to.ticket or token  # who did not wait has the token for a ticket
+    ticket = to.ticket or token  # an owner that did not wait uses its token as the ticket
     _set(slice_, name, Lock(token, to.owner, to.ttl_ms, ticket, others))
     return token
 

@@ -221,7 +221,7 @@ class Store:
     @property
     def is_time_needed(self) -> bool:
         """Whether anything ends by log time, so that the leader must let it advance."""
-        # Who waits for a lock waits for one that is held, which has a lease.
+        # A lock with waiters is held, so it has a lease.
         return self._meta.lease_count > 0 or self._meta.once_count > 0
 
     def due(self, now_ms: int, limit: int) -> list[LeaderCommand]:

@@ -1,6 +1,6 @@
 """Clients of this node that wait for a lock (`POST /v1/locks/{name}`).
 
-The queue is replicated; who is granted the lock learns it from the state machine of whichever node
+The queue is replicated; a waiter learns of its grant from the state machine of whichever node
 the request waits on (`AppliedEntry.grants`). So a change of leader concerns nobody who waits. A
 snapshot that takes the place of entries has no grants: then the locks themselves are looked at.
 

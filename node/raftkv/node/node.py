@@ -233,7 +233,7 @@ class Node:
                     if not self.applying.puts_off(
                         self.core.raft, is_ticking=is_ticking, is_writing=is_writing
                     ):
-                        self._settle(self.core, ready)
+                        self._apply_and_answer(self.core, ready)
         except (DiskError, StorageError, StoreError) as error:
             # A directory that is refused stays as it is.
             is_refused = self.core is None and isinstance(error, StorageError)
@@ -445,11 +445,11 @@ class Node:
         self._carry_out(core, ready)
         return ready
 
-    def _settle(self, core: Core, ready: Ready | None) -> None:
-        """Apply what is committed, and answer who waited for it. ``ready`` is of this turn."""
+    def _apply_and_answer(self, core: Core, ready: Ready | None) -> None:
+        """Apply what is committed, and answer waiting requests. ``ready`` is this turn's."""
         reads, writes = self.reads, self.writes
-        # Whether the core has an input since its last `Ready`, so that there may be another.
-        is_told = self.applying.has_any or (ready is not None and bool(ready.snapshots_wanted))
+        # An input since the last `Ready` may have caused another one.
+        core_has_input = self.applying.has_any or bool(ready and ready.snapshots_wanted)
         self.applying.slice(core)
         if core.store.revision > self._told_revision:
             self._told_revision = core.store.revision
@@ -461,12 +461,12 @@ class Node:
         are_reads_left = has_reads and reads.serve(core.store, self._now)
         if writes.replies.waiting:
             writes.replies.flush(self._send)
-        # After a round, the next one begins in the next turn: who is answered now can share it.
+        # The next round begins in the next turn, so that the clients answered now can share it.
         has_next = ready is not None and bool(ready.read_states and reads.waiting)
         if not has_next:
-            is_told = self._offer_reads(core) or is_told
+            core_has_input = self._offer_reads(core) or core_has_input
         has_work = self.applying.has_any or are_reads_left or has_next
-        if has_work or (is_told and core.raft.has_ready()):
+        if has_work or (core_has_input and core.raft.has_ready()):
             self._effects.append(Continue())
 
     def _offer_reads(self, core: Core) -> bool:

@@ -230,7 +230,7 @@ class RawNode(RaftState):
             self.dropped_messages += 1
         elif self.log.is_empty and isinstance(message, PreVote | Vote):
             pass  # of no cluster yet: a vote of a node without memory could be its second one
-        elif message.term == self.term or self._settle_term(message):
+        elif message.term == self.term or self._compare_terms(message):
             commit = self.log.commit
             self._dispatch(message)
             self._after_commit(commit)
@@ -265,7 +265,7 @@ class RawNode(RaftState):
             case _:
                 assert_never(message)
 
-    def _settle_term(self, message: Input) -> bool:
+    def _compare_terms(self, message: Input) -> bool:
         """Bring both ends to one term (paper 5.1). Returns whether to handle the message."""
         if message.term < self.term:
             self._answer_outdated(message)

@@ -88,7 +88,7 @@ def on_read_index_resp(raft: RaftState, answer: ReadIndexResp) -> None:
 
 
 def begin_round(raft: RaftState, leader: Leader) -> tuple[NodeId, ...]:
-    """Begin one round for all reads that wait; who is to be sent a heartbeat.
+    """Begin one round for all reads that wait; returns the peers that need a heartbeat.
 
     Only once the leader has committed in its own term: its commit index may be behind what earlier
     leaders acknowledged.

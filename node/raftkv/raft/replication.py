@@ -68,8 +68,8 @@ def _replicate(raft: RaftState, peer: NodeId, progress: Progress) -> None:
         return
     last_index = log.last_index
     if progress.leaves_at is not None and progress.leaves_at > log.commit:
-        # Who leaves learns it when it is settled. Else it might be the only one alive that holds
-        # the entry: the others could not win against its log, and it could not win at all.
+        # A member gets the entry that removes it only after the commit. Else it might be the only
+        # one alive that holds it: the others could not win against its log, and it could not win.
         last_index = progress.leaves_at - 1
     while (
         progress.next <= last_index or progress.state is ProgressState.PROBE

@@ -9,7 +9,7 @@ and says *everything*: each comparison and operation of a transaction, the key w
 is returned, the lease that a key is attached to. A long answer (a watch, a stream) says it again
 from time to time: the token is looked up anew, and may have been revoked.
 
-A refusal never names a key: who may not read a key may not learn that it exists.
+A refusal never names a key: a caller that may not read it must not learn that it exists.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -244,7 +244,7 @@ class Driver:
                 self.turns.request()
 
     def forget(self, request_id: RequestId) -> None:
-        """Who asked went away: the ``done`` of this request is not called."""
+        """The caller went away: the ``done`` of this request is not called."""
         if self._pending.pop(request_id, None) is not None:
             self.post(CancelRequest(request_id))
 

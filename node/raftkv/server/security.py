@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger(__name__)
 
-# Who is refused usually tries for ever.
+# A refused client usually tries for ever.
 TELL_AGAIN_SECONDS: Final = 30.0
 
 
@@ -97,7 +97,7 @@ class Security:
         if self.tokens is not None and self.tokens.path is not None:
             watched.append(WatchedFiles("tokens", (self.tokens.path,), self.tokens.load))
         for files in watched:
-            # Who gets a certificate elsewhere may have to wait for it: the node has its own.
+            # A certificate from another issuer may come late; the node has its own.
             is_needed = files.what != "tls" or settings.authority is None
             try:
                 self._reloader.add(files, is_needed=is_needed)

@@ -200,7 +200,7 @@ class PeerTls:
         self.client: Final = LiveContext(ssl.PROTOCOL_TLS_CLIENT)
         #: Whether new connections to others are made by TLS.
         self.encrypts = True
-        self._speakers: set[str] = set()  # who has ever spoken TLS with this process
+        self._speakers: set[str] = set()  # the peers that have ever spoken TLS with us
         self._on_failure = on_failure
 
     def spoke(self, peer_url: str) -> None:

@@ -70,7 +70,7 @@ QUEUE_BYTES_MAX: Final = {
 RETRY_SECONDS_MIN: Final = 0.05
 RETRY_SECONDS_MAX: Final = 0.5
 SWEEP_SECONDS: Final = 1.0
-# A refusal of one kind is logged once in this time: who is refused usually tries for ever.
+# A refusal of one kind is logged once in this time: a refused peer usually tries for ever.
 TELL_AGAIN_SECONDS: Final = 30.0
 # Connections of which it is not known yet who is at the other end.
 STRANGERS_MAX: Final = 64

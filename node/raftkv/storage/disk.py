@@ -61,7 +61,7 @@ class BlobSink(Protocol):
 class Open(msgspec.Struct, frozen=True):
     """-> Handle. ``create`` makes a missing file, ``exclusive`` insists on it.
 
-    For reading and writing, unless ``read_only``: who only looks needs no right to change. Where no
+    For reading and writing, unless ``read_only``: a reader needs no right to write. Where no
     file descriptor is left the operation waits for one, unless ``is_optional``: then it fails.
     """
 

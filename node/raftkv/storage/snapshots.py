@@ -456,7 +456,7 @@ def remove(name: str) -> DiskTask[None]:
 def remove_older_than(name: str) -> DiskTask[int]:
     """Remove the snapshots of entries before that of ``name``; how many they were.
 
-    To be called when the log names ``name``, durably. Who has one open can read on.
+    To be called when the log names ``name``, durably. An open one stays readable.
     """
     kept = parse_snapshot_name(name)
     assert kept is not None

@@ -49,9 +49,9 @@ NOT_ELECTED: Final = Status(Code.UNKNOWN, "election: not leader")
 NOBODY: Final = Status(Code.UNKNOWN, "election: no leader")
 
 
-# Who waits is kept in memory for a moment.
+# A look at a queue holds its waiters in memory.
 _PLACES_MAX: Final = 10_000
-# Who observes an election hears of the next leader so soon.
+# An observer of an election hears of the next leader within this time.
 _LOOK_SECONDS: Final = 0.1
 
 

@@ -73,7 +73,7 @@ class Accounts:
         token: str | None = None
         users = await self._users()
         if users.are_needed:
-            # Who does not exist takes as long.
+            # An unknown user takes as long as a known one.
             user = users.users.get(request.name, User())
             async with self._proving:
                 token = await asyncio.to_thread(token_for, request.name, user, request.password)
@@ -187,7 +187,7 @@ class Accounts:
                 break
         else:
             raise EtcdError(errors.OLD_USERS)
-        # Who asks this node next is judged by what was just changed.
+        # The next call to this node is judged by what was just changed.
         await self._users()
         response = getattr(rpc, type(request).__name__.replace("Request", "Response"))
         made: Message = response(header=self._header())

@@ -3,7 +3,7 @@
 What is answered in one turn of the event loop leaves in one write.
 
 What a client may make the node hold is bounded: calls, headers, parts of messages and answers that
-it does not take. Who breaks the rules of HTTP/2 loses the call or, where both sides would no longer
+it does not take. A client that violates HTTP/2 loses the call or, where both sides would no longer
 agree on the state, the connection. Source: RFC 9113.
 """
 
@@ -56,7 +56,7 @@ _REMEMBERED_MAX: Final = 100
 # Given to the socket at once: it says only afterwards that it has enough.
 _WRITTEN_BYTES_MAX: Final = 1 << 20
 _SWEEP_SECONDS: Final = 1.0
-# Who looks whether the server is there waits seconds.
+# A client that checks whether the server is alive waits for seconds.
 _PONG_SECONDS: Final = 0.1
 
 _SETTING: Final = struct.Struct(">HL")

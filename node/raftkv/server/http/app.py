@@ -145,7 +145,7 @@ class HttpServer(LimitedServer):
             self._grpc.close()
 
     def need(self, *, token: bool, tls: bool) -> None:
-        """What clients must have from now on; who is connected without TLS goes then."""
+        """What clients must have from now on; connections without TLS then end."""
         self._api.callers.need_token(needed=token)
         if tls:
             self.end_plain_connections()

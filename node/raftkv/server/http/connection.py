@@ -38,7 +38,7 @@ TARGET_BYTES_MAX: Final = 8190
 HEADER_BYTES_MAX: Final = 8192  # of one
 HEADERS_MAX: Final = 128
 
-# Who was answered so recently may be about to ask again, and keeps its place; so does who
+# A client answered this recently may be about to ask again, and keeps its place; so does one that
 # connected so recently, and has not asked yet.
 IDLE_SECONDS_MIN: Final = 2.0
 SILENT_SECONDS_MIN: Final = 0.25

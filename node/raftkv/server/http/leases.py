@@ -66,7 +66,7 @@ class KeyName(msgspec.Struct):
 
 
 class GrantedLease(msgspec.Struct):
-    """The lease was made, or begins to live anew."""
+    """The lease was made or renewed."""
 
     id: str
     ttl: str

@@ -1,4 +1,4 @@
-"""Locks: `/v1/locks`. A lock's name is a key to tokens: who may write it may take it."""
+"""Locks: `/v1/locks`. A token that may write a key may take the lock of that name."""
 
 import base64
 import secrets

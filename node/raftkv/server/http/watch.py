@@ -160,7 +160,7 @@ async def refused(service: Service, request: Request, problem: Problem) -> Respo
     """The answer to a browser's EventSource whose request failed; None: it is none, or must end.
 
     It comes back by itself after the end of a stream, and never again after another status than
-    200. It takes events and nothing else; who takes problems, too, is told them.
+    200. It takes events and nothing else; a client that also accepts problems gets them.
     """
     if request.target.partition("?")[0] != _PATH:
         return None
