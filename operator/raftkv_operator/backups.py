@@ -21,7 +21,7 @@ from raftkv_operator.api import (
 from raftkv_operator.led_cluster import Problem
 from raftkv_operator.objects import JsonObject, seconds_of, time_text
 from raftkv_operator.observed import Observed
-from raftkv_operator.pod_status import is_ready, trouble
+from raftkv_operator.pod_status import how_it_ended, is_ready, trouble
 from raftkv_operator.resources import backup_job
 
 _HOUR = 3600.0
@@ -186,4 +186,4 @@ def _reason(ended: JsonObject, report: JsonObject) -> str:
     reason = ended.get("reason")
     if reason not in (None, "Error", "Completed"):
         text = f"{reason}: {text}" if text else str(reason)
-    return text[-_MESSAGE_MAX:] or f"exited with code {ended.get('exitCode')}"
+    return text[-_MESSAGE_MAX:] or how_it_ended(ended)

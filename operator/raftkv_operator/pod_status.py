@@ -17,6 +17,8 @@ _BOUND_ELSEWHERE = re.compile(r"volume('s)? node affinity", re.IGNORECASE)
 STARTING_SECONDS = 10.0
 # What `trouble` says of a pod that is only on its way.
 _PASSING_TROUBLES = ("ContainerCreating", "PodInitializing")
+# The exit code after a signal is 128 plus its number.
+_SIGNALS = {137: "killed", 143: "asked to stop"}
 
 
 def is_on_its_way(pod: JsonObject) -> bool:
@@ -43,14 +45,24 @@ def trouble(pod: JsonObject) -> str | None:
     for container in _containers(pod):
         waiting = container.get("state", {}).get("waiting")
         if waiting is not None:
+            last = container.get("lastState", {}).get("terminated")
+            if last is not None and waiting.get("reason") == "CrashLoopBackOff":
+                return f"CrashLoopBackOff: {how_it_ended(last)}"
             return _sentence(waiting)
         terminated = container.get("state", {}).get("terminated")
         if terminated is not None:
-            return f"exited with code {terminated.get('exitCode')}"
+            return how_it_ended(terminated)
     condition = _condition(pod, "PodScheduled")
     if condition is not None and condition["status"] == "False":
         return _sentence(condition)
     return None
+
+
+def how_it_ended(terminated: JsonObject) -> str:
+    """The exit code of a container, with its meaning if the program did not choose it."""
+    code = terminated.get("exitCode", 0)
+    cause = "out of memory" if terminated.get("reason") == "OOMKilled" else _SIGNALS.get(code)
+    return f"exited with code {code}" + (f": {cause}" if cause else "")
 
 
 def is_starting(pod: JsonObject) -> bool:

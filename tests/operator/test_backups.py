@@ -189,7 +189,7 @@ def _told(report: dict[str, Any]) -> dict[str, Any]:
     [
         ({"message": "Error: No such option '--to'", "reason": "Error"}, "No such option"),
         ({"reason": "OOMKilled"}, "OOMKilled"),
-        ({}, "exited with code 137"),
+        ({}, "exited with code 137: killed"),
     ],
 )
 async def test_a_pod_without_a_report(world: World, ended: dict[str, str], told: str) -> None:

@@ -85,6 +85,21 @@ def test_lost_with_its_machine_by_what_kubernetes_says(seen: JsonObject, seconds
             "ErrImagePull: no such image",
         ),
         (pod({"state": {"terminated": {"exitCode": 3}}}), "exited with code 3"),
+        (pod({"state": {"terminated": {"exitCode": 137}}}), "exited with code 137: killed"),
+        (pod({"state": {"terminated": {"exitCode": 143}}}), "exited with code 143: asked to stop"),
+        (
+            pod({"state": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}}),
+            "exited with code 137: out of memory",
+        ),
+        (
+            pod(
+                {
+                    "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+                    "lastState": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}},
+                }
+            ),
+            "CrashLoopBackOff: exited with code 137: out of memory",
+        ),
         (
             pod(ready=None, scheduled={**UNSCHEDULED, "message": "no room"}),
             "Unschedulable: no room",

@@ -450,8 +450,8 @@ async def test_container_that_ended_is_not_explained_by_a_probe(world: World) ->
     world.kubernetes.warn(pod, "Unhealthy", "Readiness probe failed")
     world.nodes.silent.add("demo-2")
     await world.step(operator)
-    assert message(world, "Ready") == "waiting for demo-2 (exited with code 137)"
-    assert "(exited with code 137)" in message(world, "Degraded")
+    assert message(world, "Ready") == "waiting for demo-2 (exited with code 137: killed)"
+    assert "(exited with code 137: killed)" in message(world, "Degraded")
 
 
 async def test_no_pod_starts_without_its_settings(world: World) -> None:
