@@ -1,11 +1,15 @@
-"""For all tests: what failed comparisons show, the order of tests for workers, no empty runs."""
+"""For all tests: what failed comparisons show, their order for workers, no empty or hung run."""
 
+import faulthandler
 import os
 
 import pytest
 
 # They compare on behalf of several test modules; pytest shows operands only where it is told to.
 pytest.register_assert_rewrite("tests.kv.against_model", "tests.operator.scenarios")
+
+_STDERR = pytest.StashKey[int]()
+_TEARDOWN_SECONDS = 600
 
 
 @pytest.hookimpl(trylast=True)  # after the choice by markers
@@ -27,6 +31,25 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         ordered += piece + others[:computing]
         del others[:computing]
     items[:] = ordered
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep the real standard error, which is captured during tests."""
+    config.stash[_STDERR] = os.dup(2)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item):
+    """End a worker that hangs in cleaning up, and show where.
+
+    A failure cancels the test's own time limit, and uvloop can wait for ever for sockets that the
+    failed test left open.
+    """
+    faulthandler.dump_traceback_later(_TEARDOWN_SECONDS, exit=True, file=item.config.stash[_STDERR])
+    try:
+        return (yield)
+    finally:
+        faulthandler.cancel_dump_traceback_later()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -8,6 +8,9 @@ alone.
 
 from collections.abc import Collection
 from functools import cached_property
+from pathlib import Path
+
+import msgspec
 
 from tests.e2e import admission
 from tests.e2e.admission import Admission
@@ -20,6 +23,7 @@ from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.report import Row
 
+_BUILD = Path(__file__).parents[2] / "build"
 CLUSTERS_NAMESPACE = "raftkv-e2e"
 CLIENT_NAMESPACE = "raftkv-e2e-client"
 AGENT_NAMESPACE = "raftkv-e2e-agent"
@@ -190,5 +194,11 @@ class Suite:
         """End the load, enter it in the table and judge its history."""
         load = self.client.stop_load()
         self.row.loads.append(load)
-        judge(load)
+        try:
+            judge(load)
+        except E2EError as error:
+            path = _BUILD / f"e2e-{self.row.name}.json"
+            _BUILD.mkdir(exist_ok=True)
+            path.write_bytes(msgspec.json.encode(load.results))
+            raise E2EError(f"{error}\nthe whole history is in {path}") from error
         return load

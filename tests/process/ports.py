@@ -17,6 +17,7 @@ _PORTS = range(15_000, 30_000)
 
 def share(worker: int, workers: int) -> range:
     """The ports of one of ``workers`` workers, counted from 0."""
+    worker %= workers  # one that replaces a crashed worker gets the next number
     length = len(_PORTS) // workers
     return _PORTS[worker * length : (worker + 1) * length]
 

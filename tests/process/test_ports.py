@@ -23,5 +23,9 @@ def test_workers_share_no_port() -> None:
     assert len(set().union(*shares)) == sum(map(len, shares))
 
 
+def test_a_worker_that_replaces_a_crashed_one_has_ports() -> None:
+    assert len(share(3, 3)) == len(share(0, 3))
+
+
 def test_a_round_begins_anywhere_and_leaves_nothing_out() -> None:
     assert sorted(islice(cycle(range(5), 3), 5)) == [0, 1, 2, 3, 4]
