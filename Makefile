@@ -108,7 +108,7 @@ test-operator: $(STAMP) ## the operator killed before and after every action of 
 	$(BIN)/python -m pytest -n auto -m slow tests/operator
 
 chaos: $(STAMP) ## any harm to real nodes for five minutes, all histories judged: CHAOS_SECONDS=300
-	$(BIN)/python -m pytest -m slow tests/process/test_leader_kills.py tests/process/test_crash_loops.py tests/process/test_old_copy.py tests/process/test_overload.py
+	$(BIN)/python -m pytest -m slow tests/process/test_leader_kills.py tests/process/test_crash_loops.py tests/process/test_old_copy.py tests/process/test_overload.py tests/process/test_memory.py
 	$(BIN)/python -m tests.process.chaos --seconds $(CHAOS_SECONDS) --seed $(CHAOS_SEED)
 
 simulate: $(STAMP) ## the long simulation: SEEDS=200 seeds of 60 virtual seconds or more

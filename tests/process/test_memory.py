@@ -37,8 +37,11 @@ LARGE_VALUE = "x" * (MIB // 8)
 
 
 @pytest.mark.parametrize("value_bytes", [1000, 100_000])
+@pytest.mark.parametrize(
+    "kills", [2, pytest.param(10, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
+)
 async def test_a_node_that_served_within_its_memory_comes_back_within_it(
-    tmp_path: Path, value_bytes: int
+    tmp_path: Path, value_bytes: int, kills: int
 ) -> None:
     """Killed under load, with a log of 80 MB and more each time: recovery needs no more."""
     with memory_group("restart") as group:
@@ -47,25 +50,28 @@ async def test_a_node_that_served_within_its_memory_comes_back_within_it(
         node.command = group.command(*node.command)
         group.limit(DOCUMENTED_BYTES)
         async with cluster:
-            for _ in range(2):
-                await write_for_a_while(node, value_bytes, LOG_BYTES)
-                assert node.process is not None
-                node.process.kill()
+            for _ in range(kills):
+                await kill_amid_writes(node, value_bytes)
                 await cluster.wait_exit(node, 10.0)
                 node.start()
                 await cluster.wait_ready()
             assert group.kills == 0
 
 
-async def write_for_a_while(node: NodeProcess, value_bytes: int, size_bytes: int) -> None:
-    """Many clients at once, until so much is in the log; they are at it when this returns."""
-    left = size_bytes // value_bytes
+async def kill_amid_writes(node: NodeProcess, value_bytes: int) -> None:
+    """Many clients write. The one that completes `LOG_BYTES` kills the node under the others."""
+    left = LOG_BYTES // value_bytes
 
     async def write(session: aiohttp.ClientSession, writer: int) -> None:
         nonlocal left
-        while left > 0:
-            left -= BATCH if value_bytes < 10_000 else 1
-            await put(session, node, f"full/{writer}", value_bytes)
+        try:
+            while left > 0:
+                await put(session, node, f"full/{writer}", value_bytes)
+                left -= BATCH if value_bytes < 10_000 else 1
+            node.process.kill()
+        except aiohttp.ClientError:
+            if left > 0:
+                raise
 
     async with recording_session(60.0) as session:
         await asyncio.gather(*(write(session, writer) for writer in range(LARGE_WRITERS * 4)))
