@@ -227,7 +227,10 @@ def _parts(
         await failover.run_all(systems, scratch, settings.kills, settings.terminations, recorder)
 
     async def watched(scratch: Path, recorder: Recorder) -> None:
-        await fan_out.run_all(systems, scratch, (100, 1000), 10.0, recorder)
+        # In rounds, since one stall of a tenth of a second is the p99 of a single run.
+        for _ in range(settings.rounds):
+            await fan_out.run_all(systems, scratch, (100,), 10.0, recorder)
+        await fan_out.run_all(systems, scratch, (1000,), 10.0, recorder)
 
     async def overloaded(scratch: Path, recorder: Recorder) -> None:
         await overload.run_all(systems, scratch, _peaks(measured), recorder)
@@ -249,7 +252,7 @@ def _parts(
         "grpc": (same_clients.PART, 600.0, same),
         "failover": (failover.PART, 600.0, lost),
         "store": (store.PART, 1200.0, stored),
-        "watch": (fan_out.PART, 300.0, watched),
+        "watch": (fan_out.PART, 600.0, watched),
         "overload": (overload.PART, 240.0, overloaded),
         "alone": (alone.PART, 400.0, by_itself),
         "backup": (backups.PART, 1200.0, backed_up),
