@@ -57,9 +57,9 @@ class FrameReader:
             piece = self._piece[at - self._piece_at :]
             if not piece:
                 break  # the file is shorter than it was when it was listed
-            written_bytes = len(piece.rstrip(b"\0"))
-            if written_bytes:
-                end = at + written_bytes
+            # Most of a new segment is zeros, and comparing them is far quicker than stripping.
+            if piece != bytes(len(piece)):
+                end = at + len(piece.rstrip(b"\0"))
             position = find_header(piece, max(0, first - at))
             while position >= 0:
                 frame = yield from self.frame(at + position)
