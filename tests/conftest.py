@@ -9,7 +9,7 @@ import pytest
 pytest.register_assert_rewrite("tests.kv.against_model", "tests.operator.scenarios")
 
 _STDERR = pytest.StashKey[int]()
-_TEARDOWN_SECONDS = 600
+_TEARDOWN_SECONDS = 120
 
 
 @pytest.hookimpl(trylast=True)  # after the choice by markers
@@ -38,18 +38,19 @@ def pytest_configure(config: pytest.Config) -> None:
     config.stash[_STDERR] = os.dup(2)
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item):
-    """End a worker that hangs in cleaning up, and show where.
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item) -> None:
+    """End a worker that hangs in cleaning up after a failure, and show where.
 
     A failure cancels the test's own time limit, and uvloop can wait for ever for sockets that the
     failed test left open.
     """
-    faulthandler.dump_traceback_later(_TEARDOWN_SECONDS, exit=True, file=item.config.stash[_STDERR])
-    try:
-        return (yield)
-    finally:
-        faulthandler.cancel_dump_traceback_later()
+    faulthandler.dump_traceback_later(_TEARDOWN_SECONDS, exit=True, file=node.config.stash[_STDERR])
+
+
+def pytest_runtest_logfinish() -> None:
+    """The cleanup is over."""
+    faulthandler.cancel_dump_traceback_later()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

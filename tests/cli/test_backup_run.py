@@ -292,7 +292,7 @@ def refusing(status: int, code: str, message: str) -> Iterator[tuple[str, list[s
             pass
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Store)
-    Thread(target=server.serve_forever, daemon=True).start()
+    Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     try:
         yield f"http://127.0.0.1:{server.server_port}", asked
     finally:

@@ -16,6 +16,7 @@ from datetime import UTC, datetime, timedelta
 from functools import reduce
 from typing import Any
 
+import msgspec
 from aiohttp import web
 
 from raftkv_operator import names
@@ -85,8 +86,8 @@ class FakeKubernetes:
 
     def listed(self, kind: Kind, namespace: str, selector: str) -> list[JsonObject]:
         """What a list answers: copies."""
-        found = (item for item in self.of(kind.plural) if _matches(item, namespace, selector))
-        return [copy.deepcopy(item) for item in found]
+        found = [item for item in self.of(kind.plural) if _matches(item, namespace, selector)]
+        return msgspec.json.decode(msgspec.json.encode(found))  # far quicker than deepcopy
 
     def put(self, plural: str, item: JsonObject, *, is_spec_changed: bool = True) -> JsonObject:
         """Store ``item`` whatever was there; returns the stored copy."""

@@ -152,6 +152,7 @@ async def test_any_moment_comes_back(tmp_path: Path) -> None:
         assert state == await state_at(client, 0) == await state_at(client, found)
 
 
+@pytest.mark.long
 async def test_a_cluster_that_fails_is_waited_for(tmp_path: Path) -> None:
     """What was seen before is written while nobody answers."""
     archive, report = tmp_path / "archive", tmp_path / "report"

@@ -95,6 +95,7 @@ def idle_clients(nodes: Sequence[NodeProcess], held: ExitStack) -> None:
             held.enter_context(socket.create_connection(("127.0.0.1", node.port), timeout=30))
 
 
+@pytest.mark.long
 async def test_twice_as_many_idle_clients_as_files_are_in_nobodys_way(tmp_path: Path) -> None:
     extra = ("--snapshot-min-bytes", str(MEBIBYTE))
     async with limited_cluster(tmp_path, f"-n {FILES_MAX}", extra=extra) as cluster:
@@ -123,6 +124,7 @@ async def test_twice_as_many_idle_clients_as_files_are_in_nobodys_way(tmp_path: 
             cluster.check_alive(cluster.nodes)
 
 
+@pytest.mark.long
 async def test_idle_encrypted_clients_get_no_node_killed_for_want_of_memory(tmp_path: Path) -> None:
     """Each takes 48 KiB: 2,500 of them would be more than the node may have."""
     authority = Authority(tmp_path / "ca")

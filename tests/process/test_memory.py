@@ -38,7 +38,11 @@ LARGE_VALUE = "x" * (MIB // 8)
 
 @pytest.mark.parametrize("value_bytes", [1000, 100_000])
 @pytest.mark.parametrize(
-    "kills", [2, pytest.param(10, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
+    "kills",
+    [
+        pytest.param(2, marks=pytest.mark.long),
+        pytest.param(10, marks=[pytest.mark.slow, pytest.mark.timeout(900)]),
+    ],
 )
 async def test_a_node_that_served_within_its_memory_comes_back_within_it(
     tmp_path: Path, value_bytes: int, kills: int
@@ -91,6 +95,7 @@ async def put(
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.long
 async def test_a_node_that_is_ended_for_want_of_memory_loses_nothing_and_comes_back(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], role: str
 ) -> None:

@@ -20,6 +20,7 @@ async def recover(
         return answer.status, await answer.text()
 
 
+@pytest.mark.long
 async def test_a_survivor_goes_on_alone(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, aiohttp.ClientSession() as session:
         survivor, *others = cluster.nodes
