@@ -59,7 +59,7 @@ $(VENV)-lowest/.installed: requirements/dev.lock requirements/lowest.lock pyproj
 	$(VENV)-lowest/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
 	@touch $@
 
-test-long: $(STAMP) ## more of what `make test` samples: kills, pauses, cut links, crash points; three minutes
+test-long: $(STAMP) ## more of what `make test` samples: kills, pauses, cut links, crash points; five minutes
 	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -m long tests
 
 .PHONY: test-console screenshots
