@@ -9,8 +9,8 @@ A node must come back within the memory that it served with. So segments are rea
 the entries only the newest are kept, as they are while the node serves. If the state machine is
 farther behind, `read_entries` reads the others once more, for it to apply them.
 
-The algorithm is numbered in docs/file-formats.md; the numbers here refer to it. Every disk
-operation is a crash point in tests: running it again gives the same result.
+docs/file-formats.md describes the algorithm. Every disk operation is a crash point in tests:
+running it again gives the same result.
 """
 
 from bisect import bisect_right
@@ -203,7 +203,7 @@ def _list(path: str) -> DiskTask[list[tuple[str, int]]]:
 
 
 def _order_segments(names: list[tuple[str, int]]) -> list[SegmentFile]:
-    """The segments by number, without gaps, all sealed but the last (step 4)."""
+    """The segments by number, without gaps, all sealed but the last."""
     segments: dict[int, SegmentFile] = {}
     for name, size_bytes in names:
         if name.endswith(TEMPORARY_SUFFIX):
@@ -240,7 +240,7 @@ def _check_snapshot_names(names: list[tuple[str, int]]) -> None:
 def _find_snapshot(
     ref: SnapshotRef | None, names: list[tuple[str, int]], identity: Identity
 ) -> DiskTask[SnapshotInfo | None]:
-    """The file that the log stands on; it must be there and be what the log says (step 8)."""
+    """The file that the log stands on; it must be there and be what the log says."""
     if ref is None:
         return None
     path = f"{SNAPSHOTS}/{ref.name}"
@@ -259,7 +259,7 @@ def _find_snapshot(
 
 
 class _Replay:
-    """What the frames read so far add up to; segments are to be read in order (step 5)."""
+    """What the frames read so far add up to; segments are to be read in order."""
 
     def __init__(
         self,
@@ -473,7 +473,7 @@ class _Replay:
             self._settled(settled)
 
     def finish(self, segments: Sequence[SegmentFile]) -> DiskTask[None]:
-        """Judge the end of the log (steps 6 and 7)."""
+        """Tell a torn end of the log from damage, and check that nothing is missing."""
         if self.frames is None:
             if self._identity.cluster_id is not None:
                 raise CorruptionError(WAL, "the identity names a cluster, but the log is missing")
@@ -521,7 +521,7 @@ def _remove(directory: str, names: list[str]) -> DiskTask[None]:
 
 
 def _make_durable(segments: Sequence[SegmentFile], replay: _Replay) -> DiskTask[ActiveSegment]:
-    """Write the last segment's valid frames anew, and finish an interrupted roll (step 10)."""
+    """Write the last segment's valid frames anew, and finish an interrupted roll."""
     last = segments[-1]
     assert replay.frames is not None
     handle = yield from rewrite_file(
