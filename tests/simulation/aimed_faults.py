@@ -147,31 +147,45 @@ class AimedFaults:
     def sleep_alone(self, leader: Machine) -> None:
         """A leader sleeps, and wakes up where nobody can tell it what it missed.
 
-        That is once a client was told of a write that it does not know, or after a while.
+        That is once a client was told of a write that it does not know, or after a while. Where
+        the others can elect without two, a follower may sleep with it: the two still agree.
         """
         process = leader.process
         if process is None or process.is_paused:
             return
         self.reached["leader that slept alone"] += 1
-        self._cluster.pause(leader, SLEEP_SECONDS_MAX + 1.0)
-        self._network.isolate(leader, SLEEP_SECONDS_MAX + self._random.uniform(0.1, 1.0))
-        self._look(leader, process, self._world.now + SLEEP_SECONDS_MAX)
+        sleepers = {leader: process}
+        voters = process.node.core.raft.conf_state.voters
+        followers = [
+            machine
+            for machine in self._cluster.machines
+            if machine is not leader and machine.is_started and machine.member_id in voters
+        ]
+        if followers and len(voters) - 2 >= majority(len(voters)) and self._random.random() < 0.7:
+            self.reached["follower that slept with its leader"] += 1
+            follower = self._random.choice(followers)
+            sleepers[follower] = follower.process
+        for machine in sleepers:
+            self._cluster.pause(machine, SLEEP_SECONDS_MAX + 1.0)
+        side = {machine.member_id for machine in sleepers}
+        self._network.split(side, SLEEP_SECONDS_MAX + self._random.uniform(0.1, 1.0))
+        self._look(sleepers, self._world.now + SLEEP_SECONDS_MAX)
 
-    def _look(self, machine: Machine, process: Process, until: float) -> None:
-        if machine.process is not process or not process.is_paused:
+    def _look(self, sleepers: dict[Machine, Process], until: float) -> None:
+        if any(m.process is not each or not each.is_paused for m, each in sleepers.items()):
             return
-        core = process.node.core
-        assert core is not None
-        has_missed = self._oracle.acknowledged > core.store.revision
+        known = max(each.node.core.store.revision for each in sleepers.values())
+        has_missed = self._oracle.acknowledged > known
         if not has_missed and self._world.now < until:
-            self._world.after(LOOK_SECONDS, lambda: self._look(machine, process, until))
+            self._world.after(LOOK_SECONDS, lambda: self._look(sleepers, until))
             return
         self.reached["leader that slept through a write"] += has_missed
-        self._cluster.resume(machine)
-        self._read_there(machine, process)
+        for machine, process in sleepers.items():
+            self._cluster.resume(machine)
+            self._read_there(machine, process)
 
     def _read_there(self, machine: Machine, process: Process) -> None:
-        """A client reaches the leader just as it wakes up, and wants to know how things are."""
+        """A client reaches the node just as it wakes up, and wants to know how things are."""
         oracle, query = self._oracle, Range()
         least = oracle.acknowledged
 

@@ -10,8 +10,8 @@ A failure names the invariant that it broke. The first five are those of the pap
 - linearizability: what clients saw is linearizable, and every answer is the model's (`oracle`).
 - durability: what a node called durable is there when it comes back.
 - at most once: a request is done once, and never if it was refused (`oracle`).
-- membership: a log holds at most one configuration that is not known to be committed, and the
-  members are what the answers said (`administrator`).
+- membership: a log holds at most one configuration that is not known to be committed, a joint
+  one needs both majorities, and the members are what the answers said (`administrator`).
 - rising terms: a node's term never goes back.
 - watch order: watchers see each change of their range once and in order, on any node (`followers`).
 - equal stores: the hashes of all replicas agree, and each store is the model's (`oracle`).
@@ -73,6 +73,7 @@ class Invariants:
         self._payload_last: dict[NodeId, tuple[Index, Term]] = {}
         self._led: dict[NodeId, tuple[Term, Index]] = {}  # a leader's term and last index
         self._config_seen: dict[NodeId, tuple[Process, Index]] = {}
+        self._config_holders: dict[Index, set[NodeId]] = {}
         self._last_ids: dict[NodeId, tuple[Term, Index]] = {}
         self._leaders: dict[Term, NodeId] = {}  # for election safety
         self._votes: dict[tuple[NodeId, Term], NodeId] = {}  # one vote a term
@@ -342,15 +343,25 @@ class Invariants:
         if of_process is process and index < before:
             self.reached["configuration rolled back"] += 1
         self._config_seen[raft.id] = (process, index)
+        self._config_holders.setdefault(index, set()).add(raft.id)
         held = [(index, conf)]
         # By name: another entry may be committed at this index, and this one is to go.
         while index >= raft.first_index and self._committed.get(index) != raft.term_of(index):
             index, conf = raft.log.conf_at(index - 1)
             held.append((index, conf))
         self.configurations[raft.id] = held
+        if conf.is_joint and index > self.committed_config_index:
+            self._check_both_majorities(index, conf)
         self.committed_config_index = max(self.committed_config_index, index)
         if len(held) > 2:
             raise InvariantError(f"membership: {raft.id:x} holds {len(held) - 1} uncommitted ones")
+
+    def _check_both_majorities(self, index: Index, conf: ConfState) -> None:
+        """A joint configuration was committed: most old and most new voters have held it."""
+        holders = self._config_holders[index]
+        for voters in (conf.voters, conf.voters_outgoing):
+            if 2 * len(holders.intersection(voters)) <= len(voters):
+                raise InvariantError(f"membership: entry {index} is committed without a majority")
 
     def _check_applied(self, index: Index, chain_hash: bytes) -> None:
         if self._applied.setdefault(index, chain_hash) != chain_hash:

@@ -43,6 +43,7 @@ RARE: Final = frozenset(
         "leader cut off with an old entry on a majority",
         "leader cut off with its first entry",
         "leader that slept alone",
+        "follower that slept with its leader",
         "leader that slept through a write",
         "partition: bridge",
         "partition: deaf",
