@@ -107,6 +107,34 @@ def test_a_follower_that_is_far_behind_is_sent_a_snapshot() -> None:
     put(script, follower, 10, [])
 
 
+def wait_for_ticks(script: Script, seconds: float = 0.1) -> None:
+    script.world.run_until(script.world.now + seconds)
+
+
+def test_what_is_written_while_a_follower_installs_takes_no_second_snapshot() -> None:
+    script = Script(2, 3, NEVER)
+    leader, follower = leave_behind(script, writes=100)
+    machines = script.cluster.machines
+    script.only_links(machines)
+    script.until(lambda: snapshots_of(follower).is_installing, "the installation")
+    script.cluster.hang_disk(follower)
+    put(script, leader, 30, [])  # three times what the log usually keeps
+    wait_for_ticks(script)
+    script.cluster.free_disk(follower)
+    script.until(lambda: converged(script, machines), "all to be alike")
+    assert snapshots_of(follower).installed_count == 1
+    script.until(lambda: script.raft(leader).log.data_bytes < 23_000, "the usual log")
+
+
+def test_the_log_for_a_follower_that_is_gone_is_bounded_in_size_and_time() -> None:
+    script = Script(2, 3, NEVER)
+    leader, _ = leave_behind(script, writes=100)
+    wait_for_ticks(script)
+    assert 60_000 < script.raft(leader).log.data_bytes < 90_000
+    wait_for_ticks(script, 4.0)
+    assert script.raft(leader).log.data_bytes < 23_000
+
+
 def test_a_snapshot_of_another_format_is_refused_when_it_is_offered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

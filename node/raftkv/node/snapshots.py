@@ -44,7 +44,7 @@ from raftkv.node.messages import (
 from raftkv.node.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshot_transfer import Incoming, Outgoing
-from raftkv.raft import EntryId, InstallSnapshot, NodeId, Rng, Role, SnapshotWanted, Write
+from raftkv.raft import EntryId, InstallSnapshot, NodeId, RawNode, Rng, Role, SnapshotWanted, Write
 from raftkv.storage.disk import Handle, Lane
 from raftkv.storage.errors import CorruptionError
 from raftkv.storage.snapshots import (
@@ -70,8 +70,11 @@ _GROWTH_DIVISOR: Final = 2
 RETRY_SECONDS: Final = 30.0
 # Before a follower that refused a snapshot is offered one again.
 REFUSED_SECONDS: Final = 5.0
-# So much longer may the log in memory be while a snapshot is on its way to a follower.
-IN_TRANSFER_FACTOR: Final = 4
+# The log in memory may be this many times longer while a follower catches up. That lasts from
+# before its snapshot is made until after it is installed: with a gap, it would need the next one.
+CATCH_UP_FACTOR: Final = 4
+# A follower that is silent for this many election timeouts is not catching up.
+_SILENT_TIMEOUTS: Final = 10
 
 
 class Snapshots:
@@ -126,8 +129,7 @@ class Snapshots:
     def tick(self, core: Core) -> None:
         """Make a snapshot if the log has grown enough, and end transfers that hang."""
         now = self._clock()
-        # A follower that is being sent a snapshot needs what comes after it.
-        factor = IN_TRANSFER_FACTOR if self.sending else 1
+        factor = CATCH_UP_FACTOR if _is_any_catching_up(core.raft) else 1
         core.raft.trim(self._settings.log_bytes_max * factor)
         grown_bytes = core.wal.bytes_since_snapshot
         newest_bytes = 0 if self.newest is None else self.newest.size_bytes
@@ -447,6 +449,15 @@ class Snapshots:
             ),
             recorded,
         )
+
+
+def _is_any_catching_up(raft: RawNode) -> bool:
+    """Whether this node leads a live follower that it could not send all committed entries yet."""
+    silent_ticks_max = _SILENT_TIMEOUTS * raft.config.election_ticks
+    return any(
+        peer != raft.id and each.next <= raft.commit_index and each.is_heard(silent_ticks_max)
+        for peer, each in raft.progress.items()
+    )
 
 
 def _taken(info: SnapshotInfo) -> SnapshotTaken:
