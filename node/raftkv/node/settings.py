@@ -1,9 +1,12 @@
 """The knobs that a node's logic depends on; where they come from is the server's business."""
 
 from dataclasses import dataclass
+from typing import Final
 
 from raftkv.raft import Config
 from raftkv.raft.messages import Member, NodeId
+
+LOG_BYTES_MAX: Final = 32 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +62,7 @@ class NodeSettings:
 
     # How much of the log stays in memory for followers that are a little behind, beyond what is
     # not applied yet. A follower that is farther behind gets a snapshot.
-    log_bytes_max: int = 32 << 20
+    log_bytes_max: int = LOG_BYTES_MAX
     # Free for the log beside a snapshot that is made or received.
     snapshot_keep_free_bytes: int = 128 << 20
 

@@ -1,4 +1,4 @@
-"""How many connections a node takes, by what the system lets its process have.
+"""How many connections a node takes and how much log it keeps, by what its process may have.
 
 Each connection is an open file. Clients may take most of those that the process may open, never
 all: without one to spare, the node could begin no segment of its log, make no snapshot and reach no
@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from raftkv.node.settings import LOG_BYTES_MAX
 from raftkv.storage.disk import DiskError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -31,6 +32,10 @@ _BESIDE_MIN: Final = 8
 _MEMORY_PART: Final = 2
 _PLAIN_BYTES: Final = 16 << 10
 _ENCRYPTED_BYTES: Final = 64 << 10
+# The log takes a sixteenth of what a busy process leaves: it grows fourfold for a slow follower.
+_PROCESS_BYTES: Final = 64 << 20
+_LOG_PART: Final = 16
+_LOG_BYTES_MIN: Final = 4 << 20  # what can be on its way to a follower
 _WAIT_SECONDS: Final = 0.05
 _TELL_AGAIN_SECONDS: Final = 30.0
 
@@ -80,6 +85,11 @@ def client_connections_max(open_files: int, memory: int, *, is_encrypted: bool) 
 def other_connections_max(open_files: int) -> int:
     """How many connections each other HTTP listener takes."""
     return min(CONNECTIONS_MAX, max(open_files // _BESIDE_PART, _BESIDE_MIN))
+
+
+def log_bytes_max(memory: int) -> int:
+    """How much of the applied log stays in memory, for followers that are behind."""
+    return min(LOG_BYTES_MAX, max(_LOG_BYTES_MIN, (memory - _PROCESS_BYTES) // _LOG_PART))
 
 
 class DescriptorWait:

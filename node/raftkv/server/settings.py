@@ -14,6 +14,7 @@ from typing import Final
 from raftkv.node.settings import NodeSettings
 from raftkv.quantities import parse_bytes, parse_seconds
 from raftkv.server.addresses import Address, parse_address
+from raftkv.server.capacity import log_bytes_max, memory_bytes
 from raftkv.server.http.settings import HttpSettings
 from raftkv.server.peer_list import PeerList, is_named, parse_bare, parse_named
 from raftkv.server.tls import TlsFiles
@@ -176,7 +177,7 @@ class ServerSettings:
         }
 
     def node_settings(self, version: str) -> NodeSettings:
-        """The node class's share. Looks at the volume under ``data``; raises OSError."""
+        """The node class's share. Looks at the memory and the volume; raises OSError."""
         tick_ms = self.heartbeat_ms / _TICKS_PER_HEARTBEAT
         election_ticks = round(self.election_ms / tick_ms)
         return NodeSettings(
@@ -193,6 +194,7 @@ class ServerSettings:
             ),
             history_keep_ms=self.history_keep_ms,
             snapshot_bytes_min=self.snapshot_bytes_min,
+            log_bytes_max=log_bytes_max(memory_bytes()),
         )
 
     def http_settings(self) -> HttpSettings:
