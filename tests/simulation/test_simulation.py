@@ -60,7 +60,7 @@ FOUND_BY = {
     "forwarded_write_sent_again": 3,
     "last_change_of_users_wins": 3,
     "late_append_truncates": 3,
-    "learner_counts_in_the_quorum": 39,
+    "learner_counts_in_the_quorum": 53,
     "lease_ends_early_after_an_election": 55,
     "lock_outlives_its_lease": 1,
     "log_time_runs_ahead": 1,
