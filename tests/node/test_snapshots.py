@@ -126,6 +126,16 @@ def test_what_is_written_while_a_follower_installs_takes_no_second_snapshot() ->
     script.until(lambda: script.raft(leader).log.data_bytes < 23_000, "the usual log")
 
 
+def test_a_follower_that_is_away_for_long_needs_no_snapshot_while_the_longer_log_suffices() -> None:
+    script = Script(2, 3, NEVER)
+    wait_for_ticks(script, 1.0)
+    _, follower = leave_behind(script, writes=30)
+    wait_for_ticks(script, 10.0)
+    script.only_links(script.cluster.machines)
+    script.until(lambda: converged(script, script.cluster.machines), "all to be alike")
+    assert snapshots_of(follower).installed_count == 0
+
+
 def test_the_log_for_a_follower_that_is_gone_is_bounded_in_size_and_time() -> None:
     script = Script(2, 3, NEVER)
     leader, _ = leave_behind(script, writes=100)

@@ -232,7 +232,7 @@ def test_loopback(host: str, is_loopback: bool) -> None:
     assert Address(host, 1).is_loopback is is_loopback
 
 
-@pytest.mark.parametrize(("memory_mib", "log_mib"), [(64, 4), (128, 4), (512, 28), (65536, 32)])
+@pytest.mark.parametrize(("memory_mib", "log_mib"), [(64, 4), (128, 4), (256, 12), (65536, 24)])
 def test_a_node_with_little_memory_keeps_less_log(monkeypatch, memory_mib, log_mib):
     monkeypatch.setattr("raftkv.server.settings.memory_bytes", lambda: memory_mib << 20)
     assert settings().node_settings("1").log_bytes_max == log_mib << 20

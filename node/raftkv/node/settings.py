@@ -6,7 +6,7 @@ from typing import Final
 from raftkv.raft import Config
 from raftkv.raft.messages import Member, NodeId
 
-LOG_BYTES_MAX: Final = 32 << 20
+LOG_BYTES_MAX: Final = 24 << 20
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,7 +73,7 @@ REFUSED_SECONDS: Final = 5.0
 # The log in memory may be this many times longer while a follower catches up. That lasts from
 # before its snapshot is made until after it is installed: with a gap, it would need the next one.
 CATCH_UP_FACTOR: Final = 4
-# A follower that is silent for this many election timeouts is not catching up.
+# A follower that needs a snapshot and is silent for this many election timeouts is not waited for.
 _SILENT_TIMEOUTS: Final = 10
 
 
@@ -452,11 +452,12 @@ class Snapshots:
 
 
 def _is_any_catching_up(raft: RawNode) -> bool:
-    """Whether this node leads a live follower that it could not send all committed entries yet."""
+    """Whether this node leads a follower that is behind, and that a longer log can help."""
     silent_ticks_max = _SILENT_TIMEOUTS * raft.config.election_ticks
     return any(
-        peer != raft.id and each.next <= raft.commit_index and each.is_heard(silent_ticks_max)
+        each.match + 1 >= raft.first_index or each.is_heard(silent_ticks_max)
         for peer, each in raft.progress.items()
+        if peer != raft.id and each.next <= raft.commit_index
     )
 
 
