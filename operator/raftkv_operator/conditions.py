@@ -22,7 +22,7 @@ from raftkv_operator.formation import (
 )
 from raftkv_operator.healing import REPLACE_MEMBER
 from raftkv_operator.led_cluster import Problem
-from raftkv_operator.membership import Membership
+from raftkv_operator.member_status import Membership
 from raftkv_operator.observed import Observed
 from raftkv_operator.plan import Plan
 

@@ -29,7 +29,7 @@ from raftkv_operator.conditions import Judgement, judge_all
 from raftkv_operator.encryption import DECRYPT, ENCRYPT, ROTATE_AUTHORITY, plain_clients
 from raftkv_operator.healing import recent_replacements
 from raftkv_operator.led_cluster import Problem
-from raftkv_operator.membership import Membership, assess_membership
+from raftkv_operator.member_status import Membership, assess_membership
 from raftkv_operator.observed import Observed
 from raftkv_operator.plan import Plan
 from raftkv_operator.recovery import recovery_status

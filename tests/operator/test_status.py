@@ -19,7 +19,7 @@ from raftkv_operator.api import (
     to_json,
 )
 from raftkv_operator.led_cluster import Problem
-from raftkv_operator.membership import lag_bucket
+from raftkv_operator.member_status import lag_bucket
 from raftkv_operator.objects import JsonObject
 from raftkv_operator.observed import Observed, PodView
 from raftkv_operator.status import build_status, events_between, invalid_status
