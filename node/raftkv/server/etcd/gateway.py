@@ -89,7 +89,7 @@ class _Answers(Call):
     __slots__ = ("_certified", "status", "told")
 
     def __init__(self, head: Head[Method], certified: str | None) -> None:
-        self._prepare(head)
+        super().__init__(head)
         self._certified = certified
         self.told: asyncio.Queue[bytes | None] = asyncio.Queue()  # None: it is over
         self.status: tuple[int, str] = (Code.OK, "")
@@ -98,11 +98,6 @@ class _Answers(Call):
     @override
     def certified(self) -> str | None:
         return self._certified
-
-    @override
-    def answer(self, message: bytes) -> None:
-        self.send(message)
-        self.end()
 
     @override
     def send(self, message: bytes) -> None:
@@ -120,10 +115,6 @@ class _Answers(Call):
     @override
     def reset(self) -> None:
         self.end(Code.UNAVAILABLE, "the client reads too slowly")
-
-    @override
-    def observe(self, code: int) -> None:
-        """The request is counted as one of HTTP."""
 
 
 class Gateway:

@@ -13,8 +13,8 @@ from raftkv.server.etcd.queues import Queues
 from raftkv.server.etcd.service import EtcdService
 from raftkv.server.etcd.users import Accounts
 from raftkv.server.etcd.watch import Watches
-from raftkv.server.grpc.call import Call, Code, Method
-from raftkv.server.grpc.connection import GrpcServer
+from raftkv.server.grpc.call import Code, Method
+from raftkv.server.grpc.connection import GrpcCall, GrpcServer
 from raftkv.server.metrics import Metrics
 from raftkv.server.service import Service
 
@@ -41,7 +41,7 @@ def create_grpc_server(
 ) -> GrpcServer:
     """Serves the connections of one listener that speak gRPC."""
 
-    def observe(call: Call, code: int) -> None:
+    def observe(call: GrpcCall, code: int) -> None:
         method = call.head.method
         if method is not None and method.is_stream:
             return

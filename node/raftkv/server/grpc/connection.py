@@ -1,10 +1,10 @@
-"""One client's connection: what each frame of HTTP/2 does, and flow control.
+"""One client's connection and its streams: what each frame of HTTP/2 does, and flow control.
 
 What is answered in one turn of the event loop leaves in one write.
 
 What a client may make the node hold is bounded: calls, headers, parts of messages and answers that
 it does not take. A client that violates HTTP/2 loses the call or, where both sides would no longer
-agree on the state, the connection. Source: RFC 9113.
+agree on the state, the connection. Sources: RFC 9113, gRPC's PROTOCOL-HTTP2.
 """
 
 import asyncio
@@ -16,11 +16,13 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from time import perf_counter
 from typing import Final, cast
+from urllib.parse import quote
 
 from raftkv.server.driver import Turns
-from raftkv.server.grpc.call import Call, Code, Method
+from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Call, Code, Method
 from raftkv.server.grpc.frames import (
     ACK,
+    END,
     END_HEADERS,
     END_STREAM,
     FIRST_WINDOW,
@@ -36,7 +38,7 @@ from raftkv.server.grpc.frames import (
     Setting,
     frame,
 )
-from raftkv.server.grpc.head import CompressionError, Heads, MalformedError
+from raftkv.server.grpc.head import CompressionError, Head, Heads, MalformedError, literal
 from raftkv.server.http.connection import common_name, is_plain, keep_alive, limit_unread
 from raftkv.server.http.settings import HttpSettings
 
@@ -50,6 +52,8 @@ _LOG: Final = logging.getLogger(__name__)
 # Calls at once on a connection. A watcher is one, and clients wait silently for a free place.
 CALLS_MAX: Final = 1000
 _WINDOW: Final = 4 << 20  # of the connection
+# Messages that are on their way at once, beyond what fits into the first window of each call.
+_MESSAGES_BYTES_MAX: Final = 32 << 20
 _CONTINUATIONS_MAX: Final = 16
 # Ended calls of which something may still be on its way.
 _REMEMBERED_MAX: Final = 100
@@ -60,6 +64,252 @@ _SWEEP_SECONDS: Final = 1.0
 _PONG_SECONDS: Final = 0.1
 
 _SETTING: Final = struct.Struct(">HL")
+_PREFIX: Final = struct.Struct(">BL")  # of a message: whether it is compressed, length
+_PREFIX_BYTES: Final = 5
+
+_STATUS_200: Final = b"\x88"  # from HPACK's static table
+_HEADERS: Final = _STATUS_200 + literal(b"content-type", b"application/grpc")
+_TRAILERS_OK: Final = literal(b"grpc-status", b"0")
+_NO_GRPC: Final = b"this node speaks gRPC by HTTP/2; for all else use HTTP/1.1\n"
+# The frames of a small answer. Of the first and the last: all before the number of the call.
+_OF_HEADERS: Final = frame(Kind.HEADERS, END_HEADERS, 0, _HEADERS)[:5]
+_OF_TRAILERS: Final = frame(Kind.HEADERS, END, 0, _TRAILERS_OK)[:5]
+_DATA: Final = struct.Struct(">LxLxL")  # length and type (0), the call, the message's `_PREFIX`
+
+
+def _trailers(code: int, text: str) -> bytes:
+    if code == Code.OK:
+        return _TRAILERS_OK
+    status = literal(b"grpc-status", b"%d" % code)
+    # Percent-encoded: visible ASCII stays as it is.
+    told = quote(text[:1024], safe=" !\"#$&'()*+,/:;<=>?@[\\]^`{|}")
+    return status + literal(b"grpc-message", told.encode("ascii"))
+
+
+class GrpcCall(Call):
+    """One stream of a connection: makes messages of its frames, and frames of the answer."""
+
+    __slots__ = (
+        "_is_begun", "_missing", "_part_since", "_received", "connection", "is_half_closed", "part",
+        "receive_window", "send_window", "started_at", "stream", "unsent",
+    )  # fmt: skip
+
+    def __init__(self, connection: "GrpcConnection", stream: int, head: Head[Method]) -> None:
+        super().__init__(head)
+        self.connection = connection
+        self.stream = stream
+        self.send_window = connection.first_send_window
+        self.started_at = perf_counter()
+        self.is_half_closed = False  # nothing more comes from the client
+        self.part = bytearray()  # of messages, not taken yet
+        self.receive_window = FIRST_WINDOW
+        self.unsent: deque[tuple[Kind, int, memoryview]] = deque()
+        self._missing = 0  # of the message under way, counted in `GrpcConnection.promised_bytes`
+        self._received = 0
+        self._part_since = 0.0
+        self._is_begun = False  # headers were sent
+
+    @property
+    def seconds(self) -> float:
+        """How long it has been under way."""
+        return perf_counter() - self.started_at
+
+    # ---- `Call` -----------------------------------------------------------------------------
+
+    @property
+    @override
+    def certified(self) -> str | None:
+        return self.connection.certified
+
+    @override
+    def answer(self, message: bytes) -> None:
+        connection, stream, size = self.connection, self.stream, len(message)
+        length = size + _PREFIX_BYTES
+        if self.is_over or self._is_begun or not connection.may_send(self, length):
+            super().answer(message)
+            return
+        # As `send` and `end` would do it, which takes several times as long.
+        self.is_over = True
+        number, data = stream.to_bytes(4), _DATA.pack(length << 8, stream, size)
+        parts = _OF_HEADERS, number, _HEADERS, data, message, _OF_TRAILERS, number, _TRAILERS_OK
+        connection.write(b"".join(parts))
+        connection.forget(self)
+        connection.server.observe(self, Code.OK)
+
+    @override
+    def send(self, message: bytes) -> None:
+        if self.is_over:
+            return
+        connection, size = self.connection, len(message)
+        if not self._is_begun:
+            self._is_begun = True
+            connection.write(frame(Kind.HEADERS, END_HEADERS, self.stream, _HEADERS))
+        data = _PREFIX.pack(0, size) + message
+        if not self.unsent and connection.may_send(self, len(data)):
+            connection.write(frame(Kind.DATA, 0, self.stream, data))
+            return
+        self.unsent.append((Kind.DATA, 0, memoryview(data)))
+        self.unsent_bytes += len(data)
+        connection.send_later(self)
+
+    @override
+    def end(self, code: int = Code.OK, text: str = "") -> None:
+        if self.is_over:
+            return
+        self.is_over = True
+        trailers = _trailers(code, text)
+        if not self._is_begun:
+            trailers = _HEADERS + trailers
+        if self.unsent:
+            self.unsent.append((Kind.HEADERS, END, memoryview(trailers)))
+        else:
+            self.connection.write(frame(Kind.HEADERS, END, self.stream, trailers))
+            self.connection.forget(self)
+        self.connection.server.observe(self, code)
+
+    @override
+    def reset(self) -> None:
+        self.connection.reset(self.stream, ErrorCode.INTERNAL_ERROR)
+
+    @override
+    def cancelled(self) -> None:
+        was_over = self.is_over
+        self.unsent.clear()
+        super().cancelled()
+        if not was_over:
+            self.connection.server.observe(self, Code.CANCELLED)
+
+    # ---- what comes -------------------------------------------------------------------------
+
+    def received(self, data: bytes, *, is_last: bool) -> None:
+        """Take the next bytes of the body."""
+        self._received += len(data)
+        self.is_half_closed = is_last
+        expected = self.head.body_bytes
+        if expected is not None and (
+            self._received > expected or (is_last and self._received < expected)
+        ):
+            raise BrokenError(ErrorCode.PROTOCOL_ERROR, "the body has another length", self.stream)
+        if self.is_over:
+            return
+        method = self.head.method
+        if self.head.status != 200 or method is None:
+            if is_last:
+                self._refuse()
+            return
+        if not method.is_stream and is_last and not self.part and _is_message(data):
+            method.take(self, data[_PREFIX_BYTES:])  # nearly all calls
+            return
+        if not self.part:
+            self._part_since = perf_counter()
+        self.part += data
+        self._take_messages(method)
+        if is_last and not self.is_over:
+            self._ended(method)
+
+    def _take_messages(self, method: Method) -> None:
+        part = self.part
+        while len(part) >= _PREFIX_BYTES and not self.is_over:
+            is_compressed, size = _PREFIX.unpack_from(part)
+            if is_compressed:
+                self._give_up(Code.UNIMPLEMENTED, "grpc: no compression is supported")
+                return
+            if size > MESSAGE_BYTES_MAX:
+                limits = f"({size} vs. {MESSAGE_BYTES_MAX})"
+                text = f"grpc: received message larger than max {limits}"
+                self._give_up(Code.RESOURCE_EXHAUSTED, text)
+                return
+            end = _PREFIX_BYTES + size
+            if len(part) < end:
+                self._wait_for(end - len(part))
+                return
+            self._promise(0)
+            if not method.is_stream:
+                if self.is_half_closed and len(part) == end:
+                    message = bytes(part[_PREFIX_BYTES:])
+                    self.part = bytearray()
+                    method.take(self, message)
+                elif len(part) > end:
+                    self._give_up(Code.INTERNAL, "grpc: more than one message for a single answer")
+                return
+            message = bytes(part[_PREFIX_BYTES:end])
+            del part[:end]
+            method.take(self, message)
+        self._wait_for(0)
+
+    def _ended(self, method: Method) -> None:
+        if self.part:
+            self._give_up(Code.INTERNAL, "grpc: the last message is not complete")
+        elif method.is_stream:
+            self.end()
+        elif self._received == 0:
+            self._give_up(Code.INTERNAL, "grpc: there is no message")
+
+    def _wait_for(self, missing: int) -> None:
+        """Let the client send so much, and a window beyond it."""
+        if self.is_half_closed or self.is_over:
+            return
+        if missing > self.receive_window:
+            if not self._promise(missing):
+                self._give_up(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+                return
+            self._grant(missing)
+        elif self.receive_window < FIRST_WINDOW // 2:
+            self._grant(FIRST_WINDOW)
+
+    def _grant(self, window: int) -> None:
+        more = window - self.receive_window
+        self.receive_window = window
+        payload = NUMBER.pack(more)
+        self.connection.write(frame(Kind.WINDOW_UPDATE, 0, self.stream, payload))
+
+    def _promise(self, size: int) -> bool:
+        """Whether there is room for so much more than the first window; it is kept for the call."""
+        connection = self.connection
+        others = connection.promised_bytes - self._missing
+        if size and others + size > _MESSAGES_BYTES_MAX:
+            return False
+        connection.promised_bytes = others + size
+        self._missing = size
+        return True
+
+    def _refuse(self) -> None:
+        status = self.head.status
+        if status == 200:
+            self.end(Code.UNIMPLEMENTED, f"unknown method {self.head.path}")
+            return
+        self.is_over = True
+        headers = literal(b":status", b"%d" % status) + literal(b"content-type", b"text/plain")
+        self.connection.write(frame(Kind.HEADERS, END_HEADERS, self.stream, headers))
+        self.unsent.append((Kind.DATA, END_STREAM, memoryview(_NO_GRPC)))
+        self.connection.send_later(self)
+
+    def _give_up(self, code: Code, text: str) -> None:
+        """End the call whatever else comes of it."""
+        self.part = bytearray()
+        self.end(code, text)
+
+    def close(self) -> None:
+        """It is over and forgotten."""
+        if self._missing:
+            self._promise(0)
+        if self.part:
+            self.part = bytearray()
+
+    def is_late(self, since: float) -> bool:
+        """Whether a message began before ``since`` and is not complete."""
+        if self.is_half_closed or self.is_over:
+            return False
+        method = self.head.method
+        if method is not None and method.is_stream:
+            return bool(self.part) and self._part_since < since
+        return self.started_at < since
+
+
+def _is_message(data: bytes) -> bool:
+    """Whether this is one whole message."""
+    size = len(data) - _PREFIX_BYTES
+    return 0 <= size <= MESSAGE_BYTES_MAX and _PREFIX.unpack_from(data) == (0, size)
 
 
 class GrpcConnection(asyncio.Protocol):
@@ -74,7 +324,7 @@ class GrpcConnection(asyncio.Protocol):
         self._heads = Heads(server.methods)
         self._arrived = b""  # since the last turn
         self._buffer = b""  # the beginning of a frame
-        self._calls: dict[int, Call] = {}
+        self._calls: dict[int, GrpcCall] = {}
         self._last_stream = 0
         self._ended: deque[int] = deque(maxlen=_REMEMBERED_MAX)
         self._abandoned: deque[int] = deque(maxlen=_REMEMBERED_MAX)  # by this side
@@ -84,7 +334,7 @@ class GrpcConnection(asyncio.Protocol):
         self._send_window = FIRST_WINDOW
         self._frame_bytes_max = FRAME_BYTES_MAX
         self._receive_window = _WINDOW
-        self._waiting: dict[Call, None] = {}  # with something unsent, the next one first
+        self._waiting: dict[GrpcCall, None] = {}  # with something unsent, the next one first
         self._out: list[bytes] = []  # of this turn
         self._out_bytes = 0
         self._is_flush_due = False  # at its end
@@ -288,7 +538,7 @@ class GrpcConnection(asyncio.Protocol):
             payload = _unpadded(payload)
         self._give(call, payload, is_last=bool(flags & END_STREAM))
 
-    def _give(self, call: Call, data: bytes, *, is_last: bool) -> None:
+    def _give(self, call: GrpcCall, data: bytes, *, is_last: bool) -> None:
         try:
             call.received(data, is_last=is_last)
         except BrokenError:
@@ -343,12 +593,12 @@ class GrpcConnection(asyncio.Protocol):
             raise BrokenError(ErrorCode.PROTOCOL_ERROR, str(error), stream) from error
         if self._is_closing or len(self._calls) >= CALLS_MAX:
             raise BrokenError(ErrorCode.REFUSED_STREAM, "no call can be taken now", stream)
-        call = self._calls[stream] = Call(self, stream, head)
+        call = self._calls[stream] = GrpcCall(self, stream, head)
         if is_last:
             self._give(call, b"", is_last=True)
 
     def _take_trailers(
-        self, stream: int, call: Call | None, block: bytes, *, is_last: bool
+        self, stream: int, call: GrpcCall | None, block: bytes, *, is_last: bool
     ) -> None:
         headers = self._heads.decode(block)
         if call is None:
@@ -463,7 +713,7 @@ class GrpcConnection(asyncio.Protocol):
 
     # ---- calls ------------------------------------------------------------------------------
 
-    def forget(self, call: Call, *, is_reset: bool = False) -> None:
+    def forget(self, call: GrpcCall, *, is_reset: bool = False) -> None:
         """The call is over: its status is written, or the client gave it up (``is_reset``)."""
         if self._calls.pop(call.stream, None) is None:
             return
@@ -554,7 +804,7 @@ class GrpcConnection(asyncio.Protocol):
         if self._waiting:
             self._send_waiting()
 
-    def may_send(self, call: Call, size: int) -> bool:
+    def may_send(self, call: GrpcCall, size: int) -> bool:
         """Whether a frame of so much data may leave now; it is counted then."""
         if (
             size > self._send_window
@@ -567,7 +817,7 @@ class GrpcConnection(asyncio.Protocol):
         call.send_window -= size
         return True
 
-    def send_later(self, call: Call) -> None:
+    def send_later(self, call: GrpcCall) -> None:
         """Something of the call waits for the client."""
         self._waiting[call] = None
         self._send_waiting()
@@ -592,7 +842,7 @@ class GrpcConnection(asyncio.Protocol):
                 if call.unsent:
                     waiting[call] = None
 
-    def _send_part(self, call: Call) -> None:
+    def _send_part(self, call: GrpcCall) -> None:
         """Send one frame of data, and the trailers if nothing else is left."""
         kind, flags, data = call.unsent[0]
         size = min(len(data), call.send_window, self._send_window, self._frame_bytes_max)
@@ -626,7 +876,7 @@ class GrpcServer:
         methods: Mapping[str, Method],
         settings: HttpSettings,
         turns: Turns,
-        observe: Callable[[Call, int], None] = lambda _call, _code: None,
+        observe: Callable[[GrpcCall, int], None] = lambda _call, _code: None,
     ) -> None:
         """``observe`` is told of each call that is over, and its status."""
         self.methods = methods
