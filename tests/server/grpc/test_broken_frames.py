@@ -1,6 +1,8 @@
 """Frames that no client should send: what `h2` refuses is refused here, and nothing else.
 
 Both are given the same bytes. They may differ in whether a fault costs the call or the connection.
+Known differences: `h2` takes a reset of a call that never began, checks the window of a call that
+is over here, and checks the names in a client's trailers, which are thrown away here.
 """
 
 import h2.config
@@ -92,7 +94,7 @@ any_frames = st.builds(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300, deadline=None, derandomize=True, database=None)
 @given(sent=st.lists(any_frames, min_size=1, max_size=5))
 async def test_both_refuse_the_same(sent):
     for count in range(1, len(sent) + 1):
@@ -121,6 +123,9 @@ WHOLE = frame(1, 5, 1, BLOCK)
         ([frame(1, 4, 1, b"\x3f\xe2\x1f" + BLOCK)], ErrorCode.COMPRESSION_ERROR, None),
         ([frame(5, 4, 1, b"\0\0\0\2" + BLOCK)], ErrorCode.PROTOCOL_ERROR, None),
         ([frame(7, 0, 0, b"1234567")], ErrorCode.FRAME_SIZE_ERROR, None),
+        ([WHOLE, frame(8, 0, 1, bytes(4))], None, ErrorCode.PROTOCOL_ERROR),  # though it is over
+        ([WHOLE, frame(8, 0, 1, b"\x7f\xff\xff\xff")], None, None),  # it has no window any more
+        ([OPEN, frame(3, 0, 3, bytes(4))], ErrorCode.PROTOCOL_ERROR, None),  # it never began
         ([OPEN, frame(8, 0, 0, b"\x7f\xff\xff\xff")], ErrorCode.FLOW_CONTROL_ERROR, None),
         ([OPEN, frame(8, 0, 1, b"\x7f\xff\xff\xff")], None, ErrorCode.FLOW_CONTROL_ERROR),
         ([OPEN, frame(8, 0, 1, b"\0\0\0\0")], None, ErrorCode.PROTOCOL_ERROR),

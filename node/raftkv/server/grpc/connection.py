@@ -698,11 +698,11 @@ class GrpcConnection(asyncio.Protocol):
                 raise BrokenError(ErrorCode.FLOW_CONTROL_ERROR, "no window is so large")
         else:
             self._must_be_known(stream)
+            if more == 0:
+                raise BrokenError(ErrorCode.PROTOCOL_ERROR, "a window grows by nothing", stream)
             call = self._calls.get(stream)
             if call is None:
                 return
-            if more == 0:
-                raise BrokenError(ErrorCode.PROTOCOL_ERROR, "a window grows by nothing", stream)
             call.send_window += more
             if call.send_window > WINDOW_MAX:
                 text = "no window is so large"
