@@ -30,8 +30,8 @@ _REST: Final = "event loop and the rest"
 #: The first that a module's path begins with.
 _AREAS: Final = {
     "server/http/": "clients: HTTP in and out",
-    "server/transport.py": "peers: messages in and out",
-    "server/peer_connection.py": "peers: messages in and out",
+    "server/peers/transport.py": "peers: messages in and out",
+    "server/peers/connection.py": "peers: messages in and out",
     "node/messages.py": "peers: messages in and out",
     "node/outbox.py": "peers: messages in and out",
     "raft/": "consensus",

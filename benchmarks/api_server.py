@@ -20,7 +20,7 @@ import aiohttp
 
 from benchmarks.samples import Metric, Recorder, percentile
 from benchmarks.systems import System, SystemType
-from raftkv.server.certificates import read_authority, write_authority
+from raftkv.server.tls.certificates import read_authority, write_authority
 from tests.process.ports import free_port
 
 PART: Final = "A Kubernetes API server that stores its objects here"

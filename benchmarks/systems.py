@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from benchmarks.samples import ETCD, JSON, OURS
 from benchmarks.workloads import Api, Request
-from raftkv.server.certificates import CERTIFICATE_FILE, read_authority, write_authority
+from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_authority, write_authority
 from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.ports import free_port
 

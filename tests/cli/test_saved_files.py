@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
-from raftkv.server.access import Role
-from raftkv.server.peer_list import parse_named
-from raftkv.server.tokens import TokenFileError, parse_tokens
+from raftkv.server.auth.access import Role
+from raftkv.server.auth.tokens import TokenFileError, parse_tokens
+from raftkv.server.peers.peer_list import parse_named
 from tests.client.contract_server import ContractServer
 
 SAVED: dict[str, Callable[[str], bytes]] = {

@@ -8,9 +8,9 @@ from importlib.resources import files
 import msgspec
 import pytest
 
-from raftkv.server.access import Grant
+from raftkv.server.api.problems import UNAUTHENTICATED, Refused
+from raftkv.server.auth.access import Grant
 from raftkv.server.console import PAGE, origin_of_member, page_files, page_policy
-from raftkv.server.problems import UNAUTHENTICATED, Refused
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
 

@@ -6,12 +6,12 @@ from typing import Any, Final, cast
 
 from multidict import CIMultiDict
 
+from raftkv.server.api.service import Service
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.http.app import create_server
 from raftkv.server.http.calls import Listener, Request
 from raftkv.server.http.routes import ROUTES, Api
-from raftkv.server.http.settings import HttpSettings
 from raftkv.server.metrics import Metrics
-from raftkv.server.service import Service
 from tests.fuzz.support import Sink, Taken, must
 from tests.server.http.fake_driver import FakeDriver
 

@@ -8,7 +8,7 @@ from raftkv.node.writes import _decode_reply, _is_command
 from raftkv.raft.configuration import decode_config_change
 from raftkv.raft.messages import Append as AppendMessage
 from raftkv.raft.messages import Entry, EntryType, NodeId, decode_conf_state, is_plausible
-from raftkv.server.peer_connection import (
+from raftkv.server.peers.connection import (
     PREAMBLE,
     Certificate,
     FrameReader,
@@ -22,7 +22,7 @@ from raftkv.server.peer_connection import (
     decode_reply,
     encode,
 )
-from raftkv.server.transport import Incoming
+from raftkv.server.peers.transport import Incoming
 from tests.fuzz.support import Sink, Taken, must
 
 

@@ -30,7 +30,7 @@ from raftkv.raft.messages import (
     Vote,
     encode_conf_state,
 )
-from raftkv.server.peer_connection import (
+from raftkv.server.peers.connection import (
     PREAMBLE,
     Hello,
     Probe,

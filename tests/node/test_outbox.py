@@ -4,7 +4,7 @@ from raftkv.node.messages import Channel, ForwardReplies, ForwardWrites, PeerMes
 from raftkv.node.outbox import FRAME_BYTES_MAX, Outbox
 from raftkv.node.pending import Origin, ReplyBook
 from raftkv.raft import Append, Entry, EntryType, Heartbeat
-from raftkv.server.peer_connection import BODY_BYTES_MAX, encode
+from raftkv.server.peers.connection import BODY_BYTES_MAX, encode
 
 ME, PEER = 1, 2
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import cast
 
-from raftkv.server.peer_connection import FrameReader, Hello, ProtocolError, decode_opening
+from raftkv.server.peers.connection import FrameReader, Hello, ProtocolError, decode_opening
 
 _PIECE_BYTES = 64 << 10
 # Of a piece that goes byte by byte; the rest follows at once, or nothing would ever get through.

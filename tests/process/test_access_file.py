@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.ports import free_port
 from tests.process.test_authority import curl, make_authority, metric
-from tests.server.test_service_accounts import jwks
+from tests.server.auth.test_service_accounts import jwks
 
 pytestmark = pytest.mark.process
 

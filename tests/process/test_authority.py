@@ -9,7 +9,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from raftkv.server.certificates import read_authority
+from raftkv.server.tls.certificates import read_authority
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.ports import free_port
 

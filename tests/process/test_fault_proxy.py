@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftkv.server.peer_connection import PREAMBLE, Hello, encode
+from raftkv.server.peers.connection import PREAMBLE, Hello, encode
 from tests.process.cluster import wait_until
 from tests.process.fault_proxy import Fault, FaultProxy, Link, around, everywhere
 from tests.process.ports import free_port

@@ -24,7 +24,7 @@ from tests.process.test_access_file import (
     token,
 )
 from tests.process.test_authority import make_authority
-from tests.server.test_service_accounts import jwks
+from tests.server.auth.test_service_accounts import jwks
 
 pytestmark = pytest.mark.process
 NEW = "restored-1"

@@ -40,7 +40,7 @@ from raftkv.raft.messages import Heartbeat
 from raftkv.server import driver as driver_module
 from raftkv.server.addresses import Address
 from raftkv.server.driver import Driver
-from raftkv.server.peer_connection import PREAMBLE, Hello, encode
+from raftkv.server.peers.connection import PREAMBLE, Hello, encode
 from raftkv.storage.disk import DiskError, DiskOps, DiskResult, Fdatasync, FsyncDir, Lane
 from tests.server.fakes import FakeDisk, FakeMetrics, FakeNode
 from tests.server.waiting import until

@@ -17,8 +17,8 @@ from raftkv.server.formation import Found, Refuse, Verdict, Wait, decide, form_c
 from raftkv.server.http.calls import Listener
 from raftkv.server.http.members import add_member
 from raftkv.server.http.routes import match_route
-from raftkv.server.peer_connection import ProbeReply
-from raftkv.server.peer_list import ListedPeer, PeerList, parse_bare, parse_named
+from raftkv.server.peers.connection import ProbeReply
+from raftkv.server.peers.peer_list import ListedPeer, PeerList, parse_bare, parse_named
 from raftkv.storage.identity import Identity
 from tests.server.waiting import until
 

@@ -18,9 +18,9 @@ import pytest
 
 from raftkv.server import listening
 from raftkv.server.addresses import Address
-from raftkv.server.certificates import CERTIFICATE_FILE, read_authority, write_authority
 from raftkv.server.listening import Admit, ListeningSockets, bind, listen
-from raftkv.server.tls import ServerTls, Speaks, TlsFiles
+from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_authority, write_authority
+from raftkv.server.tls.contexts import ServerTls, Speaks, TlsFiles
 from tests.certificates import Authority
 from tests.server.waiting import until
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.certificates import CERTIFICATE_FILE, write_authority
 from raftkv.server.metrics import Metrics
 from raftkv.server.security import Security, SecurityError
 from raftkv.server.settings import Flags, resolve
+from raftkv.server.tls.certificates import CERTIFICATE_FILE, write_authority
 from tests.certificates import Authority
-from tests.server.test_tls import shake
+from tests.server.tls.test_contexts import shake
 
 DAY = 86_400.0
 

@@ -2,7 +2,7 @@
 
 The copy comes up in another place with the member's ids, log and votes, while the member lives, or
 is down, or before it comes back. It may try whatever it likes: nobody believes it, and nobody
-speaks with it. Whom a node believes is the product's to say (`raftkv.server.address_book`).
+speaks with it. Whom a node believes is the product's to say (`raftkv.server.peers.address_book`).
 """
 
 from collections import Counter

@@ -1,6 +1,6 @@
 """Simulated watchers: each follows the changes from some revision on, from node to node.
 
-As `raftkv.server.service` does, a follower begins at the revision of a linearizable read
+As `raftkv.server.api.service` does, a follower begins at the revision of a linearizable read
 and then asks for what came after, now this node, now that one, whatever they have lived through.
 At the end it must have been told the history: all of it since its beginning, in order, each change
 once, and nothing that was acknowledged before it asked may be missing from its beginning.

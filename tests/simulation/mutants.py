@@ -42,7 +42,7 @@ from raftkv.raft.messages import Append, ConfState, Entry, HardState, Index, Nod
 from raftkv.raft.rawnode import RawNode
 from raftkv.raft.roles import Leader, ReadState
 from raftkv.raft.state import RaftState
-from raftkv.server.address_book import AddressBook, Caller
+from raftkv.server.peers.address_book import AddressBook, Caller
 from raftkv.storage.disk import DiskError, DiskTask, Fdatasync
 from raftkv.storage.frame_reader import FrameReader
 from raftkv.storage.snapshots import SnapshotMeta

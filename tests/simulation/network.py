@@ -20,7 +20,7 @@ import msgspec
 from raftkv.node.events import Event, FrameReceived, PeerDown, PeerUp
 from raftkv.node.messages import ForwardOrder, ForwardReplies, ForwardWrites, OrderReply, PeerFrame
 from raftkv.raft.messages import NodeId
-from raftkv.server.address_book import AddressBook, Caller
+from raftkv.server.peers.address_book import AddressBook, Caller
 from tests.simulation.world import World
 
 _ONCE = ForwardWrites | ForwardReplies | ForwardOrder | OrderReply

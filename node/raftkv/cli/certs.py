@@ -6,7 +6,12 @@ from typing import Final
 
 import click
 
-from raftkv.server.certificates import AUTHORITY_DAYS, CERTIFICATE_FILE, KEY_FILE, write_authority
+from raftkv.server.tls.certificates import (
+    AUTHORITY_DAYS,
+    CERTIFICATE_FILE,
+    KEY_FILE,
+    write_authority,
+)
 
 _EPILOG: Final = """\b
 A cluster of three machines:

@@ -15,7 +15,7 @@ import click
 from click.core import ParameterSource
 
 from raftkv.cli.quantity_types import Quantity
-from raftkv.server.audit import WHAT
+from raftkv.server.auth.audit import WHAT
 from raftkv.server.config_file import (
     FILE_BYTES_MAX,
     ConfigError,

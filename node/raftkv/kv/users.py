@@ -23,7 +23,7 @@ Role = tuple[Permission, ...]
 
 
 class User(msgspec.Struct, frozen=True, array_like=True):
-    """Who may have a password, and what is known of it: see `raftkv.server.users`."""
+    """Who may have a password, and what is known of it: see `raftkv.server.auth.users`."""
 
     roles: tuple[str, ...] = ()
     salt: bytes = b""

@@ -1,7 +1,7 @@
 """What nodes say to each other beside the consensus messages, and the frames that carry it all.
 
-Values only; `raftkv.node.outbox` gathers them, `raftkv.server.peer_connection` makes bytes of them.
-The tags are part of the protocol (docs/peer-protocol.md).
+Values only; `raftkv.node.outbox` gathers them, `raftkv.server.peers.connection` makes bytes of
+them. The tags are part of the protocol (docs/peer-protocol.md).
 """
 
 from enum import IntEnum
@@ -18,7 +18,7 @@ RequestId = int  # chosen by the shell, unique within the process
 
 
 class FailureCode(IntEnum):
-    """Why a request was not answered as asked. As HTTP: `raftkv.server.problems`."""
+    """Why a request was not answered as asked. As HTTP: `raftkv.server.api.problems`."""
 
     NO_LEADER = 1  # not committed; the deadline passed without a leader to ask
     UNKNOWN = 2  # the write may have reached the log and may or may not take effect

@@ -54,8 +54,8 @@ from raftkv.node.status import ClusterStatus, Status, cluster_of, status_of
 from raftkv.raft.messages import NodeId
 from raftkv.server.disk_lanes import DiskLanes
 from raftkv.server.metrics import LogTimes, Metrics
-from raftkv.server.tls import PeerTls
-from raftkv.server.transport import PeerTransport
+from raftkv.server.peers.transport import PeerTransport
+from raftkv.server.tls.contexts import PeerTls
 from raftkv.storage.disk import Lane
 from raftkv.storage.identity import Identity
 from raftkv.storage.os_disk import OsDisk

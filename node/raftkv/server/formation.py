@@ -21,9 +21,9 @@ from typing import Final, Protocol
 from raftkv.node.events import Bootstrapped, BootstrapRequest
 from raftkv.raft.messages import Member, NodeId
 from raftkv.server.driver import Driver
-from raftkv.server.peer_connection import ProbeReply, probe
-from raftkv.server.peer_list import ListedPeer, PeerList
-from raftkv.server.tls import PeerTls
+from raftkv.server.peers.connection import ProbeReply, probe
+from raftkv.server.peers.peer_list import ListedPeer, PeerList
+from raftkv.server.tls.contexts import PeerTls
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.server import new_cluster
+from raftkv.server.api.problems import BAD_BODY, BAD_HEADER, CONFLICT, QUOTA, Refused
 from raftkv.server.driver import Driver
-from raftkv.server.problems import BAD_BODY, BAD_HEADER, CONFLICT, QUOTA, Refused
 
 _CLUSTER_ID: Final = re.compile(r"[0-9A-Za-z._-]{1,64}")
 _PART: Final = "restore.part"

@@ -18,7 +18,12 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftkv.server.addresses import Address
-from raftkv.server.tls import HANDSHAKE_SECONDS_MAX, SHUTDOWN_SECONDS_MAX, LiveContext, Speaks
+from raftkv.server.tls.contexts import (
+    HANDSHAKE_SECONDS_MAX,
+    SHUTDOWN_SECONDS_MAX,
+    LiveContext,
+    Speaks,
+)
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -29,7 +29,8 @@ from raftkv.node.node import Node
 from raftkv.raft.messages import NodeId
 from raftkv.server import new_cluster
 from raftkv.server.addresses import Address
-from raftkv.server.audit import Audit
+from raftkv.server.api.settings import TlsStatus
+from raftkv.server.auth.audit import Audit
 from raftkv.server.capacity import (
     DescriptorWait,
     client_connections_max,
@@ -43,16 +44,15 @@ from raftkv.server.formation import form_cluster
 from raftkv.server.http.app import HttpServer, create_server
 from raftkv.server.http.calls import Listener
 from raftkv.server.http.plain_clients import PlainClients
-from raftkv.server.http.settings import TlsStatus
 from raftkv.server.incoming_backup import IncomingBackup
 from raftkv.server.listening import ListeningSockets, listen
 from raftkv.server.logs import LogContext, configure_logging
 from raftkv.server.metrics import Metrics, TimedEngineFactory
-from raftkv.server.peer_connection import ProbeReply, probe
+from raftkv.server.peers.connection import ProbeReply, probe
 from raftkv.server.security import Security, SecurityError
 from raftkv.server.settings import ServerSettings
 from raftkv.server.survivor import begin_anew
-from raftkv.server.tls import LiveContext
+from raftkv.server.tls.contexts import LiveContext
 from raftkv.server.volume import unfit_file_system
 from raftkv.server.watchdog import BEAT_SECONDS, Watchdog
 from raftkv.storage.errors import StorageError

@@ -1,8 +1,9 @@
 """Certificates and tokens of one process: loaded at the start, watched while it runs.
 
-Called by `raftkv.server.process`. What the files mean is the business of `raftkv.server.tls` and
-`raftkv.server.tokens`; that they may change, of `raftkv.server.reload`. A node that was given the
-cluster's authority also makes its own certificate here, and the next one long before that ends.
+Called by `raftkv.server.process`. What the files mean is the business of
+`raftkv.server.tls.contexts` and `raftkv.server.auth.tokens`; that they may change, of
+`raftkv.server.reload`. A node that was given the cluster's authority also makes its own certificate
+here, and the next one long before that ends.
 """
 
 import asyncio
@@ -11,16 +12,16 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raftkv.server.access_file import FILE_BYTES_MAX, AccessRules, Step, parse_access
-from raftkv.server.http.settings import TlsStatus
+from raftkv.server.api.settings import TlsStatus
+from raftkv.server.auth.access_file import FILE_BYTES_MAX, AccessRules, Step, parse_access
+from raftkv.server.auth.tokens import Tokens
 from raftkv.server.metrics import Metrics
 from raftkv.server.reload import LOOK_SECONDS, Reloader, WatchedFiles
 from raftkv.server.settings import ServerSettings
-from raftkv.server.tls import PeerTls, ServerTls, Speaks, fingerprints
-from raftkv.server.tokens import Tokens
+from raftkv.server.tls.contexts import PeerTls, ServerTls, Speaks, fingerprints
 
 if TYPE_CHECKING:
-    from raftkv.server.certificates import Authority, Leaf
+    from raftkv.server.tls.certificates import Authority, Leaf
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -190,7 +191,7 @@ class Security:
 
     def _load_authority(self) -> None:
         # 6 MB, which nodes without an authority do not need.
-        from raftkv.server.certificates import read_authority  # noqa: PLC0415
+        from raftkv.server.tls.certificates import read_authority  # noqa: PLC0415
 
         assert self._settings.authority is not None, "only then its files are watched"
         authority = read_authority(self._settings.authority)

@@ -14,10 +14,10 @@ from typing import Final
 from raftkv.node.settings import NodeSettings
 from raftkv.quantities import parse_bytes, parse_seconds
 from raftkv.server.addresses import Address, parse_address
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.capacity import log_bytes_max, memory_bytes
-from raftkv.server.http.settings import HttpSettings
-from raftkv.server.peer_list import PeerList, is_named, parse_bare, parse_named
-from raftkv.server.tls import TlsFiles
+from raftkv.server.peers.peer_list import PeerList, is_named, parse_bare, parse_named
+from raftkv.server.tls.contexts import TlsFiles
 from raftkv.server.volume import QUOTA_BYTES_MIN, default_quota_bytes
 from raftkv.text_files import BYTE_ORDER_MARK
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.server import new_cluster
+from raftkv.server.api.problems import CONFLICT, Refused
 from raftkv.server.driver import Driver
-from raftkv.server.problems import CONFLICT, Refused
 
 # Longer than elections take: before, nobody knows whether a majority is gone.
 _LEADERLESS_SECONDS_MIN: Final = 10.0

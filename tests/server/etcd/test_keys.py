@@ -6,7 +6,9 @@ import pytest
 
 from raftkv.kv.commands import EtcdTxn, Put
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.access import Grant, Role
+from raftkv.server.api.problems import UNAUTHENTICATED, Refused
+from raftkv.server.api.settings import HttpSettings
+from raftkv.server.auth.access import Grant, Role
 from raftkv.server.etcd import service
 from raftkv.server.etcd.rpc_pb2 import (
     CompactionRequest,
@@ -17,8 +19,6 @@ from raftkv.server.etcd.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from raftkv.server.http.settings import HttpSettings
-from raftkv.server.problems import UNAUTHENTICATED, Refused
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import until

@@ -7,7 +7,7 @@ from raftkv.raft.configuration import AddLearner, PromoteLearner, RemoveMember
 from raftkv.raft.messages import Member
 from raftkv.server.etcd import members
 from raftkv.server.etcd import rpc_pb2 as rpc
-from raftkv.server.peer_connection import ProbeReply
+from raftkv.server.peers.connection import ProbeReply
 from tests.server.etcd.client import RpcError
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID
 

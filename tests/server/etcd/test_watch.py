@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.kv.commands import Compact, EtcdSweep, Put, encode_command
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.etcd import watch as module
 from raftkv.server.etcd.rpc_pb2 import (
     Event,
@@ -15,7 +16,6 @@ from raftkv.server.etcd.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from raftkv.server.http.settings import HttpSettings
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.etcd.test_keys import authenticate
 from tests.server.http.fake_driver import FakeDriver, store_at

@@ -6,11 +6,11 @@ import h2.config
 import h2.connection
 import h2.events
 
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import Call, Method
 from raftkv.server.grpc.connection import GrpcConnection, GrpcServer
 from raftkv.server.grpc.frames import PREFACE
-from raftkv.server.http.settings import HttpSettings
 
 SETTINGS = HttpSettings(node_name="n1")
 

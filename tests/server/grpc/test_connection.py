@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.grpc import connection
 from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Code, Method
 from raftkv.server.grpc.connection import CALLS_MAX, GrpcConnection
-from raftkv.server.http.settings import HttpSettings
 from tests.server.grpc.support import Client, Server, headers, message
 from tests.server.http.harness import until
 

@@ -9,15 +9,15 @@ from typing import Any
 
 from multidict import CIMultiDict
 
-from raftkv.server.access import Authenticate
 from raftkv.server.addresses import Address
-from raftkv.server.audit import Audit
+from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.watches import Watches
+from raftkv.server.auth.access import Authenticate
+from raftkv.server.auth.audit import Audit
 from raftkv.server.http.app import HttpServer, create_server
 from raftkv.server.http.calls import Listener
-from raftkv.server.http.settings import HttpSettings
 from raftkv.server.listening import listen
 from raftkv.server.metrics import Metrics
-from raftkv.server.watches import Watches
 from tests.server.http.fake_driver import FakeDriver
 
 # Whether listeners serve keys on the short way where they can; `both_ways` tries the other too.

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.server import audit as module
-from raftkv.server.audit import Audit
-from raftkv.server.tokens import Tokens
+from raftkv.server.auth import audit as module
+from raftkv.server.auth.audit import Audit
+from raftkv.server.auth.tokens import Tokens
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import serving
 

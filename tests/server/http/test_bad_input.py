@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.http import keys
 from raftkv.server.http.connection import READ_BUFFER_BYTES
 from raftkv.server.http.fast import exchange
 from raftkv.server.http.fast.connection import PIPELINED_MAX
-from raftkv.server.http.settings import HttpSettings
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
 

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.http import connection
-from raftkv.server.http.settings import HttpSettings
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
 

@@ -9,7 +9,7 @@ from yarl import URL
 
 from raftkv.kv.commands import Append, Condition, Delete, Put
 from raftkv.node.events import Consistency
-from raftkv.server.http.settings import HttpSettings
+from raftkv.server.api.settings import HttpSettings
 from tests.server.http.harness import Served, serving, until
 
 pytestmark = pytest.mark.usefixtures("both_ways")

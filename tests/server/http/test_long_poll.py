@@ -10,9 +10,9 @@ from raftkv.kv.commands import Command, Compact, Delete, Put, Sweep, encode_comm
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
-from raftkv.server import watches
-from raftkv.server.http.settings import HttpSettings
-from raftkv.server.watches import Watches
+from raftkv.server.api import watches
+from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.watches import Watches
 from tests.server.http.harness import Answer, Served, serving, until
 
 BOTH_LOOPS = True

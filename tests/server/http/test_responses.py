@@ -8,13 +8,13 @@ import pytest
 from raftkv.kv.outcomes import ConditionFailed, Deleted, Item, Outcome, TooLarge, Written
 from raftkv.node.events import Consistency, ReadResult
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.server.api.problems import Refused, problem_of
+from raftkv.server.api.service import HowToRead, Reading, Service
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.http.calls import Response, problem_response
 from raftkv.server.http.conditions import parse_tags
 from raftkv.server.http.keys import Read, read_response, written_response
-from raftkv.server.http.settings import HttpSettings
 from raftkv.server.metrics import Metrics
-from raftkv.server.problems import Refused, problem_of
-from raftkv.server.service import HowToRead, Reading, Service
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID, FakeDriver
 from tests.server.http.harness import Served
 

@@ -3,6 +3,7 @@
 import pytest
 from multidict import CIMultiDict
 
+from raftkv.server.api.problems import Refused
 from raftkv.server.http.calls import Listener
 from raftkv.server.http.routes import (
     ROUTES,
@@ -11,7 +12,6 @@ from raftkv.server.http.routes import (
     is_own_origin,
     match_route,
 )
-from raftkv.server.problems import Refused
 
 ALL = Listener.CLIENT | Listener.ADMIN | Listener.METRICS
 

@@ -12,10 +12,10 @@ import pytest
 from raftkv.kv.commands import Command, Compact, Delete, DeleteRange, Put, Txn, encode_command
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
-from raftkv.server import watches
+from raftkv.server.api import watches
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.http import watch as watch_calls
 from raftkv.server.http.events import epoch_of
-from raftkv.server.http.settings import HttpSettings
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import SECONDS_MAX, Raw, Served, serving, until
 

@@ -7,9 +7,9 @@ from google.protobuf.message import DecodeError
 
 from raftkv.kv.outcomes import EtcdReason
 from raftkv.raft.errors import RefusalReason
-from raftkv.server import problems
+from raftkv.server.api import problems
+from raftkv.server.api.problems import Kind, Problem, Refused
 from raftkv.server.grpc.call import Code
-from raftkv.server.problems import Kind, Problem, Refused
 
 
 class Status(NamedTuple):

@@ -28,7 +28,8 @@ from raftkv.kv.outcomes import Compacted, EtcdRefused, Item, Written
 from raftkv.kv.ranges import Page, Range
 from raftkv.node.events import Answer, Consistency, Get, LookTxn, ReadResult, Stale, TxnFound
 from raftkv.node.messages import Failure
-from raftkv.server.access import (
+from raftkv.server.api.service import HowToRead, reading
+from raftkv.server.auth.access import (
     Access,
     Admin,
     Caller,
@@ -63,7 +64,6 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService, Respond
 from raftkv.server.grpc.call import Call, Method
-from raftkv.server.service import HowToRead, reading
 
 # What one command may do, as apply runs on the event loop.
 KEYS_MAX: Final = 0xFFFF  # changed at one revision: as many as its format can count

@@ -7,7 +7,16 @@ from typing import Final
 from raftkv.kv.commands import EtcdGrant, KeepLeaseAlive, RevokeLease
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
 from raftkv.node.events import GetLease, LeaseFound, LeasesFound, ListLeases
-from raftkv.server.access import Admin, Caller, CreateLease, ReadLease, WriteLease, prefix_to_revoke
+from raftkv.server.api.problems import LEASE_NOT_FOUND, Refused
+from raftkv.server.api.service import LINEARIZABLE
+from raftkv.server.auth.access import (
+    Admin,
+    Caller,
+    CreateLease,
+    ReadLease,
+    WriteLease,
+    prefix_to_revoke,
+)
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.messages import lease_from_wire, lease_to_wire
@@ -26,8 +35,6 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import EtcdService
 from raftkv.server.grpc.call import Call, Method
-from raftkv.server.problems import LEASE_NOT_FOUND, Refused
-from raftkv.server.service import LINEARIZABLE
 
 _TTL_SECONDS_MAX: Final = 9_000_000_000
 # With etcd it is one and a half times the time in which a new leader is elected.

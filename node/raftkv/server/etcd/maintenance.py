@@ -9,7 +9,8 @@ from zlib import crc32
 
 from raftkv.kv.ranges import Page, Range
 from raftkv.node.events import TransferRequest
-from raftkv.server.access import Admin, AnyRole, Caller
+from raftkv.server.api.service import LINEARIZABLE, unless_failed
+from raftkv.server.auth.access import Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.rpc_pb2 import (
@@ -31,7 +32,6 @@ from raftkv.server.etcd.rpc_pb2 import (
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Method
 from raftkv.server.new_cluster import etcd_padding
-from raftkv.server.service import LINEARIZABLE, unless_failed
 
 #: The version of the API: clients use by it what they can expect.
 API_VERSION: Final = "3.6.0"

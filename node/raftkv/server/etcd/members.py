@@ -10,7 +10,8 @@ from urllib.parse import urlsplit
 from raftkv.node.events import ConfigChangeRequest
 from raftkv.raft.configuration import AddLearner, ConfigChange, PromoteLearner, RemoveMember
 from raftkv.raft.messages import Member as RaftMember
-from raftkv.server.access import Admin, AnyRole, Caller
+from raftkv.server.api.service import unless_failed
+from raftkv.server.auth.access import Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, Status
 from raftkv.server.etcd.rpc_pb2 import (
@@ -26,8 +27,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Code, Method
-from raftkv.server.peer_connection import ProbeReply, probe
-from raftkv.server.service import unless_failed
+from raftkv.server.peers.connection import ProbeReply, probe
 
 
 class Members:

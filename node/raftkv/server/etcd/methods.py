@@ -2,21 +2,21 @@
 
 from typing import Final
 
-from raftkv.server.audit import ETCD_CHANGES, ETCD_WRITES, Audit, Deed
-from raftkv.server.callers import Callers
+from raftkv.server.api.service import Service
+from raftkv.server.auth.audit import ETCD_CHANGES, ETCD_WRITES, Audit, Deed
+from raftkv.server.auth.callers import Callers
+from raftkv.server.etcd.concurrency import Queues
 from raftkv.server.etcd.errors import HTTP_STATUS, status_of
 from raftkv.server.etcd.keys import Keys
 from raftkv.server.etcd.leases import Leases
 from raftkv.server.etcd.maintenance import Maintenance
 from raftkv.server.etcd.members import Members
-from raftkv.server.etcd.queues import Queues
 from raftkv.server.etcd.service import EtcdService
 from raftkv.server.etcd.users import Accounts
 from raftkv.server.etcd.watch import Watches
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.connection import GrpcCall, GrpcServer
 from raftkv.server.metrics import Metrics
-from raftkv.server.service import Service
 
 
 def all_methods(service: Service, callers: Callers) -> dict[str, Method]:

@@ -16,15 +16,15 @@ from raftkv.kv.commands import Command, encode_command
 from raftkv.kv.outcomes import EtcdRefused, Outcome, PlainOutcome
 from raftkv.node.events import Answer, Look
 from raftkv.node.messages import Failure
-from raftkv.server.access import Caller
-from raftkv.server.callers import Callers
+from raftkv.server.api.problems import Refused
+from raftkv.server.api.service import LINEARIZABLE, Service
+from raftkv.server.auth.access import Caller
+from raftkv.server.auth.callers import Callers
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, status_of_reason
 from raftkv.server.etcd.messages import field
 from raftkv.server.etcd.rpc_pb2 import ResponseHeader
 from raftkv.server.grpc.call import Call, Method
-from raftkv.server.problems import Refused
-from raftkv.server.service import LINEARIZABLE, Service
 
 Request = TypeVar("Request", bound=Message)
 Asked = TypeVar("Asked")

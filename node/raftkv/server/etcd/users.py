@@ -16,14 +16,14 @@ from msgspec.structs import replace
 from raftkv.kv.commands import ChangeUsers, encode_command
 from raftkv.kv.outcomes import Swept
 from raftkv.kv.users import Permission, Role, User, Users, encode_users
-from raftkv.server.access import Admin, Caller
+from raftkv.server.auth.access import Admin, Caller
+from raftkv.server.auth.users import ROOT, token_for, with_password
 from raftkv.server.etcd import errors
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.messages import TO_THE_END
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Method
-from raftkv.server.users import ROOT, token_for, with_password
 
 Request = TypeVar("Request", bound=Message)
 #: From the users there are, and a request, to a change; None: it is so already.

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from raftkv.kv.changes import Change, Changes, ChangesAfter
 from raftkv.node.events import Consistency, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.access import Caller, ReadKey, ReadRange
+from raftkv.server.api.problems import Refused
+from raftkv.server.auth.access import Caller, ReadKey, ReadRange
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import status_of_problem
 from raftkv.server.etcd.messages import key_value
@@ -33,7 +34,6 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import EtcdService
 from raftkv.server.grpc.call import Call, Method
-from raftkv.server.problems import Refused
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -18,6 +18,7 @@ from time import perf_counter
 from typing import Final, cast
 from urllib.parse import quote
 
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Call, Code, Method
 from raftkv.server.grpc.frames import (
@@ -40,7 +41,6 @@ from raftkv.server.grpc.frames import (
 )
 from raftkv.server.grpc.head import CompressionError, Head, Heads, MalformedError, literal
 from raftkv.server.http.connection import common_name, is_plain, keep_alive, limit_unread
-from raftkv.server.http.settings import HttpSettings
 
 if sys.version_info >= (3, 12):
     from typing import override

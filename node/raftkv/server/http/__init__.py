@@ -7,8 +7,8 @@ coroutines that answer them, and their routes with what `/openapi.json` tells of
 - `members`, `maintenance`, `backup`
 - `console`, `probes`
 
-What a call does to the node is in no protocol's terms (`raftkv.server.service`), and neither is who
-may do what (`raftkv.server.access`) or how a call can fail (`raftkv.server.problems`).
+What a call does to the node is in no protocol's terms (`raftkv.server.api.service`), and neither is
+who may do what (`raftkv.server.auth.access`) or how a call can fail (`raftkv.server.api.problems`).
 
 - `calls`: what all of these modules are made of: `Request`, `Response`, `Route`.
 - `parameters`, `bodies`, `accept`, `conditions`, `guards`, `events`: how things are spelled in

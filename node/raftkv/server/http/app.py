@@ -25,8 +25,23 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.http_exceptions import BadHttpMessage, LineTooLong
 
-from raftkv.server.access import Authenticate
-from raftkv.server.audit import Audit
+from raftkv.server.api.problems import (
+    BAD_BODY,
+    EXPECTATION_FAILED,
+    HEAD_TOO_LARGE,
+    INTERNAL,
+    MALFORMED,
+    TARGET_TOO_LONG,
+    TOO_LARGE,
+    UNAUTHENTICATED,
+    Problem,
+    Refused,
+)
+from raftkv.server.api.service import Service
+from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.watches import UNREAD_BYTES_MAX, LiveConnection, Part
+from raftkv.server.auth.access import Authenticate
+from raftkv.server.auth.audit import Audit
 from raftkv.server.driver import Driver
 from raftkv.server.http.calls import Listener, Request, Response, problem_response
 from raftkv.server.http.connection import (
@@ -41,22 +56,7 @@ from raftkv.server.http.connection import (
 )
 from raftkv.server.http.fast.connection import FastConnection, FastServer
 from raftkv.server.http.routes import Api, is_local_host
-from raftkv.server.http.settings import HttpSettings
 from raftkv.server.metrics import Metrics
-from raftkv.server.problems import (
-    BAD_BODY,
-    EXPECTATION_FAILED,
-    HEAD_TOO_LARGE,
-    INTERNAL,
-    MALFORMED,
-    TARGET_TOO_LONG,
-    TOO_LARGE,
-    UNAUTHENTICATED,
-    Problem,
-    Refused,
-)
-from raftkv.server.service import Service
-from raftkv.server.watches import UNREAD_BYTES_MAX, LiveConnection, Part
 
 if TYPE_CHECKING:
     from raftkv.server.grpc.connection import GrpcConnection, GrpcServer

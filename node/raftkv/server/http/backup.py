@@ -5,8 +5,10 @@ from typing import Final
 
 import msgspec
 
-from raftkv.server import problems as p
-from raftkv.server.access import Admin
+from raftkv.server.api import problems as p
+from raftkv.server.api.problems import Refused
+from raftkv.server.api.service import Service
+from raftkv.server.auth.access import Admin
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, decode_body
 from raftkv.server.http.calls import (
@@ -22,8 +24,6 @@ from raftkv.server.http.calls import (
 )
 from raftkv.server.http.guards import refuse_guards
 from raftkv.server.http.members import ClusterId
-from raftkv.server.problems import Refused
-from raftkv.server.service import Service
 
 
 async def backup(service: Service, request: Request) -> Response:

@@ -17,11 +17,11 @@ from multidict import MultiMapping
 
 from raftkv.node.events import Consistency
 from raftkv.node.status import ClusterStatus
-from raftkv.server.access import Caller
+from raftkv.server.api.problems import BAD_BODY, TOO_LARGE, UNAUTHENTICATED, Kind, Problem, Refused
+from raftkv.server.api.service import Done, Reading, Service
+from raftkv.server.api.watches import LiveConnection
+from raftkv.server.auth.access import Caller
 from raftkv.server.http.parameters import HowToWrite
-from raftkv.server.problems import BAD_BODY, TOO_LARGE, UNAUTHENTICATED, Kind, Problem, Refused
-from raftkv.server.service import Done, Reading, Service
-from raftkv.server.watches import LiveConnection
 
 #: The header lines of a request; names compare without case.
 Headers = MultiMapping[str]

@@ -19,9 +19,9 @@ from typing import Any, Final, Protocol, cast
 from aiohttp import web
 from aiohttp.web_protocol import RequestHandler
 
-from raftkv.server.http.settings import HttpSettings
+from raftkv.server.api.problems import BODY_TIMEOUT, Problem
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.metrics import Metrics
-from raftkv.server.problems import BODY_TIMEOUT, Problem
 
 if sys.version_info >= (3, 12):
     from typing import override

@@ -3,13 +3,13 @@
 import hashlib
 from typing import Final
 
+from raftkv.server.api.problems import UNKNOWN_PATH, Refused
+from raftkv.server.api.service import Service
 from raftkv.server.console import PAGE, File, page_files, page_policy
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
 from raftkv.server.http.calls import CLIENT, Request, Response, Route, cluster_for
 from raftkv.server.http.conditions import parse_tags
-from raftkv.server.problems import UNKNOWN_PATH, Refused
-from raftkv.server.service import Service
 
 
 async def page(service: Service, request: Request) -> Response:

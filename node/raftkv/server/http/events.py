@@ -1,6 +1,6 @@
 """Server-Sent Events of watches: the bytes, and how they are put together. Pure.
 
-`EventEncoder` is the `Encoder` of `raftkv.server.watches` for HTTP:
+`EventEncoder` is the `Encoder` of `raftkv.server.api.watches` for HTTP:
 
     event: put
     data: {"key":"a","key_encoding":"utf-8","value":"1",...,"mod_revision":7,...}
@@ -19,9 +19,9 @@ from typing import Final
 import msgspec
 
 from raftkv.kv.changes import Change
+from raftkv.server.api.watches import Told
 from raftkv.server.http.bodies import ItemBody, item_body, text_of
 from raftkv.server.http.calls import encode
-from raftkv.server.watches import Told
 
 _EPOCH_DIGITS: Final = 16
 

@@ -19,9 +19,9 @@ from multidict import istr
 
 from raftkv.kv.commands import Fenceable, Fenced, LockCommand, Once
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.server.access import ReadKey
+from raftkv.server.api.problems import BAD_HEADER, Refused
+from raftkv.server.auth.access import ReadKey
 from raftkv.server.http.calls import Headers, Request
-from raftkv.server.problems import BAD_HEADER, Refused
 
 # An outcome can be replayed for at least so long: log time never runs ahead of real time.
 # Ten minutes are promised, and log time may lag by a tick when a record is made.

@@ -29,8 +29,10 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Deleted, Incremented, Item, Outcome, Written
 from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.node.messages import Failure
-from raftkv.server import problems as p
-from raftkv.server.access import ReadKey, WriteKey, WriteLease
+from raftkv.server.api import problems as p
+from raftkv.server.api.problems import BAD_PARAMETER, CONDITION_FAILED, KEY_NOT_FOUND, Refused
+from raftkv.server.api.service import LINEARIZABLE, Done, HowToRead, Reading, Service
+from raftkv.server.auth.access import ReadKey, WriteKey, WriteLease
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import prefers
 from raftkv.server.http.bodies import ItemBody, item_body, lease_text, text_of
@@ -56,8 +58,6 @@ from raftkv.server.http.conditions import (
     write_condition,
 )
 from raftkv.server.http.guards import GUARDS, Guards, parse_guards
-from raftkv.server.problems import BAD_PARAMETER, CONDITION_FAILED, KEY_NOT_FOUND, Refused
-from raftkv.server.service import LINEARIZABLE, Done, HowToRead, Reading, Service
 
 # How long a long poll waits.
 WAIT_SECONDS_DEFAULT: Final = 30.0

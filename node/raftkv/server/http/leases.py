@@ -14,8 +14,9 @@ from raftkv.node.events import (
     LeasesFound,
     ListLeases,
 )
-from raftkv.server import problems as p
-from raftkv.server.access import (
+from raftkv.server.api import problems as p
+from raftkv.server.api.service import LEASE_KEYS_MAX, Done, HowToRead, Reading, Service
+from raftkv.server.auth.access import (
     AnyRole,
     CreateLease,
     ReadLease,
@@ -45,7 +46,6 @@ from raftkv.server.http.calls import (
     redirect,
 )
 from raftkv.server.http.guards import GUARDS, parse_guards
-from raftkv.server.service import LEASE_KEYS_MAX, Done, HowToRead, Reading, Service
 
 _PAGE_MAX: Final = 1000
 #: Query parameters of a list, beside those of every read.

@@ -9,8 +9,10 @@ import msgspec
 from raftkv.kv.commands import KeepLockAlive, ReleaseLock
 from raftkv.kv.outcomes import LockHeld, LockReleased
 from raftkv.node.events import GetLock, ListLocks, LockFound, LockInfo, LocksFound
-from raftkv.server import problems as p
-from raftkv.server.access import AnyRole, ReadKey, WriteKey, allows, cursor_within
+from raftkv.server.api import problems as p
+from raftkv.server.api.problems import BAD_BODY, BAD_PARAMETER, Refused, quoted
+from raftkv.server.api.service import Done, Service, acquiring
+from raftkv.server.auth.access import AnyRole, ReadKey, WriteKey, allows, cursor_within
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
     JSON_BODY_BYTES_MAX,
@@ -35,8 +37,6 @@ from raftkv.server.http.calls import (
 )
 from raftkv.server.http.guards import Guards, fingerprint, parse_guards
 from raftkv.server.http.leases import LIST_PARAMETERS, page_limit
-from raftkv.server.problems import BAD_BODY, BAD_PARAMETER, Refused, quoted
-from raftkv.server.service import Done, Service, acquiring
 
 _OWNER_BYTES_MAX: Final = 255
 _WAIT_SECONDS_MAX: Final = 600.0

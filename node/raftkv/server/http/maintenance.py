@@ -7,7 +7,8 @@ import msgspec
 from raftkv.kv.commands import Compact
 from raftkv.kv.outcomes import Compacted
 from raftkv.node.events import SnapshotRequest
-from raftkv.server import problems as p
+from raftkv.server.api import problems as p
+from raftkv.server.api.service import Service, unless_failed
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, HexId, decode_body
 from raftkv.server.http.calls import (
@@ -21,7 +22,6 @@ from raftkv.server.http.calls import (
     redirect,
 )
 from raftkv.server.http.guards import refuse_guards
-from raftkv.server.service import Service, unless_failed
 
 
 class Snapshot(msgspec.Struct):

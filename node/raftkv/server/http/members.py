@@ -19,8 +19,10 @@ from raftkv.raft.configuration import (
     ReplaceMember,
 )
 from raftkv.raft.messages import Member, NodeId
-from raftkv.server import problems as p
-from raftkv.server.access import AnyRole
+from raftkv.server.api import problems as p
+from raftkv.server.api.problems import BAD_HEADER, BAD_ID, FOREIGN_ORIGIN, Refused
+from raftkv.server.api.service import Service, unless_failed
+from raftkv.server.auth.access import AnyRole
 from raftkv.server.console import origin_of_member
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import JSON_BODY_BYTES_MAX, HexId, decode_body, hex_id
@@ -39,8 +41,6 @@ from raftkv.server.http.calls import (
 )
 from raftkv.server.http.conditions import WEAK_TAG, etag, parse_tags
 from raftkv.server.http.guards import refuse_guards
-from raftkv.server.problems import BAD_HEADER, BAD_ID, FOREIGN_ORIGIN, Refused
-from raftkv.server.service import Service, unless_failed
 
 #: Fields of `GET /v1/cluster` that list ids.
 MEMBER_GROUPS: Final = ("voters", "learners", "voters_outgoing", "auto_promote", "removed")

@@ -12,13 +12,13 @@ import msgspec
 import raftkv
 from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.quantities import TIME_PATTERN
-from raftkv.server import problems
+from raftkv.server.api import problems
+from raftkv.server.api.problems import Kind
+from raftkv.server.api.settings import TlsStatus
 from raftkv.server.console import PAGE, page_files
 from raftkv.server.http.calls import BYTES, JSON, PROBLEM, Content, ProblemBody, Route, encode
 from raftkv.server.http.members import MEMBER_GROUPS
 from raftkv.server.http.parameters import HEX_ID
-from raftkv.server.http.settings import TlsStatus
-from raftkv.server.problems import Kind
 
 _REF: Final = "#/components/schemas/{name}"
 Json = dict[str, Any]

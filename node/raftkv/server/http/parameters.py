@@ -16,7 +16,7 @@ from urllib.parse import unquote_to_bytes
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.quantities import parse_seconds
-from raftkv.server.problems import (
+from raftkv.server.api.problems import (
     BAD_KEY,
     BAD_PARAMETER,
     LEASE_NOT_FOUND,
@@ -25,7 +25,7 @@ from raftkv.server.problems import (
     Refused,
     quoted,
 )
-from raftkv.server.service import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, HowToRead
+from raftkv.server.api.service import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, HowToRead
 
 #: Of every read, and of every write.
 READ_PARAMETERS: Final = ("consistency", "max_stale", "min_revision", "timeout")

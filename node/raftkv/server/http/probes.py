@@ -5,10 +5,10 @@ from typing import Final
 from prometheus_client import CONTENT_TYPE_LATEST
 
 from raftkv.node.status import State, Status
-from raftkv.server.access import AnyRole
+from raftkv.server.api.service import Service
+from raftkv.server.auth.access import AnyRole
 from raftkv.server.http import parameters as take
 from raftkv.server.http.calls import ANY, TEXT, Request, Response, Route
-from raftkv.server.service import Service
 
 # A node that has not heard of a leader for so long is not ready.
 LEADER_SEEN_SECONDS_MAX: Final = 10.0

@@ -19,8 +19,10 @@ import raftkv.kv.ranges as kv
 from raftkv.kv.commands import DeleteRange
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
-from raftkv.server import problems as p
-from raftkv.server.access import ReadRange, WriteRange
+from raftkv.server.api import problems as p
+from raftkv.server.api.problems import BAD_HEADER, BAD_PARAMETER, Kind, Refused, quoted
+from raftkv.server.api.service import KEYS_REMOVED_MAX, HowToRead, Service, resumed
+from raftkv.server.auth.access import ReadRange, WriteRange
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import prefers
 from raftkv.server.http.bodies import item_body, text_of
@@ -39,8 +41,6 @@ from raftkv.server.http.calls import (
 )
 from raftkv.server.http.guards import GUARDS, parse_guards
 from raftkv.server.http.keys import DeletedBody, written_response
-from raftkv.server.problems import BAD_HEADER, BAD_PARAMETER, Kind, Refused, quoted
-from raftkv.server.service import KEYS_REMOVED_MAX, HowToRead, Service, resumed
 
 LIMIT_DEFAULT: Final = 1000
 LIMIT_MAX: Final = 10_000

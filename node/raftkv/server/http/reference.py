@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftkv.server import problems
+from raftkv.server.api import problems
 from raftkv.server.http.openapi import document
 from raftkv.server.http.routes import ROUTES
 

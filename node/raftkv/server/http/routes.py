@@ -11,9 +11,22 @@ from typing import Final
 
 from multidict import istr
 
-from raftkv.server.access import Admin, Authenticate
-from raftkv.server.audit import ETCD_CHANGES, ETCD_WRITES, Audit, Deed
-from raftkv.server.callers import Callers
+from raftkv.server.api.problems import (
+    CONTENT_ENCODING,
+    FOREIGN_HOST,
+    FOREIGN_ORIGIN,
+    METHOD_NOT_ALLOWED,
+    OVERLOADED,
+    UNKNOWN_PATH,
+    WRONG_CLUSTER,
+    Problem,
+    Refused,
+    quoted,
+)
+from raftkv.server.api.service import TIMEOUT_SECONDS_DEFAULT, Service
+from raftkv.server.auth.access import Admin, Authenticate
+from raftkv.server.auth.audit import ETCD_CHANGES, ETCD_WRITES, Audit, Deed
+from raftkv.server.auth.callers import Callers
 from raftkv.server.http import (
     backup,
     console,
@@ -43,19 +56,6 @@ from raftkv.server.http.calls import (
     problem_response,
 )
 from raftkv.server.http.openapi import document
-from raftkv.server.problems import (
-    CONTENT_ENCODING,
-    FOREIGN_HOST,
-    FOREIGN_ORIGIN,
-    METHOD_NOT_ALLOWED,
-    OVERLOADED,
-    UNKNOWN_PATH,
-    WRONG_CLUSTER,
-    Problem,
-    Refused,
-    quoted,
-)
-from raftkv.server.service import TIMEOUT_SECONDS_DEFAULT, Service
 
 
 async def describe(_service: Service, request: Request) -> Response:

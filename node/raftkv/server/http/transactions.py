@@ -19,8 +19,15 @@ from raftkv.kv.commands import (
     TxnOp,
 )
 from raftkv.kv.outcomes import Deleted, Got, Incremented, OpOutcome, TxnDone, Written
-from raftkv.server import problems as p
-from raftkv.server.access import AnyRole, WriteLease, accesses_of
+from raftkv.server.api import problems as p
+from raftkv.server.api.problems import BAD_BODY, Refused
+from raftkv.server.api.service import (
+    KEYS_REMOVED_MAX,
+    TXN_OPS_MAX,
+    TXN_RESULT_BYTES_MAX,
+    Service,
+)
+from raftkv.server.auth.access import AnyRole, WriteLease, accesses_of
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
     NO_LEASE,
@@ -46,13 +53,6 @@ from raftkv.server.http.calls import (
 )
 from raftkv.server.http.guards import GUARDS, parse_guards
 from raftkv.server.http.ranges import check_open, parse_bounds
-from raftkv.server.problems import BAD_BODY, Refused
-from raftkv.server.service import (
-    KEYS_REMOVED_MAX,
-    TXN_OPS_MAX,
-    TXN_RESULT_BYTES_MAX,
-    Service,
-)
 
 BODY_BYTES_MAX: Final = 4 << 20
 

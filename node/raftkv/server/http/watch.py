@@ -16,8 +16,11 @@ from multidict import istr
 from raftkv.kv.changes import LastChange, LastChanged
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
-from raftkv.server import problems as p
-from raftkv.server.access import ReadKey, ReadRange
+from raftkv.server.api import problems as p
+from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, Problem, Refused
+from raftkv.server.api.service import HowToRead, Service
+from raftkv.server.api.watches import LiveConnection, Stream, Wanted
+from raftkv.server.auth.access import ReadKey, ReadRange
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
 from raftkv.server.http.calls import (
@@ -32,9 +35,6 @@ from raftkv.server.http.calls import (
     Route,
 )
 from raftkv.server.http.events import encoder_of
-from raftkv.server.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, Problem, Refused
-from raftkv.server.service import HowToRead, Service
-from raftkv.server.watches import LiveConnection, Stream, Wanted
 
 # Before a stream without a watch ends: some clients come back at once, whatever they are told.
 _PAUSE_SECONDS: Final = 1.0

@@ -11,9 +11,9 @@ from raftkv.kv.commands import Put
 from raftkv.node.events import ReadRequest
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.status import State
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.driver import Done
 from raftkv.server.http.fast.connection import PIPELINED_MAX, FastConnection
-from raftkv.server.http.settings import HttpSettings
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
 

@@ -24,10 +24,10 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.access import Authenticate
+from raftkv.server.api.settings import HttpSettings
+from raftkv.server.auth.access import Authenticate
+from raftkv.server.auth.tokens import Tokens
 from raftkv.server.driver import Work
-from raftkv.server.http.settings import HttpSettings
-from raftkv.server.tokens import Tokens
 from tests.server.http import harness
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import SECONDS_MAX, Served, serving

@@ -15,11 +15,11 @@ from raftkv.node.events import (
     UsersKnown,
     WriteRequest,
 )
+from raftkv.server.api.settings import HttpSettings
 from raftkv.server.driver import Driver
 from raftkv.server.http.app import create_server
 from raftkv.server.http.calls import Listener
 from raftkv.server.http.fast.connection import FastConnection
-from raftkv.server.http.settings import HttpSettings
 from raftkv.server.metrics import Metrics
 from tests.server.fakes import FakeDisk, FakeMetrics, FakeNode
 from tests.server.http.harness import SECONDS_MAX, serving, until

@@ -29,7 +29,9 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, RequestId
-from raftkv.server.audit import Deed
+from raftkv.server.api.problems import INTERNAL, Problem, Refused
+from raftkv.server.api.service import LINEARIZABLE, Done, Reading, Service, reading
+from raftkv.server.auth.audit import Deed
 from raftkv.server.http.bodies import lease_text
 from raftkv.server.http.calls import Headers, Request, Response, encode
 from raftkv.server.http.fast.head import Block
@@ -47,8 +49,6 @@ from raftkv.server.http.keys import (
 )
 from raftkv.server.http.routes import Api
 from raftkv.server.metrics import Metrics
-from raftkv.server.problems import INTERNAL, Problem, Refused
-from raftkv.server.service import LINEARIZABLE, Done, Reading, Service, reading
 
 if sys.version_info >= (3, 12):
     from typing import override

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from multidict import CIMultiDict
 
+from raftkv.server.api.problems import Refused
 from raftkv.server.http.calls import Headers
 from raftkv.server.http.routes import check_head
-from raftkv.server.problems import Refused
 
 #: Longer heads are aiohttp's, whose limit to a single line is about this.
 HEAD_BYTES_MAX: Final = 8000

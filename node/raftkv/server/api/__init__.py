@@ -1,0 +1,1 @@
+"""The client API, independent of protocol: operations, watches, errors and limits."""

@@ -1,0 +1,1 @@
+"""Authentication, authorization and auditing, shared by the HTTP and etcd APIs."""

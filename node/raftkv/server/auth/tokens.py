@@ -1,0 +1,269 @@
+"""Bearer tokens: what each allows, and who sent a request.
+
+Tokens are listed in a file (`--auth-token-file`), which holds no secret:
+
+    # sha256 of the token                                            role   key prefix
+    9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 write  app/orders/
+
+Roles are read, write (includes read) and admin (everything, never with a prefix). The prefix is
+percent-encoded; without one, all keys are meant. A token with several lines has all their grants.
+
+Or an operator says who may do what (`raftkv.server.auth.access_file`): also ServiceAccounts, whose
+tokens are checked once and then known by their SHA-256 until they end.
+
+A token is never stored, and nothing that a client sent stands in a log line or an error.
+
+Each node reads its own file. A node that a request reached decides; the leader trusts its peers.
+"""
+
+import hashlib
+import re
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote_to_bytes
+
+from raftkv.kv.engine import KEY_BYTES_MAX
+from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, Refused
+from raftkv.server.auth.access import Grant, Role
+from raftkv.server.auth.access_file import AccessRules, Step
+from raftkv.text_files import decode_text
+
+if TYPE_CHECKING:
+    from raftkv.server.auth.service_accounts import Holder, ServiceAccounts
+
+FILE_BYTES_MAX: Final = 1 << 20  # read at once on the event loop: 25 ms
+TOKEN_BYTES_MAX: Final = 4096
+# Tokens of ServiceAccounts that are remembered; the one that was seen first is checked again.
+HOLDERS_MAX: Final = 10_000
+
+_NEEDED: Final = "a token is needed: Authorization: Bearer TOKEN"
+
+_BEARER: Final = re.compile(r"bearer ([A-Za-z0-9._~+/-]+=*)", re.IGNORECASE)
+_DIGEST: Final = re.compile(rb"[0-9a-fA-F]{64}")
+_PREFIX: Final = re.compile(rb"(?:[!-$&-~]|%[0-9A-Fa-f]{2})+")
+_ROLES: Final = {b"read": Role.READ, b"write": Role.WRITE, b"admin": Role.ADMIN}
+
+Grants = tuple[Grant, ...]
+
+_EVERYTHING: Final[Grants] = (Grant(Role.ADMIN),)
+
+
+class TokenFileError(ValueError):
+    """The file is broken; the message names the line, and nothing that stands in it."""
+
+
+def parse_tokens(data: bytes) -> dict[bytes, Grants]:
+    """The grants of each token, by its SHA-256. Raises TokenFileError."""
+    grants: dict[bytes, Grants] = {}
+    try:
+        # Comments may be in any encoding.
+        data = decode_text(data, "surrogateescape").encode(errors="surrogateescape")
+    except ValueError as error:
+        raise TokenFileError(f"the token file cannot be read: {error}") from None
+    for number, line in enumerate(data.splitlines(), start=1):
+        fields = line.split()
+        if not fields or fields[0].startswith(b"#"):
+            continue
+        try:
+            digest, grant = _parse_line(fields)
+        except ValueError as error:
+            raise TokenFileError(f"line {number} of the token file: {error}") from None
+        grants[digest] = (*grants.get(digest, ()), grant)
+    if not grants:
+        # Also what is seen of a file that is being written in place.
+        raise TokenFileError("the token file holds no token, so nobody could do anything")
+    return grants
+
+
+def _parse_line(fields: list[bytes]) -> tuple[bytes, Grant]:
+    if len(fields) > 3 or len(fields) < 2:
+        raise ValueError("a line is the SHA-256 of a token, a role, and a key prefix or nothing")
+    if _DIGEST.fullmatch(fields[0]) is None:
+        raise ValueError("the first word is not the SHA-256 of a token in 64 hexadecimal digits")
+    role = _ROLES.get(fields[1])
+    if role is None:
+        raise ValueError("the role is read, write or admin")
+    if len(fields) == 2:
+        return bytes.fromhex(fields[0].decode()), Grant(role)
+    if role is Role.ADMIN:
+        raise ValueError("a prefix cannot limit what an administrator does")
+    if _PREFIX.fullmatch(fields[2]) is None:
+        raise ValueError("the prefix is not percent-encoded")
+    prefix = unquote_to_bytes(fields[2])
+    if len(prefix) > KEY_BYTES_MAX:
+        raise ValueError(f"the prefix is longer than any key ({KEY_BYTES_MAX} bytes)")
+    return bytes.fromhex(fields[0].decode()), Grant(role, prefix)
+
+
+class Tokens:
+    """The tokens that are valid now."""
+
+    def __init__(self, path: Path | None, clock: Callable[[], float] = time.time) -> None:
+        """`load` or `follow` come before the first use; ``clock`` is in seconds since 1970."""
+        self.path = path
+        self._clock = clock
+        self._of_file: dict[bytes, Grants] = {}
+        self._rules = AccessRules()
+        self._accounts: ServiceAccounts | None = None
+        #: Who has shown a good token of a ServiceAccount, by its SHA-256.
+        self._holders: dict[bytes, Holder] = {}
+        #: All of them, by SHA-256: what most requests need is one look-up.
+        self._grants: dict[bytes, Grants] = {}
+
+    def load(self) -> None:
+        """Use the file as it is now. Raises OSError or TokenFileError, and changes nothing then."""
+        assert self.path is not None, "there is a file to load"
+        with self.path.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+        if len(data) > FILE_BYTES_MAX:
+            raise TokenFileError(f"the token file is larger than {FILE_BYTES_MAX} bytes")
+        self._of_file = parse_tokens(data)
+        self._join()
+
+    def follow(self, rules: AccessRules) -> None:
+        """Use these rules from now on. Tokens that were good are not checked again."""
+        accounts = None
+        if rules.tokens is not None:
+            # With what it needs some 7 MB, which nodes without an operator do without.
+            from raftkv.server.auth.service_accounts import ServiceAccounts  # noqa: PLC0415
+
+            accounts = ServiceAccounts(rules.tokens)
+        before = self._accounts
+        self._holders = {
+            digest: holder
+            for digest, holder in self._holders.items()
+            if accounts and before and accounts.still_vouches(holder, before)
+        }
+        self._rules, self._accounts = rules, accounts
+        self._join()
+
+    def forget_ended(self) -> None:
+        """Forget tokens whose time is over. To be called every second."""
+        now = self._clock()
+        ended = [digest for digest, holder in self._holders.items() if holder.good_until <= now]
+        for digest in ended:
+            del self._holders[digest]
+            self._grants.pop(digest, None)
+
+    def _join(self) -> None:
+        rules = self._rules
+        self._grants = {
+            digest: rules.of_subjects.get(holder.subject, ())
+            for digest, holder in self._holders.items()
+        }
+        for listed in (rules.of_digests, self._of_file):
+            for digest, grants in listed.items():
+                self._grants[digest] = (*self._grants.get(digest, ()), *grants)
+
+    # ---- at the listener for clients --------------------------------------------------------
+
+    @property
+    def are_needed(self) -> bool:
+        """Whether clients must show one."""
+        return self.path is not None or self._rules.needs_token
+
+    def authenticate(self, lines: Sequence[str]) -> Callable[[], Sequence[Grant]]:
+        """What the token in the Authorization ``lines`` allows, whenever it is asked.
+
+        Raises Refused without exactly one valid token (401), if one is needed, or when a
+        ServiceAccount has no grant at all (403).
+        """
+        if not self.are_needed:
+            return self._of_anybody
+        digest = self._known(lines)
+        if not self.grants_of(digest):
+            detail = f"{self._holders[digest].subject} has no grant in this cluster: ask for one"
+            raise Refused(FORBIDDEN, detail)
+        return partial(self.grants_of, digest)
+
+    def grants_of(self, digest: bytes) -> Grants:
+        """What the token with this SHA-256 allows now. Raises Refused (401): it is not valid.
+
+        How long this takes tells nothing of the tokens that exist: it depends on a digest, of
+        which a client can choose not a single byte.
+        """
+        grants = self._grants.get(digest)
+        if grants is not None:
+            return grants
+        raise _unauthenticated("the token is not valid")
+
+    def _of_anybody(self) -> Grants:
+        """What is allowed without a token; a watch asks again, and one may be needed by then."""
+        if self.are_needed:
+            raise _unauthenticated(_NEEDED)
+        return _EVERYTHING
+
+    # ---- at the listener for administrators -------------------------------------------------
+
+    @property
+    def are_needed_by_administrators(self) -> bool:
+        """Whether whoever changes the cluster must show one."""
+        rules = self._rules
+        names_somebody = rules.operator is not None or rules.needs_token
+        return self.path is not None or (rules.step is Step.TLS and names_somebody)
+
+    def authenticate_administrator(self, lines: Sequence[str]) -> Callable[[], Sequence[Grant]]:
+        """As `authenticate`; the operator may do everything here, and who brings a backup."""
+        if not self.are_needed_by_administrators:
+            return self._of_any_administrator
+        grants = partial(self._grants_of_administrator, self._known(lines))
+        grants()
+        return grants
+
+    def _grants_of_administrator(self, digest: bytes) -> Grants:
+        grants, holder = self.grants_of(digest), self._holders.get(digest)
+        trusted = (self._rules.operator, self._rules.restorer)
+        return _EVERYTHING if holder is not None and holder.subject in trusted else grants
+
+    def _of_any_administrator(self) -> Grants:
+        if self.are_needed_by_administrators:
+            raise _unauthenticated(_NEEDED)
+        return _EVERYTHING
+
+    # ---- both -------------------------------------------------------------------------------
+
+    def name_holder(self, lines: Sequence[str]) -> str | None:
+        """For people: whose token stands in the Authorization ``lines``; None: nobody's."""
+        try:
+            digest = hashlib.sha256(_token_in(lines).encode("ascii")).digest()
+        except Refused:
+            return None
+        holder = self._holders.get(digest)
+        if holder is None:
+            return f"token {digest.hex()[:8]}"
+        return holder.subject.removeprefix("system:serviceaccount:").replace(":", "/")
+
+    def _known(self, lines: Sequence[str]) -> bytes:
+        """The SHA-256 of the token in ``lines``, which is in `_grants` then. Raises Refused."""
+        token = _token_in(lines)
+        digest = hashlib.sha256(token.encode("ascii")).digest()
+        if digest not in self._grants:
+            if self._accounts is None or token.count(".") != 2:
+                raise _unauthenticated("the token is not valid")
+            holder = self._accounts.check(token, self._clock())
+            if len(self._holders) >= HOLDERS_MAX:
+                oldest = next(iter(self._holders))
+                del self._holders[oldest]
+                self._grants.pop(oldest, None)
+            self._holders[digest] = holder
+            self._grants[digest] = self._rules.of_subjects.get(holder.subject, ())
+        return digest
+
+
+def _token_in(lines: Sequence[str]) -> str:
+    """The one bearer token in the Authorization ``lines``. Raises Refused."""
+    if not lines:
+        raise _unauthenticated(_NEEDED)
+    if len(lines) > 1:
+        raise _unauthenticated("Authorization is given more than once")
+    match = _BEARER.fullmatch(lines[0])
+    if match is None or len(match[1]) > TOKEN_BYTES_MAX:
+        raise _unauthenticated("Authorization does not hold one bearer token")
+    return match[1]
+
+
+def _unauthenticated(detail: str) -> Refused:
+    return Refused(UNAUTHENTICATED, detail)

@@ -1,0 +1,221 @@
+"""Locks and elections: queues of keys, as clients of etcd make them, too.
+
+Whoever wants a lock, or to be elected, puts a key of its own under the name, attached to its lease.
+It has its turn when no key under the name was created before. So these queues are ordinary keys,
+and have nothing to do with the locks of the HTTP API, which have fencing tokens.
+"""
+
+import asyncio
+from typing import Final
+
+from raftkv.kv.commands import (
+    Comparison,
+    EtcdBranch,
+    EtcdCompare,
+    EtcdDelete,
+    EtcdPut,
+    EtcdRange,
+    Target,
+)
+from raftkv.kv.outcomes import Branched, Item, Selected
+from raftkv.kv.ranges import Page, Range, end_of_prefix
+from raftkv.node.events import Consistency, Get, ReadResult
+from raftkv.server.api.service import HowToRead
+from raftkv.server.auth.access import Caller, ReadRange, WriteKey, WriteLease
+from raftkv.server.etcd import errors
+from raftkv.server.etcd.errors import EtcdError, Status
+from raftkv.server.etcd.keys import txn_of
+from raftkv.server.etcd.messages import key_value, lease_from_wire
+from raftkv.server.etcd.rpc_pb2 import (
+    CampaignRequest,
+    CampaignResponse,
+    LeaderKey,
+    LeaderRequest,
+    LeaderResponse,
+    LockRequest,
+    LockResponse,
+    ProclaimRequest,
+    ProclaimResponse,
+    ResignRequest,
+    ResignResponse,
+    UnlockRequest,
+    UnlockResponse,
+)
+from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
+from raftkv.server.grpc.call import Call, Code, Method
+
+EXPIRED: Final = Status(Code.UNKNOWN, "mutex: session is expired")
+NOT_ELECTED: Final = Status(Code.UNKNOWN, "election: not leader")
+NOBODY: Final = Status(Code.UNKNOWN, "election: no leader")
+
+
+# A look at a queue holds its waiters in memory.
+_PLACES_MAX: Final = 10_000
+# An observer of an election hears of the next leader within this time.
+_LOOK_SECONDS: Final = 0.1
+
+
+class Queues:
+    """The services Lock and Election."""
+
+    def __init__(self, etcd: EtcdService) -> None:
+        self._etcd = etcd
+        self._leaving: set[asyncio.Task[None]] = set()
+
+    @property
+    def methods(self) -> dict[str, Method]:
+        """By their paths."""
+        worked = self._etcd.worked
+        return {
+            "/v3lockpb.Lock/Lock": worked(LockRequest, self._lock),
+            "/v3lockpb.Lock/Unlock": worked(UnlockRequest, self._unlock),
+            "/v3electionpb.Election/Campaign": worked(CampaignRequest, self._campaign),
+            "/v3electionpb.Election/Proclaim": worked(ProclaimRequest, self._proclaim),
+            "/v3electionpb.Election/Leader": worked(LeaderRequest, self._leader),
+            "/v3electionpb.Election/Observe": Method(self._observe, is_stream=True),
+            "/v3electionpb.Election/Resign": worked(ResignRequest, self._resign),
+        }
+
+    # ---- locks ------------------------------------------------------------------------------
+
+    async def _lock(self, caller: Caller, request: LockRequest) -> LockResponse:
+        own = await self._wait_for_turn(caller, request.name, request.lease, None)
+        return LockResponse(header=self._etcd.header(self._etcd.service.revision), key=own.key)
+
+    async def _unlock(self, caller: Caller, request: UnlockRequest) -> UnlockResponse:
+        caller.must_be_allowed(WriteKey(request.key))
+        done = await self._do(EtcdBranch(success=(EtcdDelete(request.key),)))
+        return UnlockResponse(header=self._etcd.header(done.revision))
+
+    # ---- elections --------------------------------------------------------------------------
+
+    async def _campaign(self, caller: Caller, request: CampaignRequest) -> CampaignResponse:
+        own = await self._wait_for_turn(caller, request.name, request.lease, request.value)
+        leader = LeaderKey(
+            name=request.name, key=own.key, rev=own.create_revision, lease=request.lease
+        )
+        header = self._etcd.header(self._etcd.service.revision)
+        return CampaignResponse(header=header, leader=leader)
+
+    async def _proclaim(self, caller: Caller, request: ProclaimRequest) -> ProclaimResponse:
+        leader = request.leader
+        caller.must_be_allowed(WriteKey(leader.key))
+        put = EtcdPut(leader.key, request.value, None)
+        done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (put,)))
+        if not done.succeeded:
+            raise EtcdError(NOT_ELECTED)
+        return ProclaimResponse(header=self._etcd.header(done.revision))
+
+    async def _resign(self, caller: Caller, request: ResignRequest) -> ResignResponse:
+        leader = request.leader
+        caller.must_be_allowed(WriteKey(leader.key))
+        delete = EtcdDelete(leader.key)
+        done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (delete,)))
+        return ResignResponse(header=self._etcd.header(done.revision))
+
+    async def _leader(self, caller: Caller, request: LeaderRequest) -> LeaderResponse:
+        prefix = _prefix(request.name)
+        caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
+        items, revision = await self._queue(prefix)
+        if not items:
+            raise EtcdError(NOBODY)
+        return LeaderResponse(header=self._etcd.header(revision), kv=key_value(items[0]))
+
+    def _observe(self, call: Call, message: bytes) -> None:
+        """Tell who leads, again whenever that changes."""
+        name = LeaderRequest.FromString(message).name
+        prefix = _prefix(name)
+        self._etcd.caller(call).must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
+        call.run(self._tell_leaders(call, prefix))
+
+    async def _tell_leaders(self, call: Call, prefix: bytes) -> None:
+        await self._etcd.ready()
+        told: Item | None = None
+        revision = 0
+        while not call.is_over:
+            items, revision = await self._queue(prefix, revision)
+            if items and items[0] != told:
+                told = items[0]
+                header = self._etcd.header(revision)
+                response = LeaderResponse(header=header, kv=key_value(told))
+                call.send(response.SerializeToString())
+            await asyncio.sleep(_LOOK_SECONDS)
+
+    # ---- queues -----------------------------------------------------------------------------
+
+    async def _wait_for_turn(
+        self, caller: Caller, name: bytes, wire_lease: int, value: bytes | None
+    ) -> Item:
+        """Join the queue under ``name``, and wait until all before have left; the own key.
+
+        ``value``: what the key is to have; None: whatever it has.
+        """
+        prefix, lease = _prefix(name), lease_from_wire(wire_lease)
+        key = prefix + b"%x" % wire_lease
+        caller.must_be_allowed(WriteKey(key), ReadRange(prefix, end_of_prefix(prefix)))
+        await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
+        put, again = EtcdPut(key, value or b"", lease), EtcdRange(key)
+        joined = await self._do(EtcdBranch((_created_at(key, 0),), (put, again), (again,)))
+        found = joined.results[-1]
+        assert isinstance(found, Selected), "the own key was asked for"
+        (own,) = found.items
+        if value is not None and own.value != value:
+            await self._do(EtcdBranch((_created_at(key, own.create_revision),), (put,)))
+        try:
+            while True:
+                items, _ = await self._queue(prefix, own.create_revision)
+                if own.create_revision not in [item.create_revision for item in items]:
+                    raise EtcdError(EXPIRED)
+                before = [item for item in items if item.create_revision < own.create_revision]
+                if not before:
+                    return own
+                await self._until_gone(before[-1])
+        except asyncio.CancelledError:
+            # Nobody waits here any more: others need not wait for this place.
+            leaving = asyncio.get_running_loop().create_task(self._leave(own))
+            self._leaving.add(leaving)
+            leaving.add_done_callback(self._leaving.discard)
+            raise
+
+    async def _leave(self, own: Item) -> None:
+        delete = EtcdDelete(own.key)
+        await self._do(EtcdBranch((_created_at(own.key, own.create_revision),), (delete,)))
+
+    async def _queue(self, prefix: bytes, revision: int = 0) -> tuple[list[Item], int]:
+        """The keys under ``prefix``, the one created first in front, and the store's revision.
+
+        From this node's own store, once it has reached ``revision``; linearizable without one.
+        """
+        service = self._etcd.service
+        consistency = Consistency.LOCAL if revision else Consistency.LINEARIZABLE
+        how = HowToRead(consistency, revision, TIMEOUT_SECONDS)
+        query = Range(prefix, end_of_prefix(prefix), limit=_PLACES_MAX, scan_max=_PLACES_MAX)
+        page = (await service.read(query, how, Page)).found
+        if page.resume is not None:
+            raise EtcdError(errors.TOO_MANY_KEYS)
+        return sorted(page.items, key=lambda item: item.create_revision), page.revision
+
+    async def _until_gone(self, item: Item) -> None:
+        """Wait until a key is removed; also if it was made anew."""
+        service = self._etcd.service
+        while True:
+            async with service.watches.poll(item.key) as changed:
+                how = HowToRead(Consistency.LOCAL, item.create_revision, TIMEOUT_SECONDS)
+                found = (await service.read(Get(item.key), how, ReadResult)).found.item
+                if found is None or found.create_revision != item.create_revision:
+                    return
+                if await changed == 0:
+                    raise EtcdError(errors.STOPPED)
+
+    async def _do(self, branch: EtcdBranch) -> Branched:
+        return await self._etcd.write(txn_of(branch), Branched)
+
+
+def _prefix(name: bytes) -> bytes:
+    if not name:
+        raise EtcdError(errors.EMPTY_KEY)
+    return name + b"/"
+
+
+def _created_at(key: bytes, revision: int) -> EtcdCompare:
+    return EtcdCompare(key, b"", Target.CREATE_REVISION, Comparison.EQUAL, revision)

@@ -1,0 +1,1 @@
+"""TLS for client and peer connections, and the built-in CA."""
