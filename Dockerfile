@@ -6,19 +6,18 @@ RUN python -m venv /opt/raftkv
 COPY requirements/runtime.lock /src/requirements/
 RUN /opt/raftkv/bin/python -m pip install --require-hashes --no-deps -r /src/requirements/runtime.lock
 
-# The project itself needs setuptools to build, which must not stay in the image.
-COPY requirements/dev.lock requirements/runtime.in /src/requirements/
+# setuptools builds the project in a separate environment, to keep it out of the image.
+COPY requirements/build.lock requirements/runtime.in /src/requirements/
 COPY pyproject.toml LICENSE /src/
 COPY node /src/node
 COPY operator /src/operator
 RUN python -m venv /opt/build \
-    && grep -A 3 '^setuptools==' /src/requirements/dev.lock | sed '/^ *#/,$d' > /src/build.lock \
-    && /opt/build/bin/python -m pip install --require-hashes --no-deps -r /src/build.lock \
+    && /opt/build/bin/python -m pip install --require-hashes --no-deps -r /src/requirements/build.lock \
     && /opt/build/bin/python -m pip wheel --no-deps --no-build-isolation -w /wheels /src \
     && /opt/raftkv/bin/python -m pip install --no-deps --no-index /wheels/*.whl \
     && /opt/raftkv/bin/python -m pip check \
     && /opt/raftkv/bin/python -m pip uninstall -y pip \
-    # But for what is never imported: 40 MB.
+    # Skip the 40 MB of Kubernetes models, which are never imported.
     && /opt/raftkv/bin/python -m compileall -q -j 0 -x 'kubernetes/(aio/)?client/(api|models)/' /opt/raftkv/lib
 
 
@@ -27,7 +26,7 @@ FROM python:3.13-slim
 # The root filesystem is read-only in Kubernetes; the bytecode was compiled above.
 ENV PATH=/opt/raftkv/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 COPY --from=build /opt/raftkv /opt/raftkv
-# fsGroup and runAsUser of the pods name the same number.
+# Must match fsGroup and runAsUser of the pods.
 USER 65532:65532
 EXPOSE 7400 7401 7402 7403
 CMD ["raftkv", "node"]
