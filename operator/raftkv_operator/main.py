@@ -82,10 +82,10 @@ def main(
     signal.signal(signal.SIGTERM, _leave)
     import uvloop  # noqa: PLC0415 - this and the next take a second: the handler comes first
 
-    from raftkv_operator.errors import KubeError  # noqa: PLC0415
-    from raftkv_operator.failpoints import Failpoints  # noqa: PLC0415
+    from raftkv_operator.controller.failpoints import Failpoints  # noqa: PLC0415
+    from raftkv_operator.controller.runtime import Settings, operate  # noqa: PLC0415
     from raftkv_operator.log import configure_logging  # noqa: PLC0415
-    from raftkv_operator.operate import Settings, operate  # noqa: PLC0415
+    from raftkv_operator.model.errors import KubeError  # noqa: PLC0415
 
     host, _, port = metrics_addr.rpartition(":")
     if not port.isdecimal():

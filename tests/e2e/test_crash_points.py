@@ -1,6 +1,6 @@
 """Every point where the operator can die has a scenario that kills it there."""
 
-from raftkv_operator.failpoints import crash_points
+from raftkv_operator.controller.failpoints import crash_points
 from tests.e2e.scenarios import SCENARIOS
 from tests.e2e.scenarios.crashes import LONG_SCENARIOS, unprovoked
 

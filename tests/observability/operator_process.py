@@ -15,8 +15,8 @@ from pathlib import Path
 
 from aiohttp import web
 
-from raftkv_operator.metrics import build_app
-from raftkv_operator.work_queue import WorkQueue
+from raftkv_operator.controller.metrics import build_app
+from raftkv_operator.controller.work_queue import WorkQueue
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.world import KEY, World, new_world
 

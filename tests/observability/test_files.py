@@ -13,7 +13,7 @@ from observability.__main__ import outdated
 from observability.alerts import ALERTS
 from observability.dashboards import dashboards
 from raftkv.server.metrics import Metrics
-from raftkv_operator.metrics import Metrics as OperatorMetrics
+from raftkv_operator.controller.metrics import Metrics as OperatorMetrics
 from tests.operator import render_manifests as rendered
 
 PAGE = (Path(__file__).parents[2] / "docs" / "monitoring.md").read_text()

@@ -5,8 +5,8 @@ The default world is `demo` in the namespace `default`: three pods whose nodes a
 
 from typing import Any
 
-from raftkv_operator import names
-from raftkv_operator.api import (
+from raftkv_operator.model import names
+from raftkv_operator.model.api import (
     AuthorityRecord,
     BootstrapMember,
     BootstrapRecord,
@@ -16,15 +16,15 @@ from raftkv_operator.api import (
     TlsStatus,
     parse_cluster,
 )
-from raftkv_operator.objects import JsonObject, ObjectKey, key_of
-from raftkv_operator.observed import (
+from raftkv_operator.model.objects import JsonObject, ObjectKey, key_of
+from raftkv_operator.model.observed import (
     NodeCluster,
     NodeMember,
     NodeStatus,
     Observed,
     PodView,
 )
-from raftkv_operator.plan import Plan, plan
+from raftkv_operator.planner.plan import Plan, plan
 from raftkv_operator.resources import Wanted, desired_objects
 from raftkv_operator.resources.stateful_set import template_hash
 

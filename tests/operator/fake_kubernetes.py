@@ -19,8 +19,8 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from raftkv_operator import names
-from raftkv_operator.objects import JsonObject, Kind
+from raftkv_operator.model import names
+from raftkv_operator.model.objects import JsonObject, Kind
 from raftkv_operator.resources import (
     CLAIM,
     ENDPOINT_SLICE,

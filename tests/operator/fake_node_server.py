@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from raftkv_operator import names
-from raftkv_operator.errors import NodeError, NodeRefusedError
-from raftkv_operator.node_client import BootstrapTarget
+from raftkv_operator.model import names
+from raftkv_operator.model.errors import NodeError, NodeRefusedError
+from raftkv_operator.nodes.client import BootstrapTarget
 from tests.operator.fake_nodes import FakeNodes
 
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]

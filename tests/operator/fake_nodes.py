@@ -6,9 +6,9 @@ the quorum is an AssertionError here: the operator must not even ask.
 
 from collections.abc import Callable, Sequence
 
-from raftkv_operator.errors import NodeError, NodeRefusedError
-from raftkv_operator.node_client import BootstrapTarget, Channel
-from raftkv_operator.observed import NodeCluster, NodeMember, NodeStatus
+from raftkv_operator.model.errors import NodeError, NodeRefusedError
+from raftkv_operator.model.observed import NodeCluster, NodeMember, NodeStatus
+from raftkv_operator.nodes.client import BootstrapTarget, Channel
 from tests.operator.fake_tls import FakeTls
 
 

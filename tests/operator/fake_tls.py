@@ -8,14 +8,14 @@ import json
 from itertools import permutations
 from typing import Any
 
-from raftkv_operator import names
-from raftkv_operator.api import AuthorityRecord
-from raftkv_operator.encryption import fingerprint
-from raftkv_operator.errors import NodeError, NodeRefusedError, NodeWithoutTlsError
-from raftkv_operator.identity import claims_of
-from raftkv_operator.node_client import Channel
-from raftkv_operator.objects import JsonObject
-from raftkv_operator.observed import NodeTls
+from raftkv_operator.model import names
+from raftkv_operator.model.api import AuthorityRecord
+from raftkv_operator.model.errors import NodeError, NodeRefusedError, NodeWithoutTlsError
+from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.observed import NodeTls
+from raftkv_operator.nodes.client import Channel
+from raftkv_operator.nodes.credentials import claims_of
+from raftkv_operator.planner.encryption import fingerprint
 from tests.operator.fake_kubernetes import FakeKubernetes
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import yaml
 
-from raftkv_operator.crd import build_crd
+from raftkv_operator.model.crd import build_crd
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "charts" / "raftkv-operator"
@@ -28,7 +28,10 @@ _DIGEST_MARK = "# Digest of the chart's sources: "
 def crd_yaml() -> str:
     """The CustomResourceDefinition as it stands in the chart and in manifests/."""
     text = yaml.safe_dump(build_crd(), sort_keys=False, width=100)
-    return "# Made from operator/raftkv_operator/api.py by `make manifests`. Do not edit.\n" + text
+    return (
+        "# Made from operator/raftkv_operator/model/api.py by `make manifests`. Do not edit.\n"
+        + text
+    )
 
 
 def chart_digest() -> str:

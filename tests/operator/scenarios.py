@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkv_operator.api import AuthorityRecord
-from raftkv_operator.encryption import fingerprint
-from raftkv_operator.objects import JsonObject
+from raftkv_operator.model.api import AuthorityRecord
+from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.planner.encryption import fingerprint
 from tests.operator.world import CrashError, Operator, World
 
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from raftkv_operator.api import ConditionType
-from raftkv_operator.crd import PRINTER_COLUMNS, build_crd
-from raftkv_operator.metrics import Metrics
+from raftkv_operator.controller.metrics import Metrics
+from raftkv_operator.model.api import ConditionType
+from raftkv_operator.model.crd import PRINTER_COLUMNS, build_crd
 
 ROOT = Path(__file__).parent.parent.parent
 PAGE = (ROOT / "docs" / "kubernetes.md").read_text()
@@ -30,7 +30,7 @@ def reasons() -> set[str]:
     """The constant reasons in the source: of problems, of waits and of judgements."""
     found = set()
     positions = {"Problem": 0, "Waiting": 0, "_true": 1, "_false": 1}
-    for path in (ROOT / "operator" / "raftkv_operator").glob("*.py"):
+    for path in (ROOT / "operator" / "raftkv_operator").rglob("*.py"):
         source = path.read_text()
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):

@@ -10,7 +10,11 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 from click.testing import CliRunner
 
-from raftkv_operator.actions import (
+from raftkv_operator.controller.failpoints import Failpoints, crash_points
+from raftkv_operator.controller.metrics import Metrics, build_app
+from raftkv_operator.main import main
+from raftkv_operator.model.api import ReplacementRecord, Status
+from raftkv_operator.planner.actions import (
     Action,
     AddLearner,
     Apply,
@@ -41,10 +45,6 @@ from raftkv_operator.actions import (
     action_points,
     describe,
 )
-from raftkv_operator.api import ReplacementRecord, Status
-from raftkv_operator.failpoints import Failpoints, crash_points
-from raftkv_operator.main import main
-from raftkv_operator.metrics import Metrics, build_app
 from tests.operator.examples import encrypted, record
 
 TLS = encrypted().tls
@@ -102,7 +102,7 @@ def test_unarmed_points_do_nothing() -> None:
 
 def test_armed_point_kills_the_process() -> None:
     code = (
-        "from raftkv_operator.failpoints import Failpoints\n"
+        "from raftkv_operator.controller.failpoints import Failpoints\n"
         "Failpoints('before:bootstrap').reach('before:bootstrap')\n"
         "print('survived')"
     )

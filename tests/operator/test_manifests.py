@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from raftkv.server.settings import Flags, resolve
-from raftkv_operator.api import Spec, Status, parse_cluster
-from raftkv_operator.crd import build_crd
+from raftkv_operator.model.api import Spec, Status, parse_cluster
+from raftkv_operator.model.crd import build_crd
 from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS, config_map
 from tests.operator import render_manifests as rendered
 from tests.operator.examples import cluster

@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from raftkv_operator.lease import LEASE_NAME
+from raftkv_operator.kube.lease import LEASE_NAME
 from tests.certificates import Authority
 from tests.operator.fake_kubernetes import FakeKubernetes
 from tests.operator.fake_node_server import serving_nodes

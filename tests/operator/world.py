@@ -14,21 +14,21 @@ from aiohttp.test_utils import TestServer
 from kubernetes.aio.client import Configuration
 from typing_extensions import override
 
-from raftkv_operator.access import Access
-from raftkv_operator.clusters import ClusterKey, Clusters
-from raftkv_operator.endpoints import Endpoints
-from raftkv_operator.errors import NotFoundError, OperatorError
-from raftkv_operator.execute import Executor
-from raftkv_operator.failpoints import Failpoints
-from raftkv_operator.identity import Identity, ServiceAccount
-from raftkv_operator.kube import Kube
-from raftkv_operator.metrics import Metrics
-from raftkv_operator.names import LABEL_COMPONENT
-from raftkv_operator.objects import JsonObject, Kind, labels_of
-from raftkv_operator.reconcile import Reconciler
-from raftkv_operator.repair_limit import RepairLimit
+from raftkv_operator.controller.execute import Executor
+from raftkv_operator.controller.failpoints import Failpoints
+from raftkv_operator.controller.metrics import Metrics
+from raftkv_operator.controller.reconcile import Reconciler
+from raftkv_operator.controller.repair_limit import RepairLimit
+from raftkv_operator.kube.api_client import Access
+from raftkv_operator.kube.clusters import ClusterKey, Clusters
+from raftkv_operator.kube.endpoints import Endpoints
+from raftkv_operator.kube.rest import Kube
+from raftkv_operator.kube.watch import Caches
+from raftkv_operator.model.errors import NotFoundError, OperatorError
+from raftkv_operator.model.names import LABEL_COMPONENT
+from raftkv_operator.model.objects import JsonObject, Kind, labels_of
+from raftkv_operator.nodes.credentials import Identity, ServiceAccount
 from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS
-from raftkv_operator.watch import Caches
 from tests.operator.examples import body
 from tests.operator.fake_kubernetes import FakeKubernetes
 from tests.operator.fake_nodes import FakeNodes

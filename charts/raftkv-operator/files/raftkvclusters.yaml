@@ -1,4 +1,4 @@
-# Made from operator/raftkv_operator/api.py by `make manifests`. Do not edit.
+# Made from operator/raftkv_operator/model/api.py by `make manifests`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

@@ -1,9 +1,9 @@
 """One module per child object, each a pure ``build(cluster, ...)`` to a dict.
 
-`desired_objects` is the ordered list of all of them; `raftkv_operator.plan` compares it with what
+`desired_objects` is the ordered list of all of them; `planner.plan` compares it with what
 lives. A builder leaves out what is empty: the API server does too, and an empty value would look
 like drift for ever. To add a child: its builder here, its kind in `OWNED_KINDS`, its verbs in the
-chart's role, its golden file in tests/operator/testdata.
+chart's role, its golden file in tests/operator/resources/testdata.
 """
 
 import hashlib
@@ -11,10 +11,10 @@ import json
 
 from msgspec import Struct, structs
 
-from raftkv_operator import names
-from raftkv_operator.api import Cluster
-from raftkv_operator.objects import JsonObject, Kind
-from raftkv_operator.observed import TokenKeys
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.objects import JsonObject, Kind
+from raftkv_operator.model.observed import TokenKeys
 from raftkv_operator.resources import (
     access_config_map,
     authority_config_map,

@@ -7,10 +7,10 @@ import json
 
 import msgspec
 
-from raftkv_operator import names
-from raftkv_operator.api import Cluster, Grant, Role, TlsMode, TlsStatus
-from raftkv_operator.objects import JsonObject
-from raftkv_operator.observed import TokenKeys
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Cluster, Grant, Role, TlsMode, TlsStatus
+from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.observed import TokenKeys
 from raftkv_operator.resources import backup_job
 
 FILE = "access.json"

@@ -1,8 +1,8 @@
 """The ConfigMap with the certificates of the cluster's authorities: what clients trust."""
 
-from raftkv_operator import names
-from raftkv_operator.api import TlsStatus
-from raftkv_operator.objects import JsonObject
+from raftkv_operator.model import names
+from raftkv_operator.model.api import TlsStatus
+from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: str, tls: TlsStatus) -> JsonObject:

@@ -5,15 +5,15 @@ runs them, so they go on while the operator is down, and `kubectl create job --f
 now. Credentials of the store are in its pods alone, never in the nodes or the operator.
 """
 
-from raftkv_operator import names
-from raftkv_operator.api import (
+from raftkv_operator.model import names
+from raftkv_operator.model.api import (
     BackupSpec,
     BootstrapRecord,
     Cluster,
     RestoreSpec,
     StoreAccess,
 )
-from raftkv_operator.objects import JsonObject
+from raftkv_operator.model.objects import JsonObject
 
 # A Job that hangs, as on a volume that is never made, would hold up all that come after it.
 _SECONDS_MAX = 4 * 3600

@@ -1,8 +1,8 @@
 """The Service for clients: ready nodes, the client port only."""
 
-from raftkv_operator import names
-from raftkv_operator.api import Cluster, TlsMode
-from raftkv_operator.objects import JsonObject
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Cluster, TlsMode
+from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: Cluster) -> JsonObject:

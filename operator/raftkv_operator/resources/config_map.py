@@ -3,9 +3,9 @@
 By name and not as a whole: a key that someone adds does not reach the nodes.
 """
 
-from raftkv_operator import names
-from raftkv_operator.api import Audit, Cluster, duration_seconds
-from raftkv_operator.objects import JsonObject, quantity
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Audit, Cluster, duration_seconds
+from raftkv_operator.model.objects import JsonObject, quantity
 
 # A drained node goes on serving for so long: until no client is routed to it any more.
 DRAIN_SECONDS = 8

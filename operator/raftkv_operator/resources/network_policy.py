@@ -3,9 +3,9 @@
 Probes come from the machine's kubelet, which network policies never block.
 """
 
-from raftkv_operator import names
-from raftkv_operator.api import Cluster
-from raftkv_operator.objects import JsonObject
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.objects import JsonObject
 
 
 def build(

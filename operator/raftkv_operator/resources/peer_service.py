@@ -3,9 +3,9 @@
 Members must find each other before they are ready: a node is ready only once it knows a leader.
 """
 
-from raftkv_operator import names
-from raftkv_operator.api import Cluster
-from raftkv_operator.objects import JsonObject
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: Cluster) -> JsonObject:

@@ -4,9 +4,9 @@ Two voters can spare none. Without one eviction `kubectl drain` would hang for e
 what a restart costs: requests wait until the pod is back.
 """
 
-from raftkv_operator import names
-from raftkv_operator.api import Cluster
-from raftkv_operator.objects import JsonObject
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: Cluster, *, voters: int) -> JsonObject:

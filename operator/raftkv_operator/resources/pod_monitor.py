@@ -1,8 +1,8 @@
 """The PodMonitor, for clusters that run the Prometheus operator."""
 
-from raftkv_operator import names
-from raftkv_operator.api import Cluster
-from raftkv_operator.objects import JsonObject
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: Cluster) -> JsonObject:

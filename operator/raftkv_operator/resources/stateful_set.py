@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from raftkv_operator import names
-from raftkv_operator.api import Cluster, PodTemplateSpec, TlsMode
-from raftkv_operator.objects import JsonObject
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Cluster, PodTemplateSpec, TlsMode
+from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.resources import access_config_map, config_map
 
 TERMINATION_GRACE_SECONDS = 60  # of which a drain takes 8, and the end of requests in flight

@@ -8,7 +8,7 @@ Whatever happens there is one cluster, its members are who they should be, and n
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from raftkv_operator.failpoints import crash_points
+from raftkv_operator.controller.failpoints import crash_points
 from tests.e2e.kubectl import E2EError, JsonObject
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario

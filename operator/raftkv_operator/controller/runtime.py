@@ -1,0 +1,259 @@
+"""The running operator: everything is wired here, with kopf at the edge.
+
+Called by `raftkv_operator.main`. kopf only tells which RaftKVClusters there are: one `on.event`
+handler feeds our own queue. No daemon, no timer, hence no finalizer: a deletion works with the
+operator gone. Peering is off; the Leases decide who acts.
+"""
+
+import asyncio
+import logging
+import random
+import re
+import resource
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, suppress
+from datetime import UTC, datetime
+from itertools import repeat
+from pathlib import Path
+from typing import Any, cast
+
+import aiohttp
+import kopf
+from aiohttp import web
+from msgspec import Struct
+
+from raftkv_operator.controller.execute import Executor
+from raftkv_operator.controller.failpoints import Failpoints
+from raftkv_operator.controller.metrics import Metrics, build_app
+from raftkv_operator.controller.reconcile import Reconciler
+from raftkv_operator.controller.repair_limit import RepairLimit
+from raftkv_operator.controller.work_queue import WorkQueue
+from raftkv_operator.kube.api_client import Access, find_access
+from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key
+from raftkv_operator.kube.endpoints import Endpoints
+from raftkv_operator.kube.lease import leases_of
+from raftkv_operator.kube.rest import WATCH_SECONDS, Kube
+from raftkv_operator.kube.watch import Caches
+from raftkv_operator.model import names
+from raftkv_operator.model.errors import KubeError
+from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.nodes.client import HttpNodes
+from raftkv_operator.nodes.credentials import Identity, account_of
+from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS
+
+logger = logging.getLogger(__name__)
+
+_API_WAIT_SECONDS = 2.0
+_SEARCHED = re.compile(r"^search\b.*?\ssvc\.(\S+)", re.MULTILINE)
+# Of the SecurityContextConstraints, by which each namespace has users of its own.
+_OPENSHIFT_GROUP = "security.openshift.io"
+
+
+class Settings(Struct, frozen=True, kw_only=True):
+    """The options of the command."""
+
+    namespaces: tuple[str, ...]  # empty: all
+    own_namespace: str | None  # None: the operator runs outside of Kubernetes
+    lease_namespace: str
+    assigns_users: bool | None  # whether the platform chooses the pods' users; None: look
+    release: str | None  # None: one operator at a time acts for the Lease's namespace
+    identity: str
+    metrics_host: str
+    metrics_port: int
+    resync_seconds: float
+
+
+async def operate(settings: Settings, failpoints: Failpoints) -> None:
+    """Wire everything and run until a signal; then stop in order and give the Lease back."""
+    _allow_open_files()
+    metrics = Metrics()
+    async with AsyncExitStack() as stack:
+        access = await find_access()
+        kube = await stack.enter_async_context(Kube(access))
+        # Connections of their own: no crowd of calls may hold up the renewal of a Lease.
+        lease_kube = await stack.enter_async_context(Kube(access))
+        kube.on_request = lease_kube.on_request = metrics.count_api_request
+        await _serve_metrics(stack, metrics, settings)
+        await _wait_for_api(kube)
+        assigns_users = settings.assigns_users
+        if assigns_users is None:
+            assigns_users = await kube.has_group(_OPENSHIFT_GROUP)
+        clusters = Clusters()
+        leases = leases_of(
+            settings.release,
+            lease_kube,
+            namespace=settings.lease_namespace,
+            identity=settings.identity,
+            monotonic=time.monotonic,
+        )
+
+        def wake(namespace: str, name: str) -> None:
+            if ClusterKey(namespace, name) in clusters:
+                queue.wake(ClusterKey(namespace, name))
+
+        def wake_all() -> None:
+            for key in clusters.keys():  # noqa: SIM118 - a method of ours, not a dict's
+                queue.wake(key)
+
+        kinds = (*OWNED_KINDS, *WATCHED_KINDS)
+        caches = Caches(kube, kinds, settings.namespaces, wake, wake_all=wake_all)
+        endpoints = Endpoints(time.monotonic)
+        nodes = HttpNodes(await stack.enter_async_context(aiohttp.ClientSession()))
+        executor = Executor(
+            kube=kube,
+            caches=caches,
+            nodes=nodes,
+            clusters=clusters,
+            gate=leases,
+            repair_limit=RepairLimit(time.monotonic),
+            failpoints=failpoints,
+        )
+        reconciler = Reconciler(
+            kube=kube,
+            caches=caches,
+            nodes=nodes,
+            endpoints=endpoints,
+            clusters=clusters,
+            gate=leases,
+            executor=executor,
+            metrics=metrics,
+            new_cluster_id=lambda: uuid.uuid4().hex,
+            now=lambda: datetime.now(UTC),
+            operator_namespace=settings.own_namespace,
+            identity=Identity(kube, account_of(await access.authorization())),
+            assigns_users=assigns_users,
+            cluster_domain=_cluster_domain(),
+        )
+        queue = WorkQueue(
+            reconciler.reconcile,
+            resync_seconds=settings.resync_seconds,
+            on_error=metrics.reconcile_errors_total.inc,
+            rng=random.Random(),  # noqa: S311 - jitter
+        )
+        stack.push_async_callback(queue.close)
+        background = [
+            *(asyncio.create_task(lease.run(), name="lease") for lease in leases.all),
+            asyncio.create_task(caches.run(), name="caches"),
+        ]
+        stack.push_async_callback(_cancel_all, background)
+
+        def follow(change: str, body: JsonObject) -> None:
+            key = cluster_key(body)
+            if change != "DELETED":
+                caches.follow(key.namespace)
+                if clusters.put(body):
+                    queue.wake(key)
+                return
+            clusters.remove(key)
+            queue.remove(key)
+            metrics.forget(key)
+            endpoints.forget(key)
+
+        await _follow_clusters(settings, access, follow, background)
+
+
+def _allow_open_files() -> None:
+    """Each watch is a connection. The usual limit of 1024 is for programs that call select()."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):  # macOS: unlimited, but less than that
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+def _cluster_domain() -> str:
+    """What the names of Services end with: a pod's resolver searches there."""
+    with suppress(OSError):
+        matched = _SEARCHED.search(Path("/etc/resolv.conf").read_text(encoding="utf-8"))
+        if matched is not None:
+            return matched[1]
+    return "cluster.local"
+
+
+async def _wait_for_api(kube: Kube) -> None:
+    """Wait for the API server and the CustomResourceDefinition; kopf looks for it only once."""
+    while True:
+        try:
+            if await kube.knows(names.CLUSTER_KIND):
+                return
+            reason = f"{names.CLUSTER_KIND.plural}.{names.GROUP} is not installed"
+        except KubeError as error:
+            reason = str(error)
+        logger.warning("waiting for Kubernetes: %s", reason)
+        await asyncio.sleep(_API_WAIT_SECONDS)
+
+
+async def _serve_metrics(stack: AsyncExitStack, metrics: Metrics, settings: Settings) -> None:
+    runner = web.AppRunner(build_app(metrics), access_log=None)
+    await runner.setup()
+    stack.push_async_callback(runner.cleanup)
+    await web.TCPSite(runner, settings.metrics_host, settings.metrics_port).start()
+
+
+async def _cancel_all(tasks: list[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+class _Backoffs:
+    """kopf's waits after a failed request: for ever, at most 3 s apart for the first minutes."""
+
+    def __iter__(self) -> Iterator[float]:
+        yield from (0.2, 0.5, 1.0, 2.0)
+        yield from repeat(3.0, 200)
+        yield from repeat(30.0)
+
+
+async def _follow_clusters(
+    settings: Settings,
+    access: Access,
+    follow: Callable[[str, JsonObject], None],
+    background: list[asyncio.Task[None]],
+) -> None:
+    """Run kopf until a signal, or until a background task dies of a bug.
+
+    ``follow`` is called with each change of a RaftKVCluster and with the object.
+    """
+    registry = kopf.OperatorRegistry()
+
+    is_again = False
+
+    @kopf.on.login(registry=registry)
+    async def login(**_: Any) -> kopf.AiohttpSession:  # noqa: ANN401 - kopf's protocol
+        nonlocal is_again
+        if is_again:  # we were refused, and kopf asks at once
+            await asyncio.sleep(_API_WAIT_SECONDS)
+        is_again = True
+        session = access.open_session(connections_max=0)  # kopf closes it
+        return kopf.AiohttpSession(server=access.server, aiohttp_session=session)
+
+    @kopf.on.event(names.GROUP, names.VERSION, names.CLUSTER_KIND.plural, registry=registry)
+    async def hand_on(event: kopf.RawEvent, **_: Any) -> None:  # noqa: ANN401 - kopf's protocol
+        follow(str(event["type"]), cast("JsonObject", event["object"]))
+
+    kopf_settings = kopf.OperatorSettings()
+    kopf_settings.posting.enabled = False
+    kopf_settings.scanning.disabled = True
+    kopf_settings.peering.standalone = True
+    kopf_settings.queueing.idle_timeout = 1.0  # also how long a shutdown waits for idle workers
+    kopf_settings.queueing.exit_timeout = 0.5
+    kopf_settings.networking.error_backoffs = _Backoffs()
+    kopf_settings.networking.request_timeout = 10
+    kopf_settings.watching.server_timeout = WATCH_SECONDS
+    kopf_settings.watching.connect_timeout = 10
+    kopf_task = asyncio.create_task(
+        kopf.operator(
+            registry=registry,
+            settings=kopf_settings,
+            standalone=True,
+            # Left out, kopf asks for the user's name, which a bare number in a pod has not.
+            identity=settings.identity,  # type: ignore[arg-type]  # a private NewType of str
+            clusterwide=not settings.namespaces,
+            namespaces=settings.namespaces,
+        )
+    )
+    done, _ = await asyncio.wait([kopf_task, *background], return_when=asyncio.FIRST_COMPLETED)
+    await _cancel_all([kopf_task])
+    for task in done:
+        task.result()

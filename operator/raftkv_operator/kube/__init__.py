@@ -1,0 +1,1 @@
+"""Access to the Kubernetes API: the client, watch caches and leader election."""

@@ -1,0 +1,1 @@
+"""The custom resource's types, object names, and the observed state of a cluster."""

@@ -1,0 +1,1 @@
+"""Pure functions that compute a cluster's status, conditions and Events."""

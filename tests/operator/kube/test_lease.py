@@ -1,0 +1,217 @@
+"""Leases: one holder, a fast return, a wait for one that died, and releases side by side."""
+
+import asyncio
+import logging
+from contextlib import suppress
+
+import pytest
+
+from raftkv_operator.kube.lease import DURATION_SECONDS, LEASE_NAME, Gate, Lease, Leases, leases_of
+from raftkv_operator.model.errors import NotFoundError
+from tests.operator.fake_kubernetes import RefusedError
+from tests.operator.world import World
+
+
+class Clock:
+    def __init__(self) -> None:
+        self.now = 1000.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+def is_open(gate: Gate) -> bool:
+    """As a call: the type checker takes a property for a constant."""
+    return gate.is_open
+
+
+def lease(world: World, identity: str, clock: Clock) -> Lease:
+    return Lease(world.kube, namespace="default", identity=identity, monotonic=clock)
+
+
+async def test_only_one_takes_it(world: World) -> None:
+    clock = Clock()
+    one, two = lease(world, "one", clock), lease(world, "two", clock)
+    assert await one.try_take()
+    assert not await two.try_take()
+    assert await one.try_take()
+
+
+async def test_lease_is_renewed_by_one_request(world: World) -> None:
+    clock = Clock()
+    one = lease(world, "one", clock)
+    assert await one.try_take()
+    world.api_requests.clear()
+    assert await one.try_take()
+    assert world.api_requests == ["update"]
+
+
+async def test_lease_that_somebody_touched_or_deleted_is_looked_at_again(world: World) -> None:
+    clock = Clock()
+    one = lease(world, "one", clock)
+    assert await one.try_take()
+    live = world.kubernetes.get("leases", LEASE_NAME)
+    assert live is not None
+    world.kubernetes.put("leases", {**live, "spec": {**live["spec"], "holderIdentity": "two"}})
+    assert not await one.try_take()
+    world.kubernetes.remove("leases", LEASE_NAME)
+    assert await one.try_take()
+    world.kubernetes.remove("leases", LEASE_NAME)
+    assert await one.try_take()
+
+
+async def test_lease_in_a_namespace_that_is_not_there_is_an_error_that_is_logged(
+    world: World,
+) -> None:
+    """Else the operator would stand still and not say why."""
+    text = 'namespaces "gone" not found'
+    world.kubernetes.refusals["POST leases/raftkv-operator"] = RefusedError(404, "NotFound", text)
+    with pytest.raises(NotFoundError, match=text):
+        await lease(world, "one", Clock()).try_take()
+
+
+async def test_restarted_container_takes_its_own_lease_over_at_once(world: World) -> None:
+    assert await lease(world, "pod", Clock()).try_take()
+    assert await lease(world, "pod", Clock()).try_take()
+
+
+async def test_lease_of_a_dead_holder_is_taken_after_it_was_seen_not_to_renew(
+    world: World,
+) -> None:
+    clock = Clock()
+    one, two = lease(world, "one", clock), lease(world, "two", clock)
+    assert await one.try_take()
+    assert not await two.try_take()
+    clock.now += DURATION_SECONDS
+    assert not await two.try_take()
+    clock.now += 1
+    assert await two.try_take()
+    assert not await one.try_take()
+
+
+async def test_renewal_by_the_holder_starts_the_wait_anew(world: World) -> None:
+    clock = Clock()
+    one, two = lease(world, "one", clock), lease(world, "two", clock)
+    assert await one.try_take()
+    assert not await two.try_take()
+    clock.now += DURATION_SECONDS
+    assert await one.try_take()
+    clock.now += DURATION_SECONDS
+    assert not await two.try_take()
+
+
+async def test_gate_closes_by_itself_before_others_may_act(world: World) -> None:
+    clock = Clock()
+    one = lease(world, "one", clock)
+    assert not is_open(one)
+    await one._take_or_renew()
+    assert is_open(one)
+    world.kubernetes.refusals["PUT leases/raftkv-operator"] = RefusedError(503, "", "away")
+    clock.now += DURATION_SECONDS - 1
+    await one._take_or_renew()
+    assert not is_open(one)
+
+
+async def test_gate_closes_when_another_holds_the_lease(world: World) -> None:
+    clock = Clock()
+    one = lease(world, "one", clock)
+    await one._take_or_renew()
+    live = world.kubernetes.get("leases", "raftkv-operator")
+    assert live is not None
+    stolen = {**live, "spec": {**live["spec"], "holderIdentity": "two"}}
+    world.kubernetes.put("leases", stolen)
+    await one._take_or_renew()
+    assert not one.is_open
+
+
+async def test_stopped_operator_gives_the_lease_back(world: World) -> None:
+    clock = Clock()
+    one, two = lease(world, "one", clock), lease(world, "two", clock)
+    await one._take_or_renew()
+    task = asyncio.create_task(one.run())
+    await world.kubernetes.wait_for_request("PUT leases/raftkv-operator")
+    task.cancel()
+    with suppress(asyncio.CancelledError):
+        await task
+    assert not one.is_open
+    assert await two.try_take()
+
+
+# ---- several releases in one namespace --------------------------------------------------------
+
+
+def operator(world: World, release: str | None, pod: str, clock: Clock) -> Leases:
+    return leases_of(release, world.kube, namespace="default", identity=pod, monotonic=clock)
+
+
+async def renew(*operators: Leases) -> None:
+    for leases in operators:
+        for lease in leases.all:
+            await lease._take_or_renew()
+
+
+async def stop(leases: Leases) -> None:
+    for lease in leases.all:
+        await lease._release()
+
+
+async def test_each_release_has_a_lease_of_its_own(world: World) -> None:
+    clock = Clock()
+    one, two = operator(world, "one", "pod-1", clock), operator(world, "two", "pod-2", clock)
+    second_pod_of_one = operator(world, "one", "pod-3", clock)
+    for _ in range(10):
+        await renew(one, second_pod_of_one, two)
+        assert (one.is_open, second_pod_of_one.is_open, two.is_open) == (True, False, True)
+        clock.now += DURATION_SECONDS / 5
+    await stop(one)
+    await renew(second_pod_of_one, two)
+    assert (second_pod_of_one.is_open, two.is_open) == (True, True)
+
+
+async def test_release_under_another_name_begins_at_once(world: World) -> None:
+    clock = Clock()
+    one, two = operator(world, "one", "pod-1", clock), operator(world, "two", "pod-2", clock)
+    await renew(one)
+    await stop(one)
+    await renew(two)
+    assert two.is_open
+
+
+async def test_old_and_new_never_act_at_once(world: World) -> None:
+    """The old know one Lease for a namespace: one acts and the others wait.
+
+    When one of them is updated, whoever of the old is left may begin, and the new waits for it.
+    """
+    clock = Clock()
+    old, old_too = operator(world, None, "old-1", clock), operator(world, None, "old-2", clock)
+    new = operator(world, "one", "new-1", clock)
+    await renew(old, old_too, new)
+    assert (old.is_open, old_too.is_open, new.is_open) == (True, False, False)
+    await stop(old)
+    await renew(old_too, new)
+    assert (old_too.is_open, new.is_open) == (True, False)
+    await stop(old_too)
+    await renew(new)
+    assert new.is_open
+    # Back to the old version, while another release stays at the new one.
+    other = operator(world, "two", "new-2", clock)
+    await renew(other)
+    await stop(new)
+    for _ in range(20):
+        await renew(other, old)
+        assert (other.is_open, old.is_open) == (True, False)
+        clock.now += DURATION_SECONDS / 5
+    await stop(other)
+    for _ in range(20):
+        await renew(old)
+        clock.now += DURATION_SECONDS / 5
+    assert old.is_open
+
+
+async def test_who_waits_says_once_for_whom(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    clock = Clock()
+    one, two = operator(world, "demo", "pod-1", clock), operator(world, "demo", "pod-2", clock)
+    for _ in range(3):
+        await renew(one, two)
+    warnings = [item.getMessage() for item in caplog.records if item.levelno == logging.WARNING]
+    assert warnings == ["waiting for the lease raftkv-operator.demo: pod-1 holds it"]

@@ -1,0 +1,190 @@
+"""A new cluster out of a backup: one member gets it from a Job, and the others join."""
+
+import json
+from typing import Any
+
+import pytest
+
+from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.nodes.client import BootstrapTarget
+from tests.operator.planner.test_backups import backup_pod
+from tests.operator.scenarios import DISABLED, OPTIONAL, TEN_MINUTES, encrypted
+from tests.operator.world import CrashError, Operator, World
+
+SPEC: dict[str, Any] = {"restore": {"from": "s3://backups/default/demo", "secretName": "store"}}
+
+
+def job(world: World) -> JsonObject | None:
+    return world.kubernetes.get("jobs", "demo-restore")
+
+
+def end_pod(world: World, **ended: Any) -> None:
+    """The Job's pod ends."""
+    pod = world.kubernetes.get("pods", "demo-restore-x7k2p")
+    assert pod is not None
+    status = backup_pod("", "2026-11-21T09:00:00Z", **ended)["status"]
+    world.kubernetes.put("pods", {**pod, "status": status})
+
+
+async def send(world: World, scheme: str = "https") -> None:
+    """What the Job's pod does: the founder begins the cluster that was recorded."""
+    found = job(world)
+    assert found is not None
+    (container,) = found["spec"]["template"]["spec"]["containers"]
+    cluster_id = container["args"][1].removeprefix("--cluster-id=")
+    assert container["env"][0]["value"] == f"{scheme}://demo-0.demo-peers.default.svc:7403"
+    founder = BootstrapTarget(
+        id=world.nodes.volumes["demo-0"].member_id, name="demo-0", peer_url="", client_url=""
+    )
+    await world.nodes.bootstrap("10.0.0.1", cluster_id, [founder])
+
+
+async def run_job(world: World, scheme: str = "https") -> None:
+    """All of it, to its end."""
+    await send(world, scheme)
+    end_pod(world, message="{}")
+
+
+def access(world: World) -> JsonObject:
+    """What the nodes are told."""
+    found = world.kubernetes.get("configmaps", "demo-access")
+    assert found is not None
+    return dict(json.loads(found["data"]["access.json"]))
+
+
+def restored(world: World) -> None:
+    assert world.status()["bootstrap"]["restored"]
+    assert world.nodes.voters() == ["demo-0", "demo-1", "demo-2"]
+    assert world.condition("Ready") == ("True", "AsSpecified")
+    assert len(world.nodes.clusters()) == 1
+
+
+async def waits(world: World, operator: Operator) -> None:
+    await world.settle(operator)
+    assert world.condition("Available") == ("False", "Restoring")
+    assert world.kubernetes.get("services", "demo") is None, "nobody reads what is not there yet"
+
+
+async def test_a_cluster_begins_with_a_backup(world: World) -> None:
+    world.apply_cluster(**SPEC)
+    operator = world.operator()
+    await waits(world, operator)
+    policy = world.kubernetes.get("networkpolicies", "demo")
+    assert policy is not None
+    assert "restore" in json.dumps(policy)
+    await send(world)
+    await world.settle(operator)
+    policy = world.kubernetes.get("networkpolicies", "demo")
+    assert "restore" in json.dumps(policy), "it still looks whether the member serves"
+    end_pod(world, message="{}")
+    await world.settle(operator)
+    restored(world)
+    policy = world.kubernetes.get("networkpolicies", "demo")
+    assert "restore" not in json.dumps(policy), "the admin port is the operator's again"
+    assert len(world.nodes.bootstraps) == 1
+
+
+async def test_the_job_shows_an_encrypted_cluster_who_it_is(world: World) -> None:
+    world.apply_cluster(**SPEC, **OPTIONAL)
+    operator = world.operator()
+    await waits(world, operator)
+    said = world.tls.said_by("demo-0")
+    assert said is not None
+    assert said.step == 3, "new clusters take TLS alone from the first pod on"
+    assert access(world)["restorer"] == "system:serviceaccount:default:demo-node"
+    assert access(world)["grants"] is None, "clients need no token, then or later"
+    found = job(world)
+    assert found is not None
+    pod = found["spec"]["template"]["spec"]
+    assert pod["serviceAccountName"] == "demo-node"
+    (identity,) = [item for item in pod["volumes"] if item["name"] == "identity"]
+    token, authority = identity["projected"]["sources"]
+    assert token["serviceAccountToken"]["audience"] == access(world)["tokens"]["audience"]
+    assert authority == {"configMap": {"name": "demo-ca"}}
+    mounted = {item["name"]: item["mountPath"] for item in pod["containers"][0]["volumeMounts"]}
+    assert mounted["identity"] == "/var/run/raftkv"
+    await run_job(world)
+    await world.settle(operator)
+    restored(world)
+    assert "restorer" not in access(world)
+
+
+async def test_tls_that_is_asked_for_meanwhile_waits_for_the_cluster(world: World) -> None:
+    world.idle = TEN_MINUTES
+    world.apply_cluster(**SPEC, **DISABLED)
+    operator = world.operator()
+    await waits(world, operator)
+    world.apply_cluster(**OPTIONAL)
+    await waits(world, operator)
+    await run_job(world, "http")
+    await world.settle(operator)
+    restored(world)
+    world.kubernetes.remove("jobs", "demo-restore")
+    assert encrypted(world)
+
+
+async def test_a_corrected_image_reaches_the_pods_that_wait(world: World) -> None:
+    """One that knows no restore would refuse the backup for ever."""
+    world.apply_cluster(image="raftkv:1", **SPEC)
+    operator = world.operator()
+    await waits(world, operator)
+    world.apply_cluster(image="raftkv:2")
+    await waits(world, operator)
+    for name in ("demo-0", "demo-1", "demo-2"):
+        pod = world.kubernetes.get("pods", name)
+        assert pod is not None
+        assert pod["spec"]["containers"][0]["image"] == "raftkv:2"
+    await run_job(world)
+    await world.settle(operator)
+    restored(world)
+
+
+async def test_a_restore_that_fails_says_why_and_is_tried_again(world: World) -> None:
+    world.apply_cluster(**SPEC)
+    operator = world.operator()
+    await waits(world, operator)
+    error = "there is no verified backup below s3://backups/default/demo"
+    message = json.dumps({"error": error})
+    end_pod(world, code=1, message=message)
+    await world.settle(operator)
+    assert world.condition("Degraded") == ("True", "RestoreFailed")
+    assert error in world.status()["blockedBy"]
+    # Kubernetes removes it a while after it ended.
+    world.kubernetes.remove("jobs", "demo-restore")
+    await waits(world, operator)
+    assert job(world) is not None
+    await run_job(world)
+    await world.settle(operator)
+    restored(world)
+
+
+async def test_data_that_is_found_wins(world: World) -> None:
+    world.apply_cluster()
+    await world.settle(world.operator())
+    found = world.nodes.clusters()
+    world.kubernetes.remove("raftkvclusters", "demo")
+    world.apply_cluster(**SPEC)
+    await world.settle(world.operator())
+    assert world.nodes.clusters() == found
+    assert job(world) is None
+
+
+@pytest.mark.parametrize(
+    "point",
+    [
+        f"{when}:{what}"
+        for what in ("record-bootstrap", "start-restore")
+        for when in ("before", "after")
+    ],
+)
+async def test_crash_around_a_restore(world: World, point: str) -> None:
+    world.apply_cluster(**SPEC)
+    dying = world.operator()
+    dying.crash_at(point)
+    with pytest.raises(CrashError):
+        await world.settle(dying)
+    operator = world.operator()
+    await waits(world, operator)
+    await run_job(world)
+    await world.settle(operator)
+    restored(world)

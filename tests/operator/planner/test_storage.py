@@ -1,0 +1,196 @@
+"""Sizes and classes of volumes: mistyped, corrected, grown, refused, and reported as they are."""
+
+import pytest
+
+from raftkv_operator.model.objects import JsonObject
+from tests.operator.fake_kubernetes import RefusedError
+from tests.operator.scenarios import at_rest, claims, formed, message, template_size
+from tests.operator.world import Operator, World
+
+PODS = {"demo-0", "demo-1", "demo-2"}
+
+
+def claim(world: World, ordinal: int) -> JsonObject:
+    found = world.kubernetes.get("persistentvolumeclaims", f"data-demo-{ordinal}")
+    assert found is not None
+    return found
+
+
+def asked(world: World) -> set[str]:
+    """What the claims ask for."""
+    return {
+        item["spec"]["resources"]["requests"]["storage"]
+        for item in world.kubernetes.of("persistentvolumeclaims")
+    }
+
+
+async def age(world: World, operator: Operator) -> None:
+    """A while passes: Kubernetes has long said why the pods wait."""
+    for pod in world.kubernetes.of("pods"):
+        pod["metadata"]["creationTimestamp"] = "2026-11-21T09:00:00Z"
+        pod["status"]["conditions"].append({"type": "PodScheduled", "status": "False"})
+        world.kubernetes.put("pods", pod)
+    await world.step(operator)
+
+
+async def test_size_that_kubernetes_refused_before_the_first_pod_is_corrected(
+    world: World,
+) -> None:
+    world.kubernetes.refused_pods = dict.fromkeys(PODS, "minimum storage usage is 2Gi")
+    world.apply_cluster(storage={"size": "1Gi"})
+    operator = world.operator()
+    await world.settle(operator)
+    for name in claims(world):
+        world.kubernetes.remove("persistentvolumeclaims", name)
+    world.kubernetes.refused_pods.clear()
+    world.apply_cluster(storage={"size": "2Gi"})
+    await operator.see()
+    await operator.reconcile()
+    assert world.kubernetes.get("statefulsets", "demo") is None
+    await world.settle(operator)
+    at_rest(world, 3)
+    assert asked(world) == {template_size(world)} == {"2Gi"}
+
+
+@pytest.mark.parametrize("right", ["standard", None])
+async def test_class_that_makes_no_volume_is_corrected(world: World, right: str | None) -> None:
+    world.kubernetes.broken_classes = {"stndard"}
+    world.nodes.silent |= PODS
+    world.apply_cluster(storage={"storageClassName": "stndard"})
+    operator = world.operator()
+    await world.settle(operator)
+    await age(world, operator)
+    assert world.condition("Available") == ("False", "WaitingForPods")
+    assert world.status()["storageSize"] == "0", "the class may still be changed"
+    world.apply_cluster(storage={"storageClassName": right} if right else {})
+    for _ in range(4):
+        await world.step(operator)
+    world.nodes.silent.clear()
+    await world.settle(operator)
+    at_rest(world, 3)
+    assert {claim(world, i)["spec"].get("storageClassName") for i in range(3)} == {right}
+
+
+async def test_empty_claims_of_a_cluster_that_was_deleted_are_made_anew(world: World) -> None:
+    world.kubernetes.broken_classes = {"stndard"}
+    world.nodes.silent |= PODS
+    world.apply_cluster(storage={"storageClassName": "stndard"})
+    operator = world.operator()
+    await world.settle(operator)
+    world.kubernetes.remove("raftkvclusters", "demo")
+    assert len(claims(world)) == 3
+    world.apply_cluster(storage={"storageClassName": "standard"})
+    for _ in range(4):
+        await world.step(operator)
+    world.nodes.silent.clear()
+    await world.settle(operator)
+    at_rest(world, 3)
+    assert claim(world, 0)["spec"]["storageClassName"] == "standard"
+
+
+async def test_claim_that_somebody_made_is_not_made_anew(world: World) -> None:
+    made: JsonObject = {
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {
+            "name": "data-demo-0",
+            "namespace": "default",
+            "labels": {
+                "app.kubernetes.io/instance": "demo",
+                "app.kubernetes.io/managed-by": "raftkv-operator",
+            },
+        },
+        "spec": {"storageClassName": "mine", "resources": {"requests": {"storage": "9Gi"}}},
+        "status": {"phase": "Pending"},
+    }
+    uid = world.kubernetes.put("persistentvolumeclaims", made)["metadata"]["uid"]
+    world.kubernetes.stuck_volumes.add("data-demo-0")
+    world.apply_cluster()
+    await world.settle(world.operator())
+    assert claim(world, 0)["metadata"]["uid"] == uid
+
+
+async def test_growth_is_done_when_the_volumes_have_grown(world: World) -> None:
+    operator = await formed(world)
+    world.kubernetes.stuck_volumes = {"data-demo-1"}
+    world.apply_cluster(storage={"size": "2Gi"})
+    await world.settle(operator)
+    assert asked(world) == {"2Gi"}
+    assert world.condition("StorageResize") == ("False", "Growing")
+    assert message(world, "StorageResize") == "the spec asks for 2Gi: data-demo-1 has 1Gi"
+    assert world.condition("Ready") == ("False", "Growing")
+    pending = {
+        "type": "FileSystemResizePending",
+        "status": "True",
+        "message": "waiting for the pod to restart",
+    }
+    item = claim(world, 1)
+    item["status"]["conditions"] = [pending]
+    world.kubernetes.put("persistentvolumeclaims", item)
+    await world.settle(operator)
+    assert "waiting for the pod to restart" in message(world, "StorageResize")
+    assert world.condition("Degraded") == ("False", "Healthy")
+    pending |= {"type": "ControllerResizeError", "message": "the array is full"}
+    world.kubernetes.put("persistentvolumeclaims", item)
+    await world.settle(operator)
+    assert world.condition("StorageResize") == ("False", "Refused")
+    assert "the array is full" in message(world, "Degraded")
+    world.kubernetes.stuck_volumes.clear()
+    await world.settle(operator)
+    at_rest(world, 3)
+    assert world.condition("StorageResize") == ("True", "AsSpecified")
+
+
+async def test_growth_that_was_refused_is_taken_back(world: World) -> None:
+    operator = await formed(world)
+    for ordinal in range(3):
+        world.kubernetes.refusals[f"PATCH persistentvolumeclaims/data-demo-{ordinal}"] = (
+            RefusedError(403, "Forbidden", "only dynamically provisioned claims can be resized")
+        )
+    world.apply_cluster(storage={"size": "2Gi"})
+    for _ in range(3):
+        await world.step(operator)
+    assert world.condition("StorageResize") == ("False", "Refused")
+    assert world.status()["storageSize"] == "1Gi"
+    world.apply_cluster(storage={"size": "1Gi"})
+    await world.settle(operator)
+    at_rest(world, 3)
+    assert world.condition("StorageResize") == ("True", "AsSpecified")
+
+
+@pytest.mark.parametrize(("size", "lowered"), [("3Gi", "3Gi"), ("1Gi", str((1 << 30) + (1 << 20)))])
+async def test_growth_that_was_not_reached_is_taken_back_as_far_as_kubernetes_lets_it(
+    world: World, size: str, lowered: str
+) -> None:
+    operator = await formed(world)
+    world.kubernetes.stuck_volumes = {f"data-demo-{i}" for i in range(3)}
+    world.apply_cluster(storage={"size": "100Gi"})
+    await world.settle(operator)
+    assert asked(world) == {"100Gi"}
+    assert world.status()["storageSize"] == "1Gi"
+    world.apply_cluster(storage={"size": size})
+    await world.settle(operator)
+    assert asked(world) == {lowered}
+    world.kubernetes.stuck_volumes.clear()
+    await world.settle(operator)
+    at_rest(world, 3)
+    assert template_size(world) == size
+
+
+async def test_claim_of_a_newcomer_that_finds_no_volume_is_made_anew(world: World) -> None:
+    operator = await formed(world, storage={"size": "1Gi"})
+    world.kubernetes.stuck_volumes = {f"data-demo-{i}" for i in range(4)}
+    world.apply_cluster(storage={"size": "100Gi"})
+    await world.settle(operator)
+    assert template_size(world) == "100Gi"
+    world.nodes.silent.add("demo-3")
+    world.apply_cluster(replicas=4)
+    await world.settle(operator)
+    world.apply_cluster(storage={"size": "2Gi"})
+    await age(world, operator)
+    await world.settle(operator)
+    assert claim(world, 3)["spec"]["resources"]["requests"]["storage"] == "2Gi"
+    world.kubernetes.stuck_volumes.clear()
+    world.nodes.silent.clear()
+    await world.settle(operator)
+    at_rest(world, 4)
