@@ -17,6 +17,7 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from enum import Enum, auto
 from typing import IO, Final, NamedTuple
 
 import msgspec
@@ -25,25 +26,16 @@ NAME: Final = "raftkv.audit"
 #: What there is a line for, beside refusals.
 WHAT: Final = ("changes", "writes")
 
-#: Of etcd's API, by their paths as gRPC has them: methods that change or copy the cluster.
-ETCD_CHANGES: Final = frozenset(
-    f"/etcdserverpb.{name}"
-    for name in (
-        "KV/Compact", "Maintenance/MoveLeader", "Maintenance/Snapshot", "Cluster/MemberAdd",
-        "Cluster/MemberPromote", "Cluster/MemberRemove", "Auth/AuthEnable", "Auth/AuthDisable",
-        "Auth/UserAdd", "Auth/UserDelete", "Auth/UserChangePassword", "Auth/UserGrantRole",
-        "Auth/UserRevokeRole", "Auth/RoleAdd", "Auth/RoleDelete", "Auth/RoleGrantPermission",
-        "Auth/RoleRevokePermission",
-    )
-)  # fmt: skip
-#: Those that write keys and leases.
-ETCD_WRITES: Final = frozenset(
-    f"/etcdserverpb.{name}"
-    for name in ("KV/Put", "KV/DeleteRange", "KV/Txn", "Lease/LeaseGrant", "Lease/LeaseRevoke")
-)
-
 LINES_WAITING_MAX: Final = 10_000
 CLOSE_SECONDS_MAX: Final = 1.0
+
+
+class AuditClass(Enum):
+    """What a call does, which decides whether it is logged. Refusals are always logged."""
+
+    READ = auto()
+    WRITE = auto()  # of keys or leases; logged with `--audit writes`
+    CHANGE = auto()  # changes or copies the cluster
 
 
 class Deed(NamedTuple):
@@ -79,6 +71,10 @@ class Audit:
         # A daemon: whoever does not read standard error must not keep the process from ending.
         self._thread = threading.Thread(target=self._write, name="audit", daemon=True)
         self._thread.start()
+
+    def covers(self, kind: AuditClass) -> bool:
+        """Return whether calls of this class are logged even if they are not refused."""
+        return kind is AuditClass.CHANGE or (kind is AuditClass.WRITE and self.has_writes)
 
     def tell(self, tokens: Sequence[str], address: str | None, deed: Deed) -> None:
         """Somebody at ``address`` was answered. ``tokens`` are the Authorization lines."""

@@ -42,7 +42,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     UnlockResponse,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
-from raftkv.server.grpc.call import Call, Code, Method
+from raftkv.server.grpc.call import Call, Code
 
 EXPIRED: Final = Status(Code.UNKNOWN, "mutex: session is expired")
 NOT_ELECTED: Final = Status(Code.UNKNOWN, "election: not leader")
@@ -55,41 +55,27 @@ _PLACES_MAX: Final = 10_000
 _LOOK_SECONDS: Final = 0.1
 
 
-class Queues:
+class Concurrency:
     """The services Lock and Election."""
 
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._leaving: set[asyncio.Task[None]] = set()
 
-    @property
-    def methods(self) -> dict[str, Method]:
-        """By their paths."""
-        worked = self._etcd.worked
-        return {
-            "/v3lockpb.Lock/Lock": worked(LockRequest, self._lock),
-            "/v3lockpb.Lock/Unlock": worked(UnlockRequest, self._unlock),
-            "/v3electionpb.Election/Campaign": worked(CampaignRequest, self._campaign),
-            "/v3electionpb.Election/Proclaim": worked(ProclaimRequest, self._proclaim),
-            "/v3electionpb.Election/Leader": worked(LeaderRequest, self._leader),
-            "/v3electionpb.Election/Observe": Method(self._observe, is_stream=True),
-            "/v3electionpb.Election/Resign": worked(ResignRequest, self._resign),
-        }
-
     # ---- locks ------------------------------------------------------------------------------
 
-    async def _lock(self, caller: Caller, request: LockRequest) -> LockResponse:
+    async def lock(self, caller: Caller, request: LockRequest) -> LockResponse:
         own = await self._wait_for_turn(caller, request.name, request.lease, None)
         return LockResponse(header=self._etcd.header(self._etcd.service.revision), key=own.key)
 
-    async def _unlock(self, caller: Caller, request: UnlockRequest) -> UnlockResponse:
+    async def unlock(self, caller: Caller, request: UnlockRequest) -> UnlockResponse:
         caller.must_be_allowed(WriteKey(request.key))
         done = await self._do(EtcdBranch(success=(EtcdDelete(request.key),)))
         return UnlockResponse(header=self._etcd.header(done.revision))
 
     # ---- elections --------------------------------------------------------------------------
 
-    async def _campaign(self, caller: Caller, request: CampaignRequest) -> CampaignResponse:
+    async def campaign(self, caller: Caller, request: CampaignRequest) -> CampaignResponse:
         own = await self._wait_for_turn(caller, request.name, request.lease, request.value)
         leader = LeaderKey(
             name=request.name, key=own.key, rev=own.create_revision, lease=request.lease
@@ -97,7 +83,7 @@ class Queues:
         header = self._etcd.header(self._etcd.service.revision)
         return CampaignResponse(header=header, leader=leader)
 
-    async def _proclaim(self, caller: Caller, request: ProclaimRequest) -> ProclaimResponse:
+    async def proclaim(self, caller: Caller, request: ProclaimRequest) -> ProclaimResponse:
         leader = request.leader
         caller.must_be_allowed(WriteKey(leader.key))
         put = EtcdPut(leader.key, request.value, None)
@@ -106,14 +92,14 @@ class Queues:
             raise EtcdError(NOT_ELECTED)
         return ProclaimResponse(header=self._etcd.header(done.revision))
 
-    async def _resign(self, caller: Caller, request: ResignRequest) -> ResignResponse:
+    async def resign(self, caller: Caller, request: ResignRequest) -> ResignResponse:
         leader = request.leader
         caller.must_be_allowed(WriteKey(leader.key))
         delete = EtcdDelete(leader.key)
         done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (delete,)))
         return ResignResponse(header=self._etcd.header(done.revision))
 
-    async def _leader(self, caller: Caller, request: LeaderRequest) -> LeaderResponse:
+    async def leader(self, caller: Caller, request: LeaderRequest) -> LeaderResponse:
         prefix = _prefix(request.name)
         caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
         items, revision = await self._queue(prefix)
@@ -121,7 +107,7 @@ class Queues:
             raise EtcdError(NOBODY)
         return LeaderResponse(header=self._etcd.header(revision), kv=key_value(items[0]))
 
-    def _observe(self, call: Call, message: bytes) -> None:
+    def observe(self, call: Call, message: bytes) -> None:
         """Tell who leads, again whenever that changes."""
         name = LeaderRequest.FromString(message).name
         prefix = _prefix(name)

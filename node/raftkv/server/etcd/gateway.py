@@ -13,9 +13,10 @@ from typing import Any, Final
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
-from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.errors import HTTP_STATUS
 from raftkv.server.etcd.maintenance import API_VERSION
+from raftkv.server.etcd.methods import RPCS
+from raftkv.server.etcd.rpc_pb2 import HealthCheckResponse
 from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Call, Code, Method
 from raftkv.server.grpc.head import Head
 from raftkv.server.http.calls import JSON, Request, Response
@@ -29,57 +30,9 @@ else:
 # A third more than the bytes that it stands for.
 _BODY_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 4 // 3
 
-_CLUSTER, _AUTH = "etcdserverpb.Cluster", "etcdserverpb.Auth"
-_KV, _LEASE, _MAINTENANCE = "etcdserverpb.KV", "etcdserverpb.Lease", "etcdserverpb.Maintenance"
-#: Behind ``/v3/``: the method, and its messages less their ends.
+#: gRPC paths by JSON path.
 _PATHS: Final = {
-    "kv/range": (f"{_KV}/Range", "Range"),
-    "kv/put": (f"{_KV}/Put", "Put"),
-    "kv/deleterange": (f"{_KV}/DeleteRange", "DeleteRange"),
-    "kv/txn": (f"{_KV}/Txn", "Txn"),
-    "kv/compaction": (f"{_KV}/Compact", "Compaction"),
-    "watch": ("etcdserverpb.Watch/Watch", "Watch"),
-    "lease/grant": (f"{_LEASE}/LeaseGrant", "LeaseGrant"),
-    "lease/revoke": (f"{_LEASE}/LeaseRevoke", "LeaseRevoke"),
-    "lease/keepalive": (f"{_LEASE}/LeaseKeepAlive", "LeaseKeepAlive"),
-    "lease/timetolive": (f"{_LEASE}/LeaseTimeToLive", "LeaseTimeToLive"),
-    "lease/leases": (f"{_LEASE}/LeaseLeases", "LeaseLeases"),
-    "kv/lease/revoke": (f"{_LEASE}/LeaseRevoke", "LeaseRevoke"),
-    "kv/lease/timetolive": (f"{_LEASE}/LeaseTimeToLive", "LeaseTimeToLive"),
-    "kv/lease/leases": (f"{_LEASE}/LeaseLeases", "LeaseLeases"),
-    "cluster/member/list": (f"{_CLUSTER}/MemberList", "MemberList"),
-    "cluster/member/add": (f"{_CLUSTER}/MemberAdd", "MemberAdd"),
-    "cluster/member/promote": (f"{_CLUSTER}/MemberPromote", "MemberPromote"),
-    "cluster/member/remove": (f"{_CLUSTER}/MemberRemove", "MemberRemove"),
-    "maintenance/status": (f"{_MAINTENANCE}/Status", "Status"),
-    "maintenance/alarm": (f"{_MAINTENANCE}/Alarm", "Alarm"),
-    "maintenance/defragment": (f"{_MAINTENANCE}/Defragment", "Defragment"),
-    "maintenance/hash": (f"{_MAINTENANCE}/HashKV", "HashKV"),
-    "maintenance/transfer-leadership": (f"{_MAINTENANCE}/MoveLeader", "MoveLeader"),
-    "lock/lock": ("v3lockpb.Lock/Lock", "Lock"),
-    "lock/unlock": ("v3lockpb.Lock/Unlock", "Unlock"),
-    "election/campaign": ("v3electionpb.Election/Campaign", "Campaign"),
-    "election/proclaim": ("v3electionpb.Election/Proclaim", "Proclaim"),
-    "election/leader": ("v3electionpb.Election/Leader", "Leader"),
-    "election/observe": ("v3electionpb.Election/Observe", "Leader"),
-    "election/resign": ("v3electionpb.Election/Resign", "Resign"),
-    "auth/authenticate": (f"{_AUTH}/Authenticate", "Authenticate"),
-    "auth/enable": (f"{_AUTH}/AuthEnable", "AuthEnable"),
-    "auth/disable": (f"{_AUTH}/AuthDisable", "AuthDisable"),
-    "auth/status": (f"{_AUTH}/AuthStatus", "AuthStatus"),
-    "auth/user/add": (f"{_AUTH}/UserAdd", "AuthUserAdd"),
-    "auth/user/get": (f"{_AUTH}/UserGet", "AuthUserGet"),
-    "auth/user/list": (f"{_AUTH}/UserList", "AuthUserList"),
-    "auth/user/delete": (f"{_AUTH}/UserDelete", "AuthUserDelete"),
-    "auth/user/changepw": (f"{_AUTH}/UserChangePassword", "AuthUserChangePassword"),
-    "auth/user/grant": (f"{_AUTH}/UserGrantRole", "AuthUserGrantRole"),
-    "auth/user/revoke": (f"{_AUTH}/UserRevokeRole", "AuthUserRevokeRole"),
-    "auth/role/add": (f"{_AUTH}/RoleAdd", "AuthRoleAdd"),
-    "auth/role/get": (f"{_AUTH}/RoleGet", "AuthRoleGet"),
-    "auth/role/list": (f"{_AUTH}/RoleList", "AuthRoleList"),
-    "auth/role/delete": (f"{_AUTH}/RoleDelete", "AuthRoleDelete"),
-    "auth/role/grant": (f"{_AUTH}/RoleGrantPermission", "AuthRoleGrantPermission"),
-    "auth/role/revoke": (f"{_AUTH}/RoleRevokePermission", "AuthRoleRevokePermission"),
+    json_path: path for path, rpc in RPCS.items() for json_path in rpc.json_paths.split()
 }
 
 
@@ -128,7 +81,8 @@ class Gateway:
         """The answer to one request. Raises Refused for what no path accepts."""
         path = request.target.partition("?")[0]
         found = _PATHS.get(path.removeprefix("/v3/"))
-        request.etcd_method = None if found is None else f"/{found[0]}"
+        if found is not None:
+            request.audit_class = RPCS[found].audit
         check_head(request.headers, is_write=True, must_be_local=self._must_be_local)
         if path == "/version":
             return _json({"etcdserver": API_VERSION, "etcdcluster": API_VERSION})
@@ -138,9 +92,9 @@ class Gateway:
             return _failed(Code.NOT_FOUND, "Not Found")
         if request.method != "POST":
             return _failed(Code.UNIMPLEMENTED, "Method Not Allowed")
-        name, kind = found
-        method = self._methods[f"/{name}"]
-        message = getattr(rpc, f"{kind}Request")()
+        name = found
+        method = self._methods[name]
+        message = RPCS[name].request_type()
         try:
             body = await request.read_body(_BODY_BYTES_MAX)
             json_format.Parse(body or b"{}", message, ignore_unknown_fields=True)
@@ -151,7 +105,7 @@ class Gateway:
             method.take(call, message.SerializeToString())
         except Exception as error:  # noqa: BLE001 - as `Call.failed` says
             call.failed(error)
-        response = getattr(rpc, f"{kind}Response")
+        response = RPCS[name].response_type
         if method.is_stream:
             is_single = name.endswith("LeaseKeepAlive")
             parts = _parts(call, response, is_single=is_single)
@@ -167,12 +121,12 @@ class Gateway:
 
     async def _health(self, request: Request) -> Response:
         """For probes, which look at the status."""
-        name = "grpc.health.v1.Health/Check"
-        method = self._methods[f"/{name}"]
+        name = "/grpc.health.v1.Health/Check"
+        method = self._methods[name]
         call = _Answers(_head(name, method, request), None)
         method.take(call, b"")
-        told = rpc.HealthCheckResponse.FromString(await call.told.get() or b"")
-        if told.status == rpc.HealthCheckResponse.SERVING:
+        told = HealthCheckResponse.FromString(await call.told.get() or b"")
+        if told.status == HealthCheckResponse.SERVING:
             return _json({"health": "true", "reason": ""})
         return _json({"health": "false", "reason": "RAFT NO LEADER"}, 503)
 
@@ -195,7 +149,7 @@ def _head(name: str, method: Method, request: Request) -> Head[Method]:
     lines = request.headers.getall("Authorization", [])
     # Clients of etcd send what they got from authenticate, and nothing else.
     lines = [line if " " in line else f"Bearer {line}" for line in lines]
-    return Head(f"/{name}", method, 200, None, tuple(lines), needs_leader=False, body_bytes=None)
+    return Head(name, method, 200, None, tuple(lines), needs_leader=False, body_bytes=None)
 
 
 def _text(message: Message) -> bytes:

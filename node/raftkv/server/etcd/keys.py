@@ -1,6 +1,6 @@
 """Keys: Range, Put, DeleteRange, Txn and Compact.
 
-A read of one key, a put and a transaction take the short way (`EtcdService.begun`). A range is read
+A read of one key, a put and a transaction take the short way (`callback_method`). A range is read
 in pieces at one revision, as HTTP does, and encoded piece by piece.
 """
 
@@ -42,7 +42,6 @@ from raftkv.server.auth.access import (
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, status_of_reason
 from raftkv.server.etcd.messages import (
-    AskedRange,
     branch_of,
     delete_of,
     delete_response,
@@ -63,7 +62,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     TxnRequest,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService, Respond
-from raftkv.server.grpc.call import Call, Method
+from raftkv.server.grpc.call import Call
 
 # What one command may do, as apply runs on the event loop.
 KEYS_MAX: Final = 0xFFFF  # changed at one revision: as many as its format can count
@@ -94,24 +93,10 @@ class Keys:
         # An item and its part of an answer: a key that many read is encoded once.
         self._last_found: tuple[Item | None, bytes] = None, b""
 
-    @property
-    def methods(self) -> dict[str, Method]:
-        """By their paths."""
-        etcd = self._etcd
-        return {
-            "/etcdserverpb.KV/Range": etcd.begun(parse_range, self._begin_range),
-            "/etcdserverpb.KV/Put": etcd.begun(PutRequest.FromString, self._begin_put),
-            "/etcdserverpb.KV/DeleteRange": etcd.begun(
-                DeleteRangeRequest.FromString, self._begin_delete
-            ),
-            "/etcdserverpb.KV/Txn": etcd.begun(TxnRequest.FromString, self._begin_txn),
-            "/etcdserverpb.KV/Compact": etcd.worked(CompactionRequest, self._compact),
-        }
-
     # ---- reads ------------------------------------------------------------------------------
 
-    def _begin_range(self, call: Call, caller: Caller, asked: AskedRange) -> None:
-        wanted, is_serializable = asked
+    def range(self, call: Call, caller: Caller, message: bytes) -> None:
+        wanted, is_serializable = parse_range(message)
         if wanted.revision < 0:
             wanted = replace(wanted, revision=0)
         if caller.grants is not None:
@@ -242,7 +227,8 @@ class Keys:
 
     # ---- writes -----------------------------------------------------------------------------
 
-    def _begin_put(self, call: Call, caller: Caller, request: PutRequest) -> None:
+    def put(self, call: Call, caller: Caller, message: bytes) -> None:
+        request = PutRequest.FromString(message)
         branch = EtcdBranch(success=(put_of(request),))
         put = _plain_put(branch)
         if put is None:
@@ -250,11 +236,13 @@ class Keys:
         else:
             self._begin(call, caller, branch, put, _plainly_put)
 
-    def _begin_delete(self, call: Call, caller: Caller, request: DeleteRangeRequest) -> None:
+    def delete_range(self, call: Call, caller: Caller, message: bytes) -> None:
+        request = DeleteRangeRequest.FromString(message)
         branch = EtcdBranch(success=(delete_of(request),))
         self._begin(call, caller, branch, txn_of(branch), _only(delete_response))
 
-    def _begin_txn(self, call: Call, caller: Caller, request: TxnRequest) -> None:
+    def txn(self, call: Call, caller: Caller, message: bytes) -> None:
+        request = TxnRequest.FromString(message)
         branch = branch_of(request)
         put = _plain_put(branch)
         if put is not None:
@@ -300,7 +288,7 @@ class Keys:
             await self._service.must_be_allowed_lease(caller, lease, WriteLease)
         self._etcd.begin_write(call, command, respond)
 
-    async def _compact(self, caller: Caller, request: CompactionRequest) -> CompactionResponse:
+    async def compact(self, caller: Caller, request: CompactionRequest) -> CompactionResponse:
         caller.must_be_allowed(Admin())
         done = await self._etcd.write(EtcdCompact(request.revision), Compacted)
         return CompactionResponse(header=self._etcd.header(done.revision))

@@ -34,7 +34,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from raftkv.server.etcd.service import EtcdService
-from raftkv.server.grpc.call import Call, Method
+from raftkv.server.grpc.call import Call
 
 _TTL_SECONDS_MAX: Final = 9_000_000_000
 # With etcd it is one and a half times the time in which a new leader is elected.
@@ -51,21 +51,6 @@ class Leases:
         self._etcd = etcd
         self._service = etcd.service
 
-    @property
-    def methods(self) -> dict[str, Method]:
-        """By their paths."""
-        etcd = self._etcd
-        revoke = etcd.worked(LeaseRevokeRequest, self._revoke)
-        time_to_live = etcd.worked(LeaseTimeToLiveRequest, self._time_to_live)
-        leases = etcd.worked(LeaseLeasesRequest, self._leases)
-        return {
-            "/etcdserverpb.Lease/LeaseGrant": etcd.worked(LeaseGrantRequest, self.grant),
-            "/etcdserverpb.Lease/LeaseRevoke": revoke,
-            "/etcdserverpb.Lease/LeaseKeepAlive": Method(self._take_keepalive, is_stream=True),
-            "/etcdserverpb.Lease/LeaseTimeToLive": time_to_live,
-            "/etcdserverpb.Lease/LeaseLeases": leases,
-        }
-
     async def grant(self, caller: Caller, request: LeaseGrantRequest) -> LeaseGrantResponse:
         """Make a lease; without an id of the client's, with one that is drawn."""
         caller.must_be_allowed(CreateLease())
@@ -79,20 +64,20 @@ class Leases:
         done = await self._etcd.write(command, LeaseGranted)
         return LeaseGrantResponse(header=self._etcd.header(done.revision), ID=lease, TTL=seconds)
 
-    async def _revoke(self, caller: Caller, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
+    async def revoke(self, caller: Caller, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
         lease = lease_from_wire(request.ID)
         keys = await self._service.must_be_allowed_lease(caller, lease, WriteLease)
         command = RevokeLease(lease, prefix_to_revoke(caller, keys))
         done = await self._etcd.write(command, LeaseRevoked)
         return LeaseRevokeResponse(header=self._etcd.header(done.revision))
 
-    def _take_keepalive(self, call: Call, message: bytes) -> None:
+    def keep_alive(self, call: Call, message: bytes) -> None:
         """One answer to each request, in their order."""
         if call.state is None:
             call.state = _KeepAlives(self._etcd, call, self._etcd.caller(call))
         call.state.take(LeaseKeepAliveRequest.FromString(message).ID)
 
-    async def _time_to_live(
+    async def time_to_live(
         self, caller: Caller, request: LeaseTimeToLiveRequest
     ) -> LeaseTimeToLiveResponse:
         lease = lease_from_wire(request.ID)
@@ -109,7 +94,9 @@ class Leases:
             keys=sorted(known.keys) if request.keys else (),
         )
 
-    async def _leases(self, caller: Caller, _request: LeaseLeasesRequest) -> LeaseLeasesResponse:
+    async def list_leases(
+        self, caller: Caller, _request: LeaseLeasesRequest
+    ) -> LeaseLeasesResponse:
         caller.must_be_allowed(Admin())
         listed: list[LeaseStatus] = []
         after: int | None = 0

@@ -30,7 +30,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     StatusResponse,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
-from raftkv.server.grpc.call import Call, Method
+from raftkv.server.grpc.call import Call
 from raftkv.server.new_cluster import etcd_padding
 
 #: The version of the API: clients use by it what they can expect.
@@ -48,21 +48,7 @@ class Maintenance:
         self._etcd = etcd
         self._driver = etcd.driver
 
-    @property
-    def methods(self) -> dict[str, Method]:
-        """By their paths."""
-        told = self._etcd.told
-        return {
-            "/etcdserverpb.Maintenance/Status": told(StatusRequest, self._status),
-            "/etcdserverpb.Maintenance/Alarm": told(AlarmRequest, self._alarm),
-            "/etcdserverpb.Maintenance/Defragment": told(DefragmentRequest, self._defragment),
-            "/etcdserverpb.Maintenance/HashKV": told(HashKVRequest, self._hash),
-            "/etcdserverpb.Maintenance/Snapshot": Method(self._snapshot),
-            "/etcdserverpb.Maintenance/MoveLeader": told(MoveLeaderRequest, self._move_leader),
-            "/grpc.health.v1.Health/Check": Method(self._check),
-        }
-
-    async def _status(self, caller: Caller, _request: StatusRequest) -> StatusResponse:
+    async def status(self, caller: Caller, _request: StatusRequest) -> StatusResponse:
         caller.must_be_allowed(AnyRole())
         status = self._driver.status()
         problems = [] if status.leader else ["etcdserver: no leader"]
@@ -83,7 +69,7 @@ class Maintenance:
             dbSizeQuota=status.quota_bytes,
         )
 
-    async def _alarm(self, caller: Caller, request: AlarmRequest) -> AlarmResponse:
+    async def alarm(self, caller: Caller, request: AlarmRequest) -> AlarmResponse:
         """The alarm is the quota itself: it ends when there is room, not when it is told to."""
         caller.must_be_allowed(AnyRole())
         status = self._driver.status()
@@ -95,12 +81,12 @@ class Maintenance:
             header=header, alarms=[AlarmMember(memberID=status.member_id, alarm=NOSPACE)]
         )
 
-    async def _defragment(self, caller: Caller, _request: DefragmentRequest) -> DefragmentResponse:
+    async def defragment(self, caller: Caller, _request: DefragmentRequest) -> DefragmentResponse:
         """There is nothing to do: pages that are free are used again."""
         caller.must_be_allowed(Admin())
         return DefragmentResponse(header=self._etcd.header(self._etcd.service.revision))
 
-    async def _move_leader(self, caller: Caller, request: MoveLeaderRequest) -> MoveLeaderResponse:
+    async def move_leader(self, caller: Caller, request: MoveLeaderRequest) -> MoveLeaderResponse:
         caller.must_be_allowed(Admin())
         driver = self._driver
         status = driver.status()
@@ -114,7 +100,7 @@ class Maintenance:
             unless_failed(await driver.ask(transfer))
         return MoveLeaderResponse(header=self._etcd.header(status.revision))
 
-    def _snapshot(self, call: Call, _message: bytes) -> None:
+    def snapshot(self, call: Call, _message: bytes) -> None:
         """A backup as `raftkv backup` makes it, in the form that `etcdctl snapshot save` checks."""
         caller = self._etcd.caller(call)
         caller.must_be_allowed(Admin())
@@ -147,7 +133,7 @@ class Maintenance:
         send(padding + digest.digest())
         call.end()
 
-    async def _hash(self, caller: Caller, request: HashKVRequest) -> HashKVResponse:
+    async def hash_kv(self, caller: Caller, request: HashKVRequest) -> HashKVResponse:
         """A checksum of all keys at a revision: members that hold the same answer the same."""
         caller.must_be_allowed(Admin())
         service = self._etcd.service
@@ -170,7 +156,7 @@ class Maintenance:
             hash_revision=page.revision,
         )
 
-    def _check(self, call: Call, _message: bytes) -> None:
+    def check_health(self, call: Call, _message: bytes) -> None:
         """For probes, which have no token."""
         has_leader = self._driver.status().leader is not None
         serving, not_serving = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING

@@ -26,7 +26,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     MemberRemoveResponse,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
-from raftkv.server.grpc.call import Code, Method
+from raftkv.server.grpc.call import Code
 from raftkv.server.peers.connection import ProbeReply, probe
 
 
@@ -37,24 +37,13 @@ class Members:
         self._etcd = etcd
         self._driver = etcd.driver
 
-    @property
-    def methods(self) -> dict[str, Method]:
-        """By their paths."""
-        told = self._etcd.told
-        return {
-            "/etcdserverpb.Cluster/MemberList": told(MemberListRequest, self._list),
-            "/etcdserverpb.Cluster/MemberAdd": told(MemberAddRequest, self._add),
-            "/etcdserverpb.Cluster/MemberPromote": told(MemberPromoteRequest, self._promote),
-            "/etcdserverpb.Cluster/MemberRemove": told(MemberRemoveRequest, self._remove),
-        }
-
-    async def _list(self, caller: Caller, request: MemberListRequest) -> MemberListResponse:
+    async def list_members(self, caller: Caller, request: MemberListRequest) -> MemberListResponse:
         caller.must_be_allowed(AnyRole())
         if request.linearizable:
             await self._etcd.service.barrier(TIMEOUT_SECONDS)
         return MemberListResponse(header=self._etcd.header(0), members=self._members())
 
-    async def _add(self, caller: Caller, request: MemberAddRequest) -> MemberAddResponse:
+    async def add(self, caller: Caller, request: MemberAddRequest) -> MemberAddResponse:
         caller.must_be_allowed(Admin())
         node = await self._find(request.peerURLs)
         member = RaftMember(node.member_id, node.name, node.peer_url, node.client_url)
@@ -79,14 +68,12 @@ class Members:
             raise EtcdError(Status(Code.FAILED_PRECONDITION, text))
         return node
 
-    async def _promote(
-        self, caller: Caller, request: MemberPromoteRequest
-    ) -> MemberPromoteResponse:
+    async def promote(self, caller: Caller, request: MemberPromoteRequest) -> MemberPromoteResponse:
         caller.must_be_allowed(Admin())
         await self._change(PromoteLearner(request.ID))
         return MemberPromoteResponse(header=self._etcd.header(0), members=self._members())
 
-    async def _remove(self, caller: Caller, request: MemberRemoveRequest) -> MemberRemoveResponse:
+    async def remove(self, caller: Caller, request: MemberRemoveRequest) -> MemberRemoveResponse:
         caller.must_be_allowed(Admin())
         await self._change(RemoveMember(request.ID))
         return MemberRemoveResponse(header=self._etcd.header(0), members=self._members())

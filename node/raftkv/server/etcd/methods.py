@@ -1,11 +1,20 @@
-"""All methods of etcd's API, as one listener serves them."""
+"""The table of etcd's methods. The gRPC server, the JSON gateway and the audit log all read it.
 
-from typing import Final
+To add a method, add its messages to `rpc.proto`, a handler to its service, and a row to `RPCS`.
+"""
+
+from collections.abc import Callable
+from enum import Enum, auto
+from types import MethodType
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import Message
 
 from raftkv.server.api.service import Service
-from raftkv.server.auth.audit import ETCD_CHANGES, ETCD_WRITES, Audit, Deed
+from raftkv.server.auth.audit import Audit, AuditClass, Deed
 from raftkv.server.auth.callers import Callers
-from raftkv.server.etcd.concurrency import Queues
+from raftkv.server.etcd import rpc_pb2
+from raftkv.server.etcd.concurrency import Concurrency
 from raftkv.server.etcd.errors import HTTP_STATUS, status_of
 from raftkv.server.etcd.keys import Keys
 from raftkv.server.etcd.leases import Leases
@@ -19,27 +28,146 @@ from raftkv.server.grpc.connection import GrpcCall, GrpcServer
 from raftkv.server.metrics import Metrics
 
 
+class Style(Enum):
+    """The calling convention of a handler."""
+
+    ASYNC = auto()  # `await handler(caller, request)` returns the response
+    UNGATED = auto()  # like ASYNC, but does not wait until the cluster has enabled etcd's API
+    CALLBACK = auto()  # `handler(call, caller, message)` responds through `call`, without a task
+    RAW = auto()  # `handler(call, message)` also identifies the caller itself
+    STREAM = auto()  # like RAW, for each message of a long-lived stream
+
+
+class Rpc(NamedTuple):
+    """One method of etcd's API."""
+
+    name: str
+    json_paths: str  # below /v3/, separated by spaces
+    handler: Callable[..., Any]  # a method of the service's class
+    audit: AuditClass = AuditClass.READ
+    style: Style = Style.ASYNC
+    messages: str = ""  # X of XRequest and XResponse, if it differs from the name
+
+    @property
+    def request_type(self) -> type[Message]:
+        """The class of the method's requests."""
+        return self._message_type("Request")
+
+    @property
+    def response_type(self) -> type[Message]:
+        """The class of the method's responses."""
+        return self._message_type("Response")
+
+    def _message_type(self, suffix: str) -> type[Message]:
+        name = (self.messages or self.name) + suffix
+        # Messages about users and roles have the prefix "Auth".
+        found: type[Message] = getattr(rpc_pb2, name, None) or getattr(rpc_pb2, f"Auth{name}")
+        return found
+
+
+_READ, _WRITE, _CHANGE = AuditClass.READ, AuditClass.WRITE, AuditClass.CHANGE
+_ASYNC, _UNGATED, _CALLBACK, _RAW, _STREAM = Style
+
+_SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
+    ("etcdserverpb.KV", Keys): (
+        Rpc("Range", "kv/range", Keys.range, _READ, _CALLBACK),
+        Rpc("Put", "kv/put", Keys.put, _WRITE, _CALLBACK),
+        Rpc("DeleteRange", "kv/deleterange", Keys.delete_range, _WRITE, _CALLBACK),
+        Rpc("Txn", "kv/txn", Keys.txn, _WRITE, _CALLBACK),
+        Rpc("Compact", "kv/compaction", Keys.compact, _CHANGE, messages="Compaction"),
+    ),
+    ("etcdserverpb.Watch", Watches): (Rpc("Watch", "watch", Watches.watch, _READ, _STREAM),),
+    ("etcdserverpb.Lease", Leases): (
+        Rpc("LeaseGrant", "lease/grant", Leases.grant, _WRITE),
+        Rpc("LeaseRevoke", "lease/revoke kv/lease/revoke", Leases.revoke, _WRITE),
+        Rpc("LeaseKeepAlive", "lease/keepalive", Leases.keep_alive, _READ, _STREAM),
+        Rpc("LeaseTimeToLive", "lease/timetolive kv/lease/timetolive", Leases.time_to_live),
+        Rpc("LeaseLeases", "lease/leases kv/lease/leases", Leases.list_leases),
+    ),
+    ("v3lockpb.Lock", Concurrency): (
+        Rpc("Lock", "lock/lock", Concurrency.lock),
+        Rpc("Unlock", "lock/unlock", Concurrency.unlock),
+    ),
+    ("v3electionpb.Election", Concurrency): (
+        Rpc("Campaign", "election/campaign", Concurrency.campaign),
+        Rpc("Proclaim", "election/proclaim", Concurrency.proclaim),
+        Rpc("Leader", "election/leader", Concurrency.leader),
+        Rpc("Observe", "election/observe", Concurrency.observe, _READ, _STREAM, "Leader"),
+        Rpc("Resign", "election/resign", Concurrency.resign),
+    ),
+    ("etcdserverpb.Cluster", Members): (
+        Rpc("MemberList", "cluster/member/list", Members.list_members, _READ, _UNGATED),
+        Rpc("MemberAdd", "cluster/member/add", Members.add, _CHANGE, _UNGATED),
+        Rpc("MemberPromote", "cluster/member/promote", Members.promote, _CHANGE, _UNGATED),
+        Rpc("MemberRemove", "cluster/member/remove", Members.remove, _CHANGE, _UNGATED),
+    ),
+    ("etcdserverpb.Maintenance", Maintenance): (
+        Rpc("Status", "maintenance/status", Maintenance.status, _READ, _UNGATED),
+        Rpc("Alarm", "maintenance/alarm", Maintenance.alarm, _READ, _UNGATED),
+        Rpc("Defragment", "maintenance/defragment", Maintenance.defragment, _READ, _UNGATED),
+        Rpc("HashKV", "maintenance/hash", Maintenance.hash_kv, _READ, _UNGATED),
+        Rpc("Snapshot", "", Maintenance.snapshot, _CHANGE, _RAW),
+        Rpc(
+            "MoveLeader",
+            "maintenance/transfer-leadership",
+            Maintenance.move_leader,
+            _CHANGE,
+            _UNGATED,
+        ),
+    ),
+    ("grpc.health.v1.Health", Maintenance): (
+        Rpc("Check", "", Maintenance.check_health, _READ, _RAW, "HealthCheck"),
+    ),
+    ("etcdserverpb.Auth", Accounts): (
+        Rpc("Authenticate", "auth/authenticate", Accounts.authenticate, _READ, _RAW),
+        Rpc("AuthEnable", "auth/enable", Accounts.change, _CHANGE),
+        Rpc("AuthDisable", "auth/disable", Accounts.change, _CHANGE),
+        Rpc("AuthStatus", "auth/status", Accounts.status),
+        Rpc("UserAdd", "auth/user/add", Accounts.add_user, _CHANGE),
+        Rpc("UserGet", "auth/user/get", Accounts.get_user),
+        Rpc("UserList", "auth/user/list", Accounts.list_users),
+        Rpc("UserDelete", "auth/user/delete", Accounts.change, _CHANGE),
+        Rpc("UserChangePassword", "auth/user/changepw", Accounts.set_password, _CHANGE),
+        Rpc("UserGrantRole", "auth/user/grant", Accounts.change, _CHANGE),
+        Rpc("UserRevokeRole", "auth/user/revoke", Accounts.change, _CHANGE),
+        Rpc("RoleAdd", "auth/role/add", Accounts.change, _CHANGE),
+        Rpc("RoleGet", "auth/role/get", Accounts.get_role),
+        Rpc("RoleList", "auth/role/list", Accounts.list_roles),
+        Rpc("RoleDelete", "auth/role/delete", Accounts.change, _CHANGE),
+        Rpc("RoleGrantPermission", "auth/role/grant", Accounts.change, _CHANGE),
+        Rpc("RoleRevokePermission", "auth/role/revoke", Accounts.change, _CHANGE),
+    ),
+}
+
+#: All methods, by gRPC path.
+RPCS: Final = {f"/{name}/{rpc.name}": rpc for (name, _), rpcs in _SERVICES.items() for rpc in rpcs}
+
+_REFUSALS: Final = frozenset({Code.UNAUTHENTICATED, Code.PERMISSION_DENIED})
+
+
 def all_methods(service: Service, callers: Callers) -> dict[str, Method]:
-    """By their paths."""
+    """Bind the handlers to one listener, and return the methods by gRPC path."""
     etcd = EtcdService(service, callers)
-    services = (
-        Keys(etcd), Leases(etcd), Watches(etcd), Queues(etcd), Accounts(etcd), Members(etcd),
-        Maintenance(etcd),
-    )  # fmt: skip
+    instances = {owner: owner(etcd) for owner in {owner for _, owner in _SERVICES}}
     return {
-        path: method._replace(status_of=status_of)
-        for each in services
-        for path, method in each.methods.items()
+        f"/{name}/{rpc.name}": _bind(etcd, rpc, MethodType(rpc.handler, instances[owner]))
+        for (name, owner), rpcs in _SERVICES.items()
+        for rpc in rpcs
     }
 
 
-_REFUSALS: Final = frozenset({Code.UNAUTHENTICATED, Code.PERMISSION_DENIED})
+def _bind(etcd: EtcdService, rpc: Rpc, handler: Callable[..., Any]) -> Method:
+    if rpc.style is Style.CALLBACK:
+        handler = etcd.callback_method(handler)
+    elif rpc.style in (Style.ASYNC, Style.UNGATED):
+        handler = etcd.async_method(rpc.request_type, handler, is_gated=rpc.style is Style.ASYNC)
+    return Method(handler, rpc.style is Style.STREAM, status_of)
 
 
 def create_grpc_server(
     service: Service, callers: Callers, audit: Audit | None, metrics: Metrics
 ) -> GrpcServer:
-    """Serves the connections of one listener that speak gRPC."""
+    """Create the gRPC server of one listener."""
 
     def observe(call: GrpcCall, code: int) -> None:
         method = call.head.method
@@ -50,8 +178,7 @@ def create_grpc_server(
         metrics.observe_request(path, "gRPC", status, call.seconds)
         if audit is None:
             return
-        is_told = code in _REFUSALS or path in ETCD_CHANGES
-        if is_told or (audit.has_writes and path in ETCD_WRITES):
+        if code in _REFUSALS or (method is not None and audit.covers(RPCS[path].audit)):
             deed = Deed("gRPC", path, None, status, None)
             audit.tell(call.head.authorization, call.connection.address, deed)
 

@@ -24,16 +24,14 @@ from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, status_of_reason
 from raftkv.server.etcd.messages import field
 from raftkv.server.etcd.rpc_pb2 import ResponseHeader
-from raftkv.server.grpc.call import Call, Method
+from raftkv.server.grpc.call import Call
 
 Request = TypeVar("Request", bound=Message)
-Asked = TypeVar("Asked")
 Kind = TypeVar("Kind", bound=PlainOutcome)
 
 #: From an outcome to the encoded answer, less its header.
 Respond = Callable[[Any], bytes]
-#: For a call that came by a callback: starts it; its answer comes later.
-Begin = Callable[[Call, Caller, Asked], None]
+Handler = Callable[[Call, bytes], None]
 #: For one that has a task: returns the answer.
 Work = Callable[[Caller, Request], Awaitable[Message]]
 
@@ -104,34 +102,28 @@ class EtcdService:
 
     # ---- methods ----------------------------------------------------------------------------
 
-    def begun(self, parse: Callable[[bytes], Asked], begin: Begin[Asked]) -> Method:
-        """A method whose calls are begun, and answered by a callback."""
+    def callback_method(self, begin: Callable[[Call, Caller, bytes], None]) -> Handler:
+        """Wrap a handler that starts a request and responds from the driver's callback."""
 
         def take(call: Call, message: bytes) -> None:
             caller = self.caller(call)
             if not self.driver.speaks_etcd:
                 call.run(take_when_ready(call, message))
                 return
-            begin(call, caller, parse(message))
+            begin(call, caller, message)
             _must_have_asked(caller)
 
         async def take_when_ready(call: Call, message: bytes) -> None:
             await self.ready()
             take(call, message)
 
-        return Method(take)
+        return take
 
-    def told(self, kind: type[Request], work: Work[Request]) -> Method:
-        """As `worked`, for what a node can say whether its cluster knows this API or not."""
-        return self.worked(kind, work, needs_cluster=False)
-
-    def worked(
-        self, kind: type[Request], work: Work[Request], *, needs_cluster: bool = True
-    ) -> Method:
-        """A method whose calls have a task."""
+    def async_method(self, kind: type[Request], work: Work[Request], *, is_gated: bool) -> Handler:
+        """Wrap a handler that runs in a task. ``is_gated``: first wait until the API is enabled."""
 
         async def answer(call: Call, caller: Caller, request: Request) -> None:
-            if needs_cluster:
+            if is_gated:
                 await self.ready()
             response = await work(caller, request)
             _must_have_asked(caller)
@@ -140,7 +132,7 @@ class EtcdService:
         def take(call: Call, message: bytes) -> None:
             call.run(answer(call, self.caller(call), kind.FromString(message)))
 
-        return Method(take)
+        return take
 
     async def ready(self) -> None:
         """Wait until the node may be given commands of this API: once in a cluster's life."""

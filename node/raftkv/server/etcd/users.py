@@ -7,7 +7,6 @@ and nowhere else.
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
@@ -23,7 +22,7 @@ from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.messages import TO_THE_END
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
-from raftkv.server.grpc.call import Call, Method
+from raftkv.server.grpc.call import Call
 
 Request = TypeVar("Request", bound=Message)
 #: From the users there are, and a request, to a change; None: it is so already.
@@ -43,29 +42,9 @@ class Accounts:
         self._etcd = etcd
         self._proving = asyncio.Semaphore(_PROOFS_MAX)
 
-    @property
-    def methods(self) -> dict[str, Method]:
-        """By their paths."""
-        worked = self._etcd.worked
-        changes = {
-            name: worked(kind, partial(self._change, change))
-            for name, (kind, change) in _CHANGES.items()
-        }
-        methods = {
-            "Authenticate": Method(self._take_password),
-            "AuthStatus": worked(rpc.AuthStatusRequest, self._status),
-            "UserAdd": worked(rpc.AuthUserAddRequest, self._add_user),
-            "UserChangePassword": worked(rpc.AuthUserChangePasswordRequest, self._set_password),
-            "UserGet": worked(rpc.AuthUserGetRequest, self._get_user),
-            "UserList": worked(rpc.AuthUserListRequest, self._list_users),
-            "RoleGet": worked(rpc.AuthRoleGetRequest, self._get_role),
-            "RoleList": worked(rpc.AuthRoleListRequest, self._list_roles),
-        }
-        return {f"/etcdserverpb.Auth/{name}": made for name, made in (methods | changes).items()}
-
     # ---- who somebody is --------------------------------------------------------------------
 
-    def _take_password(self, call: Call, message: bytes) -> None:
+    def authenticate(self, call: Call, message: bytes) -> None:
         """A user's password, or a token of the node's files in its place."""
         call.run(self._authenticate(call, rpc.AuthenticateRequest.FromString(message)))
 
@@ -96,14 +75,14 @@ class Accounts:
         assert users is not None, "a node that reads has started"
         return users
 
-    async def _status(self, caller: Caller, _: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
+    async def status(self, caller: Caller, _: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
         caller.must_be_allowed(Admin())
         users = await self._users()
         return rpc.AuthStatusResponse(
             header=self._header(), enabled=users.are_needed, authRevision=users.revision
         )
 
-    async def _get_user(
+    async def get_user(
         self, caller: Caller, request: rpc.AuthUserGetRequest
     ) -> rpc.AuthUserGetResponse:
         """Everybody may look at itself."""
@@ -114,14 +93,14 @@ class Accounts:
         user = _user(await self._users(), request.name)
         return rpc.AuthUserGetResponse(header=self._header(), roles=user.roles)
 
-    async def _list_users(
+    async def list_users(
         self, caller: Caller, _: rpc.AuthUserListRequest
     ) -> rpc.AuthUserListResponse:
         caller.must_be_allowed(Admin())
         users = await self._users()
         return rpc.AuthUserListResponse(header=self._header(), users=sorted(users.users))
 
-    async def _get_role(
+    async def get_role(
         self, caller: Caller, request: rpc.AuthRoleGetRequest
     ) -> rpc.AuthRoleGetResponse:
         """Everybody may look at the own roles."""
@@ -137,7 +116,7 @@ class Accounts:
             header=self._header(), perm=[everything] if request.role == ROOT else permissions
         )
 
-    async def _list_roles(
+    async def list_roles(
         self, caller: Caller, _: rpc.AuthRoleListRequest
     ) -> rpc.AuthRoleListResponse:
         caller.must_be_allowed(Admin())
@@ -149,7 +128,7 @@ class Accounts:
 
     # ---- changes ----------------------------------------------------------------------------
 
-    async def _add_user(self, caller: Caller, request: rpc.AuthUserAddRequest) -> Message:
+    async def add_user(self, caller: Caller, request: rpc.AuthUserAddRequest) -> Message:
         caller.must_be_allowed(Admin())
         user = User()
         if not request.options.no_password:
@@ -164,7 +143,7 @@ class Accounts:
 
         return await self._change(add, caller, request)
 
-    async def _set_password(
+    async def set_password(
         self, caller: Caller, request: rpc.AuthUserChangePasswordRequest
     ) -> Message:
         caller.must_be_allowed(Admin())
@@ -177,6 +156,9 @@ class Accounts:
             return ChangeUsers(users.revision, users.are_needed, {request.name: user})
 
         return await self._change(change, caller, request)
+
+    async def change(self, caller: Caller, request: Message) -> Message:
+        return await self._change(_CHANGES[type(request)], caller, request)
 
     async def _change(self, change: Change[Request], caller: Caller, request: Request) -> Message:
         caller.must_be_allowed(Admin())
@@ -326,14 +308,14 @@ def _to_wire(permission: Permission) -> rpc.Permission:
     )
 
 
-_CHANGES: Final[dict[str, tuple[type[Message], Change[Any]]]] = {
-    "AuthEnable": (rpc.AuthEnableRequest, _enable),
-    "AuthDisable": (rpc.AuthDisableRequest, _disable),
-    "UserDelete": (rpc.AuthUserDeleteRequest, _delete_user),
-    "UserGrantRole": (rpc.AuthUserGrantRoleRequest, _grant_role),
-    "UserRevokeRole": (rpc.AuthUserRevokeRoleRequest, _revoke_role),
-    "RoleAdd": (rpc.AuthRoleAddRequest, _add_role),
-    "RoleDelete": (rpc.AuthRoleDeleteRequest, _delete_role),
-    "RoleGrantPermission": (rpc.AuthRoleGrantPermissionRequest, _grant_permission),
-    "RoleRevokePermission": (rpc.AuthRoleRevokePermissionRequest, _revoke_permission),
+_CHANGES: Final[dict[type[Message], Change[Any]]] = {
+    rpc.AuthEnableRequest: _enable,
+    rpc.AuthDisableRequest: _disable,
+    rpc.AuthUserDeleteRequest: _delete_user,
+    rpc.AuthUserGrantRoleRequest: _grant_role,
+    rpc.AuthUserRevokeRoleRequest: _revoke_role,
+    rpc.AuthRoleAddRequest: _add_role,
+    rpc.AuthRoleDeleteRequest: _delete_role,
+    rpc.AuthRoleGrantPermissionRequest: _grant_permission,
+    rpc.AuthRoleRevokePermissionRequest: _revoke_permission,
 }

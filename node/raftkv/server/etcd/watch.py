@@ -33,7 +33,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     WatchResponse,
 )
 from raftkv.server.etcd.service import EtcdService
-from raftkv.server.grpc.call import Call, Method
+from raftkv.server.grpc.call import Call
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -263,11 +263,6 @@ class Watches:
         etcd.service.watches.also_told.append(self._on_revision)
         etcd.service.watches.also_counted.append(self._count)
 
-    @property
-    def methods(self) -> dict[str, Method]:
-        """By their paths."""
-        return {"/etcdserverpb.Watch/Watch": Method(self._take, is_stream=True)}
-
     def _count(self) -> int:
         return sum(len(stream.watches) for stream in self._streams)
 
@@ -281,7 +276,7 @@ class Watches:
 
     # ---- streams ----------------------------------------------------------------------------
 
-    def _take(self, call: Call, message: bytes) -> None:
+    def watch(self, call: Call, message: bytes) -> None:
         request = WatchRequest.FromString(message)
         if call.state is None:
             made = WatchStream(self, call, self.etcd.caller(call))

@@ -21,6 +21,7 @@ from raftkv.server.api.problems import BAD_BODY, TOO_LARGE, UNAUTHENTICATED, Kin
 from raftkv.server.api.service import Done, Reading, Service
 from raftkv.server.api.watches import LiveConnection
 from raftkv.server.auth.access import Caller
+from raftkv.server.auth.audit import AuditClass
 from raftkv.server.http.parameters import HowToWrite
 
 #: The header lines of a request; names compare without case.
@@ -59,8 +60,8 @@ class Request(Caller):
     scheme: str | None = None
     #: The common name in the client's certificate, if it has shown one.
     certified: str | None = None
-    #: The method of etcd's API that is asked for as JSON, by its path in gRPC.
-    etcd_method: str | None = None
+    #: Set by etcd's JSON gateway, whose requests have no route.
+    audit_class: AuditClass = AuditClass.READ
 
     async def refuse_body(self) -> None:
         """Refuse a body where the call takes none: it would not be heeded."""

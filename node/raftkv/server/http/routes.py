@@ -25,7 +25,7 @@ from raftkv.server.api.problems import (
 )
 from raftkv.server.api.service import TIMEOUT_SECONDS_DEFAULT, Service
 from raftkv.server.auth.access import Admin, Authenticate
-from raftkv.server.auth.audit import ETCD_CHANGES, ETCD_WRITES, Audit, Deed
+from raftkv.server.auth.audit import Audit, AuditClass, Deed
 from raftkv.server.auth.callers import Callers
 from raftkv.server.http import (
     backup,
@@ -160,9 +160,9 @@ class Api:
         path = request.target.partition("?")[0] if route is None else route.path
         is_refusal = response.status in (401, 403)
         is_change = (
-            request.etcd_method in ETCD_CHANGES if route is None else route.listener is ADMIN
+            request.audit_class is AuditClass.CHANGE if route is None else route.listener is ADMIN
         )
-        is_write = request.etcd_method in ETCD_WRITES if route is None else route.is_write
+        is_write = request.audit_class is AuditClass.WRITE if route is None else route.is_write
         is_write = is_write and audit.has_writes
         if is_refusal or is_change or is_write:
             revision = response.headers.get(REVISION)
