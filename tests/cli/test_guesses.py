@@ -39,7 +39,7 @@ OF_KUBECTL = {
     "describe users/ann": "raftkv get KEY --details",
     "create foo bar": "raftkv put KEY VALUE --create-only",
     "apply -f file.yaml": "raftkv txn FILE",
-    "edit users/ann": "raftkv put KEY < FILE",
+    "edit users/ann": "--if-match REVISION",
     "logs n1": "kubectl logs POD",
     "get users/ann --watch": "raftkv watch KEY",
     "top nodes": "`raftkv top`",

@@ -91,6 +91,27 @@ async def test_a_conflict_shows_both_values_and_overwrites_nothing(tmp_path: Pat
         page.complaints = [each for each in page.complaints if "412" not in each]
 
 
+async def test_bidi_controls_are_visible_in_fields_conflicts_and_errors(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
+        key = "a\u202e/k"
+        await keys.put(key, "admin=\u202eeslaf")
+        await page.js("location.hash = '#keys?key=a%e2%80%ae/k'")
+        await page.wait("document.querySelector('#value')?.value === 'admin=«U+202E»eslaf'")
+        assert await page.js("document.querySelector('#prefix').value") == "a«U+202E»/"
+        await page.fill("#value", "pasted \u2067text")
+        await keys.put(key, "\u202etheirs\x9b")
+        await page.press("s", control=True)
+        await page.wait_text("#theirs", "«U+202E»theirs«U+009B»")
+        await page.js(
+            """window.fetch = async () =>
+              new Response(JSON.stringify({ detail: "no \\u202eway" }), { status: 403 })"""
+        )
+        await page.wait_text("#banner", "no \\u{202e}way")
+        shown = await page.js("document.body.innerText + document.title")
+        assert not set(shown) & set("\u202e\u2067\x9b")
+        page.complaints = [each for each in page.complaints if "412" not in each]
+
+
 async def open_key(page: Browser, key: str) -> None:
     """By its address, as another page would link to it."""
     await page.js(f"location.hash = '#keys?key={key}'")

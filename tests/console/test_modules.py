@@ -44,8 +44,8 @@ EDITED = [
     (b"one\r\ntwo\nthree\r", "one␍\ntwo\nthree␍", b"one\r\ntwo\nthree\r+\n"),
     (b"\ttab\x00nul\x7f\x1b[0m", "\ttab␀nul␡␛[0m", b"\ttab\x00nul\x7f\x1b[0m+\n"),
     ("␀ alone".encode(), "␀ alone", "␀ alone+\n".encode()),
-    (b"\xef\xbb\xbfmark", "\ufeffmark", b"\xef\xbb\xbfmark+\n"),
-    ("é😀\u2028\u202e".encode(), "é😀\u2028\u202e", "é😀\u2028\u202e+\n".encode()),
+    (b"\xef\xbb\xbfmark", "«U+FEFF»mark", b"\xef\xbb\xbfmark+\n"),
+    ("é😀\u2028\u202e".encode(), "é😀«U+2028»«U+202E»", "é😀\u2028\u202e+\n".encode()),
 ]
 
 
@@ -59,6 +59,17 @@ def test_a_value_that_is_edited_keeps_what_is_not(run: Run) -> None:
     found = run(script, [list(value) for value, _, _ in EDITED])
     for (value, shown, edited), (text, same, longer) in zip(EDITED, found, strict=True):
         assert (text, bytes(same), bytes(longer)) == (shown, value, edited)
+
+
+def test_key_fields_show_no_controls_and_round_trip(run: Run) -> None:
+    keys = ["a\nb\t\r/", "a\u202eb\u200f", "«U+0041»", "plain é"]
+    script = """
+    import { fromLine, toLine } from "./field.js";
+    import { decode, encode } from "./bytes.js";
+    tell(given.map((key) => toLine(encode(key))).map((line) => [line, decode(fromLine(line))]));"""
+    for key, (line, parsed) in zip(keys, run(script, keys), strict=True):
+        assert line.isprintable()
+        assert parsed == key
 
 
 def test_what_no_text_field_can_hold_is_hex(run: Run) -> None:

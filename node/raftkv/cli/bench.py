@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from raftkv.cli.common import CommandError, Form, Session, client_options, note_unused
-from raftkv.cli.printing import print_json, print_results
+from raftkv.cli.printing import one_line, print_json, print_results
 from raftkv.cli.quantity_types import duration, size
 from raftkv.client import Client, ClientError, Consistency
 
@@ -93,8 +93,9 @@ def bench_command(
 ) -> None:
     """Put and get keys as fast as answers come, then show rates and times.
 
-    It writes below raftkv-bench/ and removes that at the end. One Python process sends all
-    requests, so beyond some thousands a second it measures itself: run several.
+    The benchmark writes keys under raftkv-bench/ and finally deletes ALL keys with that prefix.
+    One Python process sends every request, so above a few thousand requests per second the
+    client is the bottleneck: run several.
     """
     if reads == 100:
         note_unused("where nothing is put", "value_bytes")
@@ -154,7 +155,7 @@ def _print(load: Load, seconds: float, form: Form) -> None:
     header = ("operation", "count", "per second", "p50 ms", "p95 ms", "p99 ms", "max ms")
     print_results(form, results, header, [tuple(each.values()) for each in results])
     for code, count in load.errors.most_common():
-        click.echo(f"{count} failed: {code}")
+        click.echo(f"{count} failed: {one_line(code)}")
 
 
 def _quantile_ms(times: list[float], part: float) -> float:

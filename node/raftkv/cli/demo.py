@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.text import Text
 
 from raftkv.cli.common import CommandError
-from raftkv.cli.printing import printable
+from raftkv.cli.escaping import escape
 from raftkv.demo import COMMANDS, Interpreter, UsageError, find_command
 from raftkv.demo import CommandError as RefusedError
 from raftkv.demo.command import parse_number
@@ -141,7 +141,7 @@ class Demo:
 
     def say(self, text: str, style: str = "") -> None:
         """Print ``text``, on a terminal in ``style``."""
-        self._console.print(Text(text, style))
+        self._console.print(Text(escape(text), style))
 
     def prompt(self) -> str:
         """Says what is left to do, and asks for a command."""
@@ -155,7 +155,7 @@ class Demo:
             lines = interpreter.take_lines()
             for each in lines:
                 style = next((s for mark, s in _STYLES.items() if mark in each), "")
-                self.say(printable(each.encode(errors="backslashreplace")), style)
+                self.say(each, style)
         if when_nothing and not lines:
             self.say(when_nothing)
 
@@ -255,7 +255,7 @@ def _perform() -> None:
             sentence = f"it has more than {_LINE_CHARACTERS_MAX} characters"
             raise _ScriptError(number, sentence, exit_code=2)
         if line.strip() and not line.lstrip().startswith("#"):
-            demo.say(f"> {printable(line.strip().encode())}")
+            demo.say(f"> {line.strip()}")
         try:
             demo.run(line)
         except UsageError as error:

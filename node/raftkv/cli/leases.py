@@ -84,7 +84,7 @@ def show_command(session: Session, *, lease_id: str) -> None:
             left = (
                 "" if lease.remaining_seconds is None else f", {lease.remaining_seconds:g} s left"
             )
-            click.echo(f"lease {lease.id}: {lease.ttl_seconds:g} s{left}")
+            click.echo(f"lease {one_line(lease.id)}: {lease.ttl_seconds:g} s{left}")
             for key in lease.keys:
                 click.echo(f"  {one_line(key)}")
 
@@ -116,7 +116,7 @@ def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None
 @click.argument("lease_id", metavar="ID")
 @client_options
 def revoke_command(session: Session, *, lease_id: str) -> None:
-    """End a lease now: its keys vanish. Exits with 3 if it had ended."""
+    """Revoke a lease and delete its keys; exit with 3 if it has expired."""
 
     async def call(client: Client) -> None:
         await client.revoke_lease(lease_id)

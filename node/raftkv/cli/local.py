@@ -22,7 +22,7 @@ from typing import Any, Final
 import click
 
 from raftkv.cli.common import note_unused
-from raftkv.cli.printing import print_table
+from raftkv.cli.printing import one_line, print_table
 from raftkv.cli.quantity_types import duration
 from raftkv.client import Client, ClientError
 from raftkv.client.model import JsonObject
@@ -408,4 +408,4 @@ def _standing(status: JsonObject) -> str:
 
 
 def _tell(sentence: str) -> None:
-    click.echo(f"{time.strftime('%H:%M:%S')}  {sentence}")
+    click.echo(f"{time.strftime('%H:%M:%S')}  {one_line(sentence)}")

@@ -3,13 +3,17 @@
 Exit codes, for scripts: 0 ok, 1 error, 2 wrong usage, 3 not found, 4 condition failed.
 """
 
+import logging
 import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Final
 
 import click
 
+from raftkv.cli.escaping import escape
 from raftkv.cli.guesses import Forgiving, hints
 
 if sys.version_info >= (3, 12):
@@ -83,6 +87,22 @@ _OF_RUN: Final = re.compile(r"(--(to|from)(=.*)?|-h|--help)$", re.DOTALL)
 _PLACES: Final = {name: place for names in _SECTIONS.values() for name, place in names.items()}
 
 
+@contextmanager
+def _escaped_errors() -> Iterator[None]:
+    """Escape the error of any command: it may quote a server, a file name or an argument."""
+    try:
+        yield
+    except click.ClickException as error:
+        error.message = escape(error.message)  # type: ignore[misc]  # click declares it final
+        raise
+
+
+class _EscapingFormatter(logging.Formatter):
+    @override
+    def format(self, record: logging.LogRecord) -> str:
+        return escape(super().format(record))
+
+
 class Sections(Forgiving):
     """Lists its commands by what they are for, and imports those that are used."""
 
@@ -104,13 +124,13 @@ class Sections(Forgiving):
                 args = [" ".join(args[:2]), *rest]
             case _:
                 pass
-        with hints():
+        with _escaped_errors(), hints():
             return super().parse_args(ctx, args)
 
     @override
     def invoke(self, ctx: click.Context) -> object:
         """Called by click."""
-        with hints():
+        with _escaped_errors(), hints():
             return super().invoke(ctx)
 
     @override
@@ -149,4 +169,6 @@ class Sections(Forgiving):
 )
 @click.version_option(package_name="raftkv", prog_name="raftkv")
 def main() -> None:
-    """Called by `raftkv.__main__`."""
+    # Client commands do not configure logging, so the library's warnings go to this handler.
+    if logging.lastResort is not None:
+        logging.lastResort.setFormatter(_EscapingFormatter())

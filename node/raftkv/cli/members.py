@@ -93,8 +93,8 @@ def add_command(
 ) -> None:
     """Add the node with this ID as a learner.
 
-    Start it first, without --peers and with an empty --data; ID is the `member_id` that
-    `raftkv status --endpoint ITS_URL -o json` shows.
+    Start the node first, without --peers and with a new --data directory. ID is the `member_id`
+    shown by `raftkv status --endpoint NODE_URL -o json`.
     """
 
     async def call(client: Client) -> JsonObject:
@@ -143,7 +143,10 @@ def replace_command(session: Session, *, member: str, by: str, config_index: int
 @_if_config
 @client_options
 def remove_command(session: Session, *, member: str, config_index: int | None) -> None:
-    """Remove a member; its id never comes back."""
+    """Remove a member permanently.
+
+    Its ID cannot rejoin the cluster, so do not remove a member that is only down for a while.
+    """
 
     async def call(client: Client) -> JsonObject:
         return await client.remove_member(await _id(client, member), config_index=config_index)

@@ -5,24 +5,17 @@ What goes into a pipe is UTF-8, or the bytes that are stored, whatever the local
 
 import base64
 import json
-import re
 from collections.abc import Iterable, Sequence
-from typing import Final
 
 import click
 from rich.cells import cell_len
 
 from raftkv.cli.common import CommandError, Form, is_terminal
+from raftkv.cli.escaping import escape, escape_json
 from raftkv.cli.streams import OutputError
 from raftkv.client import NO_LEASE, Item
 
 Row = Sequence[object]
-
-# What could steer a terminal, or show text in another order than it has. Surrogates are bytes that
-# are no text. A tab and the end of a line are harmless.
-_STEERING: Final = re.compile(
-    "[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]|\r(?!\n)"
-)
 
 
 def print_raw(data: bytes) -> None:
@@ -37,6 +30,11 @@ def print_value(data: bytes) -> None:
     if shown.encode() != data:
         hint = r"(bytes that are no text are shown as \xNN; -o raw prints them as they are)"
         click.echo(hint, err=True)
+
+
+def print_note(text: str) -> None:
+    """Print a message on standard error, escaped."""
+    click.echo(escape(text), err=True)
 
 
 def print_json(value: object) -> None:
@@ -56,7 +54,8 @@ def _print_json(value: object, indent: int | None) -> None:
 
 def json_text(value: object, indent: int | None = None) -> str:
     """``value`` as JSON, readable where it can be."""
-    return json.dumps(value, ensure_ascii=False, indent=indent)
+    text = json.dumps(value, ensure_ascii=False, indent=indent)
+    return escape_json(text) if is_terminal() else text
 
 
 class Table:
@@ -102,8 +101,9 @@ def print_fields(header: Sequence[str], row: Row) -> None:
 
 def print_rows(rows: Iterable[Row]) -> None:
     """For pipes: a line each, fields separated by tabs."""
+    for_pipe = not is_terminal()
     for row in rows:
-        click.echo("\t".join(one_line(cell) for cell in row).encode())
+        click.echo("\t".join(one_line(cell, for_pipe=for_pipe) for cell in row).encode())
 
 
 def print_answer(form: Form, fields: object, sentence: str, *, pipe: object = None) -> None:
@@ -118,9 +118,9 @@ def print_answer(form: Form, fields: object, sentence: str, *, pipe: object = No
             case Form.RAW if isinstance(pipe, bytes):
                 print_raw(pipe)
             case Form.RAW if pipe is not None:
-                click.echo(pipe)
+                click.echo(escape(str(pipe)) if is_terminal() else pipe)
             case Form.TABLE if sentence:
-                click.echo(sentence)
+                click.echo(escape(sentence))
             case _:
                 pass
     except OutputError as error:
@@ -147,20 +147,20 @@ def print_results(form: Form, fields: object, header: Sequence[str], rows: Seque
         print_listing(form, fields, header, rows)
 
 
-def one_line(value: object) -> str:
+def one_line(value: object, *, for_pipe: bool = False) -> str:
     """A field as a person reads it, on one line."""
     match value:
         case None:
             return "-"
         case bytes():
-            text = printable(value).replace("\t", "\\t")
-            return text.replace("\r", "\\r").replace("\n", "\\n")
+            text = escape(value.decode(errors="backslashreplace"), for_pipe=for_pipe)
+            return text.replace("\t", "\\t").replace("\r", "\\r").replace("\n", "\\n")
         case bool():
             return "yes" if value else "no"
         case float():
             return f"{value:g}"
         case _:
-            return one_line(str(value).encode(errors="surrogateescape"))
+            return one_line(str(value).encode(errors="surrogateescape"), for_pipe=for_pipe)
 
 
 def item_fields(item: Item, *, with_value: bool = True) -> dict[str, object]:
@@ -187,5 +187,4 @@ def text_fields(name: str, data: bytes) -> dict[str, str]:
 
 def printable(data: bytes) -> str:
     """``data`` as a person can read it; nothing in it can steer the terminal."""
-    text = data.decode(errors="backslashreplace")
-    return _STEERING.sub(lambda found: ascii(found[0])[1:-1], text)
+    return escape(data.decode(errors="backslashreplace"))

@@ -26,7 +26,7 @@ from raftkv.cli.common import (
     is_terminal,
     note_unused,
 )
-from raftkv.cli.printing import print_json, print_rows, print_table
+from raftkv.cli.printing import one_line, print_json, print_rows, print_table
 from raftkv.cli.quantity_types import duration
 from raftkv.client import Client, ClientError
 from raftkv.client.wire import parse_endpoint
@@ -158,5 +158,5 @@ def _print_once(session: Session) -> None:
         case Form.RAW:
             print_rows([cells(row) for row in rows])
         case Form.TABLE:
-            click.echo(summary_of(look.cluster, rows).text)
+            click.echo(one_line(summary_of(look.cluster, rows).text))
             print_table(HEADER, [cells(row) for row in rows])

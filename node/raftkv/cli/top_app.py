@@ -24,6 +24,7 @@ from raftkv.cli.cluster_view import (
     cells,
     summary_of,
 )
+from raftkv.cli.printing import one_line
 from raftkv.client import ClientError
 
 if sys.version_info >= (3, 12):
@@ -120,8 +121,9 @@ class Top(App[None]):
         self._say(summary.text, is_well=summary.is_well)
         status = look.status
         self.query_one("#node", Static).update(
-            f"from {status['name']} at {look.endpoint.origin()} · revision {status['revision']:,}"
-            f" · {status['keys']:,} keys · {status['db_bytes'] / 2**20:,.1f} MiB on disk"
+            f"from {one_line(status['name'])} at {look.endpoint.origin()}"
+            f" · revision {status['revision']:,} · {status['keys']:,} keys"
+            f" · {status['db_bytes'] / 2**20:,.1f} MiB on disk"
             f" · {status['pending_requests']:,} requests wait"
         )
         self._show_rows()
@@ -133,7 +135,7 @@ class Top(App[None]):
 
     def _say(self, text: str, *, is_well: bool) -> None:
         line = self.query_one("#summary", Static)
-        line.update(f"{text}{'  [paused]' if self._is_paused else ''}")
+        line.update(f"{one_line(text)}{'  [paused]' if self._is_paused else ''}")
         line.set_class(not is_well, "bad")
 
     def _show_rows(self) -> None:
@@ -165,7 +167,7 @@ class Top(App[None]):
             log.clear()  # one was told late: write all anew, in order
             new = events
         for event in new:
-            log.write(Text.assemble((_clock(event.at), "dim"), "  ", event.text))
+            log.write(Text.assemble((_clock(event.at), "dim"), "  ", one_line(event.text)))
         self._told = list(events)
 
     def _title(self, number: int, title: str) -> Text:
@@ -209,7 +211,7 @@ def _texts(row: Row) -> list[Text]:
         elif isinstance(cell, int) and number != 2:
             text = f"{cell:,}"
         else:
-            text = str(cell)
+            text = one_line(cell)
         style = _STYLES.get(row.role, "") if number == 1 else "bold" if number == 0 else ""
         found.append(Text(text, style, justify="right" if number in _NUMBERS else "left"))
     return found

@@ -6,7 +6,7 @@ import click
 
 from raftkv.cli.common import ConditionError, Form, Session, client_options, read_input
 from raftkv.cli.keys import WRITE_OPTIONS, with_options
-from raftkv.cli.printing import item_fields, print_answer, printable
+from raftkv.cli.printing import item_fields, one_line, print_answer, printable
 from raftkv.cli.txn_script import parse_script
 from raftkv.client import Client, Fence, TxnResult
 from raftkv.client.txn import CounterResult, DeleteResult, GetResult, OpResult, PutResult
@@ -103,6 +103,6 @@ def _sentence(result: OpResult) -> str:
             return "there is no such key"
         case GetResult():
             assert result.item is not None
-            return f"{printable(result.item.key)} = {printable(result.item.value)}"
+            return f"{one_line(result.item.key)} = {printable(result.item.value)}"
         case DeleteResult():
             return f"deleted {result.deleted}"

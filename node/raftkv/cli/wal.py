@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from raftkv.cli.common import CommandError
-from raftkv.cli.printing import print_json_line, printable
+from raftkv.cli.printing import one_line, print_json_line
 from raftkv.kv.commands import decode_batch
 from raftkv.raft import ConfState, Entry, EntryId, EntryType, HardState, decode_conf_state
 from raftkv.storage.disk import DiskError, run_task
@@ -65,7 +65,7 @@ def dump_command(*, directory: Path, form: str, values: bool) -> None:
                 print_json_line(_fields(item, values=values))
             else:
                 for line in _lines(item, values=values):
-                    click.echo(printable(line.encode()))
+                    click.echo(one_line(line))
     except DiskError as error:
         raise CommandError(f"{directory} cannot be read: {error.reason}") from None
     if damages:

@@ -1,8 +1,10 @@
 """`raftkv watch`: changes as they happen."""
 
+from functools import partial
+
 import click
 
-from raftkv.cli.common import Form, Session, bytes_of, client_options
+from raftkv.cli.common import Form, Session, bytes_of, client_options, is_terminal
 from raftkv.cli.keys import key_or_prefix, prefix_option
 from raftkv.cli.printing import item_fields, one_line, print_json_line, text_fields
 from raftkv.client import Client, Event
@@ -81,9 +83,10 @@ def _print_event(event: Event, form: Form, *, with_prev: bool) -> None:
             fields["prev"] = None if event.prev is None else item_fields(event.prev)
         print_json_line(fields)
         return
-    line = f"{event.revision} {event.kind} {one_line(event.key)}"
+    shown = partial(one_line, for_pipe=form is Form.RAW and not is_terminal())
+    line = f"{event.revision} {event.kind} {shown(event.key)}"
     if event.item is not None:
-        line += f" = {one_line(event.item.value)}"
+        line += f" = {shown(event.item.value)}"
     if with_prev and event.prev is not None:
-        line += f" (before: {one_line(event.prev.value)})"
+        line += f" (before: {shown(event.prev.value)})"
     click.echo(line if form is Form.TABLE else line.encode())

@@ -2,7 +2,7 @@
 
 import { Poller, Problem, api } from "./api.js";
 import { showCluster, startScraping } from "./cluster.js";
-import { byId, clock, el, setAttribute, setText } from "./dom.js";
+import { byId, clock, el, printable, setAttribute, setChildren, setText } from "./dom.js";
 import { keys, titleOf } from "./keys.js";
 import { way } from "./place.js";
 
@@ -15,7 +15,7 @@ let place = null;
 let leader = "connecting";
 
 function title() {
-  document.title = `${place.view === "keys" ? titleOf(place) : leader} · RaftKV`;
+  document.title = `${place.view === "keys" ? titleOf(place) : printable(leader)} · RaftKV`;
 }
 
 function show(next) {
@@ -54,8 +54,8 @@ function link(state, text) {
 
 function banner(...parts) {
   const box = byId("banner");
-  const text = parts.map((part) => part.textContent ?? part).join("");
-  if (box.textContent !== text) box.replaceChildren(...parts);
+  const next = el("p", {}, ...parts);
+  if (box.textContent !== next.textContent) setChildren(box, ...next.childNodes);
   box.hidden = !parts.length;
 }
 

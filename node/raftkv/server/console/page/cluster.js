@@ -226,7 +226,7 @@ function showLanes(members, now) {
         const x = 1000 * (1 - (now - part.from) / span);
         const width = Math.max(3, (1000 * (part.to - part.from)) / span);
         const title = svg("title");
-        title.textContent = `${ROLES[part.role]}, ${clock(part.from)} to ${clock(part.to)}`;
+        setText(title, `${ROLES[part.role]}, ${clock(part.from)} to ${clock(part.to)}`);
         return svg("rect", { x: x.toFixed(1), y: 0, width: width.toFixed(1), height: 18, class: `r-${part.role}` }, title);
       }));
     });

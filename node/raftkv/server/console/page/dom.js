@@ -8,9 +8,15 @@ export function el(tag, attributes = {}, ...children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value === null || value === undefined || value === false) continue;
     if (name.startsWith("on")) node.addEventListener(name.slice(2), value);
-    else node.setAttribute(name, value === true ? "" : value);
+    else node.setAttribute(name, value === true ? "" : visible(String(value)));
   }
-  node.append(...children.filter((child) => child !== null && child !== undefined));
+  return setChildren(node, ...children);
+}
+
+/** Replace the children of `node`. Strings are escaped; null and undefined are skipped. */
+export function setChildren(node, ...children) {
+  const present = children.filter((child) => child !== null && child !== undefined);
+  node.replaceChildren(...present.map((child) => (typeof child === "string" ? visible(child) : child)));
   return node;
 }
 
@@ -26,7 +32,7 @@ export const byId = (id) => document.getElementById(id);
 
 /** Change a text only where it differs, so that a selection survives. */
 export function setText(node, text) {
-  if (node.textContent !== text) node.textContent = text;
+  if (node.textContent !== visible(text)) node.textContent = visible(text);
 }
 
 export function setAttribute(node, name, value) {
@@ -96,11 +102,13 @@ export function clock(at) {
   return `${two(date.getHours())}:${two(date.getMinutes())}:${two(date.getSeconds())}.${Math.floor(date.getMilliseconds() / 100)}`;
 }
 
-/** Nothing invisible: control characters, and those that turn the direction of text, as escapes. */
-export function printable(text) {
-  const known = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
-  return text.replace(/[\p{Cc}\p{Cf}\p{Co}\p{Zl}\p{Zp}]/gu, (character) => known[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`);
+/** Escape control, bidirectional and invisible characters, except tabs and line feeds. */
+function visible(text) {
+  return text.replace(/(?![\t\n])[\p{Cc}\p{Cf}\p{Co}\p{Zl}\p{Zp}]/gu, (character) => (character === "\r" ? "\\r" : `\\u{${character.codePointAt(0).toString(16)}}`));
 }
+
+/** Escape text for display on one line. */
+export const printable = (text) => visible(text).replaceAll("\n", "\\n").replaceAll("\t", "\\t");
 
 /** How a key is shown: as text if it is some, else in hex with a mark. */
 export function label(bytes) {

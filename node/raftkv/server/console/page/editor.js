@@ -2,8 +2,8 @@
 
 import { Problem, api, withBytes } from "./api.js";
 import { base64url, decode, encode, hex, percent, same } from "./bytes.js";
-import { announce, byId, count, duration, el, label, setAttribute, setText, size } from "./dom.js";
-import { asFits, asHex, asText } from "./field.js";
+import { announce, byId, count, duration, el, label, setAttribute, setChildren, setText, size } from "./dom.js";
+import { asFits, asHex, asText, fromLine, toLine } from "./field.js";
 import { way } from "./place.js";
 
 const LOOK_MS = 2000; // how soon a change is seen that no watch tells
@@ -67,7 +67,7 @@ export class Editor {
     this.#isNew = true;
     this.#show(null);
     const { name } = this.#parts;
-    name.value = name.defaultValue = decode(prefix) ?? "";
+    name.value = name.defaultValue = toLine(prefix);
     name.focus();
     name.setSelectionRange(9999, 9999);
   }
@@ -300,7 +300,7 @@ export class Editor {
   /** Store the value, if the key is still as it was read. Whether that was done. */
   async save() {
     if (!this.#parts || this.#parts.save.disabled) return false;
-    const key = this.#key ?? encode(this.#parts.name.value);
+    const key = this.#key ?? fromLine(this.#parts.name.value);
     const value = this.#form.read(this.#parts.value.value);
     if (!key.length) this.#say("error", "A key has at least one byte.");
     else if (!value) this.#say("error", NO_HEX);
@@ -417,7 +417,7 @@ export class Editor {
     const box = this.#parts.notice;
     box.className = `note ${kind}`;
     box.hidden = false;
-    box.replaceChildren(...parts);
+    setChildren(box, ...parts);
   }
 }
 

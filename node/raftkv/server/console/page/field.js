@@ -1,37 +1,46 @@
-// How a value stands in a text field, and back: whatever is not edited keeps each of its bytes.
+// Converts between bytes and the text of an input field. Bytes that are not edited are preserved.
 //
-// A text field knows one line end, LF, and shows no control characters. So lines that all end in CR LF
-// are shown without the CR and get it back; every other control character stands there as its picture: ␀, ␍, ␛.
+// A field normalizes line endings to LF and hides control characters. So CRLF is restored on save if
+// every line uses it, and other controls appear as placeholders: ␀, ␍ and ␛, or «U+202E».
 
 import { decode, encode, fromHex, hex, hexLines, same } from "./bytes.js";
 
-const CONTROLS = /[\0-\x08\v-\x1f\x7f]/g; // all but tab and line feed
+// Controls other than tab and line feed, bidirectional controls, and zero-width spaces.
+const CONTROLS = /[\0-\x08\v-\x1f\x7f-\x9f\p{Bidi_Control}\u200b\u2028\u2029\u2060\ufeff]/gu;
 const PICTURES = /[\u2400-\u2408\u240b-\u241f\u2421]/g;
+const CODES = /«U\+([0-9A-F]{4})»/g;
 
-const picture = (control) => String.fromCharCode(control === "\x7f" ? 0x2421 : 0x2400 + control.charCodeAt(0));
+const code = (character) => `«U+${character.charCodeAt(0).toString(16).toUpperCase().padStart(4, "0")}»`;
+const fromCodes = (text) => text.replace(CODES, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
+const placeholder = (control) => (control > "\x7f" ? code(control) : String.fromCharCode(control === "\x7f" ? 0x2421 : 0x2400 + control.charCodeAt(0)));
 const control = (picture) => String.fromCharCode(picture === "\u2421" ? 0x7f : picture.charCodeAt(0) - 0x2400);
 
-/** Bytes as hexadecimal digits: what the field shows, and how it is read (null: these are no bytes). */
+/** Return the hex format of `bytes`: the text to show, and `read`, which returns null for invalid input. */
 export function asHex(bytes) {
   const note = decode(bytes) === null ? "These bytes are not UTF-8 text: shown in hex." : "";
   return { name: "hex", text: hexLines(bytes), read: fromHex, note };
 }
 
-/** The same as text; null if they cannot be edited so. */
+/** Return the text format of `bytes`, or null if they cannot be edited as text. */
 export function asText(bytes) {
   const text = decode(bytes);
   if (text === null) return null;
   const end = text.includes("\r\n") && !/(^|[^\r])\n/.test(text) ? "\r\n" : "\n";
   const lines = text.split(end).join("\n");
-  const pictured = lines.replace(CONTROLS, picture);
-  const hasControls = pictured !== lines;
-  const read = (shown) => encode((hasControls ? shown.replace(PICTURES, control) : shown).replaceAll("\n", end));
-  // A picture that the text itself holds would be taken for the character.
-  if (!same(read(pictured), bytes)) return null;
-  const notes = [...new Set(hasControls ? pictured.match(PICTURES) : [])].map((each) => `${each} is \\x${hex(encode(control(each)))}`);
+  const escaped = lines.replace(CONTROLS, placeholder);
+  const hasControls = escaped !== lines;
+  const read = (shown) => encode((hasControls ? fromCodes(shown).replace(PICTURES, control) : shown).replaceAll("\n", end));
+  // A literal placeholder in the text would be read back as the control character.
+  if (!same(read(escaped), bytes)) return null;
+  const notes = [...new Set(hasControls ? escaped.match(PICTURES) : [])].map((picture) => `${picture} is \\x${hex(encode(control(picture)))}`);
+  if (hasControls && escaped.match(CODES)) notes.unshift("«U+…» is an invisible character");
   if (end === "\r\n") notes.unshift("Lines end in CR LF");
-  return { name: "text", text: pictured, read, note: notes.slice(0, 5).join(", ") };
+  return { name: "text", text: escaped, read, note: notes.slice(0, 5).join(", ") };
 }
 
-/** As text if it is some, else in hex. */
 export const asFits = (bytes) => asText(bytes) ?? asHex(bytes);
+
+/** Return a key as text for a single-line field; `fromLine` is the inverse. */
+export const toLine = (bytes) => (decode(bytes) ?? "").replace(/«(?=U\+)|[\t\n]/g, code).replace(CONTROLS, code);
+
+export const fromLine = (text) => encode(fromCodes(text));

@@ -4,6 +4,7 @@ import { Problem, api, withBytes } from "./api.js";
 import { SLASH, decode, encode, folderOf, fromJson, hex, percent, same, startsWith } from "./bytes.js";
 import { byId, clock, count, el, label, plural, printable, setText, sync } from "./dom.js";
 import { Editor } from "./editor.js";
+import { fromLine, toLine } from "./field.js";
 import { way } from "./place.js";
 import { watch } from "./watch.js";
 
@@ -41,7 +42,7 @@ class Keys {
     let typing = null;
     const search = () => {
       clearTimeout(typing);
-      way.go({ prefix: encode(prefix.value) }, { replaces: true });
+      way.go({ prefix: fromLine(prefix.value) }, { replaces: true });
     };
     prefix.addEventListener("input", () => {
       clearTimeout(typing);
@@ -82,7 +83,7 @@ class Keys {
     [this.#prefix, this.#isFlat] = [prefix, isFlat];
     byId("folders").checked = !isFlat;
     // Not while it is typed: the cursor would jump.
-    if (!same(encode(byId("prefix").value), prefix)) byId("prefix").value = decode(prefix) ?? "";
+    if (!same(fromLine(byId("prefix").value), prefix)) byId("prefix").value = toLine(prefix);
     const wasAt = byId("list").querySelector("[aria-current=true]");
     this.editor.show(place);
     byId("browser").classList.toggle("open", Boolean(place.key || place.isNew));

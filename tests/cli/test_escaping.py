@@ -1,0 +1,121 @@
+"""Control and bidirectional characters are escaped on a terminal and preserved in pipes."""
+
+import asyncio
+import json
+import logging
+
+import pytest
+from click.testing import CliRunner, Result
+from textual.widgets import DataTable, RichLog, Static
+
+from raftkv.cli import common, printing, watch
+from raftkv.cli.main import main
+from raftkv.cli.top_app import Top
+from raftkv.client import Client, RequestFailedError
+from tests.cli.test_top import look
+from tests.client.contract_server import ContractServer
+
+UNSAFE = "\x1b\x07\x08\x7f\x9b\r\u061c\u200e\u200f\u2028\u202e\u2066"
+TEXT = f"a{UNSAFE}z"
+
+
+def raftkv(*arguments: str, stdin: str | None = None) -> Result:
+    return CliRunner().invoke(main, arguments, input=stdin, catch_exceptions=False, color=True)
+
+
+def assert_escaped(output: str) -> None:
+    assert not set(output) & set(UNSAFE)
+    assert "u202e" in output
+
+
+@pytest.fixture
+def tty(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (common, printing, watch):
+        monkeypatch.setattr(module, "is_terminal", lambda: True)
+
+
+@pytest.mark.parametrize("form", ["table", "json"])
+def test_results_are_escaped(server: ContractServer, tty: None, form: str) -> None:
+    lease = raftkv("lease", "grant", "60s", "-o", "raw").stdout.strip()
+    fields = {"peer_url": TEXT, "client_url": TEXT, "role": TEXT, "voter": True}
+    server.members = [{"id": "00000000000000b2", "name": TEXT, **fields}]
+    for arguments in (
+        ("put", TEXT, TEXT, "--lease", lease),
+        ("lease", "show", lease),
+        ("get", TEXT),
+        ("get", TEXT, "--details"),
+        ("ls",),
+        ("watch", TEXT, "--from", "100", "--count", "1"),
+        ("put", TEXT, TEXT, "--prev"),
+        ("lock", "acquire", TEXT, "--owner", TEXT),
+        ("lock", "list"),
+        ("lock", "show", TEXT),
+        ("members", "list"),
+        ("del", TEXT, "--prev"),
+    ):
+        result = raftkv(*arguments, "-o", form)
+        assert result.exit_code == 0, (arguments, result.stderr)
+        assert_escaped(result.output)
+
+
+def test_escaped_json_is_equivalent(server: ContractServer, tty: None) -> None:
+    raftkv("put", TEXT, TEXT)
+    assert json.loads(raftkv("get", TEXT, "-o", "json").stdout)["value"] == TEXT
+    assert json.loads(raftkv("ls", "-o", "json").stdout)["items"][0]["key"] == TEXT
+
+
+def test_key_cannot_forge_a_line_of_a_transaction_result(server: ContractServer, tty: None) -> None:
+    raftkv("put", "a\nb", "v")
+    request = json.dumps({"compare": [], "success": [{"op": "get", "key": "a\nb"}]})
+    assert raftkv("txn", stdin=request).stdout.splitlines()[1:] == ["  a\\nb = v"]
+
+
+def test_pipes_are_exact(server: ContractServer) -> None:
+    raftkv("put", TEXT, TEXT)
+    assert raftkv("get", TEXT).stdout_bytes == TEXT.encode()
+    assert raftkv("ls").stdout_bytes == f"{TEXT}\n".encode()
+    assert "\u202e" in raftkv("get", TEXT, "-o", "json").stdout
+    raftkv("put", "k", "\u200f\u05d0")
+    assert raftkv("watch", "k", "--from", "100", "--count", "1").stdout.endswith("= \u200f\u05d0\n")
+
+
+@pytest.mark.parametrize("command", ["get k", "status", "snapshot", "top --once", "members list"])
+def test_server_errors_are_escaped(
+    server: ContractServer, tty: None, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    async def fail(*_: object, **__: object) -> None:
+        raise RequestFailedError(TEXT, status=400)
+
+    for method in ("get", "status", "snapshot", "cluster", "members"):
+        monkeypatch.setattr(Client, method, fail)
+    result = raftkv(*command.split())
+    assert result.exit_code == 1
+    assert_escaped(result.output)
+
+
+@pytest.mark.parametrize("arguments", [("get", "k", TEXT), ("lease", "show", TEXT), (f"--{TEXT}",)])
+def test_arguments_in_errors_are_escaped(
+    server: ContractServer, arguments: tuple[str, ...]
+) -> None:
+    assert_escaped(raftkv(*arguments).stderr)
+
+
+def test_library_warnings_are_escaped(server: ContractServer) -> None:
+    raftkv("ls")
+    assert logging.lastResort is not None
+    assert_escaped(logging.lastResort.format(logging.makeLogRecord({"msg": TEXT})))
+
+
+async def test_top_escapes_names_and_errors() -> None:
+    change = {"number": 1, "role": "leader", "term": 4, "leader_name": TEXT, "seconds_ago": 1.0}
+    sample = look(TEXT, leader_name=TEXT, role_changes=[change])
+    sample.cluster["members"][0]["name"] = TEXT
+    app = Top(asyncio.Queue().get)
+    async with app.run_test(size=(200, 30)):
+        app.show(sample)
+        assert_escaped(str(app.query_one("#summary", Static).content))
+        assert_escaped(str(app.query_one("#node", Static).content))
+        assert_escaped(str(app.query_one("#members", DataTable).get_row_at(0)[0]))
+        assert_escaped("".join(line.text for line in app.query_one("#events", RichLog).lines))
+        app._failed(RequestFailedError(TEXT))
+        assert_escaped(str(app.query_one("#summary", Static).content))
