@@ -120,7 +120,7 @@ async def test_a_node_that_is_sent_a_backup_begins_a_cluster(
     assert (await send(empty, content))[0] == 200
     status, text = await send(empty, content, "another")
     assert status == 409
-    assert "its data stays" in text
+    assert f"cluster {NEW}" in text
     await serves(empty, member_id)
 
 

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from raftkv.backup.restore import RESTORE_ERRORS, read_all, read_info, restore_file
 from raftkv.cli.common import CommandError, Session, client_options
 from raftkv.cli.progress import bar, counted
 from raftkv.cli.report import report_option, report_result
 from raftkv.client import Client
 from raftkv.node.settings import NodeSettings
-from raftkv.server.new_cluster import RESTORE_ERRORS, read_all, read_info, restore_file
 from raftkv.storage.snapshots import decode_header
 from raftkv.storage.trailer import HEADER_BYTES
 

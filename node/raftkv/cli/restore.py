@@ -11,6 +11,7 @@ from typing import BinaryIO, Final
 
 import click
 
+from raftkv.backup.restore import RESTORE_ERRORS, restore_file, saved_state, schedule
 from raftkv.cli.common import CommandError, Form, Session, client_options, note_unused
 from raftkv.cli.printing import print_answer
 from raftkv.cli.progress import counted
@@ -18,7 +19,6 @@ from raftkv.cli.quantity_types import before_option
 from raftkv.client import Client, ClientError
 from raftkv.kv.archive import encode_piece
 from raftkv.node.settings import NodeSettings
-from raftkv.server.new_cluster import RESTORE_ERRORS, order, restore_file, saved_state
 from raftkv.storage.errors import StorageError
 from raftkv.storage.identity import decode_identity
 from raftkv.storage.layout import IDENTITY
@@ -174,7 +174,7 @@ def new_cluster_command(session: Session, *, data: Path) -> None:
                 "data, take a backup and restore it"
             )
         cluster_id = f"{random.SystemRandom().getrandbits(128):032x}"
-        order(data, cluster_id)
+        schedule(data, cluster_id)
     except StorageError as error:
         raise CommandError(str(error)) from None
     except OSError as error:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from raftkv.backup.restore import read_info
 from raftkv.cli.common import CommandError, Session, client_options, cluster_id_of
 from raftkv.cli.progress import bar
 from raftkv.cli.quantity_types import before_option
@@ -17,7 +18,6 @@ from raftkv.cli.report import report_option, report_result
 from raftkv.client import Client, ClientError
 from raftkv.client.model import JsonObject
 from raftkv.kv.archive import encode_piece
-from raftkv.server.new_cluster import read_info
 
 if TYPE_CHECKING:
     from raftkv.cli.archive import Source

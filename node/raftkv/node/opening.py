@@ -3,7 +3,7 @@
 Snapshot and log are the truth. The engine that the last process left holds what came of them, which
 saves the work of doing all again; it is used if its last entry is one of this log. One that shows
 damage is thrown away. If it does so only later, the node ends, and has the next start throw it away
-(`EngineFactory.distrust`). Used by the node class, and without one by `raftkv.server.new_cluster`.
+(`EngineFactory.distrust`). Used by the node class, and without one by `raftkv.backup.restore`.
 """
 
 from dataclasses import dataclass

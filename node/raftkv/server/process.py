@@ -23,11 +23,11 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
+from raftkv.backup import restore
 from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.node.events import RoleChanged
 from raftkv.node.node import Node
 from raftkv.raft.messages import NodeId
-from raftkv.server import new_cluster
 from raftkv.server.addresses import Address
 from raftkv.server.api.settings import TlsStatus
 from raftkv.server.auth.audit import Audit
@@ -44,14 +44,13 @@ from raftkv.server.formation import form_cluster
 from raftkv.server.http.app import HttpServer, create_server
 from raftkv.server.http.calls import Listener
 from raftkv.server.http.plain_clients import PlainClients
-from raftkv.server.incoming_backup import IncomingBackup
 from raftkv.server.listening import ListeningSockets, listen
 from raftkv.server.logs import LogContext, configure_logging
 from raftkv.server.metrics import Metrics, TimedEngineFactory
 from raftkv.server.peers.connection import ProbeReply, probe
+from raftkv.server.recovery import Recovery
 from raftkv.server.security import Security, SecurityError
 from raftkv.server.settings import ServerSettings
-from raftkv.server.survivor import begin_anew
 from raftkv.server.tls.contexts import LiveContext
 from raftkv.server.volume import unfit_file_system
 from raftkv.server.watchdog import BEAT_SECONDS, Watchdog
@@ -85,8 +84,8 @@ def run(settings: ServerSettings) -> int:
     configure_logging(context, settings.log_format, settings.log_level)
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     try:
-        new_cluster.carry_out(settings.data, settings.node_settings(version("raftkv")))
-    except new_cluster.RESTORE_ERRORS as error:
+        restore.finish_pending(settings.data, settings.node_settings(version("raftkv")))
+    except restore.RESTORE_ERRORS as error:
         raise StartError(f"no new cluster was made of {settings.data}: {error}") from None
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
         return runner.run(_run(settings, context))
@@ -150,8 +149,7 @@ class NodeProcess:
         if self._plain_clients is not None:
             self._metrics.registry.register(self._plain_clients)
         end = partial(self._on_signal, 0.0)
-        self._incoming_backup = IncomingBackup(settings.data, driver, end)
-        self._begin_anew = partial(begin_anew, settings.data, driver, end)
+        self._recovery = Recovery(settings.data, driver, end)
         # Set by the first signal to the seconds that the drain is to take; the next one hurries.
         self._told_to_end: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._hurry = Hurry()
@@ -247,8 +245,8 @@ class NodeProcess:
         settings = replace(
             self._settings.http_settings(),
             more_warnings=security.warnings,
-            take_backup=self._incoming_backup.take,
-            begin_anew=self._begin_anew,
+            take_backup=self._recovery.receive_backup,
+            begin_anew=self._recovery.force_new_cluster,
             connections_max=connections_max,
             plain_clients=self._plain_clients if is_for_clients else None,
             tls_status=self._tls_status,

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 from zlib import crc32
 
+from raftkv.backup.restore import etcd_padding
 from raftkv.kv.ranges import Page, Range
 from raftkv.node.events import TransferRequest
 from raftkv.server.api.service import LINEARIZABLE, unless_failed
@@ -31,7 +32,6 @@ from raftkv.server.etcd.rpc_pb2 import (
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call
-from raftkv.server.new_cluster import etcd_padding
 
 #: The version of the API: clients use by it what they can expect.
 API_VERSION: Final = "3.6.0"

@@ -5,6 +5,13 @@ from random import Random
 
 import pytest
 
+from raftkv.backup.restore import (
+    NotEmptyError,
+    Restored,
+    etcd_padding,
+    read_info,
+    restore,
+)
 from raftkv.kv.commands import AcquireLock, GrantLease, Put, encode_command, join_batch
 from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.kv.outcomes import LeaseGranted
@@ -14,13 +21,6 @@ from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.node.node import Node
 from raftkv.node.settings import NodeSettings
 from raftkv.raft.messages import ConfState, Entry, EntryId, EntryType
-from raftkv.server.new_cluster import (
-    NotEmptyError,
-    Restored,
-    etcd_padding,
-    read_info,
-    restore,
-)
 from raftkv.storage.disk import Listdir, Mkdir, run_task
 from raftkv.storage.errors import SnapshotRefusedError, StorageError
 from raftkv.storage.layout import SNAPSHOTS

@@ -4,7 +4,7 @@
 does it where the disk is, for a cluster of which only copies of its disks came here, or too few
 members are left: nobody can be elected, and what the disk holds is wanted all the same. Whoever
 runs the node orders it (`order`); its next start carries that out before anything else
-(`carry_out`). The new cluster has ids of its own, so that nothing of the old one is ever taken for
+(`finish_pending`). The new cluster has its own ids, so that nothing of the old one is taken for
 a part of it.
 
 A crash at any point leaves the old member with the order, or the new one. The new directory is made
@@ -93,8 +93,11 @@ class Restored(msgspec.Struct, frozen=True):
     keys: int
 
 
-def order(data: Path, cluster_id: str) -> None:
-    """Let the next start of the node with this directory found the cluster; durable. OSError."""
+def schedule(data: Path, cluster_id: str, backup: Path | None = None) -> None:
+    """Make the node's next start create a new cluster, from ``backup`` or from its own data."""
+    if backup is not None:
+        backup.rename(data / _BACKUP)
+        _sync(data)
     temporary = data / f"{_ORDER}.tmp"
     with temporary.open("w") as file:
         file.write(cluster_id)
@@ -104,14 +107,7 @@ def order(data: Path, cluster_id: str) -> None:
     _sync(data)
 
 
-def order_from_backup(data: Path, backup: Path, cluster_id: str) -> None:
-    """As `order`, out of a backup instead of the node's own disk, which is empty. OSError."""
-    backup.rename(data / _BACKUP)
-    _sync(data)
-    order(data, cluster_id)
-
-
-def carry_out(data: Path, settings: NodeSettings) -> None:
+def finish_pending(data: Path, settings: NodeSettings) -> None:
     """Do what was ordered, or finish it; before anything else uses the directory.
 
     Raises one of `RESTORE_ERRORS`; another start tries again.
@@ -169,7 +165,7 @@ def _sync(directory: Path) -> None:
 def saved_state(directory: Path, stack: ExitStack) -> Path:
     """The state of the member whose disk this is, as a backup that goes with ``stack``.
 
-    No node may work there. Raises as `carry_out` does.
+    No node may work there. Raises as `finish_pending` does.
     """
     disk = OsDisk(str(directory))
     disk.lock()
@@ -193,7 +189,7 @@ def restore_file(
 
     ``show`` is given the pieces of the backup and its size, and hands them on. ``since`` has what
     changed after the backup, as pieces of an archive; None: they follow it in ``source``, if there
-    are any. Raises as `carry_out` does, and ValueError if ``source`` is no backup.
+    are any. Raises as `finish_pending` does, and ValueError if ``source`` is no backup.
     """
     info = read_info(source)
     disk = OsDisk(str(data))
@@ -385,7 +381,7 @@ def save_state(disk: Disk, engines: EngineFactory, rng: Random) -> SnapshotInfo:
 def read_all(data: Path) -> int:
     """Open a directory as the start of its node does, and read every key; how many there are.
 
-    Blocking. Raises as `carry_out` does.
+    Blocking. Raises as `finish_pending` does.
     """
     disk = OsDisk(str(data))
     disk.lock()

@@ -1,0 +1,1 @@
+"""Backups, continuous archiving and restores. Knows nothing of the command line."""
