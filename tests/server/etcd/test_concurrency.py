@@ -89,3 +89,44 @@ async def test_an_election(client):
     assert (await observed.next()).kv.value == b"two"
     with pytest.raises(RpcError, match="election: not leader"):
         await call(client, "election", "Proclaim", proclaim).next()
+
+
+async def test_callers_without_a_lease_each_get_their_own(client):
+    held = await lock(client, 0).next()
+    waiting = call(client, "election", "Campaign", rpc.CampaignRequest(name=b"l"))
+    await until(lambda: len(client.driver.items) == 2)
+    assert waiting.answers.empty()
+    (item,) = (await client.get(held.key)).kvs
+    assert held.key == b"l/%x" % item.lease
+    granted = await client.call("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=item.lease))
+    assert granted.grantedTTL == 60
+    await client.call("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=item.lease))
+    leader = (await waiting.next()).leader
+    assert leader.key == b"l/%x" % leader.lease != held.key
+
+
+@pytest.mark.parametrize(
+    ("service", "method", "asked", "text"),
+    [
+        ("lock", "Lock", rpc.LockRequest(name=b"x" * 510, lease=1), "511"),
+        ("lock", "Unlock", rpc.UnlockRequest(), "key is not provided"),
+        ("lock", "Unlock", rpc.UnlockRequest(key=b"x" * 512), "511"),
+        ("election", "Leader", rpc.LeaderRequest(name=b"x" * 512), "511"),
+        ("election", "Proclaim", rpc.ProclaimRequest(), '"leader" field must be provided'),
+        ("election", "Resign", rpc.ResignRequest(leader={"rev": 2}), "key is not provided"),
+    ],
+)
+async def test_invalid_keys_never_reach_the_log(client, service, method, asked, text):
+    with pytest.raises(RpcError, match=text):
+        await call(client, service, method, asked).next()
+    assert client.driver.commands == []
+
+
+async def test_proclaim_attaches_the_lease_that_it_names(client):
+    for number in (1, 2):
+        await lease(client, number)
+    campaign = rpc.CampaignRequest(name=b"e", lease=1)
+    leader = (await call(client, "election", "Campaign", campaign).next()).leader
+    leader.lease = 2
+    await call(client, "election", "Proclaim", rpc.ProclaimRequest(leader=leader)).next()
+    assert (await client.get(leader.key)).kvs[0].lease == 2

@@ -3,6 +3,8 @@
 import base64
 import json
 
+import pytest
+
 from tests.server.etcd.test_keys import authenticate
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import serving
@@ -95,3 +97,51 @@ async def test_a_user_is_known_by_a_token():
         token = (await post(served, "auth/authenticate", user)).json()["token"]
         found = await post(served, "kv/range", {"key": b64(b"k")}, Authorization=token)
         assert found.status == 200
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "named"),
+    [
+        *[
+            ("kv/put", {"key": "aw==", "value": value}, "value")
+            for value in ("hello world!", "a", "aw=", "aw==aw==", "abcd====", "\u00e9\u00e9", 5, [])
+        ],
+        *[
+            ("kv/put", {"key": "aw==", "lease": lease}, "lease")
+            for lease in ("1_0", " 1", "", 1.5, True, 1 << 63, "1e999", [1])
+        ],
+        ("kv/put", {"key": "aw==", "prev_kv": "true"}, "prev_kv"),
+        ("kv/put", [], "object"),
+        ("kv/deleterange", {"key": "aw==", "range_end": "{}"}, "range_end"),
+        ("kv/deleterange", {"key": "aw==", "range_end": "", "rangeEnd": "AA=="}, "range_end"),
+        ("kv/txn", {"compare": [{"key": "aw==", "target": "MODIFIED"}]}, "target"),
+        ("kv/txn", {"compare": [{"key": "aw==", "version": 1, "lease": 1}]}, "target_union"),
+        ("kv/txn", {"compare": {}}, "compare"),
+        ("kv/txn", {"success": [{"request_put": {"key": "k!"}}]}, "key"),
+        ("kv/txn", {"success": [{"request_put": ""}]}, "request_put"),
+        ("auth/role/add", {"name": 5}, "name"),
+    ],
+)
+async def test_malformed_field_is_rejected_and_changes_nothing(path, body, named):
+    async with serving() as served:
+        response = await post(served, path, body)
+        assert (response.status, response.json()["code"]) == (400, 3)
+        assert named in response.json()["message"]
+        assert served.driver.commands == []
+
+
+@pytest.mark.parametrize(
+    "body", [b'{"key":"aw==","key":"bA=="}', b'{"key":"aw=="}x', b"[" * 10**5], ids=len
+)
+async def test_malformed_json_is_rejected(body):
+    async with serving() as served:
+        assert (await served.ask("POST", "/v3/kv/put", body=body)).status == 400
+        assert served.driver.commands == []
+
+
+@pytest.mark.parametrize("value", ["+/8=", "-_8", "+/\n8=\n"])
+async def test_every_spelling_that_etcd_accepts(value):
+    async with serving() as served:
+        body = {"key": "aw", "value": value, "prevKv": True, "lease": 0.0, "other": 1, "x": None}
+        assert (await post(served, "kv/put", body)).status == 200
+        assert served.driver.items[b"k"].value == b"\xfb\xff"

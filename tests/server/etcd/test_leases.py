@@ -27,7 +27,7 @@ async def time_to_live(client, number: int, **more):
 
 
 def test_ids_come_back_as_they_went() -> None:
-    for number in (0, 1, 5, GREATEST, -1, -5):
+    for number in (0, 1, 5, GREATEST, -1, -5, -GREATEST - 1):
         assert lease_to_wire(lease_from_wire(number)) == number
         assert 0 <= lease_from_wire(number) < 1 << 64
 

@@ -1,5 +1,6 @@
 """How a node and its cluster are, as etcd's tools ask."""
 
+import asyncio
 import hashlib
 
 import pytest
@@ -8,6 +9,7 @@ from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.etcd.test_keys import authenticate
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID
+from tests.server.http.harness import until
 
 
 async def test_status_and_alarm(client):
@@ -78,3 +80,23 @@ async def test_a_snapshot_is_a_backup_as_etcdctl_takes_it(client):
     assert len(data) % 512 == 32
     assert data[-32:] == hashlib.sha256(data[:-32]).digest()
     assert client.driver.backups_ended == 1
+
+
+async def test_health_of_an_unknown_service(client):
+    stream = client.open("/grpc.health.v1.Health/Check", rpc.HealthCheckResponse)
+    stream.send(rpc.HealthCheckRequest(service="other"))
+    stream.end()
+    with pytest.raises(RpcError, match="unknown service"):
+        await stream.next()
+
+
+async def test_physical_compaction_waits_until_the_space_is_freed(client):
+    await client.put(b"k")
+    client.driver.change(is_swept=False)
+    request = rpc.CompactionRequest(revision=2, physical=True)
+    compacting = asyncio.ensure_future(client.call("KV/Compact", request))
+    await until(lambda: client.driver.store.compacted_revision == 2)
+    await client.get(b"k")
+    assert not compacting.done()
+    client.driver.change(is_swept=True)
+    await compacting

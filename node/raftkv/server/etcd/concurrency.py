@@ -6,6 +6,7 @@ and have nothing to do with the locks of the HTTP API, which have fencing tokens
 """
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from raftkv.kv.commands import (
@@ -20,18 +21,21 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Branched, Item, Selected
 from raftkv.kv.ranges import Page, Range, end_of_prefix
 from raftkv.node.events import Consistency, Get, ReadResult
+from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import HowToRead
 from raftkv.server.auth.access import Caller, ReadRange, WriteKey, WriteLease
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, Status
 from raftkv.server.etcd.keys import txn_of
-from raftkv.server.etcd.messages import key_value, lease_from_wire
+from raftkv.server.etcd.leases import Leases
+from raftkv.server.etcd.messages import bounds, key_value, lease_from_wire, lease_to_wire
 from raftkv.server.etcd.rpc_pb2 import (
     CampaignRequest,
     CampaignResponse,
     LeaderKey,
     LeaderRequest,
     LeaderResponse,
+    LeaseGrantRequest,
     LockRequest,
     LockResponse,
     ProclaimRequest,
@@ -46,11 +50,14 @@ from raftkv.server.grpc.call import Call, Code
 
 EXPIRED: Final = Status(Code.UNKNOWN, "mutex: session is expired")
 NOT_ELECTED: Final = Status(Code.UNKNOWN, "election: not leader")
+NO_LEADER_KEY: Final = Status(Code.UNKNOWN, '"leader" field must be provided')
 NOBODY: Final = Status(Code.UNKNOWN, "election: no leader")
 
 
 # A look at a queue holds its waiters in memory.
 _PLACES_MAX: Final = 10_000
+# The TTL of the lease that a caller without one gets, as in etcd. Nothing renews it.
+_SESSION_SECONDS: Final = 60
 # An observer of an election hears of the next leader within this time.
 _LOOK_SECONDS: Final = 0.1
 
@@ -69,6 +76,7 @@ class Concurrency:
         return LockResponse(header=self._etcd.header(self._etcd.service.revision), key=own.key)
 
     async def unlock(self, caller: Caller, request: UnlockRequest) -> UnlockResponse:
+        bounds(request.key, b"")
         caller.must_be_allowed(WriteKey(request.key))
         done = await self._do(EtcdBranch(success=(EtcdDelete(request.key),)))
         return UnlockResponse(header=self._etcd.header(done.revision))
@@ -78,22 +86,25 @@ class Concurrency:
     async def campaign(self, caller: Caller, request: CampaignRequest) -> CampaignResponse:
         own = await self._wait_for_turn(caller, request.name, request.lease, request.value)
         leader = LeaderKey(
-            name=request.name, key=own.key, rev=own.create_revision, lease=request.lease
+            name=request.name, key=own.key, rev=own.create_revision, lease=lease_to_wire(own.lease)
         )
         header = self._etcd.header(self._etcd.service.revision)
         return CampaignResponse(header=header, leader=leader)
 
     async def proclaim(self, caller: Caller, request: ProclaimRequest) -> ProclaimResponse:
-        leader = request.leader
+        leader = _leader_of(request)
         caller.must_be_allowed(WriteKey(leader.key))
-        put = EtcdPut(leader.key, request.value, None)
+        lease = lease_from_wire(leader.lease)
+        if lease:
+            await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
+        put = EtcdPut(leader.key, request.value, lease or None)
         done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (put,)))
         if not done.succeeded:
             raise EtcdError(NOT_ELECTED)
         return ProclaimResponse(header=self._etcd.header(done.revision))
 
     async def resign(self, caller: Caller, request: ResignRequest) -> ResignResponse:
-        leader = request.leader
+        leader = _leader_of(request)
         caller.must_be_allowed(WriteKey(leader.key))
         delete = EtcdDelete(leader.key)
         done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (delete,)))
@@ -136,8 +147,14 @@ class Concurrency:
 
         ``value``: what the key is to have; None: whatever it has.
         """
-        prefix, lease = _prefix(name), lease_from_wire(wire_lease)
-        key = prefix + b"%x" % wire_lease
+        prefix = _prefix(name)
+        if not wire_lease:
+            # The lease ID makes the key unique: callers must never share the ID 0.
+            caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
+            grant = LeaseGrantRequest(TTL=_SESSION_SECONDS)
+            wire_lease = (await Leases(self._etcd).grant(caller, grant)).ID
+        lease = lease_from_wire(wire_lease)
+        key, _ = bounds(prefix + b"%x" % wire_lease, b"")
         caller.must_be_allowed(WriteKey(key), ReadRange(prefix, end_of_prefix(prefix)))
         await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
         put, again = EtcdPut(key, value or b"", lease), EtcdRange(key)
@@ -151,12 +168,12 @@ class Concurrency:
             while True:
                 items, _ = await self._queue(prefix, own.create_revision)
                 if own.create_revision not in [item.create_revision for item in items]:
-                    raise EtcdError(EXPIRED)
+                    raise EtcdError(EXPIRED)  # noqa: TRY301
                 before = [item for item in items if item.create_revision < own.create_revision]
                 if not before:
                     return own
                 await self._until_gone(before[-1])
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, Refused, EtcdError):
             # Nobody waits here any more: others need not wait for this place.
             leaving = asyncio.get_running_loop().create_task(self._leave(own))
             self._leaving.add(leaving)
@@ -165,7 +182,8 @@ class Concurrency:
 
     async def _leave(self, own: Item) -> None:
         delete = EtcdDelete(own.key)
-        await self._do(EtcdBranch((_created_at(own.key, own.create_revision),), (delete,)))
+        with suppress(Refused):  # the key then expires with its lease
+            await self._do(EtcdBranch((_created_at(own.key, own.create_revision),), (delete,)))
 
     async def _queue(self, prefix: bytes, revision: int = 0) -> tuple[list[Item], int]:
         """The keys under ``prefix``, the one created first in front, and the store's revision.
@@ -200,7 +218,14 @@ class Concurrency:
 def _prefix(name: bytes) -> bytes:
     if not name:
         raise EtcdError(errors.EMPTY_KEY)
-    return name + b"/"
+    return bounds(name + b"/", b"")[0]
+
+
+def _leader_of(request: ProclaimRequest | ResignRequest) -> LeaderKey:
+    if not request.HasField("leader"):
+        raise EtcdError(NO_LEADER_KEY)
+    bounds(request.leader.key, b"")
+    return request.leader
 
 
 def _created_at(key: bytes, revision: int) -> EtcdCompare:

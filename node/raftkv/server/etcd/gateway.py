@@ -14,6 +14,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from raftkv.server.etcd.errors import HTTP_STATUS
+from raftkv.server.etcd.json_requests import parse_requests
 from raftkv.server.etcd.maintenance import API_VERSION
 from raftkv.server.etcd.methods import RPCS
 from raftkv.server.etcd.rpc_pb2 import HealthCheckResponse
@@ -94,19 +95,20 @@ class Gateway:
             return _failed(Code.UNIMPLEMENTED, "Method Not Allowed")
         name = found
         method = self._methods[name]
-        message = RPCS[name].request_type()
         try:
             body = await request.read_body(_BODY_BYTES_MAX)
-            json_format.Parse(body or b"{}", message, ignore_unknown_fields=True)
-        except (json_format.ParseError, ValueError) as error:
+            message, *more = parse_requests(body.strip() or b"{}", RPCS[name].request_type)
+        except ValueError as error:
             return _failed(Code.INVALID_ARGUMENT, str(error))
+        if more:
+            return _failed(Code.INVALID_ARGUMENT, "the body must be a single JSON object")
         call = _Answers(_head(name, method, request), request.certified)
         try:
             method.take(call, message.SerializeToString())
         except Exception as error:  # noqa: BLE001 - as `Call.failed` says
             call.failed(error)
         response = RPCS[name].response_type
-        if method.is_stream:
+        if method.is_stream and not call.is_over:
             is_single = name.endswith("LeaseKeepAlive")
             parts = _parts(call, response, is_single=is_single)
             return Response(200, {"Content-Type": JSON}, stream=parts)

@@ -4,6 +4,7 @@ A read of one key, a put and a transaction take the short way (`callback_method`
 in pieces at one revision, as HTTP does, and encoded piece by piece.
 """
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -73,6 +74,7 @@ _PIECE_KEYS: Final = 500
 _COUNTED_KEYS: Final = 2000
 _ANSWER_BYTES_MAX: Final = 256 << 20
 _COUNTS_MAX: Final = 1000
+_SWEEP_POLL_SECONDS: Final = 0.02
 
 # The end of an answer.
 _ONE: Final = RangeResponse(count=1).SerializeToString()
@@ -291,7 +293,13 @@ class Keys:
     async def compact(self, caller: Caller, request: CompactionRequest) -> CompactionResponse:
         caller.must_be_allowed(Admin())
         done = await self._etcd.write(EtcdCompact(request.revision), Compacted)
+        while request.physical and not self._is_swept(request.revision):  # noqa: ASYNC110
+            await asyncio.sleep(_SWEEP_POLL_SECONDS)
         return CompactionResponse(header=self._etcd.header(done.revision))
+
+    def _is_swept(self, revision: int) -> bool:
+        status = self._etcd.driver.status()
+        return status.compacted_revision >= revision and status.is_swept
 
 
 def _query(wanted: EtcdRange, limit: int) -> Range:

@@ -15,6 +15,7 @@ from raftkv.server.auth.access import Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.rpc_pb2 import (
+    CORRUPT,
     NOSPACE,
     AlarmMember,
     AlarmRequest,
@@ -23,6 +24,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     DefragmentResponse,
     HashKVRequest,
     HashKVResponse,
+    HealthCheckRequest,
     HealthCheckResponse,
     MoveLeaderRequest,
     MoveLeaderResponse,
@@ -31,7 +33,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     StatusResponse,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
-from raftkv.server.grpc.call import Call
+from raftkv.server.grpc.call import Call, Code
 
 #: The version of the API: clients use by it what they can expect.
 API_VERSION: Final = "3.6.0"
@@ -75,7 +77,9 @@ class Maintenance:
         status = self._driver.status()
         header = self._etcd.header(status.revision)
         is_full = _is_full(status.logical_bytes, status.quota_bytes)
-        if request.action != AlarmRequest.GET or not is_full:
+        if request.action == AlarmRequest.ACTIVATE:
+            raise EtcdError(errors.Status(Code.UNIMPLEMENTED, "etcdserver: cannot raise an alarm"))
+        if request.action != AlarmRequest.GET or request.alarm == CORRUPT or not is_full:
             return AlarmResponse(header=header)
         return AlarmResponse(
             header=header, alarms=[AlarmMember(memberID=status.member_id, alarm=NOSPACE)]
@@ -156,8 +160,10 @@ class Maintenance:
             hash_revision=page.revision,
         )
 
-    def check_health(self, call: Call, _message: bytes) -> None:
+    def check_health(self, call: Call, message: bytes) -> None:
         """For probes, which have no token."""
+        if HealthCheckRequest.FromString(message).service:
+            raise EtcdError(errors.Status(Code.NOT_FOUND, "unknown service"))
         has_leader = self._driver.status().leader is not None
         serving, not_serving = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
         response = HealthCheckResponse(status=serving if has_leader else not_serving)

@@ -65,13 +65,16 @@ _ORDERS: Final = {RangeRequest.NONE: None, RangeRequest.ASCEND: False, RangeRequ
 
 
 def lease_from_wire(lease: int) -> int:
-    """The id of a lease here; those that clients of etcd chose, which are positive, have a bit."""
-    return lease + ETCD_LEASE if lease else 0
+    """Convert etcd's signed lease ID to the store's unsigned one by flipping `ETCD_LEASE`.
+
+    0 means no lease on both sides, so the lowest ID takes the value that 0 leaves unused.
+    """
+    return (lease + ETCD_LEASE or ETCD_LEASE) if lease else 0
 
 
 def lease_to_wire(lease: int) -> int:
-    """Inverse of `lease_from_wire`; other leases have negative ids there."""
-    return lease - ETCD_LEASE if lease else 0
+    """Invert `lease_from_wire`. Leases of the HTTP API get negative IDs."""
+    return (lease - ETCD_LEASE or -ETCD_LEASE) if lease else 0
 
 
 # ---- requests -------------------------------------------------------------------------------

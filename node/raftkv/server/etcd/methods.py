@@ -5,6 +5,7 @@ To add a method, add its messages to `rpc.proto`, a handler to its service, and 
 
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import cache, partial
 from types import MethodType
 from typing import Any, Final, NamedTuple
 
@@ -23,8 +24,9 @@ from raftkv.server.etcd.members import Members
 from raftkv.server.etcd.service import EtcdService
 from raftkv.server.etcd.users import Accounts
 from raftkv.server.etcd.watch import Watches
-from raftkv.server.grpc.call import Code, Method
+from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.connection import GrpcCall, GrpcServer
+from raftkv.server.http.calls import ADMIN, CLIENT, Listener
 from raftkv.server.metrics import Metrics
 
 
@@ -47,6 +49,8 @@ class Rpc(NamedTuple):
     audit: AuditClass = AuditClass.READ
     style: Style = Style.ASYNC
     messages: str = ""  # X of XRequest and XResponse, if it differs from the name
+    #: The ports that serve it: the same as for the equivalent route of the HTTP API.
+    listener: Listener = CLIENT
 
     @property
     def request_type(self) -> type[Message]:
@@ -66,6 +70,7 @@ class Rpc(NamedTuple):
 
 
 _READ, _WRITE, _CHANGE = AuditClass.READ, AuditClass.WRITE, AuditClass.CHANGE
+_BOTH: Final = CLIENT | ADMIN
 _ASYNC, _UNGATED, _CALLBACK, _RAW, _STREAM = Style
 
 _SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
@@ -74,7 +79,9 @@ _SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
         Rpc("Put", "kv/put", Keys.put, _WRITE, _CALLBACK),
         Rpc("DeleteRange", "kv/deleterange", Keys.delete_range, _WRITE, _CALLBACK),
         Rpc("Txn", "kv/txn", Keys.txn, _WRITE, _CALLBACK),
-        Rpc("Compact", "kv/compaction", Keys.compact, _CHANGE, messages="Compaction"),
+        Rpc(
+            "Compact", "kv/compaction", Keys.compact, _CHANGE, messages="Compaction", listener=ADMIN
+        ),
     ),
     ("etcdserverpb.Watch", Watches): (Rpc("Watch", "watch", Watches.watch, _READ, _STREAM),),
     ("etcdserverpb.Lease", Leases): (
@@ -96,30 +103,61 @@ _SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
         Rpc("Resign", "election/resign", Concurrency.resign),
     ),
     ("etcdserverpb.Cluster", Members): (
-        Rpc("MemberList", "cluster/member/list", Members.list_members, _READ, _UNGATED),
-        Rpc("MemberAdd", "cluster/member/add", Members.add, _CHANGE, _UNGATED),
-        Rpc("MemberPromote", "cluster/member/promote", Members.promote, _CHANGE, _UNGATED),
-        Rpc("MemberRemove", "cluster/member/remove", Members.remove, _CHANGE, _UNGATED),
+        Rpc(
+            "MemberList",
+            "cluster/member/list",
+            Members.list_members,
+            _READ,
+            _UNGATED,
+            listener=_BOTH,
+        ),
+        Rpc("MemberAdd", "cluster/member/add", Members.add, _CHANGE, _UNGATED, listener=ADMIN),
+        Rpc(
+            "MemberPromote",
+            "cluster/member/promote",
+            Members.promote,
+            _CHANGE,
+            _UNGATED,
+            listener=ADMIN,
+        ),
+        Rpc(
+            "MemberRemove",
+            "cluster/member/remove",
+            Members.remove,
+            _CHANGE,
+            _UNGATED,
+            listener=ADMIN,
+        ),
     ),
     ("etcdserverpb.Maintenance", Maintenance): (
-        Rpc("Status", "maintenance/status", Maintenance.status, _READ, _UNGATED),
-        Rpc("Alarm", "maintenance/alarm", Maintenance.alarm, _READ, _UNGATED),
-        Rpc("Defragment", "maintenance/defragment", Maintenance.defragment, _READ, _UNGATED),
-        Rpc("HashKV", "maintenance/hash", Maintenance.hash_kv, _READ, _UNGATED),
-        Rpc("Snapshot", "", Maintenance.snapshot, _CHANGE, _RAW),
+        Rpc("Status", "maintenance/status", Maintenance.status, _READ, _UNGATED, listener=_BOTH),
+        Rpc("Alarm", "maintenance/alarm", Maintenance.alarm, _READ, _UNGATED, listener=_BOTH),
+        Rpc(
+            "Defragment",
+            "maintenance/defragment",
+            Maintenance.defragment,
+            _READ,
+            _UNGATED,
+            listener=_BOTH,
+        ),
+        Rpc("HashKV", "maintenance/hash", Maintenance.hash_kv, _READ, _UNGATED, listener=_BOTH),
+        Rpc("Snapshot", "", Maintenance.snapshot, _CHANGE, _RAW, listener=_BOTH),
         Rpc(
             "MoveLeader",
             "maintenance/transfer-leadership",
             Maintenance.move_leader,
             _CHANGE,
             _UNGATED,
+            listener=ADMIN,
         ),
     ),
     ("grpc.health.v1.Health", Maintenance): (
-        Rpc("Check", "", Maintenance.check_health, _READ, _RAW, "HealthCheck"),
+        Rpc("Check", "", Maintenance.check_health, _READ, _RAW, "HealthCheck", listener=_BOTH),
     ),
     ("etcdserverpb.Auth", Accounts): (
-        Rpc("Authenticate", "auth/authenticate", Accounts.authenticate, _READ, _RAW),
+        Rpc(
+            "Authenticate", "auth/authenticate", Accounts.authenticate, _READ, _RAW, listener=_BOTH
+        ),
         Rpc("AuthEnable", "auth/enable", Accounts.change, _CHANGE),
         Rpc("AuthDisable", "auth/disable", Accounts.change, _CHANGE),
         Rpc("AuthStatus", "auth/status", Accounts.status),
@@ -145,15 +183,25 @@ RPCS: Final = {f"/{name}/{rpc.name}": rpc for (name, _), rpcs in _SERVICES.items
 _REFUSALS: Final = frozenset({Code.UNAUTHENTICATED, Code.PERMISSION_DENIED})
 
 
-def all_methods(service: Service, callers: Callers) -> dict[str, Method]:
+def all_methods(listener: Listener, service: Service, callers: Callers) -> dict[str, Method]:
     """Bind the handlers to one listener, and return the methods by gRPC path."""
     etcd = EtcdService(service, callers)
-    instances = {owner: owner(etcd) for owner in {owner for _, owner in _SERVICES}}
+    # Only services that this listener serves are created: a node has a single watch feed.
+    instance = cache(lambda owner: owner(etcd))
     return {
-        f"/{name}/{rpc.name}": _bind(etcd, rpc, MethodType(rpc.handler, instances[owner]))
+        f"/{name}/{rpc.name}": (
+            _bind(etcd, rpc, MethodType(rpc.handler, instance(owner)))
+            if rpc.listener & listener
+            else Method(partial(_reject, rpc), rpc.style is Style.STREAM, status_of)
+        )
         for (name, owner), rpcs in _SERVICES.items()
         for rpc in rpcs
     }
+
+
+def _reject(rpc: Rpc, call: Call, _message: bytes) -> None:
+    port = "admin port (--admin-addr)" if rpc.listener is ADMIN else "client port (--addr)"
+    call.end(Code.PERMISSION_DENIED, f"etcdserver: {rpc.name} is served only on the {port}")
 
 
 def _bind(etcd: EtcdService, rpc: Rpc, handler: Callable[..., Any]) -> Method:
@@ -165,7 +213,7 @@ def _bind(etcd: EtcdService, rpc: Rpc, handler: Callable[..., Any]) -> Method:
 
 
 def create_grpc_server(
-    service: Service, callers: Callers, audit: Audit | None, metrics: Metrics
+    listener: Listener, service: Service, callers: Callers, audit: Audit | None, metrics: Metrics
 ) -> GrpcServer:
     """Create the gRPC server of one listener."""
 
@@ -182,5 +230,5 @@ def create_grpc_server(
             deed = Deed("gRPC", path, None, status, None)
             audit.tell(call.head.authorization, call.connection.address, deed)
 
-    methods = all_methods(service, callers)
+    methods = all_methods(listener, service, callers)
     return GrpcServer(methods, service.settings, service.driver.turns, observe)

@@ -115,7 +115,9 @@ class HttpServer(LimitedServer):
             from raftkv.server.etcd.methods import create_grpc_server  # noqa: PLC0415
 
             api = self._api
-            self._grpc = create_grpc_server(api.service, api.callers, api.audit, self.metrics)
+            self._grpc = create_grpc_server(
+                api.listener, api.service, api.callers, api.audit, self.metrics
+            )
         return self._grpc
 
     async def _answer_gateway(self, asked: Request) -> Response:
@@ -165,7 +167,11 @@ class HttpServer(LimitedServer):
         if _needs_tls(request):
             detail = "this port takes https alone: write https:// in place of http://"
             response = problem_response(Problem(MALFORMED, detail), None)
-        elif self._api.serves_keys and is_of_etcd(asked.target) and not _is_guest(request):
+        elif (
+            self._api.listener is not Listener.METRICS
+            and is_of_etcd(asked.target)
+            and not _is_guest(request)
+        ):
             response = await self._answer_gateway(asked)
         elif request.version in (HttpVersion11, HttpVersion10):
             response = await self._api.answer(asked, is_guest=_is_guest(request))
@@ -295,7 +301,7 @@ def create_server(
     api = Api(
         listener, service, must_be_local=must_be_local, authenticate=authenticate, audit=audit
     )
-    return HttpServer(api, metrics, is_fast=is_fast and api.serves_keys)
+    return HttpServer(api, metrics, is_fast=is_fast and listener is not Listener.METRICS)
 
 
 def is_of_etcd(target: str) -> bool:

@@ -118,7 +118,7 @@ class Api:
         """``must_be_local``: see `check_head`."""
         self.service = service
         self.must_be_local = must_be_local
-        self._listener = listener
+        self.listener = listener
         driver = service.driver
         self.callers: Final = Callers(authenticate, driver if CLIENT in listener else None)
         self.audit: Final = audit
@@ -188,7 +188,7 @@ class Api:
         What every request is asked is done then; what it touches is for the handler to say.
         """
         path, request.query = parameters.split_target(request.target)
-        route, request.name = match_route(request.method, path, self._listener)
+        route, request.name = match_route(request.method, path, self.listener)
         request.route = route
         is_write = request.method not in _READS
         check_head(request.headers, is_write=is_write, must_be_local=self.must_be_local)
@@ -213,7 +213,7 @@ class Api:
     @property
     def serves_keys(self) -> bool:
         """Whether this is a listener for clients."""
-        return CLIENT in self._listener
+        return CLIENT in self.listener
 
 
 def _is_of_clients(request: Request) -> bool:

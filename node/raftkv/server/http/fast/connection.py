@@ -450,7 +450,8 @@ class FastServer:
         self.timed: set[FastConnection] = set()
         recogniser = Recogniser(must_be_local=api.must_be_local)
         self.known_blocks = recogniser.known
-        self.judge = recogniser.judge
+        # The admin listener serves no keys. Its connections start here only to detect gRPC.
+        self.judge = recogniser.judge if api.serves_keys else lambda _block: None
         self._server = server
         self._loop = asyncio.get_running_loop()
         limits = self.settings
