@@ -191,6 +191,14 @@ CLUSTER_ALERTS: Final = (
         "Certificates or tokens were changed and cannot be read. The node goes on with the old"
         " ones, until they expire.",
     ),
+    Alert(
+        "RaftKVCertificateExpiring",
+        "warning",
+        "10m",
+        "raftkv_certificate_expiring == 1",
+        "A certificate of {{ $labels.instance }} ({{ $labels.use }}) expires soon or has expired",
+        "New connections fail once it has expired. `raftkv status` shows its subject and date.",
+    ),
 )
 
 OPERATOR_ALERTS: Final = (

@@ -141,6 +141,13 @@ def storage() -> Layout:
             Query(f"sum(raftkv_reload_failing{JOB}) or vector(0)"),
             thresholds=_BAD_ABOVE_ZERO,
         ),
+        number(
+            "Certificates expiring",
+            "Certificates and CAs in use that have expired or will soon",
+            "none",
+            Query(f"sum(raftkv_certificate_expiring{JOB}) or vector(0)"),
+            thresholds=_BAD_ABOVE_ZERO,
+        ),
         height=4,
     )
     page.row(

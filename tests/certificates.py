@@ -4,10 +4,15 @@ import os
 import ssl
 import subprocess
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 _CONFIG = """
 [req]
@@ -99,6 +104,68 @@ class Authority:
             command += ["-config", str(self._config)]
         environment = {**os.environ, "NAMES": "DNS:unused", "USAGE": "serverAuth", **variables}
         subprocess.run(command, check=True, capture_output=True, timeout=30, env=environment)
+
+
+@dataclass(frozen=True)
+class DatedCertificate:
+    """A certificate for loopback with any validity period, which `openssl` cannot backdate."""
+
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
+
+    @classmethod
+    def create(
+        cls,
+        name: str,
+        from_day: float = -1,
+        to_day: float = 365,
+        *,
+        issuer: "DatedCertificate | None" = None,
+        is_ca: bool = False,
+        host: str = "localhost",
+    ) -> "DatedCertificate":
+        """Days count from now. Without ``issuer`` the certificate is self-signed."""
+        key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+        subject = x509.Name.from_rfc4514_string(f"CN={name}")
+        signer = key if issuer is None else issuer.key
+        names: list[x509.GeneralName] = [x509.DNSName(host)]
+        if host == "localhost":
+            names.append(x509.IPAddress(ip_address("127.0.0.1")))
+        usage = x509.KeyUsage(True, False, False, False, False, is_ca, is_ca, False, False)
+        certificate = (
+            x509.CertificateBuilder(
+                subject if issuer is None else issuer.certificate.subject,
+                subject,
+                key.public_key(),
+                x509.random_serial_number(),
+                (now + timedelta(days=from_day)).replace(tzinfo=None),
+                (now + timedelta(days=to_day)).replace(tzinfo=None),
+            )
+            .add_extension(x509.BasicConstraints(is_ca, None), True)
+            .add_extension(usage, True)
+            .add_extension(x509.SubjectAlternativeName(names), False)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+            .add_extension(
+                x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), False
+            )
+            .sign(signer, hashes.SHA256())
+        )
+        return cls(certificate, key)
+
+    @property
+    def pem(self) -> str:
+        return self.certificate.public_bytes(serialization.Encoding.PEM).decode()
+
+    @property
+    def key_pem(self) -> str:
+        form = serialization.PrivateFormat.PKCS8
+        plain = serialization.NoEncryption()
+        return self.key.private_bytes(serialization.Encoding.PEM, form, plain).decode()
+
+    def write(self, path: Path) -> Path:
+        """Write the certificate and its key to one file."""
+        path.write_text(self.pem + self.key_pem)
+        return path
 
 
 def be_strict(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,7 @@ from time import monotonic
 
 import aiohttp
 
+from tests.certificates import DatedCertificate
 from tests.observability.clusters import FaultyCluster, Load, ask, job_of
 from tests.observability.panels import empty_panels, panel_values
 from tests.observability.prometheus import Job, Prometheus
@@ -70,7 +71,11 @@ async def setting(directory: Path, wanted: Collection[str]) -> AsyncIterator[Set
         (directory / name).mkdir()
     tokens = directory / "tokens"
     tokens.write_text(token_line(_TOKEN))
-    options = ("--auth-token-file", str(tokens), "--quota-bytes", str(4 << 20))
+    peer_certificate = DatedCertificate.create("n1", is_ca=True).write(directory / "peer.pem")
+    options = (
+        *("--auth-token-file", str(tokens), "--quota-bytes", str(4 << 20)),
+        *(f"--peer-tls-{part}={peer_certificate}" for part in ("cert", "key", "ca")),
+    )
     kills = Cluster(directory / "kills")
     faults = FaultyCluster(directory / "faults")
     single = Cluster(directory / "single", count=1, extra=options, token=_TOKEN)
@@ -102,6 +107,7 @@ async def setting(directory: Path, wanted: Collection[str]) -> AsyncIterator[Set
                 faults=faults,
                 single=single,
                 tokens=tokens,
+                peer_certificate=peer_certificate,
                 admin_token=_TOKEN,
                 operator_faults=operator.faults,
                 restart_operator=operator.start,

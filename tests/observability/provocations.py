@@ -14,6 +14,7 @@ from pathlib import Path
 
 import aiohttp
 
+from tests.certificates import DatedCertificate
 from tests.observability.clusters import FaultyCluster, ask, followers, wait_leads
 from tests.process.cluster import Cluster, NodeProcess, wait_until
 
@@ -28,6 +29,7 @@ class Lab:
     faults: FaultyCluster
     single: Cluster  # one node, small quota, tokens
     tokens: Path
+    peer_certificate: Path  # self-signed, with its key
     admin_token: str
     operator_faults: Path
     restart_operator: Callable[[], None]
@@ -205,6 +207,14 @@ async def broken_token_file(lab: Lab) -> AsyncIterator[None]:
     lab.tokens.write_text(token_line(lab.admin_token))
 
 
+@asynccontextmanager
+async def expiring_certificate(lab: Lab) -> AsyncIterator[None]:
+    """Replace the peer certificate with one that expires tomorrow."""
+    DatedCertificate.create("n1", -364, 1, is_ca=True).write(lab.peer_certificate)
+    yield
+    DatedCertificate.create("n1", is_ca=True).write(lab.peer_certificate)
+
+
 def token_line(token: str) -> str:
     return f"{hashlib.sha256(token.encode()).hexdigest()} admin\n"
 
@@ -304,6 +314,9 @@ PROVOCATIONS: dict[str, Provocation] = {
     ),
     "RaftKVReloadFailing": Provocation(
         "single", broken_token_file, "storage", "Files not reloaded", above(0)
+    ),
+    "RaftKVCertificateExpiring": Provocation(
+        "single", expiring_certificate, "storage", "Certificates expiring", above(0)
     ),
     "RaftKVReconcileStuck": Provocation(
         "operator", rights_withdrawn, "operator", "Failed passes", above(0)

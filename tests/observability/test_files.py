@@ -70,6 +70,7 @@ def test_every_metric_of_ours_is_on_a_dashboard_or_in_an_alert() -> None:
         "raftkv_peer_connections_refused_total",
         "raftkv_tls_handshakes_failed_total",
         "raftkv_reloads_total",
+        "raftkv_certificate_expiry_timestamp_seconds",
         "raftkv_audit_lines_lost_total",
     }
 

@@ -78,6 +78,7 @@ for _name in NODES:
         node("raftkv_quota_bytes", instance=_name): always(100),
         node("raftkv_hash_mismatch", instance=_name): always(0),
         node("raftkv_snapshot_failing", instance=_name): always(0),
+        node("raftkv_certificate_expiring", 'use="tls"', _name): always(0),
         node("raftkv_reload_failing", 'files="tls"', _name): always(0),
         **buckets("raftkv_wal_fsync_seconds", "0.5", _name),
         **buckets("raftkv_event_loop_lag_seconds", "0.3", _name),
@@ -110,6 +111,7 @@ FIRING: dict[str, Mapping[str, str]] = {
     "RaftKVEventLoopLag": buckets("raftkv_event_loop_lag_seconds", "0.5"),
     "RaftKVSnapshotFailing": {node("raftkv_snapshot_failing"): always(1)},
     "RaftKVReloadFailing": {node("raftkv_reload_failing", 'files="tls"'): always(1)},
+    "RaftKVCertificateExpiring": {node("raftkv_certificate_expiring", 'use="tls"'): always(1)},
     "RaftKVReconcileStuck": {of_operator("raftkv_operator_cluster_failed_passes"): always(2)},
     "RaftKVClusterUnavailable": {of_operator("raftkv_operator_cluster_ready"): always(0)},
     "RaftKVBackupOverdue": {

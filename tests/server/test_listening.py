@@ -20,7 +20,7 @@ from raftkv.server import listening
 from raftkv.server.addresses import Address
 from raftkv.server.listening import Admit, ListeningSockets, bind, listen
 from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_authority, write_authority
-from raftkv.server.tls.contexts import ServerTls, Speaks, TlsFiles
+from raftkv.server.tls.contexts import ServerTls, TlsFiles, TlsMode
 from tests.certificates import Authority
 from tests.server.waiting import until
 
@@ -177,13 +177,13 @@ def own(tmp_path: Path) -> tuple[ServerTls, ssl.SSLContext]:
     write_authority(tmp_path, (), time.time())
     leaf = read_authority(tmp_path).issue("localhost", (), time.time())
     tls = ServerTls(None)
-    tls.show(leaf.pem, leaf.names)
+    tls.set_certificate(leaf.pem, leaf.names)
     return tls, ssl.create_default_context(cafile=str(tmp_path / CERTIFICATE_FILE))
 
 
 async def test_one_port_takes_tls_and_plain_text(own: tuple[ServerTls, ssl.SSLContext]) -> None:
     tls, context = own
-    tls.context.speaks = Speaks.BOTH
+    tls.context.mode = TlsMode.OPTIONAL
     async with echoing(tls=tls) as found:
         for _ in range(3):
             assert await echo(found.port) == b"hello"
@@ -197,12 +197,12 @@ async def test_what_is_spoken_may_change_and_cuts_nobody(
     async with echoing(tls=tls) as found:
         kept = []
         for speaks, plain, encrypted in (
-            (Speaks.PLAIN, b"hello", None),
-            (Speaks.BOTH, b"hello", b"hello"),
-            (Speaks.TLS, None, b"hello"),
-            (Speaks.BOTH, b"hello", b"hello"),
+            (TlsMode.DISABLED, b"hello", None),
+            (TlsMode.OPTIONAL, b"hello", b"hello"),
+            (TlsMode.REQUIRED, None, b"hello"),
+            (TlsMode.OPTIONAL, b"hello", b"hello"),
         ):
-            tls.context.speaks = speaks
+            tls.context.mode = speaks
             for options, expected in (({}, plain), ({"ssl": context}, encrypted)):
                 if expected is not None:
                     assert await echo(found.port, **options) == expected
@@ -241,7 +241,7 @@ def open_descriptors() -> int:
 async def test_who_says_nothing_is_in_nobodys_way(own: tuple[ServerTls, ssl.SSLContext]) -> None:
     """Some protocols wait for the server to speak first."""
     tls, context = own
-    tls.context.speaks = Speaks.BOTH
+    tls.context.mode = TlsMode.OPTIONAL
     silences = []
     tls.context.on_silence = lambda: silences.append(1)
     async with echoing(tls=tls) as found:
@@ -264,7 +264,7 @@ async def test_who_says_nothing_is_closed(
     own: tuple[ServerTls, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tls, _ = own
-    tls.context.speaks = Speaks.BOTH
+    tls.context.mode = TlsMode.OPTIONAL
     silences = []
     tls.context.on_silence = lambda: silences.append(1)
     async with echoing(tls=tls) as found:
@@ -287,7 +287,7 @@ async def test_of_many_who_say_nothing_the_oldest_makes_room(
     monkeypatch.setattr(listening, "HANDSHAKES_MAX", 3)
     monkeypatch.setattr(listening, "HANDSHAKE_SECONDS_MIN", 0.05)
     tls, _ = own
-    tls.context.speaks = Speaks.BOTH
+    tls.context.mode = TlsMode.OPTIONAL
     async with echoing(lambda opening: Echo() if opening < 4 else None, tls) as found:
         silent = [await asyncio.open_connection("127.0.0.1", found.port) for _ in range(4)]
         assert await echo(found.port) == b"hello"

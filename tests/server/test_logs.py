@@ -71,3 +71,14 @@ def test_a_traceback_shows_no_variables(
 def test_the_level_is_kept(capsys: pytest.CaptureFixture[str]) -> None:
     [only] = lines(capsys, "json", "error")
     assert json.loads(only)["event"] == "a bug"
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_control_characters_are_escaped(
+    capsys: pytest.CaptureFixture[str], log_format: str
+) -> None:
+    configure_logging(LogContext("n1"), log_format, "info")
+    logging.getLogger("raftkv.server.test").info("peer %s", "a\x1b[2J\u202e\nforged")
+    [line] = capsys.readouterr().err.splitlines()
+    assert line.isprintable()
+    assert "\\u202e" in line

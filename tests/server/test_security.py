@@ -72,11 +72,11 @@ def test_a_node_renews_its_certificate_while_it_runs(
     assert node.peers is not None
     first = shown(node.clients.context, place)
     clock.now += 1.9 * DAY
-    node.look()
+    node.poll()
     assert shown(node.clients.context, place) == first
     # Eight days at once, as on a machine that was suspended: longer than a certificate is valid.
     clock.now += 6.1 * DAY
-    node.look()
+    node.poll()
     second = node._leaf
     assert second is not None
     assert second.made_at == clock.now
@@ -90,10 +90,10 @@ def test_links_shake_hands_with_new_and_old_certificates(
     assert old.peers is not None
     assert new.peers is not None
     clock.now += 2.1 * DAY
-    new.look()
+    new.poll()
     clock.now -= 2.1 * DAY
-    old.look()
-    new.look()
+    old.poll()
+    new.poll()
     shake(old.peers.server, new.peers.client)
     here, _ = shake(new.peers.server, old.peers.client)
     certificate: Any = here.getpeercert()
@@ -106,14 +106,14 @@ def test_a_certificate_that_cannot_be_renewed_is_told_once(
     node = security()
     clock.now += 3654 * DAY
     for _ in range(3):
-        node.look()
-    (told,) = caplog.records
+        node.poll()
+    (told,) = [record for record in caplog.records if record.levelname == "ERROR"]
     assert "cannot be renewed: the authority has expired; make a new one" in told.getMessage()
     assert "has expired" in node.warnings()[0]
     # A new authority is taken into use without a restart.
     shutil.rmtree(place)
     write_authority(place, ["n1.example"], clock.now)
-    node.look()
+    node.poll()
     assert node.warnings() == ()
 
 

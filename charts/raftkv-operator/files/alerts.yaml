@@ -143,6 +143,15 @@ groups:
       description: Certificates or tokens were changed and cannot be read. The node goes on with the old
         ones, until they expire.
       runbook: docs/monitoring.md#raftkvreloadfailing
+  - alert: RaftKVCertificateExpiring
+    expr: raftkv_certificate_expiring == 1
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: A certificate of {{ $labels.instance }} ({{ $labels.use }}) expires soon or has expired
+      description: New connections fail once it has expired. `raftkv status` shows its subject and date.
+      runbook: docs/monitoring.md#raftkvcertificateexpiring
 - name: raftkv-operator
   rules:
   - alert: RaftKVReconcileStuck

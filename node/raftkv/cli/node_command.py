@@ -4,6 +4,7 @@ Where a setting comes from is decided here: the flag, its environment variable, 
 file, the default, in this order. What the settings mean is `raftkv.server.settings`.
 """
 
+import os
 import socket
 import sys
 from collections.abc import Callable
@@ -43,6 +44,12 @@ from raftkv.text_files import decode_text
 
 # Where `click.Context.meta` keeps the places of the configuration file's entries.
 _LINES: Final = "raftkv.config.lines"
+
+# click treats an empty variable as unset. For these, that would silently turn protection off.
+_SECURITY_SETTINGS: Final = (
+    "config", "admin_addr", "tls_cert", "tls_key", "tls_ca", "peer_tls_cert", "peer_tls_key",
+    "peer_tls_ca", "authority", "auth_token_file", "access_file",
+)  # fmt: skip
 
 F = TypeVar("F", bound=Callable[..., None])
 
@@ -284,6 +291,10 @@ def node_command(
     themselves; without, the node waits to be bootstrapped or added. SIGTERM drains it, Ctrl-C
     ends it at once but in order.
     """
+    for name in _SECURITY_SETTINGS:
+        variable = f"RAFTKV_{name.upper()}"
+        if os.environ.get(variable) == "" and ctx.params[name] is None:
+            raise click.UsageError(f"{variable} is empty; give it a value or unset it")
     flags = Flags(**given)
     try:
         settings = resolve(flags, socket.gethostname())

@@ -1,12 +1,12 @@
 """`raftkv status`: what each node says of itself."""
 
 import asyncio
-from typing import Final
+from typing import Final, cast
 
 import click
 
 from raftkv.cli.common import CommandError, Form, Session, client_options
-from raftkv.cli.printing import print_fields, print_json, print_rows, print_table
+from raftkv.cli.printing import one_line, print_fields, print_json, print_rows, print_table
 from raftkv.client import Client, ClientError
 from raftkv.client.model import JsonObject
 
@@ -50,6 +50,10 @@ def status_command(session: Session) -> None:
             print_fields(header, rows[0])
         case Form.TABLE:
             pass  # the error is said below
+    if session.form is not Form.JSON:
+        for answer in answers:
+            for warning in cast("list[str]", answer.get("warnings", [])):
+                click.echo(one_line(f"Warning: {answer['name']}: {warning}"), err=True)
     if all("error" in answer for answer in answers):
         raise CommandError(f"{answers[0]['error']}{session.hint()}")
 

@@ -22,7 +22,7 @@ from raftkv.server.tls.contexts import (
     HANDSHAKE_SECONDS_MAX,
     SHUTDOWN_SECONDS_MAX,
     LiveContext,
-    Speaks,
+    TlsMode,
 )
 
 _LOG: Final = logging.getLogger(__name__)
@@ -130,15 +130,15 @@ class ListeningSockets:
                     "ssl_handshake_timeout": HANDSHAKE_SECONDS_MAX,
                     "ssl_shutdown_timeout": SHUTDOWN_SECONDS_MAX,
                 }
-            elif tls is not None and tls.speaks is Speaks.TLS and tls.refuse_plain is not None:
+            elif tls is not None and tls.mode is TlsMode.REQUIRED and tls.refuse_plain is not None:
                 protocol = tls.refuse_plain()
             await self._loop.connect_accepted_socket(lambda: protocol, connection, **options)
 
     async def _is_plain(self, connection: socket.socket, tls: LiveContext) -> bool:
         """Whether plain text is spoken on it. Raises OSError if nothing is; it is closed then."""
-        if tls.speaks is Speaks.PLAIN:
+        if tls.mode is TlsMode.DISABLED:
             return True
-        if tls.speaks is Speaks.TLS and tls.refuse_plain is None:
+        if tls.mode is TlsMode.REQUIRED and tls.refuse_plain is None:
             return False
         try:
             await self._wait_readable(connection)

@@ -31,6 +31,13 @@ class LogContext:
         return event
 
 
+def _escape(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+    """Escape the message: names from clients and peers must not forge lines or steer a terminal."""
+    message = str(event["event"])
+    event["event"] = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)
+    return event
+
+
 def configure_logging(context: LogContext, log_format: str, level: str) -> None:
     """Send all log lines of this process to standard error, in one of `FORMATS`."""
     stamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
@@ -43,6 +50,7 @@ def configure_logging(context: LogContext, log_format: str, level: str) -> None:
             structlog.processors.JSONRenderer(),
         ]
     else:
+        renderers.append(_escape)
         renderers.append(
             structlog.dev.ConsoleRenderer(
                 colors=sys.stderr.isatty(),

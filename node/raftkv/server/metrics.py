@@ -129,6 +129,12 @@ class Metrics:
         self._reload_failing = gauge(
             "raftkv_reload_failing", "Whether files changed, are broken and are not used", "files"
         )
+        self._certificate_expiry = gauge(
+            "raftkv_certificate_expiry_timestamp_seconds", "When a certificate expires", "use"
+        )
+        self._certificate_expiring = gauge(
+            "raftkv_certificate_expiring", "1 if a certificate has expired or will soon", "use"
+        )
         self._leader: NodeId | None = None
 
         #: Filled by the HTTP handlers.
@@ -198,6 +204,11 @@ class Metrics:
         """Watched files were looked at; ``files`` is from the process's closed set."""
         self._reloads.labels(files).inc(int(loaded))
         self._reload_failing.labels(files).set(is_failing)
+
+    def observe_certificate(self, use: str, not_after: float, is_expiring: bool) -> None:
+        """Record the expiry of the certificate for ``use``, which is from a fixed set."""
+        self._certificate_expiry.labels(use).set(not_after)
+        self._certificate_expiring.labels(use).set(is_expiring)
 
     def observe_role(self, change: RoleChanged) -> None:
         """Count a change of leader; not the moments without one, nor a change of role."""

@@ -250,6 +250,7 @@ class NodeProcess:
             connections_max=connections_max,
             plain_clients=self._plain_clients if is_for_clients else None,
             tls_status=self._tls_status,
+            certificates=security.certificates,
         )
         authenticate = None
         if security.tokens is not None and not is_open:

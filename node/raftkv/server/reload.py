@@ -1,13 +1,12 @@
-"""Files that may change while a node runs: certificates and tokens. Looked at every second.
+"""Reloads certificate and token files when they change, by polling once a second.
 
-A change is noticed by what `stat` says of each file, links followed, so that a renamed file, a
-file written in place and the links that Kubernetes swaps are all seen. What is read must be whole:
-a file that is broken, or half of a pair that is being replaced, leaves what was loaded before in
-force, is told once, and is tried again every second.
+Changes are detected with `stat`, following links. That covers renamed files, files written in
+place, and the symbolic links that Kubernetes swaps. If the new content is invalid, for example a
+certificate whose key has not been replaced yet, the previous content stays in force, the error is
+logged once, and every poll tries again.
 """
 
 import logging
-import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -16,93 +15,86 @@ from raftkv.server.metrics import Metrics
 
 _LOG: Final = logging.getLogger(__name__)
 
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 
-_State = tuple[tuple[int, int, int, int] | None, ...]
+_Signature = tuple[int, int, int, int, int] | None
 
 
 class WatchedFiles:
-    """Some files that are loaded together."""
+    """A group of files that are loaded together."""
 
-    def __init__(self, what: str, paths: Sequence[Path], load: Callable[[], None]) -> None:
-        """``load`` takes them into use, or raises OSError or ValueError and changes nothing.
-
-        ``what`` names them in logs and as a metric's label.
-        """
-        self.what = what
-        self.error: str | None = None  # why the files as they are now are not in use
+    def __init__(self, name: str, paths: Sequence[Path], load: Callable[[], None]) -> None:
+        """``load`` applies them or raises OSError or ValueError. ``name`` is a metric label."""
+        self.name = name
+        self.error: str | None = None  # why the current content is not in use
         self._paths = tuple(paths)
         self._load = load
-        self._loaded: _State = ()
+        self._loaded: list[_Signature] = []
 
     def load(self) -> None:
-        """Load them for the first time. Raises OSError or ValueError: a sentence."""
-        state = self._look()
+        """Load the files. Raises OSError or ValueError."""
+        # Taken first, so that a write during the load is detected by the next poll.
+        signatures = self._signatures()
         self._load()
-        self._loaded = state
+        self._loaded = signatures
 
-    def look(self) -> bool:
-        """Load them again if they changed; whether they were loaded."""
-        state = self._look()
-        if state == self._loaded:
-            self.error = None  # they are as they were: nothing waits to be loaded
+    def poll(self) -> bool:
+        """Reload the files if they changed, and return whether new content is in use."""
+        if self._signatures() == self._loaded:
+            self.error = None
             return False
         try:
-            self._load()
+            self.load()
         except (OSError, ValueError) as error:
             if str(error) != self.error:
                 self.error = str(error)
-                _LOG.error("%s: the files changed and are not used: %s", self.what, error)
+                _LOG.error("%s: cannot use the changed files: %s", self.name, error)
             return False
-        # What was written since `state` was taken is noticed next time.
-        self._loaded, self.error = state, None
-        _LOG.info("%s: loaded anew", self.what)
+        self.error = None
+        _LOG.info("%s: reloaded", self.name)
         return True
 
-    def _look(self) -> _State:
-        return tuple(_state_of(path) for path in self._paths)
+    def _signatures(self) -> list[_Signature]:
+        return [_signature(path) for path in self._paths]
 
 
-def _state_of(path: Path) -> tuple[int, int, int, int] | None:
+def _signature(path: Path) -> _Signature:
     try:
-        found = os.stat(path)  # noqa: PTH116 one call, links followed
+        stat = path.stat()
     except OSError:
         return None
-    return found.st_dev, found.st_ino, found.st_mtime_ns, found.st_size
+    # ctime catches a copy that preserves mtime and size, such as `cp -p` of a token file.
+    return stat.st_dev, stat.st_ino, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size
 
 
 class Reloader:
-    """All watched files of a process. `look` is to be called every `LOOK_SECONDS`."""
+    """All watched files of a process. Call `poll` every `POLL_SECONDS`."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
         self._watched: list[WatchedFiles] = []
 
-    def add(self, files: WatchedFiles, *, is_needed: bool = True) -> None:
-        """Load ``files`` and keep an eye on them.
-
-        Raises OSError or ValueError, a sentence; unless they are not needed, and may come later.
-        """
-        if is_needed:
+    def add(self, files: WatchedFiles, *, is_required: bool = True) -> None:
+        """Load and watch ``files``. Raises OSError or ValueError if they are required."""
+        if is_required:
             files.load()
         else:
-            files.look()
+            files.poll()
         self._watched.append(files)
-        is_failing = files.error is not None
-        self._metrics.observe_reload(files.what, loaded=False, is_failing=is_failing)
+        self._metrics.observe_reload(files.name, loaded=False, is_failing=files.error is not None)
 
-    def look(self) -> None:
-        """Load what changed."""
+    def poll(self) -> None:
+        """Reload the files that changed."""
         for files in self._watched:
-            loaded = files.look()
+            loaded = files.poll()
             self._metrics.observe_reload(
-                files.what, loaded=loaded, is_failing=files.error is not None
+                files.name, loaded=loaded, is_failing=files.error is not None
             )
 
     def warnings(self) -> tuple[str, ...]:
-        """For `/v1/status`: what changed and could not be loaded."""
+        """Return a warning for each group that changed and could not be loaded."""
         return tuple(
-            f"{files.what}: the files changed and are not used: {files.error}"
+            f"{files.name}: cannot use the changed files: {files.error}"
             for files in self._watched
             if files.error is not None
         )

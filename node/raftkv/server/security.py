@@ -1,47 +1,41 @@
-"""Certificates and tokens of one process: loaded at the start, watched while it runs.
+"""The certificates, tokens and access rules of a node: loaded at startup, reloaded on change.
 
-Called by `raftkv.server.process`. What the files mean is the business of
-`raftkv.server.tls.contexts` and `raftkv.server.auth.tokens`; that they may change, of
-`raftkv.server.reload`. A node that was given the cluster's authority also makes its own certificate
-here, and the next one long before that ends.
+Everything here fails closed. A file that restricts access must load, or the node does not start;
+a changed file that cannot be used leaves the previous one in force. A node that has the cluster's
+CA also issues its own certificate here, and renews it long before it expires.
 """
 
 import asyncio
+import hashlib
 import logging
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raftkv.server.api.settings import TlsStatus
+from raftkv.server.api.settings import CertificateStatus, TlsStatus
 from raftkv.server.auth.access_file import FILE_BYTES_MAX, AccessRules, Step, parse_access
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.metrics import Metrics
-from raftkv.server.reload import LOOK_SECONDS, Reloader, WatchedFiles
+from raftkv.server.reload import POLL_SECONDS, Reloader, WatchedFiles
 from raftkv.server.settings import ServerSettings
-from raftkv.server.tls.contexts import PeerTls, ServerTls, Speaks, fingerprints
+from raftkv.server.tls.contexts import PeerTls, ServerTls, TlsMode
+from raftkv.server.tls.validity import Validity, check_bundle, fingerprints, rfc3339, validities
 
 if TYPE_CHECKING:
     from raftkv.server.tls.certificates import Authority, Leaf
 
 _LOG: Final = logging.getLogger(__name__)
 
-# A refused client usually tries for ever.
-TELL_AGAIN_SECONDS: Final = 30.0
-
-
-_SPOKEN_BY_CLIENTS: Final = {
-    Speaks.PLAIN: "Disabled",
-    Speaks.BOTH: "Optional",
-    Speaks.TLS: "Required",
-}
+# A rejected client usually retries forever, so its failures are logged at most this often.
+LOG_INTERVAL_SECONDS: Final = 30.0
 
 
 class SecurityError(Exception):
-    """A file that was asked for cannot be used; one sentence for a person."""
+    """A configured file cannot be used. The message is meant for the user."""
 
 
 class Security:
-    """How the listeners and links of a process are protected."""
+    """The TLS contexts and tokens that protect a node's listeners and peer connections."""
 
     def __init__(
         self,
@@ -50,183 +44,252 @@ class Security:
         on_peer_refused: Callable[[str], None],
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """``on_peer_refused`` hears why somebody was not let in at the peer port.
-
-        ``clock`` is asked when certificates are made and tokens checked: seconds since 1970.
-        """
+        """``on_peer_refused`` gets the reason for each failed handshake on the peer port."""
         tls, peer_tls = settings.tls, settings.peer_tls
-        has_authority = settings.authority is not None
+        has_ca = settings.authority is not None
         self._settings = settings
         self._metrics = metrics
         self._clock = clock
-        self._told_at = float("-inf")  # when a refused client was logged last
-        #: None: neither files nor an authority were given.
+        self._logged_at = float("-inf")  # when a rejected client was last logged
         self.clients: Final = (
-            ServerTls(tls, self._on_client_refused) if tls or has_authority else None
+            ServerTls(tls, self._on_client_refused, clock) if tls or has_ca else None
         )
         self.peers: Final = (
-            PeerTls(peer_tls, on_peer_refused) if peer_tls or has_authority else None
+            PeerTls(peer_tls, on_peer_refused, clock, settings.advertise_peer.host)
+            if peer_tls or has_ca
+            else None
         )
-        #: None: nobody is ever asked for a token.
         self.tokens: Final = (
             Tokens(settings.token_file, clock)
             if settings.token_file or settings.access_file
             else None
         )
-        #: Called when what clients need may have changed.
+        #: Called after the access file was reloaded.
         self.on_rules: Callable[[], None] = lambda: None
-        self._rules = AccessRules(clients=Speaks.BOTH if tls is None else Speaks.TLS)
-        self._authority: Authority | None = None
+        self._rules = AccessRules(clients=TlsMode.OPTIONAL if tls is None else TlsMode.REQUIRED)
+        self._access_sha256: str | None = None
+        self._ca: Authority | None = None
         self._leaf: Leaf | None = None
-        self._renewal_error = ""  # why the certificate is old
+        self._renewal_error = ""
+        self._logged_expiry: tuple[str, ...] = ()
         self._reloader = Reloader(metrics)
         self._timer: asyncio.TimerHandle | None = None
 
     def load(self) -> None:
         """Load all files. Raises SecurityError."""
-        settings = self._settings
-        watched: list[WatchedFiles] = []
-        if settings.authority is not None:
-            paths = (settings.authority / "ca.crt", settings.authority / "ca.key")
-            watched.append(WatchedFiles("authority", paths, self._load_authority))
-        if settings.access_file is not None:
-            watched.append(WatchedFiles("access", (settings.access_file,), self._load_access))
-        if self.clients is not None and self.clients.files is not None:
-            watched.append(WatchedFiles("tls", self.clients.files.paths, self.clients.load))
-        if self.peers is not None and self.peers.files is not None:
-            watched.append(WatchedFiles("peer_tls", self.peers.files.paths, self.peers.load))
-        if self.tokens is not None and self.tokens.path is not None:
-            watched.append(WatchedFiles("tokens", (self.tokens.path,), self.tokens.load))
-        for files in watched:
-            # A certificate from another issuer may come late; the node has its own.
-            is_needed = files.what != "tls" or settings.authority is None
-            try:
-                self._reloader.add(files, is_needed=is_needed)
-            except (OSError, ValueError) as error:
-                raise SecurityError(str(error)) from None
-        self._speak()
+        settings, clients, add = self._settings, self.clients, self._reloader.add
+        try:
+            if clients is not None:
+                clients.load_cas()
+            if settings.authority is not None:
+                paths = (settings.authority / "ca.crt", settings.authority / "ca.key")
+                add(WatchedFiles("authority", paths, self._load_ca))
+            if settings.access_file is not None:
+                add(WatchedFiles("access", (settings.access_file,), self._load_access))
+            if clients is not None and clients.files is not None:
+                # An external issuer may deliver the certificate late. Until then, a node with
+                # the cluster's CA presents its own.
+                files = WatchedFiles("tls", clients.files.paths, clients.load)
+                add(files, is_required=settings.authority is None)
+            if self.peers is not None and self.peers.files is not None:
+                add(WatchedFiles("peer_tls", self.peers.files.paths, self.peers.load))
+            if self.tokens is not None and self.tokens.path is not None:
+                add(WatchedFiles("tokens", (self.tokens.path,), self.tokens.load))
+        except (OSError, ValueError) as error:
+            raise SecurityError(str(error)) from None
+        self._set_modes()
+        self._report_expiry()
 
     def watch(self) -> None:
-        """Look at the files from now on. Call with the event loop running."""
+        """Start polling. Requires a running event loop."""
         loop = asyncio.get_running_loop()
 
-        def look() -> None:
-            self._timer = loop.call_later(LOOK_SECONDS, look)
-            self.look()
+        def tick() -> None:
+            self._timer = loop.call_later(POLL_SECONDS, tick)
+            self.poll()
 
-        self._timer = loop.call_later(LOOK_SECONDS, look)
+        self._timer = loop.call_later(POLL_SECONDS, tick)
 
-    def look(self) -> None:
-        """Load files that changed, and renew the node's own certificate if it is time."""
-        self._reloader.look()
+    def poll(self) -> None:
+        """Reload changed files, and renew the node's own certificate if it is due."""
+        self._reloader.poll()
         if self.tokens is not None:
             self.tokens.forget_ended()
-        if self._authority is None or self._leaf is None or not self._leaf.is_due(self._clock()):
-            return
-        try:
-            self._show(self._authority, self._rules)
-        except ValueError as error:
-            if str(error) != self._renewal_error:
-                self._renewal_error = str(error)
-                _LOG.error("this node's certificate cannot be renewed: %s", error)
-        else:
-            _LOG.info("this node's certificate was renewed")
+        if self._ca is not None and self._leaf is not None and self._leaf.is_due(self._clock()):
+            try:
+                self._issue(self._ca)
+            except ValueError as error:
+                if str(error) != self._renewal_error:
+                    self._renewal_error = str(error)
+                    _LOG.error("this node's certificate cannot be renewed: %s", error)
+            else:
+                _LOG.info("this node's certificate was renewed")
+        self._report_expiry()
 
-    # ---- what others ask --------------------------------------------------------------------
+    def close(self) -> None:
+        """Stop polling."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    # ---- status -----------------------------------------------------------------------------
 
     def warnings(self) -> tuple[str, ...]:
-        """What `/v1/status` tells: files that changed and cannot be used."""
+        """Return the current warnings for `/v1/status`."""
         warnings = self._reloader.warnings()
         if self._renewal_error:
             warnings += (f"this node's certificate cannot be renewed: {self._renewal_error}",)
         if (
-            self._authority is not None
-            and self._rules.clients is not Speaks.TLS
+            self._ca is not None
+            and self._rules.clients is not TlsMode.REQUIRED
             and self.tokens is not None
             and self.tokens.are_needed
         ):
-            warnings += ("clients may come without TLS; tokens can be read on their way",)
-        return warnings
+            warnings += ("clients may connect without TLS, which exposes their tokens",)
+        return warnings + self._expiry_warnings()
 
     @property
     def clients_need_tls(self) -> bool:
-        """Whether who comes in plain text is refused, and told so."""
-        return self._authority is not None and self._rules.clients is Speaks.TLS
+        """Whether plain-text clients are rejected with an HTTP error."""
+        return self._ca is not None and self._rules.clients is TlsMode.REQUIRED
 
     def tls_status(self, plain_links: int, plain_clients: int) -> TlsStatus | None:
-        """How far it is on the way to encrypted connections; None: it makes no certificate."""
-        if self._authority is None or self._leaf is None:
+        """Return the progress of a migration to TLS, or None without the cluster's CA."""
+        if self._ca is None or self._leaf is None:
             return None
         rules = self._rules
-        trusted = self._authority.trusted if rules.authorities is None else rules.authorities
         return TlsStatus(
             int(rules.step),
-            _SPOKEN_BY_CLIENTS[rules.clients],
-            fingerprints(trusted),
+            rules.clients.value,
+            fingerprints(rules.authorities or self._ca.trusted),
             self._leaf.issuer,
             plain_links,
             plain_clients,
+            self._access_sha256,
         )
+
+    def certificates(self) -> tuple[CertificateStatus, ...]:
+        """Return, for each use, the certificate that needs renewal first."""
+        now = self._clock()
+        return tuple(
+            CertificateStatus(use, first.subject, rfc3339(first.not_after), first.is_expiring(now))
+            for use, first in self._most_urgent(now).items()
+        )
+
+    def _in_use(self) -> dict[str, tuple[Validity, ...]]:
+        in_use: dict[str, tuple[Validity, ...]] = {}
+        if self.clients is not None:
+            in_use |= {"tls": self.clients.chain, "tls_ca": self.clients.cas}
+        if self.peers is not None and self._ca is not None:
+            in_use |= {"node": self.peers.chain, "cluster_ca": self.peers.cas}
+        elif self.peers is not None:
+            in_use |= {"peer_tls": self.peers.chain, "peer_tls_ca": self.peers.cas}
+        return in_use
+
+    def _most_urgent(self, now: float) -> dict[str, Validity]:
+        return {
+            use: min(group, key=lambda each: (not each.is_expiring(now), each.not_after))
+            for use, group in self._in_use().items()
+            if group
+        }
+
+    def _expiry_warnings(self) -> tuple[str, ...]:
+        now = self._clock()
+        return tuple(
+            f"{use}: "
+            + (
+                first.error(now)
+                or f"certificate {first.subject!r} expires at {rfc3339(first.not_after)}"
+            )
+            for use, first in self._most_urgent(now).items()
+            if first.is_expiring(now) or first.error(now)
+        )
+
+    def _report_expiry(self) -> None:
+        now = self._clock()
+        for use, first in self._most_urgent(now).items():
+            self._metrics.observe_certificate(use, first.not_after, first.is_expiring(now))
+        warnings = self._expiry_warnings()
+        for warning in warnings:
+            if warning not in self._logged_expiry:
+                _LOG.warning("%s", warning)
+        self._logged_expiry = warnings
 
     # ---- files ------------------------------------------------------------------------------
 
     def _load_access(self) -> None:
-        assert self._settings.access_file is not None, "only then it is watched"
-        assert self.tokens is not None, "made together with the file"
-        with self._settings.access_file.open("rb") as file:
+        path = self._settings.access_file
+        assert path is not None
+        assert self.tokens is not None
+        with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
         if len(data) > FILE_BYTES_MAX:
             raise ValueError(f"the access file is larger than {FILE_BYTES_MAX} bytes")
         rules = parse_access(data)
-        if self._authority is not None:
-            self._show(self._authority, rules)
-        elif rules.step is not Step.PLAIN or rules.clients is Speaks.TLS:
-            raise ValueError("the access file asks for TLS, for which --authority is needed")
-        self.tokens.follow(rules)
-        if rules.step is not self._rules.step:
-            _LOG.info("connections between nodes: step %d (%s)", rules.step, rules.step.name)
-        self._rules = rules
-        self._speak()
+        self._check_access(rules)
+        previous = self._rules
+        # The leaf is reused, so that grants can be revoked even after the CA has expired.
+        self._trust_peers(rules)
+        try:
+            self.tokens.follow(rules)
+        except ValueError:
+            self._trust_peers(previous)
+            raise
+        if rules.step is not previous.step:
+            _LOG.info("peer TLS migration: step %d (%s)", rules.step, rules.step.name)
+        self._rules, self._access_sha256 = rules, hashlib.sha256(data).hexdigest()
+        self._set_modes()
         self.on_rules()
 
-    def _load_authority(self) -> None:
-        # 6 MB, which nodes without an authority do not need.
+    def _check_access(self, rules: AccessRules) -> None:
+        """Raise ValueError if the node cannot enforce ``rules``, or they undermine a flag."""
+        tls = self._settings.tls
+        if self._ca is None:
+            if rules.step is not Step.PLAIN or rules.clients is TlsMode.REQUIRED:
+                raise ValueError("the access file enables TLS, which requires --authority")
+            return
+        allows_plain = rules.clients is not TlsMode.REQUIRED or (
+            rules.step is not Step.TLS and self._settings.admin_addr is not None
+        )
+        if allows_plain and tls is not None and tls.ca is not None:
+            raise ValueError("the access file allows plain text, which would bypass --tls-ca")
+        is_reload = self._access_sha256 is not None
+        if is_reload and rules.authorities and rules.authorities != self._rules.authorities:
+            check_bundle(validities(rules.authorities), self._clock(), "the access file")
+
+    def _load_ca(self) -> None:
+        # Costs 6 MB, which nodes without TLS do not need.
         from raftkv.server.tls.certificates import read_authority  # noqa: PLC0415
 
-        assert self._settings.authority is not None, "only then its files are watched"
-        authority = read_authority(self._settings.authority)
-        self._show(authority, self._rules)
-        self._authority = authority
+        assert self._settings.authority is not None
+        self._issue(read_authority(self._settings.authority))
 
-    def _show(self, authority: "Authority", rules: AccessRules) -> None:
-        """Make a certificate, and show it from the next connection on. Raises ValueError."""
-        assert self.clients is not None, "made together with the authority"
-        assert self.peers is not None, "made together with the authority"
+    def _issue(self, ca: "Authority") -> None:
+        """Issue the node's certificate and present it to new connections. Raises ValueError."""
+        assert self.clients is not None
         settings = self._settings
-        leaf = authority.issue(settings.advertise_peer.host, settings.tls_names, self._clock())
-        self.peers.show(leaf.pem, rules.authorities or authority.trusted)
-        self.clients.show(leaf.pem, leaf.names)
-        self._leaf = leaf
-        self._renewal_error = ""
+        leaf = ca.issue(settings.advertise_peer.host, settings.tls_names, self._clock())
+        self.clients.set_certificate(leaf.pem, leaf.names)
+        self._ca, self._leaf, self._renewal_error = ca, leaf, ""
+        self._trust_peers(self._rules)
 
-    def _speak(self) -> None:
-        """Speak as the rules say, with whoever connects from now on."""
-        if self._settings.authority is None or self.clients is None or self.peers is None:
+    def _trust_peers(self, rules: AccessRules) -> None:
+        if self.peers is not None and self._ca is not None and self._leaf is not None:
+            cas = rules.authorities or self._ca.trusted
+            self.peers.set_certificate(self._leaf.pem.decode(), cas)
+
+    def _set_modes(self) -> None:
+        """Apply the TLS modes of the access rules to new connections."""
+        if self._ca is None or self.clients is None or self.peers is None:
             return
         step = self._rules.step
-        self.clients.context.speaks = self._rules.clients
-        self.clients.admin_context.speaks = self.peers.server.speaks = step.hears
+        self.clients.context.mode = self._rules.clients
+        self.clients.admin_context.mode = self.peers.server.mode = step.hears
         self.peers.encrypts = step.encrypts
 
     def _on_client_refused(self, reason: str) -> None:
-        """Count it, and not too often tell why: the client sees a closed connection, no more."""
+        """Count and log a failed handshake. The client sees only a closed connection."""
         self._metrics.count_handshake_failed()
         now = time.monotonic()
-        if now - self._told_at >= TELL_AGAIN_SECONDS:
-            self._told_at = now
+        if now - self._logged_at >= LOG_INTERVAL_SECONDS:
+            self._logged_at = now
             _LOG.warning("TLS with a client failed: %s", reason)
-
-    def close(self) -> None:
-        """Look no more."""
-        if self._timer is not None:
-            self._timer.cancel()

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.server.auth.access import Grant, Role
 from raftkv.server.auth.access_file import AccessRules, Step, TokenRules, parse_access
-from raftkv.server.tls.contexts import Speaks
+from raftkv.server.tls.contexts import TlsMode
 
 HASH = "9f" * 32
 TLS = {"step": 3, "clients": "Optional"}
@@ -34,7 +34,7 @@ def test_everything_that_it_may_say() -> None:
     )
     assert rules == AccessRules(
         Step.TLS,
-        Speaks.BOTH,
+        TlsMode.OPTIONAL,
         "PEM",
         TokenRules("https://k8s", "raftkv.io/shop/demo", {"keys": []}),
         "system:serviceaccount:ops:raftkv",
@@ -56,8 +56,8 @@ def test_members_one_step_apart_understand_each_other() -> None:
         for theirs in Step:
             if abs(mine - theirs) > 1:
                 continue
-            spoken = Speaks.TLS if mine.encrypts else Speaks.PLAIN
-            assert theirs.hears in (spoken, Speaks.BOTH), (mine, theirs)
+            spoken = TlsMode.REQUIRED if mine.encrypts else TlsMode.DISABLED
+            assert theirs.hears in (spoken, TlsMode.OPTIONAL), (mine, theirs)
 
 
 @pytest.mark.parametrize(

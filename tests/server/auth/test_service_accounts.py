@@ -256,7 +256,7 @@ def test_who_brings_a_backup_is_an_administrator_for_that_time(tokens: Tokens) -
 
 def test_on_the_way_to_tls_administrators_need_no_token(tokens: Tokens) -> None:
     for step in (Step.PLAIN, Step.HEARS_BOTH, Step.SPEAKS_TLS):
-        tokens.follow(rules(step=step))
+        tokens.follow(rules(step=step, needs_token=False))
         grants = tokens.authenticate_administrator([])
         assert allows(grants(), Admin())
         assert allows(tokens.authenticate_administrator(bearer("anything"))(), Admin())

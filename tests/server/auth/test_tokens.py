@@ -130,12 +130,12 @@ def test_a_broken_file_keeps_the_old_tokens_and_is_told_once(
     reloader = Reloader(metrics)
     reloader.add(WatchedFiles("tokens", (tokens.path,), tokens.load))
     value = metrics.registry.get_sample_value
-    reloader.look()
+    reloader.poll()
     assert value("raftkv_reload_failing", {"files": "tokens"}) == 0
     tokens.path.write_text(f"{HASH} write a/\nsecret-that-is-no-hash read\n")
     with caplog.at_level(logging.INFO):
         for _ in range(3):
-            reloader.look()
+            reloader.poll()
     [record] = caplog.records
     assert record.levelno == logging.ERROR
     assert "line 2 of the token file" in record.getMessage()
@@ -147,7 +147,7 @@ def test_a_broken_file_keeps_the_old_tokens_and_is_told_once(
     tokens.authenticate(["Bearer secret"])
 
     tokens.path.write_text(f"{digest('other')} read\n")
-    reloader.look()
+    reloader.poll()
     tokens.authenticate(["Bearer other"])
     assert value("raftkv_reload_failing", {"files": "tokens"}) == 0
     assert value("raftkv_reloads_total", {"files": "tokens"}) == 1
@@ -159,10 +159,10 @@ def test_a_file_that_is_put_back_as_it_was_is_no_failure(tokens: Tokens) -> None
     reloader.add(WatchedFiles("tokens", (tokens.path,), tokens.load))
     kept = tokens.path.with_name("kept")
     tokens.path.rename(kept)
-    reloader.look()
+    reloader.poll()
     assert len(reloader.warnings()) == 1
     kept.rename(tokens.path)
-    reloader.look()
+    reloader.poll()
     assert reloader.warnings() == ()
 
 
@@ -178,7 +178,7 @@ def test_a_swapped_link_is_noticed(tmp_path: Path) -> None:
     reloader.add(WatchedFiles("tokens", (tokens.path,), tokens.load))
     (tmp_path / "..new").symlink_to("v2")
     (tmp_path / "..new").rename(tmp_path / "..data")
-    reloader.look()
+    reloader.poll()
     tokens.authenticate(["Bearer two"])
     with pytest.raises(Refused):
         tokens.authenticate(["Bearer one"])

@@ -252,7 +252,7 @@ async def test_a_stalled_handshake_holds_nothing_up(peers: Peers) -> None:
 
 
 def test_peers_need_an_authority(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="authority"):
+    with pytest.raises(ValueError, match="CA"):
         PeerTls(TlsFiles(tmp_path, tmp_path, None))
 
 

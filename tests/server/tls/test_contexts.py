@@ -66,11 +66,13 @@ def place(tmp_path: Path) -> Place:
     return Place(tmp_path)
 
 
-def shake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+def shake(
+    server: ssl.SSLContext, client: ssl.SSLContext, name: str | None = "localhost"
+) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """A handshake without a network: the server's end and the client's. Raises SSLError."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     here = server.wrap_bio(to_server, to_client, server_side=True)
-    there = client.wrap_bio(to_client, to_server, server_hostname="localhost")
+    there = client.wrap_bio(to_client, to_server, server_hostname=name)
     for _ in range(5):
         for end in (there, here):
             try:
@@ -104,7 +106,7 @@ def test_the_nodes_own_certificate_needs_no_file(
     if not has_memory_files:  # as in some builds of Python
         monkeypatch.delattr(os, "memfd_create", raising=False)
     own = place.servers.issue("own")
-    place.tls.show(own.cert.read_bytes() + own.key.read_bytes(), ["localhost"])
+    place.tls.set_certificate(own.cert.read_bytes() + own.key.read_bytes(), ["localhost"])
     assert name_of(shake(place.tls.context, place.client_context())[1]) == "own"
 
 
@@ -162,7 +164,7 @@ def test_old_versions_of_tls_are_not_spoken(place: Place) -> None:
 def test_a_new_certificate_counts_from_the_next_connection_on(place: Place) -> None:
     before = shake(place.tls.context, place.client_context())
     place.put(place.servers.issue("second"))
-    place.reloader.look()
+    place.reloader.poll()
     _, there = shake(place.tls.context, place.client_context())
     assert name_of(there) == "second"
     before[0].write(b"still here")
@@ -175,7 +177,7 @@ def test_a_new_authority_counts_from_the_next_connection_on(place: Place) -> Non
     with pytest.raises(ssl.SSLError):
         shake(place.tls.context, new_client)
     place.put_ca(other)
-    place.reloader.look()
+    place.reloader.poll()
     shake(place.tls.context, new_client)
     with pytest.raises(ssl.SSLError):
         shake(place.tls.context, place.client_context())
@@ -208,7 +210,7 @@ def test_an_old_session_does_not_pass_a_new_authority(
 
     assert resume()
     place.put_ca(Authority(place.files.cert.parent / "other", "other"))
-    place.reloader.look()
+    place.reloader.poll()
     with pytest.raises(ssl.SSLError):
         resume()
 
@@ -219,7 +221,7 @@ def test_half_a_pair_keeps_the_old_one_until_it_is_whole(
     second = place.servers.issue("second")
     shutil.copy(second.cert, place.files.cert)
     for _ in range(3):
-        place.reloader.look()
+        place.reloader.poll()
     [record] = caplog.records
     assert "tls.pem and " in record.getMessage()
     assert "key values mismatch" in record.getMessage()
@@ -231,7 +233,7 @@ def test_half_a_pair_keeps_the_old_one_until_it_is_whole(
     assert name_of(there) == "first"
 
     shutil.copy(second.key, place.files.key)
-    place.reloader.look()
+    place.reloader.poll()
     assert place.reloader.warnings() == ()
     assert value("raftkv_reload_failing", {"files": "tls"}) == 0
     assert value("raftkv_reloads_total", {"files": "tls"}) == 1
@@ -251,9 +253,9 @@ def test_broken_files_are_named_at_the_start(place: Place) -> None:
         (TlsFiles(gone, key, ca), "gone.pem"),
         (TlsFiles(cert, gone, ca), "gone.pem"),
         (TlsFiles(cert, key, gone), "gone.pem"),
-        (TlsFiles(cert, cert, None), "are not a certificate and its key"),
+        (TlsFiles(cert, cert, None), "are not a PEM certificate"),
         (TlsFiles(noise, key, None), "noise.pem and "),
-        (TlsFiles(cert, locked, None), "without a password"),
+        (TlsFiles(cert, locked, None), "locked.key are not"),
         (TlsFiles(cert, key, noise), "noise.pem holds no certificates"),
         (TlsFiles(cert, key, key), "tls.key holds no certificates"),
         (TlsFiles(cert.parent, key, None), "Is a directory"),
@@ -314,7 +316,7 @@ async def test_a_listener_changes_its_certificate_and_authority_while_it_listens
         other = Authority(place.files.cert.parent / "other", "other")
         place.put(place.servers.issue("second"))
         place.put_ca(other)
-        place.reloader.look()
+        place.reloader.poll()
         new = await connect(port, place.client_context(other.issue("new")))
         assert server_name(old) == "first"
         assert server_name(new) == "second"

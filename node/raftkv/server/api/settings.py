@@ -23,6 +23,16 @@ class TlsStatus(msgspec.Struct, frozen=True):
     issued_by: str  # of whom its own certificate is, alike
     plain_links: int  # connections with peers that are not encrypted
     plain_clients: int  # clients that came without TLS within the last ten minutes
+    access_sha256: str | None = None  # SHA-256 of the access file in force
+
+
+class CertificateStatus(msgspec.Struct, frozen=True):
+    """A certificate in use. Of a chain or CA bundle, the one that needs renewal first."""
+
+    use: str  # "tls", "tls_ca", "peer_tls", "peer_tls_ca", "node" or "cluster_ca"
+    subject: str
+    not_after: str  # RFC 3339
+    expiring: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +52,7 @@ class HttpSettings:
     takes_both: bool = False
     plain_clients: PlainClients | None = None  # counts those who come by http
     tls_status: Callable[[], TlsStatus | None] = lambda: None
+    certificates: Callable[[], tuple[CertificateStatus, ...]] = tuple
 
     # None: nothing can be restored here.
     take_backup: TakeBackup | None = None

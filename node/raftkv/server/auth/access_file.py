@@ -11,11 +11,12 @@
 A cluster goes from plain text to TLS, or back, one step at a time, and its members are never more
 than one step apart: so each of them always understands what the others speak.
 
-Fields that are not known here are left to later versions.
+Unknown fields are ignored, for later versions, unless they look like a misspelled known one.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from difflib import get_close_matches
 from enum import IntEnum
 from typing import Annotated, Any, Final, Literal
 
@@ -23,7 +24,7 @@ import msgspec
 
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.auth.access import Grant, Role
-from raftkv.server.tls.contexts import Speaks
+from raftkv.server.tls.contexts import TlsMode
 from raftkv.text_files import decode_text
 
 FILE_BYTES_MAX: Final = 1 << 20
@@ -38,9 +39,9 @@ class Step(IntEnum):
     TLS = 3
 
     @property
-    def hears(self) -> Speaks:
+    def hears(self) -> TlsMode:
         """What a listener takes."""
-        return (Speaks.PLAIN, Speaks.BOTH, Speaks.BOTH, Speaks.TLS)[self]
+        return (TlsMode.DISABLED, TlsMode.OPTIONAL, TlsMode.OPTIONAL, TlsMode.REQUIRED)[self]
 
     @property
     def encrypts(self) -> bool:
@@ -62,7 +63,7 @@ class AccessRules:
     """What the file says. Without a file: `AccessRules()`."""
 
     step: Step = Step.TLS
-    clients: Speaks = Speaks.BOTH
+    clients: TlsMode = TlsMode.OPTIONAL
     authorities: str | None = None  # PEM; None: that of `--authority`
     tokens: TokenRules | None = None
     #: The subjects that may do everything at the administrators' port. The second one is there
@@ -78,7 +79,12 @@ class AccessRules:
 def parse_access(data: bytes) -> AccessRules:
     """The rules in a file. Raises ValueError, a sentence that shows nothing of a token."""
     try:
-        file = msgspec.json.decode(decode_text(data), type=_File)
+        text = decode_text(data)
+        file = msgspec.json.decode(text, type=_File)
+        fields = msgspec.json.decode(text)
+        _check_spelling(fields, _File)
+        for grant_fields in fields.get("grants") or ():
+            _check_spelling(grant_fields, _Grant)
     except (msgspec.DecodeError, ValueError) as error:
         raise ValueError(f"the access file is not as it should be: {error}") from None
     of_subjects: dict[str, tuple[Grant, ...]] = {}
@@ -96,7 +102,7 @@ def parse_access(data: bytes) -> AccessRules:
     tokens = file.tokens
     return AccessRules(
         Step(file.tls.step),
-        _CLIENTS[file.tls.clients],
+        TlsMode(file.tls.clients),
         file.authorities or None,
         None if tokens is None else TokenRules(tokens.issuer, tokens.audience, tokens.jwks),
         file.operator,
@@ -105,6 +111,14 @@ def parse_access(data: bytes) -> AccessRules:
         of_subjects,
         of_digests,
     )
+
+
+def _check_spelling(fields: Mapping[str, object], shape: type[msgspec.Struct]) -> None:
+    """Raise ValueError for a typo such as "grant" or "prefx": ignoring it would widen access."""
+    absent = [name for name in shape.__struct_fields__ if name not in fields]
+    for name in fields.keys() - set(shape.__struct_fields__):
+        if close := get_close_matches(name.lower(), absent, 1, 0.8):
+            raise ValueError(f"unknown field {name!r}; did you mean {close[0]!r}?")
 
 
 def _grant(each: "_Grant") -> Grant:
@@ -119,7 +133,6 @@ def _grant(each: "_Grant") -> Grant:
 
 
 _ROLES: Final = {"read": Role.READ, "write": Role.WRITE, "admin": Role.ADMIN}
-_CLIENTS: Final = {"Optional": Speaks.BOTH, "Required": Speaks.TLS, "Disabled": Speaks.PLAIN}
 
 
 # ---- the shape of the file ------------------------------------------------------------------

@@ -202,8 +202,10 @@ class Tokens:
     def are_needed_by_administrators(self) -> bool:
         """Whether whoever changes the cluster must show one."""
         rules = self._rules
-        names_somebody = rules.operator is not None or rules.needs_token
-        return self.path is not None or (rules.step is Step.TLS and names_somebody)
+        if self.path is None and rules.operator is not None and rules.step >= Step.SPEAKS_TLS:
+            # The operator sends its token only over TLS, and at step 2 it may still use plain text.
+            return rules.step is Step.TLS
+        return self.are_needed
 
     def authenticate_administrator(self, lines: Sequence[str]) -> Callable[[], Sequence[Grant]]:
         """As `authenticate`; the operator may do everything here, and who brings a backup."""

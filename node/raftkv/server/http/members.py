@@ -67,6 +67,7 @@ def _status_body(service: Service, status: Status) -> dict[str, object]:
     body["uptime_seconds"] = round(time.monotonic() - service.started_at, 3)
     body["warnings"] = (*settings.warnings, *settings.more_warnings())
     body["insecure_listeners"] = settings.insecure_listeners
+    body["certificates"] = settings.certificates()
     tls = settings.tls_status()
     if tls is not None:
         body["tls"] = tls

@@ -14,7 +14,7 @@ from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.quantities import TIME_PATTERN
 from raftkv.server.api import problems
 from raftkv.server.api.problems import Kind
-from raftkv.server.api.settings import TlsStatus
+from raftkv.server.api.settings import CertificateStatus, TlsStatus
 from raftkv.server.console import PAGE, page_files
 from raftkv.server.http.calls import BYTES, JSON, PROBLEM, Content, ProblemBody, Route, encode
 from raftkv.server.http.members import MEMBER_GROUPS
@@ -347,7 +347,7 @@ def _schemas(routes: Iterable[Route]) -> Json:
         if isinstance(shape, type)
     }
     by_name = sorted(shapes, key=lambda shape: shape.__name__)
-    wanted = [*by_name, TlsStatus, Status, ClusterStatus]
+    wanted = [*by_name, CertificateStatus, TlsStatus, Status, ClusterStatus]
     _, schemas = msgspec.json.schema_components(wanted, ref_template=_REF)
     schemas["Problem"] = _problem_schema()
     _spell_ids(schemas)
@@ -381,6 +381,7 @@ def _spell_ids(schemas: Json) -> None:
         "uptime_seconds": {"type": "number"},
         "warnings": {"type": "array", "items": _TEXT},
         "insecure_listeners": {"type": "array", "items": _TEXT},
+        "certificates": {"type": "array", "items": {"$ref": _REF.format(name="CertificateStatus")}},
         "tls": {"$ref": _REF.format(name="TlsStatus")},
     }
     cluster["properties"] |= {

@@ -276,7 +276,7 @@ async def open_outgoing(
         if not tls.may_be_plain(peer_url):
             raise
         return await _open(peer_url, opening, received, None)
-    tls.spoke(peer_url)
+    tls.require_tls(peer_url)
     return connection
 
 

@@ -88,6 +88,8 @@ class Authority:
         ends_at = self._own.not_valid_after_utc.timestamp()
         if now >= ends_at:
             raise AuthorityError("the authority has expired; make a new one with `raftkv certs`")
+        if now < self._own.not_valid_before_utc.timestamp() - CLOCK_SKEW_SECONDS:
+            raise AuthorityError(f"the CA is not valid before {self._own.not_valid_before_utc}")
         wanted = tuple(dict.fromkeys((host, *names)))
         for name in wanted:
             if not self._is_for(name):

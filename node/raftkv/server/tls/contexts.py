@@ -1,54 +1,50 @@
-"""TLS of the listeners and of the links between nodes, with certificates that may be replaced.
+"""TLS contexts for the listeners and for peer connections, with certificates that can be replaced.
 
-asyncio keeps the context that a listener was opened with for as long as it listens. So it is given
-a `LiveContext`, which hands every new connection to the context made of the files as they are now;
-connections that exist keep theirs. A context is always made whole, certificate, key and authorities
-together: a new authority counts from the next connection on, and no session that an old one vouched
-for can be resumed. Certificates come from files, or from the node itself, which makes them from the
-cluster's authority (`raftkv.server.tls.certificates`). A listener may also take plain text
-(`Speaks`).
+asyncio keeps a listener's context for as long as it listens. Listeners therefore get a
+`LiveContext`, which delegates each new connection to the current context; open connections keep
+theirs. Every change builds a new context, so a session that an old CA verified cannot be resumed.
 
-Clients:   the server's certificate; with an authority, clients must have one of it too.
-Peers:     both ends show a certificate of the peers' authority. The connecting end checks that the
-           peer's names the host it meant to reach; the receiving end that it names the host of the
-           member that the connection says it comes from (`names_host`).
+Certificates come from files, or the node issues its own from the cluster's CA (`certificates`).
+
+Clients:   verify the server's certificate. With a client CA, they must present one too.
+Peers:     both ends present a certificate from the peer CA. The connecting end checks that it
+           matches the host it dialed. The accepting end checks that it matches the host of the
+           member that the connection claims to come from (`names_host`).
 """
 
 import asyncio
-import hashlib
 import ipaddress
 import os
-import re
 import ssl
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import Enum
 from pathlib import Path
 from typing import Any, Final
+
+from raftkv.server.tls.validity import Validity, check_bundle, check_chain, validities
 
 if sys.version_info >= (3, 12):
     from typing import override
 else:
     from typing_extensions import override
 
-# A client that does not finish the handshake, or does not answer the end of a connection.
+# Timeouts for a client that does not complete the handshake, or the TLS shutdown.
 HANDSHAKE_SECONDS_MAX: Final = 10.0
 SHUTDOWN_SECONDS_MAX: Final = 2.0
-# The first one that the client offers, too. By HTTP/2 there is gRPC alone, whose clients offer
-# nothing else; browsers and curl offer both, and want the HTTP API.
+FILE_BYTES_MAX: Final = 4 << 20
+# ALPN, in order of preference. HTTP/2 serves only gRPC, whose clients offer nothing else;
+# browsers and curl offer both, and need the HTTP API.
 _PROTOCOLS: Final = ("http/1.1", "h2")
-
-_CERTIFICATE: Final = re.compile(
-    "-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----", re.ASCII
-)
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """PEM files: a certificate (chain), its key, and the authorities of the other end."""
+    """PEM files: a certificate chain, its key, and the CAs that verify the other end."""
 
     cert: Path
     key: Path
@@ -56,12 +52,12 @@ class TlsFiles:
 
     @property
     def paths(self) -> tuple[Path, ...]:
-        """All of them."""
+        """The files that are configured."""
         return (self.cert, self.key) if self.ca is None else (self.cert, self.key, self.ca)
 
 
 class _Handshake(ssl.SSLObject):
-    """Tells why it failed; the event loops tell nobody."""
+    """Reports failed handshakes, which the event loops discard silently."""
 
     @override
     def do_handshake(self) -> None:
@@ -77,28 +73,27 @@ class _Handshake(ssl.SSLObject):
 
 
 class _Context(ssl.SSLContext):
-    """What one set of files means to a listener."""
-
     sslobject_class: type[ssl.SSLObject] = _Handshake
     on_failure: Callable[[str], None] | None
 
 
-class Speaks(Enum):
-    """What a listener takes from those who connect now."""
+class TlsMode(Enum):
+    """Whether a listener accepts plain text, TLS, or both."""
 
-    PLAIN = auto()
-    BOTH = auto()
-    TLS = auto()
+    DISABLED = "Disabled"
+    OPTIONAL = "Optional"
+    REQUIRED = "Required"
 
 
 class LiveContext(ssl.SSLContext):
-    """Hands each new connection to the context that is in force now."""
+    """Delegates each new connection to the current context."""
 
     current: ssl.SSLContext
-    speaks: Speaks = Speaks.TLS
-    #: Tells those who speak plain text to a listener for TLS alone; None: their handshake fails.
+    mode: TlsMode = TlsMode.REQUIRED
+    #: Creates the protocol that explains to a plain-text client that TLS is required.
+    #: If None, its handshake just fails.
     refuse_plain: Callable[[], asyncio.Protocol] | None = None
-    #: Hears of each who connected and said nothing, where it was to show what is spoken.
+    #: Called when a connection times out before its first byte reveals the protocol.
     on_silence: Callable[[], None] | None = None
 
     @override
@@ -110,7 +105,6 @@ class LiveContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
-        """The one way in which event loops use a context."""
         return self.current.wrap_bio(incoming, outgoing, server_side, server_hostname, session)
 
     @override
@@ -119,183 +113,268 @@ class LiveContext(ssl.SSLContext):
 
 
 class ServerTls:
-    """TLS of the listeners for clients and administrators."""
+    """TLS for the client and admin listeners. Call `load` or `set_certificate` before use."""
 
     def __init__(
-        self, files: TlsFiles | None, on_failure: Callable[[str], None] | None = None
+        self,
+        files: TlsFiles | None,
+        on_failure: Callable[[str], None] | None = None,
+        clock: Callable[[], float] = time.time,
     ) -> None:
-        """`load` or `show` come before the first use; ``on_failure`` hears of failed handshakes."""
+        """``on_failure`` is called with the reason for each failed handshake."""
         self.files = files
         self.context: Final = LiveContext(ssl.PROTOCOL_TLS_SERVER)
-        #: For a listener that is for administrators alone.
         self.admin_context: Final = LiveContext(ssl.PROTOCOL_TLS_SERVER)
+        #: The certificates in use from ``files``.
+        self.chain: tuple[Validity, ...] = ()
+        self.cas: tuple[Validity, ...] = ()
         self._on_failure = on_failure
-        self._given: ssl.SSLContext | None = None  # made of the files
-        self._client_authorities: str | None = None
-        self._own: tuple[bytes, frozenset[str]] | None = None  # see `show`
+        self._clock = clock
+        self._file_pem: str | None = None  # chain and key
+        self._ca_pem: str | None = None
+        self._own_pem: str | None = None  # see `set_certificate`
+        self._own_names: frozenset[str] = frozenset()
 
     def load(self) -> None:
-        """Use the files as they are now. Raises OSError (also SSLError) or ValueError."""
-        assert self.files is not None, "there are files to load"
-        given = _server_context(self._on_failure)
-        _fill(given, self.files)
-        ca = self.files.ca
-        self._client_authorities = None if ca is None else ca.read_text("latin-1")
-        self._given = given
-        self._use()
+        """Load the files. Raises OSError or ValueError.
 
-    def show(self, pem: bytes, names: Iterable[str]) -> None:
-        """Show this certificate, the node's own, to who asks for one of its names.
-
-        The one of the files is for everybody else, if there are files.
+        The client CAs take effect even if the certificate is unusable, so that a broken renewal
+        cannot keep a removed CA trusted.
         """
-        self._own = pem, frozenset(name.lower().removesuffix(".") for name in names)
-        self._use()
+        files = self.files
+        assert files is not None
+        self.load_cas()
+        pem = _read_key_pair(files)
+        if pem == self._file_pem:
+            return
+        chain = validities(pem)
+        if self._file_pem is not None or self._own_pem is not None:
+            check_chain(chain, self._clock(), files.cert)
+        self._file_pem, self.chain = pem, chain
+        self._activate()
 
-    def _use(self) -> None:
-        made = self._given
-        if self._own is not None:
-            pem, names = self._own
-            own = _server_context(self._on_failure)
-            own.set_alpn_protocols(_PROTOCOLS)
-            _show(own, pem)
-            if made is None:
-                made = own
-            else:
-                made.sni_callback = _choice(own, names)
-                if self._client_authorities is not None:
-                    _trust(own, self._client_authorities)
-        assert made is not None, "there is a certificate to show"
-        made.set_alpn_protocols(_PROTOCOLS)
-        self.context.current = self.admin_context.current = made
+    def load_cas(self) -> None:
+        """Load only the client CAs, if there are any. Raises OSError or ValueError."""
+        if self.files is None or self.files.ca is None:
+            return
+        pem = _read_cas(self.files.ca)
+        if pem == self._ca_pem:
+            return
+        cas = validities(pem)
+        if self._ca_pem is not None:
+            check_bundle(cas, self._clock(), self.files.ca)
+        self._ca_pem, self.cas = pem, cas
+        self._activate()
 
+    def set_certificate(self, pem: bytes, names: Iterable[str]) -> None:
+        """Present the node's own certificate to clients that request one of ``names`` by SNI.
 
-def _choice(
-    own: ssl.SSLContext, names: frozenset[str]
-) -> Callable[[ssl.SSLSocket | ssl.SSLObject, str | None, ssl.SSLContext], None]:
-    """Called in a handshake, with the name that the client asks for."""
+        Other clients get the certificate from the files, if there is one.
+        """
+        self._own_pem = pem.decode()
+        self._own_names = frozenset(name.lower().removesuffix(".") for name in names)
+        self._activate()
 
-    def choose(
-        connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, _: ssl.SSLContext
-    ) -> None:
-        if name is not None and name.lower() in names:
-            connection.context = own
+    def _activate(self) -> None:
+        contexts = [self._build(pem) for pem in (self._file_pem, self._own_pem) if pem is not None]
+        if not contexts:
+            return
+        default, own, names = contexts[0], contexts[-1], self._own_names
 
-    return choose
+        def select(connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, _: object) -> None:
+            if name is not None and name.lower() in names:
+                connection.context = own
+
+        if own is not default:
+            default.sni_callback = select
+        self.context.current = self.admin_context.current = default
+
+    def _build(self, pem: str) -> ssl.SSLContext:
+        context = _server_context(self._on_failure)
+        context.set_alpn_protocols(_PROTOCOLS)
+        _present(context, pem)
+        if self.files is not None and self.files.ca is not None:
+            # Until the CAs are loaded, no client certificate verifies.
+            context.verify_mode = ssl.CERT_REQUIRED
+        if self._ca_pem is not None:
+            _trust(context, self._ca_pem)
+        return context
 
 
 class PeerTls:
-    """TLS of the links between nodes, in both directions."""
+    """TLS for peer connections in both directions. Call `load` or `set_certificate` before use."""
 
     def __init__(
-        self, files: TlsFiles | None, on_failure: Callable[[str], None] | None = None
+        self,
+        files: TlsFiles | None,
+        on_failure: Callable[[str], None] | None = None,
+        clock: Callable[[], float] = time.time,
+        host: str | None = None,
     ) -> None:
-        """``files`` have an authority. ``on_failure`` hears why somebody was not let in.
-
-        `load` or `show` come before the first use.
-        """
+        """``on_failure`` gets the reason for each rejected peer. Peers dial ``host``."""
         if files is not None and files.ca is None:
-            raise ValueError("peers need an authority to know each other by")
+            raise ValueError("peer TLS requires a CA")
         self.files = files
         self.server: Final = LiveContext(ssl.PROTOCOL_TLS_SERVER)
         self.client: Final = LiveContext(ssl.PROTOCOL_TLS_CLIENT)
-        #: Whether new connections to others are made by TLS.
+        #: Whether new outgoing connections use TLS.
         self.encrypts = True
-        self._speakers: set[str] = set()  # the peers that have ever spoken TLS with us
+        #: The certificates in use.
+        self.chain: tuple[Validity, ...] = ()
+        self.cas: tuple[Validity, ...] = ()
+        self._tls_peers: set[str] = set()
         self._on_failure = on_failure
+        self._clock = clock
+        self._host = host
+        self._loaded: tuple[str, str] | None = None  # chain and key; CAs
 
-    def spoke(self, peer_url: str) -> None:
-        """A connection to this peer is encrypted; from now on no other will do."""
-        self._speakers.add(peer_url)
+    def require_tls(self, peer_url: str) -> None:
+        """Record that this peer supports TLS, so that we never fall back to plain text with it."""
+        self._tls_peers.add(peer_url)
 
     def may_be_plain(self, peer_url: str) -> bool:
-        """Whether to speak plain text to a peer that hung up on TLS.
+        """Return whether to retry in plain text after a peer closed a TLS connection.
 
-        So a node of an older version stays a member while the others learn TLS. Whoever could
-        make use of this could as well connect to this node, which still hears plain text.
+        This keeps a node of an older version in the cluster while the others move to TLS. It
+        gives an attacker nothing, because this node still accepts plain text itself.
         """
-        return self.server.speaks is Speaks.BOTH and peer_url not in self._speakers
+        return self.server.mode is TlsMode.OPTIONAL and peer_url not in self._tls_peers
 
     def load(self) -> None:
-        """Use the files as they are now. Raises OSError (also SSLError) or ValueError."""
+        """Load the files. Raises OSError or ValueError, and then changes nothing."""
         files = self.files
-        assert files is not None, "there are files to load"
-        self._use(lambda context: _fill(context, files))
+        assert files is not None
+        assert files.ca is not None
+        pem, cas = _read_key_pair(files), _read_cas(files.ca)
+        if self._loaded is not None:
+            old_pem, old_cas = self._loaded
+            if cas != old_cas:
+                check_bundle(validities(cas), self._clock(), files.ca)
+            if pem != old_pem:
+                check_chain(validities(pem), self._clock(), files.cert)
+                # Peers may trust other CAs than we do, so the test counts only if the
+                # certificate in use passes it.
+                error = self._self_test(pem, cas)
+                if error is not None and self._self_test(old_pem, old_cas) is None:
+                    raise ValueError(f"{files.cert}: peers would reject it: {error}")
+        self.set_certificate(pem, cas)
 
-    def show(self, pem: bytes, authorities: str) -> None:
-        """Show this certificate, and trust those of ``authorities`` (PEM). Raises ValueError."""
+    def set_certificate(self, pem: str, cas: str) -> None:
+        """Present the chain and key in ``pem``, and trust ``cas``. Raises ValueError."""
+        self.server.current, self.client.current = _peer_contexts(pem, cas, self._on_failure)
+        self.chain, self.cas = validities(pem), validities(cas)
+        self._loaded = pem, cas
 
-        def fill(context: ssl.SSLContext) -> None:
-            _show(context, pem)
-            _trust(context, authorities)
+    def _self_test(self, pem: str, cas: str) -> str | None:
+        """Return why a handshake of this node with itself fails, or None if it succeeds."""
+        server, client = _peer_contexts(pem, cas, None)
+        client.check_hostname = self._host is not None
+        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        ends = (
+            client.wrap_bio(to_client, to_server, server_hostname=self._host),
+            server.wrap_bio(to_server, to_client, server_side=True),
+        )
+        try:
+            for end in ends * 3:
+                with suppress(ssl.SSLWantReadError):
+                    end.do_handshake()
+        except ssl.SSLError as error:
+            return describe(error)
+        return None
 
-        self._use(fill)
 
-    def _use(self, fill: Callable[[ssl.SSLContext], None]) -> None:
-        server = _server_context(self._on_failure)
-        server.num_tickets = 0  # a link lives long; each handshake looks at the certificate
-        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # checks the name of the host
-        client.minimum_version = ssl.TLSVersion.TLSv1_2
-        client.hostname_checks_common_name = False
-        fill(server)
-        fill(client)
-        self.server.current, self.client.current = server, client
+def _peer_contexts(
+    pem: str, cas: str, on_failure: Callable[[str], None] | None
+) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    server = _server_context(on_failure)
+    server.num_tickets = 0  # no resumption: every handshake verifies the certificate
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies the host name
+    client.minimum_version = ssl.TLSVersion.TLSv1_2
+    client.hostname_checks_common_name = False
+    for context in (server, client):
+        _present(context, pem)
+        _trust(context, cas)
+    return server, client
 
 
 def _server_context(on_failure: Callable[[str], None] | None) -> ssl.SSLContext:
     context = _Context(ssl.PROTOCOL_TLS_SERVER)
     context.on_failure = on_failure
-    context.options |= ssl.OP_NO_RENEGOTIATION  # work for us that costs the client nothing
+    context.options |= ssl.OP_NO_RENEGOTIATION  # expensive for us, and cheap for the client
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     return context
 
 
-def _fill(context: ssl.SSLContext, files: TlsFiles) -> None:
-    for path in files.paths:
-        path.open("rb").close()  # an error that names the file, which OpenSSL's do not
+def _read(path: Path) -> str:
+    with path.open("rb") as file:
+        data = file.read(FILE_BYTES_MAX + 1)
+    if len(data) > FILE_BYTES_MAX:
+        raise ValueError(f"{path} is larger than {FILE_BYTES_MAX} bytes")
+    return data.decode("ascii", "ignore")  # comments between PEM blocks may be in any encoding
+
+
+def _read_key_pair(files: TlsFiles) -> str:
+    """Return the certificate chain and its key as one PEM text. Raises OSError or ValueError.
+
+    Each file is read once, so what is validated is exactly what gets used.
+    """
+    chain, key = _read(files.cert), _read(files.key)
+    # Either file may hold both parts: use the certificates of one and the key of the other.
+    pem = "".join((*_blocks(chain, "CERTIFICATE"), *_blocks(key, "PRIVATE KEY")))
     try:
-        # Without a password, OpenSSL would ask for one at the terminal.
-        context.load_cert_chain(files.cert, files.key, password=lambda: b"")
+        _present(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem)
     except ssl.SSLError as error:
         raise ValueError(
-            f"{files.cert} and {files.key} are not a certificate and its key "
-            f"without a password, in PEM ({describe(error)})"
+            f"{files.cert} and {files.key} are not a PEM certificate and its unencrypted key "
+            f"({describe(error)})"
         ) from None
-    if files.ca is None:
-        return
+    return pem
+
+
+def _blocks(pem: str, label: str) -> Iterator[str]:
+    """Yield the PEM blocks whose label ends in ``label``."""
+    for block in pem.split("-----BEGIN ")[1:]:
+        if block.partition("-----")[0].endswith(label):
+            yield f"-----BEGIN {block}\n"
+
+
+def _read_cas(path: Path) -> str:
+    pem = _read(path)
     try:
-        context.load_verify_locations(files.ca)
-    except ssl.SSLError as error:
-        raise ValueError(f"{files.ca} holds no certificates in PEM ({describe(error)})") from None
+        _trust(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem)
+    except ValueError as error:
+        raise ValueError(f"{path} holds {error}") from None
+    return pem
+
+
+def _trust(context: ssl.SSLContext, cas: str) -> None:
+    """Require the other end to present a certificate from one of ``cas`` (PEM)."""
     context.verify_mode = ssl.CERT_REQUIRED
-
-
-def _trust(context: ssl.SSLContext, authorities: str) -> None:
-    """Ask the other end for a certificate of one of the ``authorities`` (PEM)."""
-    try:  # Comments between the certificates may be in any language.
-        context.load_verify_locations(cadata=authorities.encode("ascii", "ignore").decode())
+    try:
+        with _as_file(cas.encode("ascii", "ignore")) as path:
+            context.load_verify_locations(path)
     except ssl.SSLError as error:
-        raise ValueError(f"no certificates of authorities in PEM ({describe(error)})") from None
-    context.verify_mode = ssl.CERT_REQUIRED
+        raise ValueError(f"no certificates in PEM format ({describe(error)})") from None
 
 
-def _show(context: ssl.SSLContext, pem: bytes) -> None:
-    """Show a certificate that is in no file; ``pem`` has its key too."""
-    with _as_file(pem) as path:
-        context.load_cert_chain(path)
+def _present(context: ssl.SSLContext, pem: str) -> None:
+    """Load the certificate chain and key in ``pem``."""
+    with _as_file(pem.encode()) as path:
+        # Without the callback, OpenSSL would prompt for the password of an encrypted key.
+        context.load_cert_chain(path, password=lambda: b"")
 
 
 @contextmanager
 def _as_file(data: bytes) -> Iterator[str]:
-    """A path that OpenSSL can open; on Linux nothing reaches a disk."""
-    # Python as conda-forge builds it has no memory files.
+    """Yield a path from which OpenSSL can read ``data``. On Linux it never touches a disk."""
+    # conda-forge's Python lacks memfd_create.
     if sys.platform == "linux" and hasattr(os, "memfd_create"):
         with os.fdopen(os.memfd_create("raftkv"), "wb") as file:
             file.write(data)
             file.flush()
             yield f"/proc/self/fd/{file.fileno()}"
     else:
-        in_memory = Path("/dev/shm")  # noqa: S108 - the file is for the node's own user only
+        in_memory = Path("/dev/shm")  # noqa: S108 - the file has mode 0600
         with tempfile.NamedTemporaryFile(dir=in_memory if in_memory.is_dir() else None) as file:
             file.write(data)
             file.flush()
@@ -303,32 +382,24 @@ def _as_file(data: bytes) -> Iterator[str]:
 
 
 def describe(error: ssl.SSLError) -> str:
-    """What OpenSSL says, for a person."""
+    """Return a readable reason for an OpenSSL error."""
     if isinstance(error, ssl.SSLCertVerificationError) and error.verify_message:
         return str(error.verify_message)
     reason = getattr(error, "reason", None)  # only OpenSSL's own errors have it
     return str(reason or error.args[-1]).lower().replace("_", " ")
 
 
-def fingerprints(certificates: str) -> tuple[str, ...]:
-    """SHA-256 of each certificate in PEM, in hexadecimal."""
-    return tuple(
-        hashlib.sha256(ssl.PEM_cert_to_DER_cert(found)).hexdigest()
-        for found in _CERTIFICATE.findall(certificates)
-    )
-
-
 def names_host(certificate: Mapping[str, Any], host: str) -> bool:
-    """Whether a verified certificate (`getpeercert`) names ``host`` (RFC 6125).
+    """Return whether a verified certificate (`getpeercert`) matches ``host`` (RFC 6125).
 
-    Only alternative names count, never the common name. ``*`` stands for one whole label.
+    Only subject alternative names count, never the common name. ``*`` matches one whole label.
     """
     names: tuple[tuple[str, str], ...] = certificate.get("subjectAltName", ())
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
-        wanted = _labels(host)
-        return any(kind == "DNS" and _matches(_labels(name), wanted) for kind, name in names)
+        labels = _labels(host)
+        return any(kind == "DNS" and _matches(_labels(name), labels) for kind, name in names)
     return any(kind == "IP Address" and _is_address(name, address) for kind, name in names)
 
 
@@ -336,10 +407,10 @@ def _labels(name: str) -> list[str]:
     return name.lower().removesuffix(".").split(".")
 
 
-def _matches(pattern: list[str], wanted: list[str]) -> bool:
+def _matches(pattern: list[str], labels: list[str]) -> bool:
     if pattern[0] == "*" and len(pattern) > 1:
-        return bool(wanted[0]) and pattern[1:] == wanted[1:]
-    return pattern == wanted
+        return bool(labels[0]) and pattern[1:] == labels[1:]
+    return pattern == labels
 
 
 def _is_address(text: str, address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
