@@ -1,4 +1,4 @@
-"""A connection of the server with a client by the makers of `h2` at its other end, in memory."""
+"""An in-memory connection between our server and a client built on the `h2` package."""
 
 import struct
 
@@ -9,14 +9,14 @@ import h2.events
 from raftkv.server.api.settings import HttpSettings
 from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import Call, Method
-from raftkv.server.grpc.connection import GrpcConnection, GrpcServer
 from raftkv.server.grpc.frames import PREFACE
+from raftkv.server.grpc.server import GrpcServer
 
 SETTINGS = HttpSettings(node_name="n1")
 
 
 class FakeTransport:
-    """Keeps what is written."""
+    """A transport that records writes."""
 
     def __init__(self):
         self.written = bytearray()
@@ -65,7 +65,7 @@ def echo_each(call: Call, message: bytes) -> None:
 
 
 def hold(call: Call, message: bytes) -> None:
-    """Answers when the test does."""
+    """Leave the response to the test."""
     call.state = message
 
 
@@ -77,23 +77,23 @@ METHODS = {
 
 
 class Server:
-    """A connection that takes bytes and gives bytes."""
+    """A server-side connection, driven with raw bytes."""
 
     def __init__(self, methods=METHODS, settings=SETTINGS):
         self.statuses = []
         observe = lambda call, code: self.statuses.append((call.head.path, int(code)))  # noqa: E731
         self.server = GrpcServer(methods, settings, Turns(lambda: None), observe)
         self.transport = FakeTransport()
-        self.connection = GrpcConnection(self.server)
-        self.connection.connection_made(self.transport)
+        self.server.take_over(self.transport, b"")
+        self.connection = self.transport.protocol
 
     def feed(self, data: bytes) -> bytes:
         self.connection.data_received(data)
-        self.connection._take_arrived()
+        self.connection._process_input()
         return self.answer()
 
     def answer(self) -> bytes:
-        """All that is to be sent, as the event loop would after this turn."""
+        """Flush the output, as the end of an event loop turn would, and return it."""
         while self.connection._out:
             self.connection._flush()
         return self.transport.take()
@@ -131,18 +131,18 @@ def headers(path: str, **more: str) -> list[tuple[str, str]]:
 
 
 class Client:
-    """`h2` as a client; it raises ProtocolError when the server breaks a rule."""
+    """An `h2` client, which raises ProtocolError if the server violates HTTP/2."""
 
     def __init__(self, server: Server):
         self.server = server
         self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
         self.h2.initiate_connection()
         self.data: dict[int, bytearray] = {}
-        self.heads: dict[int, dict[str, str]] = {}
+        self.headers_of: dict[int, dict[str, str]] = {}
         self.trailers: dict[int, dict[str, str]] = {}
         self.ended: set[int] = set()
         self.resets: dict[int, int] = {}
-        self.goodbye: int | None = None
+        self.goaway: int | None = None
         self.acked: list[bytes] = []
         first = self.h2.data_to_send()
         assert first.startswith(PREFACE)
@@ -150,14 +150,14 @@ class Client:
         self._take(server.feed(first[len(PREFACE) :]))
         self.exchange()
 
-    def exchange(self, pieces=None) -> None:
-        """Give each side what the other has sent, until both are silent."""
+    def exchange(self, chunk_size=None) -> None:
+        """Exchange bytes until neither side has more to send."""
         while out := self.h2.data_to_send():
-            if pieces is None:
+            if chunk_size is None:
                 self._take(self.server.feed(out))
                 continue
             while out:
-                size = pieces()
+                size = chunk_size()
                 self._take(self.server.feed(out[:size]))
                 out = out[size:]
         self._take(self.server.answer())
@@ -169,10 +169,10 @@ class Client:
         return stream
 
     def send(self, stream: int, data: bytes, *, is_last=True) -> None:
-        """As the window of the call allows; it must grow for what is announced."""
+        """Send ``data`` within the stream's window, which the server must open as needed."""
         while len(data) > 16384:
             size = min(self.h2.local_flow_control_window(stream), 16384)
-            assert size > 0, "the server lets nothing come"
+            assert size > 0, "the window is closed"
             self.h2.send_data(stream, data[:size])
             data = data[size:]
             self.exchange()
@@ -180,9 +180,9 @@ class Client:
         self.exchange()
 
     def status(self, stream: int) -> tuple[int, str]:
-        """The status of a call that is over."""
+        """Return the code and message of a finished call."""
         assert stream in self.ended
-        found = self.trailers.get(stream) or self.heads[stream]
+        found = self.trailers.get(stream) or self.headers_of[stream]
         return int(found["grpc-status"]), found.get("grpc-message", "")
 
     def messages(self, stream: int) -> list[bytes]:
@@ -192,7 +192,7 @@ class Client:
         for event in self.h2.receive_data(data):
             match event:
                 case h2.events.ResponseReceived():
-                    self.heads[event.stream_id] = _text(event.headers)
+                    self.headers_of[event.stream_id] = _text(event.headers)
                 case h2.events.TrailersReceived():
                     self.trailers[event.stream_id] = _text(event.headers)
                 case h2.events.DataReceived():
@@ -205,7 +205,7 @@ class Client:
                 case h2.events.StreamReset():
                     self.resets[event.stream_id] = int(event.error_code)
                 case h2.events.ConnectionTerminated():
-                    self.goodbye = int(event.error_code)
+                    self.goaway = int(event.error_code)
                 case h2.events.PingAckReceived():
                     self.acked.append(event.ping_data)
 

@@ -1,8 +1,8 @@
-"""Frames that no client should send: what `h2` refuses is refused here, and nothing else.
+"""Invalid frames: given the same bytes, our server must reject exactly what `h2` rejects.
 
-Both are given the same bytes. They may differ in whether a fault costs the call or the connection.
-Known differences: `h2` takes a reset of a call that never began, checks the window of a call that
-is over here, and checks the names in a client's trailers, which are thrown away here.
+The two may disagree on whether it is a stream or a connection error. Known differences: `h2`
+accepts RST_STREAM on an idle stream, checks the window of a stream that we have closed, and
+validates the names in a client's trailers, which we discard.
 """
 
 import h2.config
@@ -27,7 +27,7 @@ def block(*pairs: tuple[str, str]) -> bytes:
 
 
 def verdict_of_h2(data: bytes) -> bool:
-    """Whether `h2` as a server takes it all; it has no calls that it resets by itself."""
+    """Return whether an `h2` server accepts ``data`` without an error or a reset."""
     other = h2.connection.H2Connection(
         h2.config.H2Configuration(client_side=False, header_encoding=False)
     )
@@ -56,17 +56,17 @@ def frames(data: bytes) -> list[tuple[int, Frame]]:
 
 
 def errors(data: bytes) -> tuple[int | None, int | None]:
-    """The codes by which the connection and a call are ended; None: they are not."""
+    """Return the error codes of the GOAWAY and the RST_STREAM that ``data`` causes, if any."""
     server = Server()
     server.feed(SETTINGS_FRAME)
-    goodbye = reset = None
+    goaway = reset = None
     for kind, parsed in frames(server.feed(data)):
         if kind == 7:
-            goodbye = parsed.error_code
+            goaway = parsed.error_code
         elif kind == 3:
             reset = parsed.error_code
-    assert server.is_closed == (goodbye is not None)
-    return goodbye, reset
+    assert server.is_closed == (goaway is not None)
+    return goaway, reset
 
 
 PAYLOADS = [
@@ -84,7 +84,7 @@ PAYLOADS = [
     b"\0\2\0\0\0\2",
     message(b"hello"),
 ]
-#: Near what is allowed. Headers are whole: of the first part of others `h2` says nothing yet.
+#: Nearly valid frames. Header blocks are complete, because `h2` validates only complete ones.
 any_frames = st.builds(
     frame,
     st.sampled_from([0, 0, 1, 1, 2, 3, 4, 6, 8, 9, 11]),
@@ -99,9 +99,9 @@ any_frames = st.builds(
 async def test_both_refuse_the_same(sent):
     for count in range(1, len(sent) + 1):
         data = b"".join(sent[:count])
-        goodbye, reset = errors(data)
-        is_refused = goodbye is not None or reset not in (None, ErrorCode.NO_ERROR)
-        assert verdict_of_h2(data) != is_refused, (goodbye, reset)
+        goaway, reset = errors(data)
+        is_refused = goaway is not None or reset not in (None, ErrorCode.NO_ERROR)
+        assert verdict_of_h2(data) != is_refused, (goaway, reset)
         if is_refused:
             return
 
@@ -111,7 +111,7 @@ WHOLE = frame(1, 5, 1, BLOCK)
 
 
 @pytest.mark.parametrize(
-    ("sent", "goodbye", "reset"),
+    ("sent", "goaway", "reset"),
     [
         ([frame(0, 0, 0)], ErrorCode.PROTOCOL_ERROR, None),
         ([frame(0, 0, 1)], ErrorCode.PROTOCOL_ERROR, None),  # before its headers
@@ -123,9 +123,9 @@ WHOLE = frame(1, 5, 1, BLOCK)
         ([frame(1, 4, 1, b"\x3f\xe2\x1f" + BLOCK)], ErrorCode.COMPRESSION_ERROR, None),
         ([frame(5, 4, 1, b"\0\0\0\2" + BLOCK)], ErrorCode.PROTOCOL_ERROR, None),
         ([frame(7, 0, 0, b"1234567")], ErrorCode.FRAME_SIZE_ERROR, None),
-        ([WHOLE, frame(8, 0, 1, bytes(4))], None, ErrorCode.PROTOCOL_ERROR),  # though it is over
-        ([WHOLE, frame(8, 0, 1, b"\x7f\xff\xff\xff")], None, None),  # it has no window any more
-        ([OPEN, frame(3, 0, 3, bytes(4))], ErrorCode.PROTOCOL_ERROR, None),  # it never began
+        ([WHOLE, frame(8, 0, 1, bytes(4))], None, ErrorCode.PROTOCOL_ERROR),  # even when closed
+        ([WHOLE, frame(8, 0, 1, b"\x7f\xff\xff\xff")], None, None),  # a closed stream has no window
+        ([OPEN, frame(3, 0, 3, bytes(4))], ErrorCode.PROTOCOL_ERROR, None),  # an idle stream
         ([OPEN, frame(8, 0, 0, b"\x7f\xff\xff\xff")], ErrorCode.FLOW_CONTROL_ERROR, None),
         ([OPEN, frame(8, 0, 1, b"\x7f\xff\xff\xff")], None, ErrorCode.FLOW_CONTROL_ERROR),
         ([OPEN, frame(8, 0, 1, b"\0\0\0\0")], None, ErrorCode.PROTOCOL_ERROR),
@@ -149,8 +149,8 @@ WHOLE = frame(1, 5, 1, BLOCK)
         ),
     ],
 )
-async def test_codes(sent, goodbye, reset):
-    assert errors(b"".join(sent)) == (goodbye, reset)
+async def test_codes(sent, goaway, reset):
+    assert errors(b"".join(sent)) == (goaway, reset)
 
 
 async def test_no_settings():

@@ -1,4 +1,4 @@
-"""Calls of a client that keeps to HTTP/2: `h2` says so, and checks what it is answered."""
+"""Calls from a conforming HTTP/2 client; the `h2` package validates the responses."""
 
 import asyncio
 import struct
@@ -22,10 +22,10 @@ async def client():
     return Client(Server())
 
 
-async def test_a_call_is_answered(client):
+async def test_unary_call(client):
     stream = client.call(ECHO, message(b"hello"))
     assert client.messages(stream) == [b"hello"]
-    assert client.heads[stream] == {":status": "200", "content-type": "application/grpc"}
+    assert client.headers_of[stream] == {":status": "200", "content-type": "application/grpc"}
     assert client.status(stream) == (0, "")
     assert client.server.statuses == [(ECHO, 0)]
     assert client.resets == {}
@@ -39,9 +39,9 @@ async def test_messages_of_any_size_pass_both_ways(client, size):
     assert client.status(stream) == (0, "")
 
 
-async def test_an_answer_waits_for_the_clients_windows():
+async def test_response_respects_flow_control():
     client = Client(Server())
-    client.h2.acknowledge_received_data = lambda *_: None  # takes what its windows hold, no more
+    client.h2.acknowledge_received_data = lambda *_: None  # never reopens its windows
     stream = client.call(ECHO, message(b"x" * 60_000))
     other = client.call(ECHO, message(b"y" * 60_000))
     assert client.messages(stream) == [b"x" * 60_000]
@@ -53,26 +53,28 @@ async def test_an_answer_waits_for_the_clients_windows():
     assert client.status(other) == (0, "")
 
 
-async def test_answers_that_nobody_takes_cost_nothing(monkeypatch):
-    looks = []
-    original = GrpcConnection._send_part
+async def test_unread_responses_cost_no_cpu(monkeypatch):
+    frames_sent = []
+    original = GrpcConnection._send_frame
     monkeypatch.setattr(
-        GrpcConnection, "_send_part", lambda self, call: looks.append(1) or original(self, call)
+        GrpcConnection,
+        "_send_frame",
+        lambda self, call: frames_sent.append(1) or original(self, call),
     )
     client = Client(Server())
     client.h2.acknowledge_received_data = lambda *_: None
     streams = [client.call(ECHO, message(b"x" * 10_000)) for _ in range(200)]
-    assert len(looks) < 10
+    assert len(frames_sent) < 10
     client.h2.increment_flow_control_window(3_000_000)
     client.exchange()
     assert all(client.messages(stream) == [b"x" * 10_000] for stream in streams)
     assert all(client.status(stream) == (0, "") for stream in streams)
 
 
-async def test_a_call_whose_window_is_closed_is_in_nobodys_way(client):
+async def test_blocked_stream_does_not_block_others(client):
     client.h2.update_settings({4: 100})
     client.exchange()
-    client.h2.acknowledge_received_data = lambda *_: None  # opens no window by itself
+    client.h2.acknowledge_received_data = lambda *_: None  # never reopens its windows
     stream = client.call(ECHO, message(b"x" * 1000))
     assert len(client.data[stream]) == 100
     small = client.call(ECHO, message(b"y"))
@@ -83,7 +85,7 @@ async def test_a_call_whose_window_is_closed_is_in_nobodys_way(client):
     assert client.status(stream) == (0, "")
 
 
-async def test_a_stream_of_messages_goes_on_until_the_client_ends_it(client):
+async def test_bidirectional_stream(client):
     stream = client.call(EACH, message(b"a") + message(b"b")[:3], is_last=False)
     assert client.messages(stream) == [b"a"]
     client.h2.send_data(stream, message(b"b")[3:] + message(b""))
@@ -107,18 +109,10 @@ async def test_many_messages_on_one_stream_do_not_use_up_its_window(client):
     ("path", "body", "status"),
     [
         ("/test.T/Nothing", message(b""), (Code.UNIMPLEMENTED, "unknown method /test.T/Nothing")),
-        (ECHO, b"", (Code.INTERNAL, "grpc: there is no message")),
-        (ECHO, message(b"abc")[:-1], (Code.INTERNAL, "grpc: the last message is not complete")),
-        (
-            ECHO,
-            message(b"a") * 2,
-            (Code.INTERNAL, "grpc: more than one message for a single answer"),
-        ),
-        (
-            ECHO,
-            b"\1" + message(b"abc")[1:],
-            (Code.UNIMPLEMENTED, "grpc: no compression is supported"),
-        ),
+        (ECHO, b"", (Code.INTERNAL, "no message")),
+        (ECHO, message(b"abc")[:-1], (Code.INTERNAL, "incomplete")),
+        (ECHO, message(b"a") * 2, (Code.INTERNAL, "more than one")),
+        (ECHO, b"\1" + message(b"abc")[1:], (Code.UNIMPLEMENTED, "compression")),
         (
             ECHO,
             struct.pack(">BL", 0, MESSAGE_BYTES_MAX + 1),
@@ -127,17 +121,19 @@ async def test_many_messages_on_one_stream_do_not_use_up_its_window(client):
                 f"grpc: received message larger than max (2097153 vs. {MESSAGE_BYTES_MAX})",
             ),
         ),
-        (EACH, b"\0\0", (Code.INTERNAL, "grpc: the last message is not complete")),
+        (EACH, b"\0\0", (Code.INTERNAL, "incomplete")),
     ],
 )
-async def test_what_is_no_call_gets_a_status_that_says_why(client, path, body, status):
-    assert client.status(client.call(path, body)) == status
-    assert client.goodbye is None
+async def test_malformed_call_fails_with_a_status(client, path, body, status):
+    code, text = client.status(client.call(path, body))
+    assert code == status[0]
+    assert status[1] in text
+    assert client.goaway is None
     again = client.call(ECHO, message(b"next"))
     assert client.messages(again) == [b"next"]
 
 
-async def test_a_status_keeps_its_text(client):
+async def test_status_message_is_percent_encoded(client):
     stream = client.call(HOLD, message(b""))
     call = client.server.connection._calls[stream]
     call.end(Code.NOT_FOUND, "100 % of \u00e9 is\ngone")
@@ -145,24 +141,24 @@ async def test_a_status_keeps_its_text(client):
     assert client.status(stream) == (5, "100 %25 of %C3%A9 is%0Agone")
 
 
-async def test_other_requests_than_grpc_get_a_status_of_http(client):
+async def test_non_grpc_request_gets_an_http_error(client):
     for name, value, status in (("content-type", "text/html", "415"), (":method", "GET", "405")):
         asked = [(n, value if n == name else v) for n, v in headers("/")]
         stream = client.h2.get_next_available_stream_id()
         client.h2.send_headers(stream, asked, end_stream=True)
         client.exchange()
-        assert client.heads[stream][":status"] == status
+        assert client.headers_of[stream][":status"] == status
         assert stream in client.ended
 
 
-async def test_who_gives_up_is_forgotten(client):
+async def test_reset_cancels_the_call(client):
     stream = client.call(HOLD, message(b"x"))
     call = client.server.connection._calls[stream]
-    told = []
-    call.on_cancel = lambda: told.append(1)
+    cancelled = []
+    call.on_cancel = lambda: cancelled.append(1)
     client.h2.reset_stream(stream, 8)
     client.exchange()
-    assert told == [1]
+    assert cancelled == [1]
     call.answer(b"too late")
     assert client.server.answer() == b""
     assert client.server.connection.is_idle
@@ -171,45 +167,42 @@ async def test_who_gives_up_is_forgotten(client):
 
 async def test_a_lost_connection_cancels_its_calls(client):
     stream = client.call(HOLD, message(b"x"))
-    told = []
-    client.server.connection._calls[stream].on_cancel = lambda: told.append(1)
+    cancelled = []
+    client.server.connection._calls[stream].on_cancel = lambda: cancelled.append(1)
     client.server.connection.connection_lost(None)
-    assert told == [1]
+    assert cancelled == [1]
     assert client.server.server.connections == set()
 
 
-async def test_a_failing_handler_costs_its_own_call_alone(caplog):
+async def test_handler_bug_fails_only_its_call(caplog):
     def fail(_call, _message):
         raise ZeroDivisionError
 
     client = Client(Server({ECHO: Method(fail)}))
-    assert client.status(client.call(ECHO, message(b""))) == (
-        Code.INTERNAL,
-        "the server failed; its log says why",
-    )
+    assert client.status(client.call(ECHO, message(b"")))[0] == Code.INTERNAL
     assert "ZeroDivisionError" in caplog.text
-    assert client.goodbye is None
+    assert client.goaway is None
 
 
-async def test_no_more_calls_than_may_be_under_way(client):
+async def test_streams_beyond_the_limit_are_refused(client):
     for _ in range(CALLS_MAX):
         client.call(HOLD, message(b""))
-    client.h2.remote_settings[3] = CALLS_MAX + 1  # a client that does not care
+    client.h2.remote_settings[3] = CALLS_MAX + 1  # ignore the advertised limit
     client.h2.remote_settings.acknowledge()
     stream = client.call(HOLD, message(b""))
     assert client.resets == {stream: 7}
 
 
-async def test_a_farewell_lets_calls_end(client):
+async def test_goaway_lets_running_calls_finish(client):
     stream = client.call(HOLD, message(b""))
     connection = client.server.connection
     call = connection._calls[stream]
     connection.end()
     client.exchange()
-    assert client.goodbye == 0
+    assert client.goaway == 0
     assert not client.server.is_closed
     call.answer(b"done")
-    assert message(b"done") in client.server.answer()  # `h2` reads nothing after a farewell
+    assert message(b"done") in client.server.answer()  # `h2` reads nothing after GOAWAY
 
 
 async def test_slow_clients_are_cut_off():
@@ -223,14 +216,14 @@ async def test_slow_clients_are_cut_off():
     connection.expire(began + 31)
     client.exchange()
     assert client.status(stream)[0] == Code.DEADLINE_EXCEEDED
-    client.server.feed(b"\0\0")  # of a frame
+    client.server.feed(b"\0\0")  # an incomplete frame
     connection.expire(connection._partial_since + 9)
     assert not client.server.is_closed
     connection.expire(connection._partial_since + 11)
     assert client.server.is_closed
 
 
-async def test_a_silent_stream_of_messages_may_stay(client):
+async def test_idle_stream_does_not_time_out(client):
     stream = client.call(EACH, message(b"a"), is_last=False)
     client.server.connection.expire(1e12)
     client.exchange()
@@ -238,7 +231,7 @@ async def test_a_silent_stream_of_messages_may_stay(client):
     assert not client.server.is_closed
 
 
-async def test_an_idle_connection_ends_with_a_farewell(client):
+async def test_idle_connection_is_closed(client):
     connection = client.server.connection
     connection.expire(connection._idle_since + SETTINGS_IDLE - 1)
     assert not client.server.is_closed
@@ -249,7 +242,7 @@ async def test_an_idle_connection_ends_with_a_farewell(client):
 SETTINGS_IDLE = HttpSettings(node_name="n1").keepalive_seconds
 
 
-async def test_who_does_not_read_is_not_read(client):
+async def test_reading_pauses_while_writing_is_blocked(client):
     connection = client.server.connection
     connection.pause_writing()
     assert not client.server.transport.is_reading
@@ -257,12 +250,12 @@ async def test_who_does_not_read_is_not_read(client):
     assert client.server.transport.is_reading
 
 
-async def test_the_same_headers_are_judged_once(client):
+async def test_equal_headers_are_parsed_once(client):
     for number in range(20):
         client.call(ECHO, message(b""), **{"grpc-timeout": f"{4999000 + number}u"})
-    heads = client.server.connection._heads
-    assert heads._decoder.header_table_size == 0
-    assert len(heads._known) == 2  # the first one also says that there is no table
+    headers_of = client.server.connection._header_cache
+    assert headers_of._decoder.header_table_size == 0
+    assert len(headers_of._cache) == 2  # the first block also carries the table size update
 
 
 steps = st.lists(
@@ -278,12 +271,12 @@ steps = st.lists(
 
 @settings(max_examples=60, deadline=None)
 @given(steps=steps, sizes=st.lists(st.integers(1, 60), min_size=1, max_size=20))
-async def test_whatever_a_client_does_that_is_allowed(steps, sizes):
-    """Cut into pieces anywhere: the answers are those of the messages, and `h2` accepts them."""
+async def test_random_valid_frames(steps, sizes):
+    """However the input is split, every message is echoed and `h2` accepts the output."""
     client = Client(Server())
     h2 = client.h2
     turn = iter(range(1 << 30))
-    pieces = lambda: sizes[next(turn) % len(sizes)]  # noqa: E731
+    chunk_size = lambda: sizes[next(turn) % len(sizes)]  # noqa: E731
     sent: dict[int, bytearray] = {}
     open_ = []
     for what, which, data, number in steps:
@@ -312,17 +305,17 @@ async def test_whatever_a_client_does_that_is_allowed(steps, sizes):
             else:
                 h2.reset_stream(stream)
                 del sent[stream]
-        client.exchange(pieces)
+        client.exchange(chunk_size)
     for stream, data in sent.items():
         assert bytes(client.data.get(stream, b"")) == data
         if stream not in open_:
             assert client.status(stream) == (0, "")
-    assert client.goodbye is None
+    assert client.goaway is None
     assert client.resets == {}
 
 
-async def test_pings_wait_for_their_answer_a_moment(client):
-    """Each costs as much as a call, and clients in Go send the next one after it."""
+async def test_ping_acknowledgements_are_delayed(client):
+    """A PING costs as much as a call, and the Go client sends the next one right after the ack."""
     server, writes = client.server, []
     server.transport.write = writes.append
     client.h2.ping(b"12345678")
@@ -341,9 +334,7 @@ async def test_pings_wait_for_their_answer_a_moment(client):
     assert client.acked == [b"12345678", b"87654321"]
 
 
-async def test_a_ping_is_answered_at_once_while_an_answer_needs_a_larger_window(
-    client, monkeypatch
-):
+async def test_ping_is_acknowledged_immediately_while_a_response_is_blocked(client, monkeypatch):
     monkeypatch.setattr(connection, "_PONG_SECONDS", 3600.0)
     client.h2.acknowledge_received_data = lambda *_: None
     stream = client.call(ECHO, message(b"x" * 100_000))

@@ -19,7 +19,7 @@ from raftkv.server.etcd.maintenance import API_VERSION
 from raftkv.server.etcd.methods import RPCS
 from raftkv.server.etcd.rpc_pb2 import HealthCheckResponse
 from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Call, Code, Method
-from raftkv.server.grpc.head import Head
+from raftkv.server.grpc.headers import Head
 from raftkv.server.http.calls import JSON, Request, Response
 from raftkv.server.http.routes import check_head
 

@@ -25,7 +25,8 @@ from raftkv.server.etcd.service import EtcdService
 from raftkv.server.etcd.users import Accounts
 from raftkv.server.etcd.watch import Watches
 from raftkv.server.grpc.call import Call, Code, Method
-from raftkv.server.grpc.connection import GrpcCall, GrpcServer
+from raftkv.server.grpc.server import GrpcServer
+from raftkv.server.grpc.stream import GrpcCall
 from raftkv.server.http.calls import ADMIN, CLIENT, Listener
 from raftkv.server.metrics import Metrics
 

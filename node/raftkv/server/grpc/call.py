@@ -1,8 +1,8 @@
-"""One call of a client, as the handler of its method sees it: messages, and a status.
+"""A gRPC call as its handler sees it: messages and a final status.
 
-The handler gets each message as soon as it is complete, and answers later, by a callback of the
-node. No call has a task of its own, unless the handler makes one. A call comes by HTTP/2
-(`connection`) or as JSON (`raftkv.server.etcd.gateway`).
+The handler receives each message as soon as it is complete, and responds later, usually from a
+callback of the node. A call has no task unless its handler starts one. Calls arrive over HTTP/2
+(`stream`) or as JSON (`raftkv.server.etcd.gateway`).
 """
 
 import asyncio
@@ -12,16 +12,16 @@ from collections.abc import Callable, Coroutine
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from raftkv.server.grpc.head import Head
+from raftkv.server.grpc.headers import Head
 
 _LOG: Final = logging.getLogger(__name__)
 
-#: What a request may have at most; etcd's limit, and the room that it leaves for gRPC's part.
+#: The largest request: etcd's limit plus its allowance for gRPC overhead.
 MESSAGE_BYTES_MAX: Final = (1536 + 512) << 10
 
 
 class Code(IntEnum):
-    """The status of a call."""
+    """gRPC status codes."""
 
     OK = 0
     CANCELLED = 1
@@ -41,17 +41,17 @@ class Code(IntEnum):
 
 
 def _is_bug(_error: BaseException) -> None:
-    """For methods that have no errors of their own."""
+    """Map no exception to a status, so that each counts as a bug."""
 
 
 class Method(NamedTuple):
-    """How a method is served."""
+    """A method's handler and its properties."""
 
-    #: Takes each message of a call. It answers now or later. What it raises ends the call.
+    #: Called with each request message; responds now or later. An exception ends the call.
     take: Callable[["Call", bytes], None]
-    #: Clients may send any number of messages, and none.
+    #: The call is long-lived, and the client may send any number of messages.
     is_stream: bool = False
-    #: The code and the text for what `take`, or a task of the call, raised; None: it is a bug.
+    #: Maps an exception of the handler or its tasks to a code and text, or to None for a bug.
     status_of: Callable[[BaseException], tuple[int, str] | None] = _is_bug
 
 
@@ -62,38 +62,38 @@ class Call(ABC):
 
     def __init__(self, head: Head[Method]) -> None:
         self.head = head
-        #: For the handler: of a stream of messages.
+        #: The handler's state between the messages of a stream.
         self.state: Any = None
-        #: For the handler: called if the client gives up, or is gone, before the call is over.
+        #: Called if the client cancels or disconnects before the call has ended.
         self.on_cancel: Callable[[], None] | None = None
-        self.is_over = False  # its status is written, or nobody waits for it
-        self.unsent_bytes = 0  # of the answer, which the client has not taken yet
+        self.is_over = False  # the status was sent, or the call was cancelled
+        self.unsent_bytes = 0  # response bytes that are waiting for the client
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     @abstractmethod
     def certified(self) -> str | None:
-        """The common name in the client's certificate, if it has shown one."""
+        """The common name in the client's certificate, if it presented one."""
 
     @abstractmethod
     def send(self, message: bytes) -> None:
-        """One message of the answer."""
+        """Send one response message."""
 
     @abstractmethod
     def end(self, code: int = Code.OK, text: str = "") -> None:
-        """The status, after which nothing can be sent."""
+        """Send the status. Later messages are dropped."""
 
     @abstractmethod
     def reset(self) -> None:
-        """End it amid an answer that the client does not take."""
+        """Abort the call and discard the responses that the client has not read."""
 
     def answer(self, message: bytes) -> None:
-        """The one answer, and that all is well."""
+        """Send the only response and the status OK."""
         self.send(message)
         self.end()
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Let a task do it, which is cancelled with the call; what it raises ends the call."""
+        """Run ``work`` in a task that is cancelled with the call. An exception ends the call."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._done)
@@ -104,16 +104,16 @@ class Call(ABC):
             self.failed(error)
 
     def failed(self, error: BaseException) -> None:
-        """End it for what its handler raised: a bug of ours ends the call too, not the node."""
+        """End the call with the status for ``error``. A bug ends only the call, not the node."""
         method = self.head.method
         status = None if method is None else method.status_of(error)
         if status is None:
-            _LOG.error("a call failed in a way that is a bug of this server", exc_info=error)
-            status = Code.INTERNAL, "the server failed; its log says why"
+            _LOG.error("internal error in a gRPC call", exc_info=error)
+            status = Code.INTERNAL, "internal error; see the server's log"
         self.end(*status)
 
     def cancelled(self) -> None:
-        """Nobody waits for an answer any more."""
+        """Clean up after the client has cancelled the call or disconnected."""
         was_over, self.is_over = self.is_over, True
         self.unsent_bytes = 0
         for task in self._tasks:

@@ -1,4 +1,4 @@
-"""The frames of HTTP/2: their types, and the bytes of those that are sent. Pure."""
+"""HTTP/2 frame types, flags and encoding. Pure."""
 
 import struct
 from enum import IntEnum
@@ -6,16 +6,14 @@ from typing import Final
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
-#: What a frame may have: the least that HTTP/2 allows, and what clients send.
+#: The largest payload that we accept: HTTP/2's default.
 FRAME_BYTES_MAX: Final = 16384
-#: The window of each call, and of a connection, until it is changed.
-FIRST_WINDOW: Final = 65535
+#: The default flow-control window of a stream and of a connection.
+INITIAL_WINDOW: Final = 65535
 WINDOW_MAX: Final = (1 << 31) - 1
 
 
-class Kind(IntEnum):
-    """Types of frames."""
-
+class FrameType(IntEnum):
     DATA = 0
     HEADERS = 1
     PRIORITY = 2
@@ -33,12 +31,12 @@ ACK: Final = 1
 END_HEADERS: Final = 4
 PADDED: Final = 8
 PRIORITY: Final = 32
-#: Of headers that are a whole answer, or its end.
+#: The flags of trailers.
 END: Final = END_HEADERS | END_STREAM
 
 
 class ErrorCode(IntEnum):
-    """Why a stream or a connection ends early."""
+    """The error codes of RST_STREAM and GOAWAY."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -53,7 +51,7 @@ class ErrorCode(IntEnum):
 
 
 class Setting(IntEnum):
-    """What one end may ask of the other."""
+    """The parameters of a SETTINGS frame."""
 
     HEADER_TABLE_SIZE = 1
     ENABLE_PUSH = 2
@@ -63,8 +61,8 @@ class Setting(IntEnum):
     MAX_HEADER_LIST_SIZE = 6
 
 
-class BrokenError(Exception):
-    """The client broke a rule; ``stream`` 0: the connection ends."""
+class Http2Error(Exception):
+    """The client violated HTTP/2. ``stream`` is 0 for a connection error."""
 
     def __init__(self, code: ErrorCode, text: str, stream: int = 0) -> None:
         super().__init__(text)
@@ -76,7 +74,7 @@ FRAME: Final = struct.Struct(">BHBBL")  # length in 24 bits, type, flags, stream
 NUMBER: Final = struct.Struct(">L")
 
 
-def frame(kind: Kind, flags: int, stream: int, payload: bytes | memoryview = b"") -> bytes:
-    """The bytes of one frame."""
+def frame(kind: FrameType, flags: int, stream: int, payload: bytes | memoryview = b"") -> bytes:
+    """Encode one frame."""
     size = len(payload)
     return FRAME.pack(size >> 16, size & 0xFFFF, kind, flags, stream) + payload

@@ -59,7 +59,8 @@ from raftkv.server.http.routes import Api, is_local_host
 from raftkv.server.metrics import Metrics
 
 if TYPE_CHECKING:
-    from raftkv.server.grpc.connection import GrpcConnection, GrpcServer
+    from raftkv.server.grpc.connection import GrpcConnection
+    from raftkv.server.grpc.server import GrpcServer
 
 if sys.version_info >= (3, 12):
     from typing import override

@@ -1,8 +1,8 @@
-"""The header blocks of HTTP/2: what a call asks for, and the bytes of answers. Pure.
+"""Parsing and encoding of HTTP/2 header blocks. Pure.
 
-The server asks its clients to keep no table of headers (SETTINGS_HEADER_TABLE_SIZE 0). Then the
-same headers are the same bytes each time, but for the timeout, and `Heads` judges them once. Blocks
-of clients that keep a table all the same, as some do, go through HPACK each time.
+The server disables HPACK's dynamic table (SETTINGS_HEADER_TABLE_SIZE 0). Equal headers are then
+equal bytes, apart from the timeout, so `HeaderCache` parses them only once. Some clients keep a
+table anyway; their blocks are decoded every time.
 """
 
 from collections.abc import Mapping
@@ -10,68 +10,68 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 import hpack
 
-#: Decoded, with 32 bytes for each header (RFC 9113, section 6.5.2).
+#: The decoded size, including 32 bytes per header (RFC 9113, section 6.5.2).
 HEADERS_BYTES_MAX: Final = 16 << 10
 _BLOCKS_MAX: Final = 64
 _BLOCK_BYTES_MAX: Final = 2048
 
 _PSEUDO: Final = frozenset({":method", ":scheme", ":path", ":authority"})
 _REQUIRED: Final = (":method", ":scheme", ":path")
-# They belong to HTTP/1.1 (RFC 9113, section 8.2.2).
-_OF_CONNECTIONS: Final = frozenset(
+# Connection-specific headers, which HTTP/2 forbids (RFC 9113, section 8.2.2).
+_CONNECTION_HEADERS: Final = frozenset(
     {"connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade"}
 )
-# The header that differs from call to call. The client resets the call when the time is over.
+# Differs between calls. The server can ignore it: the client resets the stream at its deadline.
 _TIMEOUT: Final = b"grpc-timeout"
 
 Method = TypeVar("Method")
 
 
 class CompressionError(Exception):
-    """A header block that cannot be decoded: the connection has no common state any more."""
+    """An undecodable header block. It is a connection error, since the HPACK state is lost."""
 
 
 class MalformedError(Exception):
-    """Headers that no request may have: an error of one stream."""
+    """Headers that HTTP/2 forbids in a request. It is a stream error."""
 
 
 class Head(NamedTuple, Generic[Method]):
-    """What the headers of a call say."""
+    """The parsed headers of a call."""
 
     path: str
-    method: Method | None  # None: there is no such method
-    status: int  # of HTTP: 200, or why this is no gRPC
+    method: Method | None  # None if the path is unknown
+    status: int  # 200, or the HTTP error for a request that is not gRPC
     authority: str | None
-    authorization: tuple[str, ...]  # lines; a bare token counts as one
-    needs_leader: bool  # the client wants to hear if there is none
-    body_bytes: int | None  # if it says so
+    authorization: tuple[str, ...]  # header values, including etcd's "token" metadata
+    needs_leader: bool  # the call must fail if the cluster has no leader
+    body_bytes: int | None  # content-length
 
 
-class Heads(Generic[Method]):
-    """Judges the header blocks of one connection, in their order."""
+class HeaderCache(Generic[Method]):
+    """Parses and caches the header blocks of one connection, which must be passed in order."""
 
     def __init__(self, methods: Mapping[str, Method]) -> None:
         self._methods = methods
         self._decoder = hpack.Decoder(HEADERS_BYTES_MAX)
-        self._known: dict[bytes, Head[Method]] = {}
-        # Without a table, the same bytes mean the same next time.
+        self._cache: dict[bytes, Head[Method]] = {}
+        # Blocks can be cached only while there is no dynamic table.
         self._has_table = True
 
-    def judge(self, block: bytes) -> Head[Method]:
-        """The meaning of a request's headers. Raises CompressionError or MalformedError."""
+    def parse(self, block: bytes) -> Head[Method]:
+        """Parse a request's headers. Raise CompressionError or MalformedError."""
         key = _without_timeout(block)
-        head = self._known.get(key)
+        head = self._cache.get(key)
         if head is not None:
             return head
         head = self._read(self.decode(block))
         if not self._has_table and len(key) <= _BLOCK_BYTES_MAX:
-            if len(self._known) >= _BLOCKS_MAX:
-                self._known.clear()
-            self._known[key] = head
+            if len(self._cache) >= _BLOCKS_MAX:
+                self._cache.clear()
+            self._cache[key] = head
         return head
 
     def decode(self, block: bytes) -> list[tuple[str, str]]:
-        """All headers of a block; none may be left out. Raises CompressionError."""
+        """Decode a block. Every block must be decoded, to keep the HPACK state in step."""
         try:
             decoded = self._decoder.decode(block, raw=True)
         except hpack.OversizedHeaderListError as error:
@@ -80,35 +80,35 @@ class Heads(Generic[Method]):
             raise CompressionError("the headers cannot be decoded") from error
         has_table = self._decoder.header_table_size > 0
         if has_table and not self._has_table:
-            self._known.clear()
+            self._cache.clear()
         self._has_table = has_table
-        # Any byte may stand in a value; what matters here is ASCII.
+        # Values may contain any byte, but the ones that we use are ASCII.
         return [(bytes(n).decode("latin-1"), bytes(v).decode("latin-1")) for n, v in decoded]
 
     def _read(self, headers: list[tuple[str, str]]) -> Head[Method]:
         named: dict[str, str] = {}
         authorization: list[str] = []
-        is_behind = False  # the pseudo-headers
+        is_past_pseudo = False
         for name, value in headers:
             if name.startswith(":"):
-                if name not in _PSEUDO or name in named or is_behind:
-                    raise MalformedError("a pseudo-header that may not stand there")
+                if name not in _PSEUDO or name in named or is_past_pseudo:
+                    raise MalformedError("unknown, duplicate or misplaced pseudo-header")
             else:
-                is_behind = True
-                if name != name.lower() or not name or name in _OF_CONNECTIONS:
-                    raise MalformedError("a header that HTTP/2 does not allow")
+                is_past_pseudo = True
+                if name != name.lower() or not name or name in _CONNECTION_HEADERS:
+                    raise MalformedError("header name is not allowed in HTTP/2")
             if name == "authorization":
                 authorization.append(value)
             elif name == "token":
                 authorization.append(f"Bearer {value}")
             named[name] = value
         if any(not named.get(name) for name in _REQUIRED):
-            raise MalformedError("a request without method, scheme or path")
+            raise MalformedError("missing :method, :scheme or :path")
         if named.get("te", "trailers") != "trailers":
-            raise MalformedError("TE may only say trailers")
+            raise MalformedError("te must be trailers")
         length = named.get("content-length")
         if length is not None and not (length.isascii() and length.isdigit() and len(length) < 19):
-            raise MalformedError("the content length is no number")
+            raise MalformedError("content-length is not a number")
         return Head(
             path=named[":path"],
             method=self._methods.get(named[":path"]),
@@ -132,24 +132,24 @@ def _status(headers: Mapping[str, str]) -> int:
 
 
 def _string(text: bytes) -> bytes:
-    """A string literal of HPACK, not compressed."""
+    """Encode an HPACK string literal without Huffman coding."""
     size = len(text)
     if size < 127:
         return bytes((size,)) + text
-    encoded, rest = bytearray((127,)), size - 127
-    while rest >= 128:
-        encoded.append(rest & 127 | 128)
-        rest >>= 7
-    encoded.append(rest)
+    encoded, remainder = bytearray((127,)), size - 127
+    while remainder >= 128:
+        encoded.append(remainder & 127 | 128)
+        remainder >>= 7
+    encoded.append(remainder)
     return bytes(encoded) + text
 
 
 def literal(name: bytes, value: bytes) -> bytes:
-    """One header, for no table."""
+    """Encode one header as a literal that is not indexed."""
     return b"\0" + _string(name) + _string(value)
 
 
-# The name as it stands in a block: compressed by Huffman's code, or not.
+# The encoded header name, with and without Huffman coding.
 _TIMEOUT_NAMES: Final = (
     hpack.Encoder().encode([(_TIMEOUT, b"")], huffman=True)[1:-1],
     _string(_TIMEOUT),
@@ -157,7 +157,7 @@ _TIMEOUT_NAMES: Final = (
 
 
 def _without_timeout(block: bytes) -> bytes:
-    """``block`` less the value of the timeout, if that is easy to find."""
+    """Return ``block`` without the value of grpc-timeout, if a simple search finds it."""
     for name in _TIMEOUT_NAMES:
         at = block.find(name)
         if at >= 0:
