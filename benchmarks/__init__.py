@@ -1,12 +1,9 @@
-"""Side by side with etcd on one machine: same disk, same fsync, same consistency (`make bench`).
+"""Benchmarks against etcd on one machine, with the same disk, fsync and consistency.
 
-- `machine`: what it ran on, and how long its disk takes to make a write durable;
-- `systems`: three nodes of RaftKV or etcd, behind one interface: the only place that knows APIs;
-- `workloads`: what is asked of them, as data;
-- `wrk`: the closed-loop load generator, and what one run of it measured;
-- `runs`: the rounds, and the invariants that make a number count;
-- `report`: the table for the terminal and `docs/benchmarks.md`.
+- `systems` starts three nodes of RaftKV or etcd behind one interface;
+- `workloads` defines the requests, which `wrk` and `open_loop` send;
+- `samples` collects the measurements, and `report` writes `docs/benchmarks.md`.
 
-To add a system, give it the methods of `systems.System`; to add a workload, add a row to
-`workloads.WORKLOADS`.
+Run them with `make bench`. To add a system, implement `systems.System`; to add a workload, add a
+row to `workloads.WORKLOADS`.
 """

@@ -1,7 +1,7 @@
-"""`python -m benchmarks`: measure part by part, write `docs/benchmarks.md` and its plots.
+"""`python -m benchmarks`: run each benchmark, then write `docs/benchmarks.md` and its plots.
 
-A part that fails is told in the page and loses nothing else; every part has a limit of time. What
-was measured is kept in `.bench/last.json` after each part.
+Each part has a timeout, and a failed part is reported on the page without affecting the others.
+Results are saved to `.bench/last.json` after each part.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ _TOOL_HINT: Final = (
 
 
 class _Settings(msgspec.Struct, frozen=True):
-    """How long and how often."""
+    """Durations and repetitions."""
 
     is_quick: bool
     rounds: int
@@ -106,20 +106,20 @@ _Part = Callable[[Path, Recorder], Awaitable[None]]
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--quick", is_flag=True, help="The bars alone, with fewer rounds and keys.")
+@click.option("--quick", is_flag=True, help="Measure only the targets, with less data.")
 @click.option("--only", multiple=True, type=click.Choice(_PARTS), help="This part; repeatable.")
-@click.option("--rounds", type=click.IntRange(1), help="Instead of 5, or 3 with --quick.")
-@click.option("--keys", type=click.IntRange(1000), help="Of the large store.")
-@click.option("--megabytes", type=click.IntRange(1, 2000), help="Of the store to back up.")
+@click.option("--rounds", type=click.IntRange(1), help="Rounds.  [default: 5, or 3 with --quick]")
+@click.option("--keys", type=click.IntRange(1000), help="Keys in the large store.")
+@click.option("--megabytes", type=click.IntRange(1, 2000), help="Size of the store to back up.")
 @click.option(
     "--directory",
     type=click.Path(file_okay=False, path_type=Path),
     default=_ROOT / ".bench",
-    help="Where all nodes keep their data: a real disk.  [default: .bench]",
+    help="Data directory for all nodes, on a real disk.  [default: .bench]",
 )
 @click.option("--write/--no-write", default=True, help="Write docs/benchmarks.md and its plots.")
-@click.option("--again", is_flag=True, help="Measure nothing: write the page of the last run.")
-def main(  # noqa: PLR0917 click passes them by name
+@click.option("--again", is_flag=True, help="Rewrite the page from the last results.")
+def main(  # noqa: PLR0917 - click passes them by name
     quick: bool,
     only: Sequence[str],
     rounds: int | None,
@@ -129,14 +129,14 @@ def main(  # noqa: PLR0917 click passes them by name
     write: bool,
     again: bool,
 ) -> None:
-    """Measure RaftKV beside etcd on this machine."""
+    """Benchmark RaftKV against etcd on this machine."""
     last = directory / "last.json"
     if again:
         _write(msgspec.json.decode(last.read_bytes(), type=Outcome))
         return
     if wrk.binary() is None:
         raise click.ClickException("wrk is not on the path; Debian and Ubuntu: apt install wrk")
-    # An interruption ends the nodes, however it comes.
+    # Stop the nodes on any kind of interruption.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     settings = _QUICK if quick else _FULL
     settings = msgspec.structs.replace(
@@ -155,16 +155,16 @@ def main(  # noqa: PLR0917 click passes them by name
     if write:
         _write(outcome)
     if outcome.measured.faults:
-        sys.exit(f"{len(outcome.measured.faults)} faults: what they touch has no number")
+        sys.exit(f"{len(outcome.measured.faults)} faults: the affected results were discarded")
 
 
 def _conditions(directory: Path, settings: _Settings) -> Conditions:
     machine = inspect_machine(directory)
     if machine.file_system == "tmpfs":
-        raise click.ClickException("that directory is in memory: fsync would cost nothing there")
+        raise click.ClickException("that directory is in memory, where fsync is free")
     click.echo(machine.describe())
     if not machine.is_quiet:
-        click.echo("The machine is busy with other things: this is a rehearsal.")
+        click.echo("The machine is busy, so the results will be unreliable.")
     names = [RaftKV.describe()]
     if Etcd.binary() is None:
         click.echo(_ETCD_HINT)
@@ -194,13 +194,13 @@ async def _run(
         with recorder.guard("both", "the whole part"):
             async with asyncio.timeout(seconds_max):
                 await part(scratch, recorder)
-        last.write_bytes(msgspec.json.encode(outcome))  # noqa: ASYNC240 nothing runs beside it
+        last.write_bytes(msgspec.json.encode(outcome))  # noqa: ASYNC240 - no other task is running
 
 
 def _parts(
     systems: Sequence[SystemType], settings: _Settings, measured: Measured
 ) -> dict[str, tuple[str, float, _Part]]:
-    """Title, limit of time in seconds, and what to do."""
+    """Return the title, timeout in seconds and function of each part."""
     cases = closed_loop.QUICK if settings.is_quick else closed_loop.FULL
     plan = closed_loop.Plan(settings.rounds, settings.closed_seconds, cases)
 
@@ -214,7 +214,7 @@ def _parts(
             scratch,
             settings.rounds,
             settings.open_seconds,
-            wanted=latency.cases(peak, is_quick=settings.is_quick),
+            scheduled=latency.cases(peak, is_quick=settings.is_quick),
             recorder=recorder,
         )
 
@@ -227,7 +227,7 @@ def _parts(
         await failover.run_all(systems, scratch, settings.kills, settings.terminations, recorder)
 
     async def watched(scratch: Path, recorder: Recorder) -> None:
-        # In rounds, since one stall of a tenth of a second is the p99 of a single run.
+        # Use several rounds, because one 100 ms stall would determine the p99 of a single run.
         for _ in range(settings.rounds):
             await fan_out.run_all(systems, scratch, (100,), 10.0, recorder)
         await fan_out.run_all(systems, scratch, (1000,), 10.0, recorder)
@@ -235,7 +235,7 @@ def _parts(
     async def overloaded(scratch: Path, recorder: Recorder) -> None:
         await overload.run_all(systems, scratch, _peaks(measured), recorder)
 
-    async def by_itself(scratch: Path, recorder: Recorder) -> None:
+    async def raftkv_only(scratch: Path, recorder: Recorder) -> None:
         await alone.client_writes(scratch, settings.rounds, recorder)
         await alone.simulation(recorder)
 
@@ -254,7 +254,7 @@ def _parts(
         "store": (store.PART, 1200.0, stored),
         "watch": (fan_out.PART, 600.0, watched),
         "overload": (overload.PART, 240.0, overloaded),
-        "alone": (alone.PART, 400.0, by_itself),
+        "alone": (alone.PART, 400.0, raftkv_only),
         "backup": (backups.PART, 1200.0, backed_up),
         "kubernetes": (api_server.PART, 600.0, under_kubernetes),
     }
@@ -274,7 +274,7 @@ async def _store(
 
 
 def _peaks(measured: Measured) -> dict[str, float]:
-    """The most puts a second of each interface in the closed loop: the median with 64 clients."""
+    """Return each interface's peak puts per second: the closed-loop median with 64 clients."""
     metric = closed_loop.PUT_64.metric("throughput")
     values: dict[str, list[float]] = {}
     for sample in measured.samples:
@@ -288,17 +288,17 @@ def _write(outcome: Outcome) -> None:
     drawn = _draw(outcome.measured)
     for name, svg in drawn.items():
         (_BESIDE / name).write_text(svg)
-    _PAGE.write_text(markdown(outcome, list(drawn), _beside()))
+    _PAGE.write_text(markdown(outcome, list(drawn), _saved_results()))
     click.echo(f"written: {_PAGE.relative_to(_ROOT)}")
 
 
 def _draw(measured: Measured) -> dict[str, str]:
     table = rows(measured.samples)
     throughput = closed_loop.PUT_64.metric("throughput").part
-    transactions = TRANSACTIONS.name  # another scale
+    transactions = TRANSACTIONS.name  # plotted on a different scale
     drawn = {
         "throughput.svg": plots.bars(
-            "Operations a second in closed loop (more is better)",
+            "Operations per second, closed loop (higher is better)",
             [
                 row
                 for row in table
@@ -306,7 +306,7 @@ def _draw(measured: Measured) -> dict[str, str]:
             ],
         ),
         "latency.svg": plots.bars(
-            "p99 in open loop, milliseconds (less is better)",
+            "p99 in open loop, milliseconds (lower is better)",
             [
                 row
                 for row in table
@@ -314,15 +314,15 @@ def _draw(measured: Measured) -> dict[str, str]:
             ],
         ),
         "failover.svg": plots.bars(
-            "After the loss of a leader, seconds (less is better)",
+            "After the loss of a leader, seconds (lower is better)",
             [row for row in table if row.metric.part == failover.PART and row.metric.unit == "s"],
         ),
     }
     return {name: svg for name, svg in drawn.items() if svg}
 
 
-def _beside() -> list[str]:
-    """What other commands measured and left beside the page, as lists of flat JSON objects."""
+def _saved_results() -> list[str]:
+    """Load the JSON results that other commands have saved next to the page."""
     return [
         line
         for path in sorted(_BESIDE.glob("*.json"))

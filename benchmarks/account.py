@@ -1,8 +1,8 @@
-"""`python -m benchmarks.account`: which parts of a node the CPU time of a put goes to.
+"""`python -m benchmarks.account`: break down the CPU time of a put by component.
 
-Leader and followers are asked while one client and while 64 clients write. What the event loop does
-in C counts for the code that it calls next. The result goes to `docs/benchmarks/account.json`,
-which `make bench` puts into the page.
+Profiles the leader and followers with 1 and 64 clients. Time that the event loop spends in C is
+attributed to the code it calls next. `make bench` includes the output,
+`docs/benchmarks/account.json`, in the page.
 """
 
 import asyncio
@@ -44,12 +44,12 @@ _AREAS: Final = {
 
 
 def area(module: str) -> str:
-    """What a module's time counts as."""
+    """Return the component that a module belongs to."""
     return next((name for start, name in _AREAS.items() if module.startswith(start)), _REST)
 
 
 def split(sampled: Sampled, puts: int) -> dict[str, float]:
-    """Microseconds of a put by area, and their sum."""
+    """Return microseconds per put for each component, and the total."""
     ticks: Counter[str] = Counter()
     for module, count in sampled.ticks.items():
         ticks[area(module)] += count
@@ -59,7 +59,6 @@ def split(sampled: Sampled, puts: int) -> dict[str, float]:
 
 
 async def _measure(directory: Path, clients: int) -> dict[str, dict[str, float]]:
-    """By column."""
     system = RaftKV(directory)
     results = {node.name: directory / f"{node.name}-{clients}.json" for node in system.nodes}
     for node in system.nodes:
@@ -93,13 +92,13 @@ async def _measure(directory: Path, clients: int) -> dict[str, dict[str, float]]
 
 
 async def _result(node: NodeProcess, path: Path) -> Sampled:
-    async def look() -> Sampled | None:
+    async def poll() -> Sampled | None:
         try:
-            return msgspec.json.decode(path.read_bytes(), type=Sampled)  # noqa: ASYNC240 small
+            return msgspec.json.decode(path.read_bytes(), type=Sampled)  # noqa: ASYNC240 - a small file
         except (FileNotFoundError, msgspec.DecodeError):
             return None
 
-    return await wait_until(f"{node.name} wrote its account", look, 10.0)
+    return await wait_until(f"{node.name} wrote its account", poll, 10.0)
 
 
 async def _run() -> None:

@@ -1,4 +1,4 @@
-"""What is measured of RaftKV alone: the client library's gathered writes, and the simulation."""
+"""Benchmarks without an etcd counterpart: the client's writer, and the simulation."""
 
 import asyncio
 import re
@@ -26,7 +26,7 @@ _ROOT: Final = Path(__file__).parent.parent
 
 
 async def client_writes(directory: Path, rounds: int, recorder: Recorder) -> None:
-    """The same puts of many tasks, one request each and gathered into transactions."""
+    """Compare concurrent puts sent individually with the same puts through a writer."""
     for number in range(rounds):
         with recorder.guard(OURS, f"client library, round {number + 1}"):
             async with RaftKV(directory) as system:
@@ -43,7 +43,7 @@ async def _client_round(system: RaftKV, recorder: Recorder) -> None:
             numbers, revisions, deadline = count(), list[int](), perf_counter() + _SECONDS
 
             async def work() -> None:
-                while perf_counter() < deadline:  # noqa: B023 run within this turn
+                while perf_counter() < deadline:  # noqa: B023 - called within this iteration
                     done = await put(key(next(numbers) % KEYS).encode(), value)  # noqa: B023
                     revisions.append(done.revision)  # noqa: B023
 
@@ -53,26 +53,26 @@ async def _client_round(system: RaftKV, recorder: Recorder) -> None:
         if moved != len(set(revisions)):
             recorder.fault(OURS, f"{metric.what}: {len(set(revisions))} revisions, moved {moved}")
             continue
-        recorder.tell(f"{metric.what}: {len(revisions) / _SECONDS:,.0f}/s")
+        recorder.log(f"{metric.what}: {len(revisions) / _SECONDS:,.0f}/s")
         recorder.add(metric, OURS, len(revisions) / _SECONDS)
 
 
 async def simulation(recorder: Recorder) -> None:
-    """Twenty seeds."""
+    """Measure the simulation's speed over twenty seeds."""
     with recorder.guard(OURS, "simulation"):
-        said = await output_of(
+        output = await output_of(
             (sys.executable, "-m", "tests.simulation", "--seeds", "20"),
             _SIMULATION_SECONDS_MAX,
             directory=_ROOT,
         )
-        speed = steps_per_second(said)
+        speed = steps_per_second(output)
         recorder.add(SIMULATION, OURS, speed)
-        recorder.tell(f"simulation: {speed:,} steps/s")
+        recorder.log(f"simulation: {speed:,} steps/s")
 
 
-def steps_per_second(said: str) -> int:
-    """What the simulation says of its speed in its last lines."""
-    speed = re.search(r"^throughput: (\d+) steps/s", said, re.MULTILINE)
+def steps_per_second(output: str) -> int:
+    """Parse the speed from the simulation's output."""
+    speed = re.search(r"^throughput: (\d+) steps/s", output, re.MULTILINE)
     if speed is None:
-        raise RuntimeError(f"the simulation said no speed: {said[-300:]}")
+        raise RuntimeError(f"the simulation did not report its speed: {output[-300:]}")
     return int(speed[1])

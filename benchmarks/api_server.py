@@ -1,8 +1,7 @@
-"""A Kubernetes API server whose only store is the system: how long its clients wait.
+"""Latency of a Kubernetes API server that uses the system as its store.
 
-It is the real program, `KUBE_APISERVER` or `kube-apiserver` on the path, with no nodes below it. It
-knows all three nodes of the store. Each client makes its next request after an answer; one more
-watches.
+Runs the real binary (`KUBE_APISERVER`, or `kube-apiserver` on the path) without kubelets, connected
+to all three nodes. Clients run in a closed loop, and one more client watches.
 """
 
 import asyncio
@@ -36,16 +35,16 @@ _MAPS: Final = f"{_OF_DEFAULT}/configmaps"
 
 
 def binary() -> str | None:
-    """The program; None: it is not there."""
+    """Return the path of kube-apiserver, or None if it is not installed."""
     return shutil.which(os.environ.get("KUBE_APISERVER", "kube-apiserver"))
 
 
 async def run_all(
     systems: Sequence[SystemType], directory: Path, rounds: int, recorder: Recorder
 ) -> None:
-    """All rounds; the order of the systems is turned around each time."""
+    """Run all rounds, alternating the order of the systems."""
     if binary() is None:
-        recorder.tell("kube-apiserver is not on the path, and KUBE_APISERVER does not name it")
+        recorder.log("kube-apiserver is not on the path, and KUBE_APISERVER does not name it")
         return
     for number in range(min(rounds, _ROUNDS_MAX)):
         for system in systems if number % 2 == 0 else systems[::-1]:
@@ -57,14 +56,14 @@ async def run_all(
 
 def _record(system: System, what: str, waits: Sequence[float], recorder: Recorder) -> None:
     p50, p99 = percentile(waits, 0.5) * 1e3, percentile(waits, 0.99) * 1e3
-    recorder.tell(f"{system.name:<8}{what:<44}p50 {p50:8.2f} ms  p99 {p99:8.2f} ms")
+    recorder.log(f"{system.name:<8}{what:<44}p50 {p50:8.2f} ms  p99 {p99:8.2f} ms")
     recorder.add(Metric(PART, f"{what}, p50", "ms", "lower", 2), system.name, p50)
     recorder.add(Metric(PART, f"{what}, p99", "ms", "lower", 2), system.name, p99)
 
 
 @asynccontextmanager
 async def _serving(system: System, directory: Path) -> AsyncIterator[aiohttp.ClientSession]:
-    """An API server, from its first answer on."""
+    """Start an API server and yield it once it responds."""
     with TemporaryDirectory(dir=directory) as name:
         place, port = Path(name), free_port()
         log = place / "log"
@@ -75,7 +74,7 @@ async def _serving(system: System, directory: Path) -> AsyncIterator[aiohttp.Cli
         session = aiohttp.ClientSession(
             f"https://127.0.0.1:{port}",
             headers={"Authorization": f"Bearer {_TOKEN}"},
-            connector=aiohttp.TCPConnector(ssl=False, limit=0),  # its certificate is its own
+            connector=aiohttp.TCPConnector(ssl=False, limit=0),  # self-signed
         )
         try:
             async with asyncio.timeout(_START_SECONDS_MAX):
@@ -115,8 +114,8 @@ def _command(system: System, place: Path, port: int) -> list[str]:
 async def _is_ready(session: aiohttp.ClientSession) -> bool:
     try:
         for path in ("/readyz", _OF_DEFAULT):
-            async with session.get(path) as answer:
-                if answer.status != 200:
+            async with session.get(path) as response:
+                if response.status != 200:
                     return False
     except aiohttp.ClientError:
         return False
@@ -124,23 +123,23 @@ async def _is_ready(session: aiohttp.ClientSession) -> bool:
 
 
 async def _use(session: aiohttp.ClientSession) -> dict[str, list[float]]:
-    """How long each request took, by what was asked."""
+    """Return the latencies for each kind of request."""
     sent: dict[str, float] = {}
     seen: dict[str, float] = {}
     names = [f"map-{number:05}" for number in range(_OBJECTS)]
 
     async def ask(method: str, path: str, body: dict[str, Any] | None = None) -> None:
-        async with session.request(method, path, json=body) as answer:
-            text = await answer.text()
-            if answer.status not in (200, 201):
-                raise RuntimeError(f"{method} {path}: {answer.status} {text[:200]}")
+        async with session.request(method, path, json=body) as response:
+            text = await response.text()
+            if response.status not in (200, 201):
+                raise RuntimeError(f"{method} {path}: {response.status} {text[:200]}")
 
     async def create(name: str) -> None:
         sent[name] = monotonic()
         await ask("POST", _MAPS, _config_map(name, "first"))
 
     watching = asyncio.create_task(_watch(session, seen))
-    await asyncio.sleep(0.5)  # a watch that begins late is told of everything all the same
+    await asyncio.sleep(0.5)  # a watch that starts late still receives every event
     try:
         waits = {"create": await _each(names, create)}
         async with asyncio.timeout(_SEEN_SECONDS_MAX):
@@ -150,7 +149,7 @@ async def _use(session: aiohttp.ClientSession) -> dict[str, list[float]]:
                     watching.result()
     finally:
         watching.cancel()
-    waits["create, until a watch tells of it"] = [seen[name] - sent[name] for name in names]
+    waits["create, until the watch event"] = [seen[name] - sent[name] for name in names]
     waits["read"] = await _each(names, lambda name: ask("GET", f"{_MAPS}/{name}"))
     waits["change"] = await _each(
         names, lambda name: ask("PUT", f"{_MAPS}/{name}", _config_map(name, "second"))
@@ -167,7 +166,7 @@ def _config_map(name: str, text: str) -> dict[str, Any]:
 async def _each(
     names: Sequence[str], ask: Callable[[str], Awaitable[None]], *, clients: int = _CLIENTS
 ) -> list[float]:
-    """Seconds that each took, with so many clients at once."""
+    """Send the requests from concurrent clients and return their latencies in seconds."""
     left, waits = iter(names), list[float]()
 
     async def client() -> None:
@@ -183,7 +182,7 @@ async def _each(
 
 
 async def _watch(session: aiohttp.ClientSession, seen: dict[str, float]) -> None:
-    """When each object was first told of."""
+    """Record when the watch first reports each object."""
     async with session.get(_MAPS, params={"watch": "1"}, timeout=aiohttp.ClientTimeout()) as events:
         async for line in events.content:
             now = monotonic()

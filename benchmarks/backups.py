@@ -1,7 +1,6 @@
-"""A verified backup of a full store while it serves: what writes notice, and the command's memory.
+"""A verified backup of a full store under load: write latency, and the command's memory use.
 
-Three nodes on loopback, and `raftkv backup run` as its users start it. With 2 GB all of it takes
-30 GB of disk for some minutes.
+Runs `raftkv backup run` against three nodes on loopback. A 2 GB store needs 30 GB of disk.
 """
 
 import asyncio
@@ -26,7 +25,7 @@ _VALUE_BYTES: Final = 32 * 1024
 _PUTS_AT_ONCE: Final = 32
 _BASELINE_SECONDS: Final = 10.0
 _LOOK_SECONDS: Final = 0.05
-# What a process has for itself; the pages of files can be taken from it at any time.
+# Anonymous memory only, because the kernel can reclaim file-backed pages at any time.
 _OWN_MEMORY: Final = re.compile(r"RssAnon:\s+(\d+) kB")
 
 
@@ -50,12 +49,12 @@ async def run_all(directory: Path, megabytes: int, recorder: Recorder) -> None:
         recorder.fault(OURS, f"the backup has {result['keys']} of {keys} keys")
         return
     recorder.note(
-        "**The backup of a full store** follows its filling at once, on a disk that all three "
+        "**The backup of a full store** starts right after the fill, on a disk that all three "
         "nodes share: the writes before it also wait for what the disk has left to do."
     )
     size = f"{int(str(result['size_bytes'])) / 1e6:,.0f} MB"
-    _add(recorder, f"`raftkv backup run` of {size}, restored for a try", "s", seconds)
-    _add(recorder, "most memory that it took", "MB", memory_bytes / 1e6)
+    _add(recorder, f"`raftkv backup run` of {size}, with a test restore", "s", seconds)
+    _add(recorder, "peak memory of the command", "MB", memory_bytes / 1e6)
     _add_writes(recorder, "before", quiet)
     _add_writes(recorder, "during the backup", during)
 
@@ -66,9 +65,9 @@ async def _fill(session: aiohttp.ClientSession, leader: NodeProcess, keys: int) 
     async def put() -> None:
         for number in numbers:
             value = number.to_bytes(8, "big") * (_VALUE_BYTES // 8)
-            async with session.put(f"{leader.url}/v1/kv/full/{number:09}", data=value) as answer:
-                if answer.status != 201:
-                    raise RuntimeError(f"key {number}: {answer.status} {await answer.text()}")
+            async with session.put(f"{leader.url}/v1/kv/full/{number:09}", data=value) as response:
+                if response.status != 201:
+                    raise RuntimeError(f"key {number}: {response.status} {await response.text()}")
 
     async with asyncio.TaskGroup() as group:
         for _ in range(_PUTS_AT_ONCE):
@@ -76,12 +75,12 @@ async def _fill(session: aiohttp.ClientSession, leader: NodeProcess, keys: int) 
 
 
 async def _back_up(leader: NodeProcess, place: Path) -> tuple[dict[str, object], int]:
-    """What the command said, and the most memory it had."""
+    """Run the command and return its output and peak memory."""
     (place / "scratch").mkdir()
     process = await asyncio.create_subprocess_exec(
         *_command(leader.url, place), stdout=asyncio.subprocess.PIPE
     )
-    looking = asyncio.create_task(_most_memory(process))
+    looking = asyncio.create_task(_peak_memory(process))
     printed, _ = await process.communicate()
     if process.returncode != 0:
         raise RuntimeError(f"raftkv backup run exited with {process.returncode}")
@@ -93,11 +92,11 @@ def _command(url: str, place: Path) -> Sequence[str]:
     return (sys.executable, "-m", "raftkv", "backup", "run", *where, "--endpoint", url)
 
 
-async def _most_memory(process: asyncio.subprocess.Process) -> int:
+async def _peak_memory(process: asyncio.subprocess.Process) -> int:
     most = 0
     while process.returncode is None:
         try:
-            text = Path(f"/proc/{process.pid}/status").read_text()  # noqa: ASYNC240 no disk
+            text = Path(f"/proc/{process.pid}/status").read_text()  # noqa: ASYNC240 - procfs does not block
         except OSError:
             break
         if (found := _OWN_MEMORY.search(text)) is not None:
@@ -113,5 +112,5 @@ def _add_writes(recorder: Recorder, when: str, latencies: Latencies) -> None:
 
 
 def _add(recorder: Recorder, what: str, unit: str, value: float) -> None:
-    recorder.tell(f"{what}: {value:.2f} {unit}")
+    recorder.log(f"{what}: {value:.2f} {unit}")
     recorder.add(Metric(PART, what, unit, "lower", 2), OURS, value)

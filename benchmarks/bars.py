@@ -1,4 +1,4 @@
-"""The ratios that are to be reached, set before anything was measured."""
+"""Target ratios against etcd, fixed before anything was measured."""
 
 from typing import Final
 

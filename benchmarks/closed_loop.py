@@ -1,9 +1,8 @@
-"""Closed loop: as many requests as each system can answer, from a fixed number of clients.
+"""Closed-loop throughput with a fixed number of clients.
 
-All systems in turn, the order turned around each round. A run of a correct system has no failed
-request, keeps its leader, moves the store revision by exactly the writes that were acknowledged
-(give or take those in flight when the load stopped), and a checking client beside the load sees a
-history that a linearizable store can have. A run that breaks one of these gives no number.
+The systems alternate their order each round. A run is discarded unless no request fails, the leader
+stays the same, the revision advances by the number of acknowledged writes (allowing for those in
+flight at the end), and a concurrent checking client observes a linearizable history.
 """
 
 import asyncio
@@ -15,7 +14,7 @@ from time import perf_counter
 from typing import Final
 
 from benchmarks import etcd_tool, wrk
-from benchmarks.judge import broken_promises
+from benchmarks.judge import violations
 from benchmarks.open_loop import Generator, LoadPlan, addresses
 from benchmarks.samples import ETCD, GRPC, Better, Metric, Recorder
 from benchmarks.systems import NODES, System, SystemType, cpu_seconds
@@ -45,14 +44,14 @@ _MIXED: Final = Workload(
 
 @dataclass(frozen=True)
 class Case:
-    """One workload from so many clients."""
+    """A workload and a number of clients."""
 
     workload: Workload
     connections: int
-    everywhere: bool = False  # spread over all nodes; else all at the leader
-    operations: int = 1  # in a request
-    is_mixed: bool = False  # writes are among the requests, in an unknown number
-    is_encrypted: bool = False  # between clients and nodes, and among nodes
+    everywhere: bool = False  # spread over all nodes, instead of only the leader
+    operations: int = 1  # per request
+    is_mixed: bool = False  # includes an unknown number of writes
+    is_encrypted: bool = False  # TLS for both client and peer traffic
 
     @property
     def title(self) -> str:
@@ -61,7 +60,7 @@ class Case:
         return f"{self.workload.name}, {clients}{where}{', TLS' if self.is_encrypted else ''}"
 
     def metric(self, quantity: str) -> Metric:
-        """One of `QUANTITIES`."""
+        """Return the metric for ``quantity``, one of `QUANTITIES`."""
         unit, is_better, digits = QUANTITIES[quantity]
         return Metric(f"{PART}: {quantity}", self.title, unit, is_better, digits)
 
@@ -96,19 +95,17 @@ FULL: Final = (
 
 @dataclass(frozen=True)
 class Run:
-    """One measured run."""
-
     requests: int
     per_second: float
     p50_ms: float
     p99_ms: float
-    nodes_cpu_us: float  # a request, all nodes together
+    nodes_cpu_us: float  # per request, summed over all nodes
     faults: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How long and how often."""
+    """Durations and repetitions."""
 
     rounds: int
     seconds: float  # of each measured run
@@ -118,7 +115,6 @@ class Plan:
 async def run_all(
     systems: Sequence[SystemType], directory: Path, plan: Plan, recorder: Recorder
 ) -> None:
-    """All rounds."""
     for number in range(plan.rounds):
         for system in systems if number % 2 == 0 else systems[::-1]:
             for is_encrypted in (False, True):
@@ -136,19 +132,19 @@ async def _round(
     await _warm_up(system, directory)
     has_grpc = system.name == ETCD and etcd_tool.binary() is not None
     interfaces = [system.dialect, *([GRPC] if has_grpc else ())]
-    writes = count(0, 1_000_000)  # first numbers of what the checking clients write
+    writes = count(0, 1_000_000)  # starting numbers for the checking clients' writes
     for case in plan.cases:
         for interface in interfaces if number % 2 == 0 else interfaces[::-1]:
             if interface == GRPC and case.workload not in (PUT, GET):
-                continue  # the tool has no such load
+                continue  # the tool does not support this workload
             with recorder.guard(interface, case.title):
                 run = await measure(system, interface, case, directory, plan.seconds, next(writes))
                 record(recorder, number, interface, case, run)
 
 
 def record(recorder: Recorder, number: int, interface: str, case: Case, run: Run) -> None:
-    """Add what a run measured, unless it broke something."""
-    recorder.tell(
+    """Record a run's measurements, unless it violated an invariant."""
+    recorder.log(
         f"round {number + 1}  {interface:<10}{case.title:<42}"
         f"{run.per_second * case.operations:>9,.0f}/s  p99 {run.p99_ms:.1f} ms"
     )
@@ -160,7 +156,7 @@ def record(recorder: Recorder, number: int, interface: str, case: Case, run: Run
     recorder.add(case.metric("CPU of all nodes"), interface, run.nodes_cpu_us / case.operations)
 
 
-async def measure(  # noqa: PLR0917 all of it is the run
+async def measure(  # noqa: PLR0917
     system: System,
     interface: str,
     case: Case,
@@ -180,11 +176,11 @@ async def measure(  # noqa: PLR0917 all of it is the run
     cpu_before, began = cpu_seconds(system), perf_counter()
     run = await go()
     used = cpu_seconds(system) - cpu_before
-    # The checking client's requests cost CPU too: they are spread over all that was asked.
+    # The checking client's requests also cost CPU, so include them in the divisor.
     checked = CHECKS_PER_SECOND * (perf_counter() - began)
     result = await checking
     moved = await settled_revision(system) - revision
-    faults = [*run.faults, *broken_promises(result.history)]
+    faults = [*run.faults, *violations(result.history)]
     if result.count("done") < len(result.history) or result.unsent:
         faults.append("requests of the checking client failed")
     if (await system.leader()) is not leader:
@@ -282,14 +278,14 @@ def _checks(system: System, seconds: float, first_number: int) -> LoadPlan:
 
 
 def revision_fault(*, moved: int, acknowledged: int, in_flight_max: int) -> str | None:
-    """What is wrong with the distance the store revision moved during a run; None: nothing."""
+    """Describe a mismatch between acknowledged writes and the revision, or return None."""
     if acknowledged <= moved <= acknowledged + in_flight_max:
         return None
     return f"{acknowledged} acknowledged writes moved the revision by {moved}"
 
 
 async def settled_revision(system: System) -> int:
-    """The revision once nothing is in flight any more."""
+    """Return the revision once no write is in flight."""
     revision = await system.revision()
     while True:
         await asyncio.sleep(_SETTLE_SECONDS)
@@ -300,13 +296,13 @@ async def settled_revision(system: System) -> int:
 
 
 async def _warm_up(system: System, directory: Path) -> None:
-    """Fill every key, and let everything have been done for a while."""
+    """Write every key and warm up each code path."""
     leader = await system.leader()
     requests = directory / "requests.txt"
     for workload in (TRANSACTIONS, PUT, GET):
         distinct = workload.requests(system.api, KEYS)
         wrk.write_requests(requests, distinct)
-        # Transactions fill the keys: each of them must have been sent.
+        # The keys are written by transactions, so each one must be sent at least once.
         requests_min = len(distinct) if workload is TRANSACTIONS else 1
         seconds = 2.0
         while True:

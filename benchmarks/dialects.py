@@ -1,7 +1,7 @@
-"""How each system spells puts and gets on a socket, and what its answers say: bytes in and out.
+"""Raw HTTP encoding of puts and gets, and parsing of responses, for each system.
 
-A value begins with the number of its write, in `NUMBER_DIGITS` digits, so that a reader knows whose
-write it saw; 12 bytes are 16 characters of base64, which etcd's JSON needs.
+A value starts with its write's number, in `NUMBER_DIGITS` digits, so a read identifies the write it
+saw. Those 12 bytes are exactly 16 characters of the base64 that etcd's JSON uses.
 """
 
 import re
@@ -22,8 +22,8 @@ Outcome = Literal["done", "refused", "unknown"]
 
 
 @dataclass(frozen=True)
-class Answer:
-    """What an answer says. ``number`` and ``revision``: see `benchmarks.judge.Operation`."""
+class Response:
+    """A parsed response. See `benchmarks.judge.Operation` for the fields."""
 
     outcome: Outcome
     number: int = -1
@@ -32,36 +32,35 @@ class Answer:
 
 @dataclass(frozen=True)
 class Dialect:
-    """The requests, and how answers are read: whole answers, head and body."""
+    """A system's request encoders and response parsers. Parsers take headers and body."""
 
     put: Callable[[bytes, bytes], bytes]  # key, value
     get: Callable[[bytes], bytes]  # linearizable
-    written: Callable[[bytes], Answer]
-    read: Callable[[bytes], Answer]
+    written: Callable[[bytes], Response]
+    read: Callable[[bytes], Response]
 
 
-def answer_bytes(received: bytes | bytearray) -> int | None:
-    """The length of the answer at the front, head included; None: its head is not whole.
+def response_length(received: bytes | bytearray) -> int | None:
+    """Return the length of the first response, or None if its headers are incomplete.
 
-    Raises ValueError when the answer does not state its length, which the systems measured here
-    do for all that is asked of them.
+    Raises ValueError without a Content-Length, which both systems send for these requests.
     """
     end = received.find(b"\r\n\r\n")
     if end < 0:
         return None
     found = _LENGTH.search(received, 0, end + 2)
     if found is None:
-        raise ValueError(f"an answer without a length: {bytes(received[: min(end, 200)])!r}")
+        raise ValueError(f"a response without Content-Length: {bytes(received[: min(end, 200)])!r}")
     return end + 4 + int(found[1])
 
 
 def value_of(number: int, size: int) -> bytes:
-    """A value that names its write."""
+    """Return a value that starts with its write's number."""
     return (b"%0*d" % (NUMBER_DIGITS, number)).ljust(size, b"x")
 
 
-def _status(answer: bytes) -> int:
-    return int(answer[9:12])
+def _status(response: bytes) -> int:
+    return int(response[9:12])
 
 
 def _number(text: bytes) -> int:
@@ -77,26 +76,26 @@ def _raftkv_get(key: bytes) -> bytes:
     return b"GET /v1/kv/%s HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % key
 
 
-def _raftkv_written(answer: bytes) -> Answer:
-    status = _status(answer)
+def _raftkv_written(response: bytes) -> Response:
+    status = _status(response)
     if status in (200, 201):
-        found = _RAFTKV_WRITTEN.search(answer)
-        return Answer("done", revision=int(found[1]) if found else 0)
-    if b'"outcome":"not_committed"' in answer:
-        return Answer("refused")
-    return Answer("unknown")
+        found = _RAFTKV_WRITTEN.search(response)
+        return Response("done", revision=int(found[1]) if found else 0)
+    if b'"outcome":"not_committed"' in response:
+        return Response("refused")
+    return Response("unknown")
 
 
-def _raftkv_read(answer: bytes) -> Answer:
-    status = _status(answer)
+def _raftkv_read(response: bytes) -> Response:
+    status = _status(response)
     if status == 404:
-        return Answer("done")
+        return Response("done")
     if status != 200:
-        return Answer("refused")
-    found = _RAFTKV_READ.search(answer)
-    body = answer.find(b"\r\n\r\n") + 4
-    number = _number(answer[body : body + NUMBER_DIGITS])
-    return Answer("done", number, int(found[1]) if found else 0)
+        return Response("refused")
+    found = _RAFTKV_READ.search(response)
+    body = response.find(b"\r\n\r\n") + 4
+    number = _number(response[body : body + NUMBER_DIGITS])
+    return Response("done", number, int(found[1]) if found else 0)
 
 
 def _etcd(path: bytes, body: bytes) -> bytes:
@@ -112,20 +111,20 @@ def _etcd_get(key: bytes) -> bytes:
     return _etcd(b"range", b'{"key":"%s"}' % b64encode(key))
 
 
-def _etcd_written(answer: bytes) -> Answer:
-    status = _status(answer)
+def _etcd_written(response: bytes) -> Response:
+    status = _status(response)
     if status == 200:
-        found = _ETCD_WRITTEN.search(answer)
-        return Answer("done", revision=int(found[1]) if found else 0)
-    return Answer("refused" if status == 429 else "unknown")
+        found = _ETCD_WRITTEN.search(response)
+        return Response("done", revision=int(found[1]) if found else 0)
+    return Response("refused" if status == 429 else "unknown")
 
 
-def _etcd_read(answer: bytes) -> Answer:
-    if _status(answer) != 200:
-        return Answer("refused")
-    found, value = _ETCD_READ.search(answer), _ETCD_VALUE.search(answer)
+def _etcd_read(response: bytes) -> Response:
+    if _status(response) != 200:
+        return Response("refused")
+    found, value = _ETCD_READ.search(response), _ETCD_VALUE.search(response)
     number = -1 if value is None else _number(b64decode(value[1]))
-    return Answer("done", number, int(found[1]) if found else 0)
+    return Response("done", number, int(found[1]) if found else 0)
 
 
 RAFTKV: Final = Dialect(_raftkv_put, _raftkv_get, _raftkv_written, _raftkv_read)

@@ -1,7 +1,6 @@
-"""`python -m benchmarks.empty_server PORT`: answers every put at once, to test the load generator.
+"""`python -m benchmarks.empty_server PORT`: a no-op server to measure the load generator.
 
-What the generator measures of it is what the generator itself costs. It counts requests by their
-blank lines, so it is for `benchmarks.open_loop` only.
+It counts requests by their blank lines, so it works only with `benchmarks.open_loop`.
 """
 
 import asyncio
@@ -17,7 +16,7 @@ _ANSWER: Final = b'HTTP/1.1 200 OK\r\nETag: "1"\r\nContent-Length: 2\r\n\r\n{}'
 class _Empty(asyncio.Protocol):
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclass of asyncio's.
+        # uvloop's transports do not subclass asyncio's.
         self._transport = cast("asyncio.Transport", transport)
 
     @override

@@ -1,7 +1,7 @@
-"""Runs etcd's own load tool, `benchmark`, for its gRPC interface.
+"""A wrapper for `benchmark`, etcd's own gRPC load tool.
 
-It makes a given number of requests rather than running for a given time, so a short run first says
-how many that is. Its reads ask for one key over and over.
+The tool takes a request count, not a duration, so a short probe run estimates the count. Its reads
+all use one key.
 """
 
 import os
@@ -23,8 +23,6 @@ _PERCENTILE: Final = re.compile(r"^\s*([0-9.]+)% in ([0-9.e+-]+) secs", re.MULTI
 
 
 class ToolResult(msgspec.Struct, frozen=True):
-    """One run."""
-
     requests: int
     per_second: float
     p50_ms: float
@@ -33,12 +31,12 @@ class ToolResult(msgspec.Struct, frozen=True):
 
 
 def binary() -> str | None:
-    """The program: `ETCD_BENCHMARK`, or `etcd-benchmark` on the path; None: there is neither."""
+    """Return `ETCD_BENCHMARK`, or `etcd-benchmark` on the path, or None."""
     return shutil.which(os.environ.get("ETCD_BENCHMARK", "etcd-benchmark"))
 
 
 def parse(output: str, requests: int) -> ToolResult:
-    """What the tool printed. Raises ValueError when it measured nothing."""
+    """Parse the tool's output; raise ValueError if it contains no result."""
     rate = _RATE.search(output)
     percentiles = {float(share): float(seconds) for share, seconds in _PERCENTILE.findall(output)}
     if rate is None or 99 not in percentiles:
@@ -47,7 +45,7 @@ def parse(output: str, requests: int) -> ToolResult:
     return ToolResult(
         requests,
         float(rate[1]),
-        percentiles.get(50, 0.0) * 1e3,  # it leaves out what is zero
+        percentiles.get(50, 0.0) * 1e3,  # the tool omits zero percentiles
         percentiles[99] * 1e3,
         tuple(line.strip() for line in errors.splitlines() if line.strip()),
     )
@@ -97,9 +95,9 @@ async def gets(
 async def watches(
     urls: Sequence[str], *, clients: int, count: int
 ) -> tuple[ToolResult, ToolResult]:
-    """``count`` puts, 100 a second, of a key that each client watches.
+    """Send ``count`` puts, 100 per second, to a key that every client watches.
 
-    How long the puts took, and how long after a put's answer its events came.
+    Returns the put latency, and the delay from each put's response to its events.
     """
     arguments = [
         *("watch-latency", "--conns", str(clients), "--streams", str(clients)),
@@ -111,7 +109,7 @@ async def watches(
 
 
 def count_for(probe: ToolResult, seconds: float) -> int:
-    """How many requests take about ``seconds``."""
+    """Estimate the number of requests that take ``seconds``."""
     return max(_COUNT_MIN, round(probe.per_second * seconds))
 
 
@@ -139,7 +137,7 @@ def _command(
 
 
 def sequential_key(number: int, size: int = 16) -> str:
-    """The key that the tool puts at a place: a zigzag varint and zeros, each byte a character."""
+    """Return the tool's nth key: a zigzag varint padded with zeros, one character per byte."""
     left, key = number << 1, bytearray()
     while left >= 0x80:
         key.append(left & 0x7F | 0x80)

@@ -1,9 +1,8 @@
-"""The leader is killed under load: when is a write accepted again, and was one lost?
+"""Failover: kill the leader under load, time the recovery, and check that no write is lost.
 
-500 puts a second, each with a key of its own, begin at their times at the two nodes that survive,
-before, while and after there is a leader, over as many connections as that takes. The first
-accepted write is the first acknowledged one that began after the kill. Afterwards all acknowledged
-keys must be there, on a cluster that has all three nodes again.
+The two surviving nodes receive 500 puts per second in an open loop, each with a unique key.
+Recovery ends when a write sent after the kill is acknowledged. Once all three nodes are back, every
+acknowledged key must exist.
 """
 
 import asyncio
@@ -14,7 +13,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
-from benchmarks.judge import Operation, broken_promises
+from benchmarks.judge import Operation, violations
 from benchmarks.open_loop import LoadPlan, addresses, run
 from benchmarks.samples import Metric, Recorder
 from benchmarks.systems import System, SystemType
@@ -22,9 +21,9 @@ from tests.process.cluster import NodeProcess
 
 PART: Final = "Loss of the leader"
 FIRST_WRITE: Final = Metric(PART, "SIGKILL: until the first accepted write", "s", "lower", 2)
-LONGEST_GAP: Final = Metric(PART, "SIGKILL: longest time without an answer", "s", "lower", 2)
+LONGEST_GAP: Final = Metric(PART, "SIGKILL: longest time without a response", "s", "lower", 2)
 FAILED: Final = Metric(PART, "SIGKILL: writes that failed", "of 3,000", "lower")
-TERM_GAP: Final = Metric(PART, "SIGTERM: longest time without an answer", "s", "lower", 2)
+TERM_GAP: Final = Metric(PART, "SIGTERM: longest time without a response", "s", "lower", 2)
 TERM_FAILED: Final = Metric(PART, "SIGTERM: writes that failed", "of 3,000", "lower")
 RATE: Final = 500
 _BEFORE_SECONDS: Final = 1.5
@@ -39,7 +38,7 @@ async def run_all(
     terminations: int,
     recorder: Recorder,
 ) -> None:
-    """One cluster of each system, which loses its leader again and again."""
+    """Start one cluster per system and kill its leader repeatedly."""
     for system in systems:
         with recorder.guard(system.__name__, "losing leaders"):
             async with system(directory) as running:
@@ -64,18 +63,18 @@ async def _lose(system: System, number: int, how: signal.Signals, recorder: Reco
     await asyncio.to_thread(leader.process.wait, 60)
     leader.start()
     await system.wait_ready([leader], _READY_SECONDS_MAX)
-    faults = broken_promises(result.history)
+    faults = violations(result.history)
     there, done = await system.count(prefix), result.count("done")
     if not done <= there <= len(result.history):
         faults.append(f"of {done} acknowledged keys {there} are there")
     first = first_accepted_seconds(result.history, killed_at)
     if first is None:
-        faults.append("no write was accepted any more")
+        faults.append("no write was accepted after the kill")
     if recorder.faults(system.name, f"{how.name} {number + 1}", faults):
         return
     assert first is not None
     gap, failed = longest_gap_seconds(result.history, killed_at), len(result.history) - done
-    recorder.tell(
+    recorder.log(
         f"{system.name:<8}{how.name} {number + 1}: first write after {first:.2f} s, "
         f"longest gap {gap:.2f} s, {failed} failed"
     )
@@ -86,13 +85,13 @@ async def _lose(system: System, number: int, how: signal.Signals, recorder: Reco
 
 
 def first_accepted_seconds(history: Sequence[Operation], killed_at: float) -> float | None:
-    """From the kill to the first answer to a write that began after it."""
+    """Return the time from the kill to the first acknowledgement of a write sent after it."""
     ends = [each.end for each in history if each.outcome == "done" and each.start >= killed_at]
     return min(ends) - killed_at if ends else None
 
 
 def longest_gap_seconds(history: Sequence[Operation], killed_at: float) -> float:
-    """The longest time between two acknowledgements around and after the kill."""
+    """Return the longest gap between acknowledgements around and after the kill."""
     ends = sorted(each.end for each in history if each.outcome == "done")
     before = [end for end in ends if end <= killed_at][-1:]
     after = [end for end in ends if end > killed_at]
@@ -101,7 +100,7 @@ def longest_gap_seconds(history: Sequence[Operation], killed_at: float) -> float
 
 
 async def _until_written(system: System, prefix: str) -> None:
-    """The load has begun, and gone on for a while: the kill comes amid it."""
+    """Wait until the load has been running for a while, so that the kill interrupts it."""
     began, seconds = None, 30.0
     deadline = monotonic() + seconds
     while began is None or monotonic() - began < _BEFORE_SECONDS:
@@ -122,7 +121,7 @@ def _plan(system: System, leader: NodeProcess, prefix: str) -> LoadPlan:
         keys=1,
         has_unique_keys=True,
         connections=64,
-        # Requests that hang on a lost leader must not keep later ones from being sent.
+        # Requests stuck on the dead leader must not block later ones.
         connections_max=3000,
         timeout_seconds=10.0,
     )

@@ -1,10 +1,8 @@
-"""`python -m benchmarks.fan_out`: one node tells many watchers, and nobody misses anything.
+"""`python -m benchmarks.fan_out`: watch latency and completeness with many watchers.
 
-The part of `make bench` does it for both systems, etcd over its JSON gateway.
-
-Three nodes; all watchers are on the leader, which also takes the writes: the hardest place. Writes
-begin at fixed times whatever became of those before (open loop), and the time of an event counts
-from when its write was to begin: it includes the write.
+`make bench` also runs it against etcd's JSON gateway. In a three-node cluster, all watchers and
+writes use the leader, which is the worst case. Writes are open-loop, and an event's latency is
+measured from the time its write was scheduled.
 """
 
 import asyncio
@@ -34,16 +32,16 @@ _READY_SECONDS_MAX: Final = 60.0
 
 
 class FanOut(msgspec.Struct):
-    """What came of a run."""
+    """The result of one run."""
 
-    tally: Tally  # of all watchers
-    write_seconds: list[float]  # until each write was acknowledged, ascending
-    node_cpu_share: float  # of one core, by the node that was watched
-    client_cpu_share: float  # of one core, by all that watched
-    memory_bytes_each: int  # of the node, for one watcher
+    tally: Tally  # summed over all watchers
+    write_seconds: list[float]  # write latencies, ascending
+    node_cpu_share: float  # fraction of a core, for the watched node
+    client_cpu_share: float  # fraction of a core, for all watchers
+    memory_bytes_each: int  # node memory per watcher
 
     def describe(self) -> str:
-        """One line for a person."""
+        """Return a one-line summary."""
         tally, writes = self.tally, self.write_seconds
         acknowledged = ", ".join(
             f"p{100 * share:g} {1000 * writes[int(share * (len(writes) - 1))]:.1f} ms"
@@ -64,17 +62,16 @@ class FanOut(msgspec.Struct):
         )
 
     def faults(self) -> list[str]:
-        """What no watcher should see."""
+        """Describe any lost, duplicated or interrupted events."""
         tally = self.tally
         counted = {
             f"events lost, or later than {END_SECONDS_MAX:g} s": tally.lost,
-            "events doubled or out of order": tally.doubled,
+            "events duplicated or out of order": tally.doubled,
             "streams broken off": tally.broken,
         }
         return [f"{count} {what}" for what, count in counted.items() if count]
 
     def record(self, system: str, recorder: Recorder) -> None:
-        """Add what goes into the table."""
         tally = self.tally
         on = f"{tally.watchers:,} watchers"
         for what, unit, value in (
@@ -93,7 +90,7 @@ async def run_all(
     seconds: float,
     recorder: Recorder,
 ) -> None:
-    """Each system once, with so many watchers after each other."""
+    """Run each system once for each number of watchers."""
     for system in systems:
         for watchers in counts:
             with recorder.guard(system.dialect, f"{watchers} watchers"):
@@ -106,7 +103,7 @@ async def run_all(
                         rate=_RATE,
                         seconds=seconds,
                     )
-                recorder.tell(f"{running.dialect:<10}{result.describe()}")
+                recorder.log(f"{running.dialect:<10}{result.describe()}")
                 if not recorder.faults(running.dialect, f"{watchers} watchers", result.faults()):
                     result.record(running.dialect, recorder)
 
@@ -120,7 +117,7 @@ async def fan_out(
     processes: int = 1,
     system: str = OURS,
 ) -> FanOut:
-    """Watch ``node`` while it takes ``rate`` writes a second for ``seconds``."""
+    """Watch ``node`` while it receives ``rate`` writes per second for ``seconds``."""
     before_bytes = psutil.Process(node.pid).memory_info().rss
     children = [
         await asyncio.create_subprocess_exec(
@@ -136,7 +133,7 @@ async def fan_out(
         for child in children:
             assert child.stdout is not None
             async with asyncio.timeout(_READY_SECONDS_MAX):
-                assert await child.stdout.readline() == b"ready\n", "watchers could not begin"
+                assert await child.stdout.readline() == b"ready\n", "watchers could not start"
         pids = [child.pid for child in children]
         memory_bytes = psutil.Process(node.pid).memory_info().rss - before_bytes
         node_cpu, client_cpu = _cpu_seconds(node.pid), _cpu_seconds(*pids)
@@ -165,7 +162,7 @@ async def fan_out(
 
 
 async def _write(url: str, system: str, rate: float, seconds: float) -> list[float]:
-    """Put ``rate`` values a second; the seconds until each was acknowledged."""
+    """Put ``rate`` values per second and return their latencies."""
     api = RaftKV.api if system == OURS else Etcd.api
     count = round(rate * seconds)
     began_at = monotonic()
@@ -178,9 +175,9 @@ async def _write(url: str, system: str, rate: float, seconds: float) -> list[flo
         asked = api.put(f"fan/{key}", f"{place} {due_at:.6f}")
         async with (
             locks[key],
-            session.request(asked.method, url + asked.path, data=asked.body.encode()) as answer,
+            session.request(asked.method, url + asked.path, data=asked.body.encode()) as response,
         ):
-            assert answer.status in (200, 201), await answer.text()
+            assert response.status in (200, 201), await response.text()
         took_seconds.append(monotonic() - due_at)
 
     async with aiohttp.ClientSession(timeout=timeout) as session, asyncio.TaskGroup() as group:
@@ -223,7 +220,7 @@ def _sum(tallies: list[Tally]) -> Tally:
 def main(  # noqa: PLR0917 click passes them by name
     watchers: int, rate: float, seconds: float, processes: int, nodes: int, directory: Path
 ) -> None:
-    """Measure how one node tells many watchers."""
+    """Measure watch fan-out on one node."""
     directory.mkdir(parents=True, exist_ok=True)
 
     async def run() -> FanOut:
@@ -237,7 +234,7 @@ def main(  # noqa: PLR0917 click passes them by name
     result = asyncio.run(run())
     click.echo(result.describe())
     if result.tally.lost or result.tally.doubled or result.tally.broken:
-        sys.exit("events were lost, doubled or cut off")
+        sys.exit("events were lost, duplicated or cut off")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
-"""Whether a history is one that a linearizable store can have: a run that breaks it has no number.
+"""Fast linearizability checks for benchmark histories. A run that fails them is discarded.
 
-Histories are those of one load generator: every value names its write, every write of the run is
-in the history, and times are of one clock. The checks are necessary conditions, in one pass over
-the history sorted by time, so that they cost little next to the run. Those of
-`tests.linearizability` are complete and cost more.
+A history comes from one load generator, so it contains every write, each value identifies its
+write, and all times use one clock. The checks are necessary conditions only, made in one pass;
+`tests.linearizability` has the complete and slower checker.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,11 +14,11 @@ _FAULTS_MAX = 5
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One request: what was asked, when, and what came of it.
+    """One request with its timing and outcome.
 
-    ``number`` names the write of a put, and what a get found: the write that its value names, or
-    -1 for nothing. ``revision`` is that of the key after the operation; 0: none. ``outcome`` of a
-    request that was not answered, or answered with an error that leaves it open, is "unknown".
+    ``number`` identifies the write that a put made or a get saw (-1 if none). ``revision`` is the
+    key's revision after the operation, or 0. ``outcome`` is "unknown" if there was no definite
+    response.
     """
 
     kind: Literal["put", "get"]
@@ -31,8 +30,8 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outcome: Literal["done", "refused", "unknown"]
 
 
-def broken_promises(history: Sequence[Operation]) -> list[str]:
-    """What contradicts linearizability or the order of revisions; empty: nothing."""
+def violations(history: Sequence[Operation]) -> list[str]:
+    """Return all violations of linearizability or revision order."""
     done = [each for each in history if each.outcome == "done"]
     writes = [each for each in done if each.kind == "put"]
     faults = [*_doubled(writes), *_out_of_order(writes)]
@@ -42,7 +41,7 @@ def broken_promises(history: Sequence[Operation]) -> list[str]:
     started = {each.number: each for each in history if each.kind == "put"}
     for of_key in by_key.values():
         faults += _stale(of_key)
-        faults += _from_nowhere(of_key, started)
+        faults += _phantom_reads(of_key, started)
     return faults[:_FAULTS_MAX]
 
 
@@ -57,7 +56,7 @@ def _doubled(writes: Sequence[Operation]) -> Iterable[str]:
 
 
 def _with_floor(operations: Sequence[Operation]) -> Iterable[tuple[Operation, int]]:
-    """Each by its start, with the newest revision of those that ended before it; 0: none did."""
+    """Pair each operation, by start time, with the highest revision completed before it."""
     ended = sorted(operations, key=lambda each: each.end)
     newest, place = 0, 0
     for each in sorted(operations, key=lambda each: each.start):
@@ -68,27 +67,27 @@ def _with_floor(operations: Sequence[Operation]) -> Iterable[tuple[Operation, in
 
 
 def _out_of_order(writes: Sequence[Operation]) -> Iterable[str]:
-    """Revisions of the store grow with real time, over all keys."""
+    """Check that revisions increase in real time, across all keys."""
     for write, newest in _with_floor(writes):
         if 0 < write.revision <= newest:
-            yield f"write {write.number} began after revision {newest} and got {write.revision}"
+            yield f"write {write.number} started after revision {newest} and got {write.revision}"
 
 
 def _stale(of_key: Sequence[Operation]) -> Iterable[str]:
-    """A read sees at least what was acknowledged or read before it began."""
+    """Check that each read is at least as new as anything completed before it started."""
     for each, newest in _with_floor(of_key):
         if each.kind == "get" and each.revision < newest:
             yield f"a read of key {each.key} saw {each.revision} after {newest}"
 
 
-def _from_nowhere(of_key: Sequence[Operation], started: dict[int, Operation]) -> Iterable[str]:
-    """A read sees what a write of its key put there that had begun, at the write's revision."""
+def _phantom_reads(of_key: Sequence[Operation], started: dict[int, Operation]) -> Iterable[str]:
+    """Check that each read saw an already started write of its key, at that write's revision."""
     for read in of_key:
         if read.kind != "get" or read.number < 0:
             continue
         write = started.get(read.number)
         if write is None or write.key != read.key or write.start > read.end:
-            yield f"a read of key {read.key} saw {read.number}, which nobody had written"
+            yield f"a read of key {read.key} saw {read.number}, which was never written"
         elif write.outcome == "refused":
             yield f"a read of key {read.key} saw {read.number}, which was refused"
         elif write.outcome == "done" and write.revision != read.revision:

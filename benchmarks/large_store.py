@@ -1,7 +1,7 @@
-"""What a store of a million keys costs RaftKV: restarts, a snapshot, a new member.
+"""Restart, snapshot and catch-up times of RaftKV with a million keys.
 
-Real processes on loopback, as in the other benchmarks. Every step checks what it measures: a
-restarted node must have every key, a new member must be alike, a write must be acknowledged.
+Each step verifies its result: restarted nodes and new members must have every key, and every write
+must be acknowledged.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ from tests.process.ports import free_port
 PART: Final = "A large store, RaftKV alone"
 VALUE_BYTES: Final = 256
 _STEP_SECONDS_MAX: Final = 300.0
-# Of the load beside a snapshot and a new member: well below what the cluster can do.
+# Background load during a snapshot or catch-up, well below the cluster's capacity.
 WRITES_PER_SECOND: Final = 300
 _BASELINE_SECONDS: Final = 10.0
 
 
 @dataclass
 class Latencies:
-    """Of writes at a fixed rate, from when each was due."""
+    """Latencies of fixed-rate writes, measured from their scheduled times."""
 
     milliseconds: list[float] = field(default_factory=list)
     failed: int = 0
@@ -43,18 +43,15 @@ class Latencies:
 
 
 async def measure(cluster: Cluster, keys: int, recorder: Recorder) -> None:
-    """Snapshot, restarts and a new member of a cluster that has so many keys."""
+    """Measure a snapshot, restarts and a new member in a cluster with ``keys`` keys."""
     async with aiohttp.ClientSession() as session:
         await _snapshot(cluster, session, recorder)
         await _restarts(cluster, keys, recorder)
         await _newcomer(cluster, session, recorder)
 
 
-# ---- steps ----------------------------------------------------------------------------------
-
-
 async def _snapshot(cluster: Cluster, session: aiohttp.ClientSession, recorder: Recorder) -> None:
-    """What a snapshot of the leader does to writes."""
+    """Measure write latency while the leader takes a snapshot."""
     leader = await cluster.wait_leader()
     async with writing(session, leader) as quiet:
         await asyncio.sleep(_BASELINE_SECONDS)
@@ -76,7 +73,7 @@ async def _snapshot(cluster: Cluster, session: aiohttp.ClientSession, recorder: 
 
 
 async def _restarts(cluster: Cluster, keys: int, recorder: Recorder) -> None:
-    """How long a follower is away: ended, killed, and with its state machine discarded."""
+    """Measure a follower's downtime after a clean stop, a kill, and a store rebuild."""
     leader = await cluster.wait_leader()
     node = next(each for each in cluster.nodes if each is not leader)
     for what, number, discard in (
@@ -104,7 +101,7 @@ async def _newcomer(cluster: Cluster, session: aiohttp.ClientSession, recorder: 
     newcomer.start()
     try:
         member_id = await wait_until(
-            "the new node answers", lambda: _member_id(cluster, newcomer), 20.0
+            "the new node responds", lambda: _member_id(cluster, newcomer), 20.0
         )
         async with writing(session, leader) as during:
             began = perf_counter()
@@ -130,12 +127,9 @@ async def _newcomer(cluster: Cluster, session: aiohttp.ClientSession, recorder: 
         newcomer.kill()
 
 
-# ---- parts ----------------------------------------------------------------------------------
-
-
 @asynccontextmanager
 async def writing(session: aiohttp.ClientSession, leader: NodeProcess) -> AsyncIterator[Latencies]:
-    """Writes at a fixed rate inside the context."""
+    """Write at a fixed rate for the duration of the block."""
     latencies = Latencies()
     tasks: set[asyncio.Task[None]] = set()
     value = b"w" * VALUE_BYTES
@@ -170,7 +164,7 @@ async def writing(session: aiohttp.ClientSession, leader: NodeProcess) -> AsyncI
 
 
 def _add(recorder: Recorder, what: str, unit: str, value: float) -> None:
-    recorder.tell(f"{what}: {value:.2f} {unit}")
+    recorder.log(f"{what}: {value:.2f} {unit}")
     recorder.add(Metric(PART, what, unit, "lower", 2), OURS, value)
 
 

@@ -1,8 +1,8 @@
-"""Open loop: what a client waits at a fixed rate, counted from when each request was due.
+"""Open-loop latency at fixed rates, measured from each request's scheduled time.
 
-The rates are the same for both systems: fixed ones, and half of the most puts that etcd's JSON
-gateway did in this run's closed loop. The same generator asks both, over HTTP. Before, it shows on
-a server that answers at once that it can do several times the highest rate.
+Both systems get the same rates over HTTP: some constant, and one at half the closed-loop peak of
+etcd's JSON gateway. A self-test against a no-op server first shows that the generator can sustain
+several times the highest rate.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from benchmarks.judge import broken_promises
+from benchmarks.judge import violations
 from benchmarks.open_loop import LoadPlan, Result, addresses, run
 from benchmarks.samples import Metric, Recorder, percentile
 from benchmarks.systems import System, SystemType
@@ -31,14 +31,14 @@ _SELF_TEST_SECONDS: Final = 3.0
 
 @dataclass(frozen=True)
 class Case:
-    """A rate, and what share of it are reads."""
+    """A request rate and its share of reads."""
 
     rate: float
     read_share: float = 0.0
-    name: str = ""  # instead of the rate
+    name: str = ""  # shown instead of the rate
 
     def metric(self, kind: str, quantity: str) -> Metric:
-        """Of ``kind`` "PUT" or "GET", one of `SHARES`."""
+        """Return the metric for ``kind`` ("PUT" or "GET") at one of the `SHARES` percentiles."""
         at = self.name or f"{self.rate:,.0f}/s"
         mix = f" among {self.read_share:.0%} GET" if self.read_share else ""
         what = f"{kind} at {at}{mix}, {quantity}"
@@ -46,7 +46,7 @@ class Case:
 
 
 def cases(peak: float | None, *, is_quick: bool) -> list[Case]:
-    """What to measure, given etcd's most JSON puts a second."""
+    """Return the cases to measure, given etcd's peak JSON puts per second."""
     half = Case(_HALF_OF_PEAK_DEFAULT if peak is None else peak / 2, name=HALF_OF_PEAK)
     if is_quick:
         return [half]
@@ -59,34 +59,34 @@ async def run_all(
     rounds: int,
     seconds: float,
     *,
-    wanted: Sequence[Case],
+    scheduled: Sequence[Case],
     recorder: Recorder,
 ) -> None:
-    """All rounds; the order of the systems turns around each time."""
-    await self_test(max(case.rate for case in wanted), recorder)
+    """Run all rounds, alternating the order of the systems."""
+    await self_test(max(case.rate for case in scheduled), recorder)
     for number in range(rounds):
         for system in systems if number % 2 == 0 else systems[::-1]:
             with recorder.guard(system.__name__, f"round {number + 1}"):
                 async with system(directory) as running:
-                    await _round(number, running, seconds, wanted, recorder)
+                    await _round(number, running, seconds, scheduled, recorder)
 
 
 async def _round(
-    number: int, system: System, seconds: float, wanted: Sequence[Case], recorder: Recorder
+    number: int, system: System, seconds: float, scheduled: Sequence[Case], recorder: Recorder
 ) -> None:
     await run(await _plan(system, Case(1000), 2.0, 0, "bench/"))
-    for place, case in enumerate(wanted, start=1):
+    for place, case in enumerate(scheduled, start=1):
         with recorder.guard(system.dialect, f"{case.rate:,.0f}/s"):
             plan = await _plan(system, case, seconds, place * 10_000_000, f"open{place}/")
             leader = await system.leader()
             result = await run(plan)
-            faults = broken_promises(result.history)
+            faults = violations(result.history)
             if result.unsent or result.count("done") < len(result.history):
                 failed = len(result.history) - result.count("done") + result.unsent
                 faults.append(f"{failed} requests failed")
             if (await system.leader()) is not leader:
                 faults.append("the leader changed")
-            recorder.tell(describe(number, system.dialect, case, result))
+            recorder.log(describe(number, system.dialect, case, result))
             if recorder.faults(system.dialect, f"{case.rate:,.0f}/s", faults):
                 continue
             for kind in ("PUT", "GET") if case.read_share else ("PUT",):
@@ -98,7 +98,7 @@ async def _round(
 
 
 def describe(number: int, system: str, case: Case, result: Result) -> str:
-    """One line for a person."""
+    """Return a one-line summary."""
     ordered = result.latencies("put")
     said = ", ".join(
         f"{name} {percentile(ordered, share) * 1e3:.1f}"
@@ -131,7 +131,7 @@ async def _plan(
 
 
 async def self_test(rate: float, recorder: Recorder) -> None:
-    """What the generator itself costs at three times ``rate``; a note, and no number of ours."""
+    """Measure the generator's own overhead at three times ``rate``, and record it as a note."""
     port = free_port()
     server = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "benchmarks.empty_server", str(port)),
@@ -158,12 +158,12 @@ async def self_test(rate: float, recorder: Recorder) -> None:
 
 
 def self_test_note(rate: float, result: Result) -> str:
-    """What the self-test says of the generator."""
+    """Describe the self-test's result for the page."""
     took = max(each.end for each in result.history) - min(result.due)
     done = len(result.history) / max(took, _SELF_TEST_SECONDS)
     p99_ms = percentile(result.latencies("put"), 0.99) * 1e3
     said = (
-        f"**The open-loop generator** was tested against a server that answers at once. Of "
+        f"**The open-loop generator** was tested against a server that does no work. Of "
         f"{_HEADROOM * rate:,.0f} requests a second it sent {done:,.0f}, and added {p99_ms:.2f} ms "
         "(p99)."
     )

@@ -1,4 +1,4 @@
-"""What the benchmark ran on, in neutral terms: no names, no paths, no addresses."""
+"""A description of the benchmark machine, without host names, paths or addresses."""
 
 import os
 import platform
@@ -18,7 +18,7 @@ _BUSY_SHARE_MAX = 0.1
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """Cores, memory, kernel, file system, and how long a small durable write takes."""
+    """Cores, memory, kernel, file system and fsync latency."""
 
     cores: int
     cpu: str
@@ -28,15 +28,14 @@ class Machine(msgspec.Struct, frozen=True):
     fdatasync_ms_median: float
     fdatasync_ms_p99: float
     python: str
-    busy_share: float  # of all cores, before the benchmark began
+    busy_share: float  # across all cores, before the benchmark
 
     @property
     def is_quiet(self) -> bool:
-        """Nothing else ran when the benchmark began."""
+        """Whether the machine was idle when the benchmark started."""
         return self.busy_share < _BUSY_SHARE_MAX
 
     def describe(self) -> str:
-        """One sentence."""
         return (
             f"{self.cores} cores ({self.cpu}) shared by all nodes and the client, "
             f"{self.memory_gib} GiB of "
@@ -47,7 +46,7 @@ class Machine(msgspec.Struct, frozen=True):
 
 
 def inspect_machine(directory: Path) -> Machine:
-    """Look around, and measure the disk below ``directory``."""
+    """Describe this machine and measure the disk that holds ``directory``."""
     sync_ms = sorted(_measure_syncs(directory))
     return Machine(
         busy_share=psutil.cpu_percent(_LOOK_SECONDS) / 100,
@@ -63,24 +62,23 @@ def inspect_machine(directory: Path) -> Machine:
 
 
 def cpu_model(cpuinfo: str) -> str:
-    """What `/proc/cpuinfo` calls the processor."""
     found = re.search(r"^model name\s*:\s*(.+)$", cpuinfo, re.MULTILINE)
     return "of an unknown kind" if found is None else " ".join(found[1].split())
 
 
 def file_system_of(directory: Path) -> str:
-    """The type of the file system that holds ``directory``, as the kernel names it."""
+    """Return the type of the file system that holds ``directory``."""
     device = directory.stat().st_dev
-    wanted = f"{os.major(device)}:{os.minor(device)}"
+    scheduled = f"{os.major(device)}:{os.minor(device)}"
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         fields, _, rest = line.partition(" - ")
-        if fields.split()[2] == wanted:
+        if fields.split()[2] == scheduled:
             return rest.split()[0]
     return "unknown file system"
 
 
 def _measure_syncs(directory: Path) -> list[float]:
-    """Milliseconds of fdatasync after overwriting one block of a file that is already there."""
+    """Time fdatasync, in milliseconds, after overwriting one block of an existing file."""
     path = directory / "fdatasync.probe"
     handle = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:

@@ -1,11 +1,10 @@
-"""An open-loop load generator: every request is due at its time, whatever became of the others.
+"""An open-loop load generator, which sends on schedule regardless of earlier requests.
 
-A latency counts from when its request was due, not from when it could be sent: a server that stalls
-is charged for all that had to wait meanwhile (no coordinated omission, as in wrk2). Every operation
-is kept, so percentiles are exact and the history can be judged.
+Latency is measured from the scheduled time, not the send time, which avoids coordinated omission
+(as in wrk2). Every operation is recorded, so percentiles are exact and the history can be checked.
 
-`run` performs a plan in a process of its own, so that the harness does not disturb it: this module
-reads the plan as one line of JSON from its input and writes a `Result` as MessagePack.
+`run` executes a plan in a separate process, isolated from the harness. That process reads the plan
+as one line of JSON and writes a `Result` as MessagePack.
 """
 
 import asyncio
@@ -25,48 +24,48 @@ from typing import Final, cast
 import msgspec
 from typing_extensions import override
 
-from benchmarks.dialects import DIALECTS, answer_bytes, value_of
+from benchmarks.dialects import DIALECTS, response_length, value_of
 from benchmarks.judge import Operation
 
 _ROOT: Final = Path(__file__).parent.parent
 _SWEEP_SECONDS: Final = 0.05
-_LEAD_SECONDS: Final = 0.2  # until the first request: connections are made meanwhile
+_LEAD_SECONDS: Final = 0.2  # time to connect before the first request
 _CLOSING_SECONDS: Final = 5.0
 
 
 class LoadPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What is to be asked, how often, and of whom."""
+    """The requests to send, their rate and their targets."""
 
     system: str  # a key of `DIALECTS`
     addresses: tuple[tuple[str, int], ...]
-    rate: float  # requests a second
+    rate: float  # requests per second
     seconds: float
-    prefix: str  # of all keys
+    prefix: str  # common to all keys
     keys: int
     key_digits: int = 10
     value_bytes: int = 256
     read_share: float = 0.0
-    zipf: float = 0.0  # the exponent; 0: all keys alike
+    zipf: float = 0.0  # the exponent; 0 is uniform
     #: Each write has a key of its own, ``prefix`` and its number: for finding lost ones.
     has_unique_keys: bool = False
     first_number: int = 0
-    connections: int = 64  # made before the first request
-    connections_max: int = 64  # made when none is free
+    connections: int = 64  # opened before the first request
+    connections_max: int = 64  # more are opened, up to this limit, when none is free
     timeout_seconds: float = 10.0
-    give_up_seconds: float = 60.0  # a request that waited so long for a connection is not sent
+    give_up_seconds: float = 60.0  # drop a request that waits this long for a connection
     seed: int = 1
 
 
 class Result(msgspec.Struct, frozen=True):
-    """Everything that was asked, and what came of it, in the order in which it ended."""
+    """All operations and their outcomes, in order of completion."""
 
     history: list[Operation]
-    due: list[float]  # the time at which each was to be sent, in the order of ``history``
-    unsent: int  # given up before they could be sent
-    late_seconds: float  # the most that the generator itself was behind its schedule
+    due: list[float]  # scheduled times, parallel to ``history``
+    unsent: int  # dropped before they could be sent
+    late_seconds: float  # the generator's worst lag behind its schedule
 
     def latencies(self, kind: str) -> list[float]:
-        """Seconds from due to done of what was done, ascending."""
+        """Return the latencies of successful operations in seconds, ascending."""
         return sorted(
             each.end - due
             for each, due in zip(self.history, self.due, strict=True)
@@ -74,13 +73,11 @@ class Result(msgspec.Struct, frozen=True):
         )
 
     def count(self, outcome: str) -> int:
-        """Of operations with this outcome."""
+        """Count the operations with this outcome."""
         return sum(each.outcome == outcome for each in self.history)
 
 
-class Wanted(msgspec.Struct, gc=False):
-    """A request of the schedule."""
-
+class ScheduledRequest(msgspec.Struct, gc=False):
     due: float
     is_read: bool
     key: int
@@ -88,8 +85,8 @@ class Wanted(msgspec.Struct, gc=False):
     start: float = 0.0
 
 
-def schedule(plan: LoadPlan) -> list[Wanted]:
-    """All requests of a plan, evenly spaced, due from 0 on."""
+def schedule(plan: LoadPlan) -> list[ScheduledRequest]:
+    """Return the plan's requests, evenly spaced from time 0."""
     randomness = Random(plan.seed)
     count = max(1, round(plan.rate * plan.seconds))
     kinds = [randomness.random() < plan.read_share for _ in range(count)]
@@ -100,7 +97,7 @@ def schedule(plan: LoadPlan) -> list[Wanted]:
     else:
         keys = [number % plan.keys for number in range(count)]
     return [
-        Wanted(
+        ScheduledRequest(
             number / plan.rate,
             is_read,
             plan.first_number + number if plan.has_unique_keys else key,
@@ -111,15 +108,15 @@ def schedule(plan: LoadPlan) -> list[Wanted]:
 
 
 def zipf_keys(keys: int, exponent: float, count: int, randomness: Random) -> list[int]:
-    """Ranks drawn with a probability of 1 / rank**exponent, scattered over the keys."""
+    """Draw ranks with probability 1 / rank**exponent and scatter them over the keys."""
     sums = list(accumulate(1 / rank**exponent for rank in range(1, keys + 1)))
     ranks = (bisect(sums, randomness.random() * sums[-1]) for _ in range(count))
-    # A multiplier without a common factor keeps ranks apart, and hot keys from being neighbours.
+    # A coprime multiplier maps ranks to distinct keys and keeps hot keys from being adjacent.
     return [min(rank, keys - 1) * 7_919 % keys for rank in ranks]
 
 
 class MicrosecondSelector(selectors.EpollSelector):
-    """Waits as long as it is told: epoll itself counts whole milliseconds."""
+    """A selector with sub-millisecond timeouts, which epoll would round up."""
 
     @override
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
@@ -130,13 +127,13 @@ class MicrosecondSelector(selectors.EpollSelector):
 
 
 class _Connection(asyncio.Protocol):
-    """One keep-alive connection with one request under way at most."""
+    """A keep-alive connection with at most one request in flight."""
 
     def __init__(self, generator: "Generator") -> None:
         self._generator = generator
         self._received = bytearray()
         self._transport: asyncio.Transport | None = None
-        self.wanted: Wanted | None = None
+        self.scheduled: ScheduledRequest | None = None
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -146,20 +143,20 @@ class _Connection(asyncio.Protocol):
     @override
     def data_received(self, data: bytes) -> None:
         self._received += data
-        length = answer_bytes(self._received)
+        length = response_length(self._received)
         if length is not None and len(self._received) >= length:
-            answer = bytes(self._received[:length])
+            response = bytes(self._received[:length])
             del self._received[:length]
-            self._generator.answered(self, answer)
+            self._generator.responded(self, response)
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
         self._generator.lost(self)
 
-    def send(self, wanted: Wanted, request: bytes) -> None:
+    def send(self, scheduled: ScheduledRequest, request: bytes) -> None:
         assert self._transport is not None
-        self.wanted = wanted
-        wanted.start = monotonic()
+        self.scheduled = scheduled
+        scheduled.start = monotonic()
         self._transport.write(request)
 
     def abort(self) -> None:
@@ -168,15 +165,15 @@ class _Connection(asyncio.Protocol):
 
 
 class Generator:
-    """Performs one plan in the running loop."""
+    """Executes one plan in the running loop."""
 
     def __init__(self, plan: LoadPlan) -> None:
         self._plan = plan
         self._dialect = DIALECTS[plan.system]
-        self._waiting: deque[Wanted] = deque()  # due, and without a connection
+        self._waiting: deque[ScheduledRequest] = deque()  # due, but waiting for a connection
         self._idle: list[_Connection] = []
         self._busy: set[_Connection] = set()
-        self._open = 0  # connections, those under way included
+        self._open = 0  # includes connections being established
         self._connects: set[asyncio.Task[None]] = set()
         self._next_address = 0
         self._history: list[Operation] = []
@@ -188,13 +185,13 @@ class Generator:
         self._over = asyncio.Event()
 
     async def run(self) -> Result:
-        """All of it. Returns when everything was answered, timed out or given up."""
+        """Run until every request has completed, timed out or been dropped."""
         loop = asyncio.get_running_loop()
         for _ in range(min(self._plan.connections, len(self._wanted))):
             self._connect()
         began = monotonic() + _LEAD_SECONDS
-        for wanted in self._wanted:
-            wanted.due += began
+        for scheduled in self._wanted:
+            scheduled.due += began
         loop.call_at(began, self._fire)
         self._sweep()
         plan = self._plan
@@ -208,23 +205,23 @@ class Generator:
         await asyncio.gather(*self._connects, return_exceptions=True)
         return Result(self._history, self._due, self._unsent, self._late_seconds)
 
-    # ---- what connections tell --------------------------------------------------------------
+    # Callbacks from connections.
 
     def connected(self, connection: _Connection) -> None:
         self._idle.append(connection)
         self._serve_waiting()
 
-    def answered(self, connection: _Connection, answer: bytes) -> None:
+    def responded(self, connection: _Connection, response: bytes) -> None:
         now = monotonic()
-        wanted = connection.wanted
-        assert wanted is not None, "an answer that nobody asked for"
-        connection.wanted = None
+        scheduled = connection.scheduled
+        assert scheduled is not None, "a response without a request"
+        connection.scheduled = None
         self._busy.discard(connection)
         self._idle.append(connection)
-        read = self._dialect.read if wanted.is_read else self._dialect.written
-        said = read(answer)
-        number = said.number if wanted.is_read else wanted.number
-        self._record(wanted, now, said.outcome, number, said.revision)
+        read = self._dialect.read if scheduled.is_read else self._dialect.written
+        said = read(response)
+        number = said.number if scheduled.is_read else scheduled.number
+        self._record(scheduled, now, said.outcome, number, said.revision)
         self._serve_waiting()
 
     def lost(self, connection: _Connection) -> None:
@@ -232,30 +229,28 @@ class Generator:
             self._idle.remove(connection)
         self._busy.discard(connection)
         self._open -= 1
-        wanted, connection.wanted = connection.wanted, None
-        if wanted is not None:
-            self._record(wanted, monotonic(), "unknown", wanted.number, 0)
+        scheduled, connection.scheduled = connection.scheduled, None
+        if scheduled is not None:
+            self._record(scheduled, monotonic(), "unknown", scheduled.number, 0)
         self._serve_waiting()
-
-    # ---- inside -----------------------------------------------------------------------------
 
     def _fire(self) -> None:
-        """Send what is due, and come back when the next one is."""
+        """Send the requests that are due, and schedule the next wakeup."""
         now = monotonic()
-        wanted = self._wanted
-        while self._place < len(wanted) and wanted[self._place].due <= now:
-            self._late_seconds = max(self._late_seconds, now - wanted[self._place].due)
-            self._waiting.append(wanted[self._place])
+        scheduled = self._wanted
+        while self._place < len(scheduled) and scheduled[self._place].due <= now:
+            self._late_seconds = max(self._late_seconds, now - scheduled[self._place].due)
+            self._waiting.append(scheduled[self._place])
             self._place += 1
         self._serve_waiting()
-        if self._place < len(wanted):
-            asyncio.get_running_loop().call_at(wanted[self._place].due, self._fire)
+        if self._place < len(scheduled):
+            asyncio.get_running_loop().call_at(scheduled[self._place].due, self._fire)
 
     def _serve_waiting(self) -> None:
         while self._waiting and self._idle:
-            connection, wanted = self._idle.pop(), self._waiting.popleft()
+            connection, scheduled = self._idle.pop(), self._waiting.popleft()
             self._busy.add(connection)
-            connection.send(wanted, self._request(wanted))
+            connection.send(scheduled, self._request(scheduled))
         for _ in range(len(self._waiting) - len(self._connects)):
             if self._open >= self._plan.connections_max:
                 break
@@ -263,12 +258,12 @@ class Generator:
         if not self._waiting and not self._busy and self._place == len(self._wanted):
             self._over.set()
 
-    def _request(self, wanted: Wanted) -> bytes:
+    def _request(self, scheduled: ScheduledRequest) -> bytes:
         plan = self._plan
-        key = f"{plan.prefix}{wanted.key:0{plan.key_digits}d}".encode()
-        if wanted.is_read:
+        key = f"{plan.prefix}{scheduled.key:0{plan.key_digits}d}".encode()
+        if scheduled.is_read:
             return self._dialect.get(key)
-        return self._dialect.put(key, value_of(wanted.number, plan.value_bytes))
+        return self._dialect.put(key, value_of(scheduled.number, plan.value_bytes))
 
     def _connect(self) -> None:
         self._open += 1
@@ -287,29 +282,31 @@ class Generator:
             self._open -= 1
 
     def _sweep(self) -> None:
-        """Give up what has waited for too long."""
+        """Time out requests that have waited too long."""
         now = monotonic()
         while self._waiting and now - self._waiting[0].due > self._plan.give_up_seconds:
             self._waiting.popleft()
             self._unsent += 1
         for connection in list(self._busy):
-            wanted = connection.wanted
-            if wanted is not None and now - wanted.start > self._plan.timeout_seconds:
+            scheduled = connection.scheduled
+            if scheduled is not None and now - scheduled.start > self._plan.timeout_seconds:
                 connection.abort()
         self._serve_waiting()
         if not self._over.is_set():
             asyncio.get_running_loop().call_later(_SWEEP_SECONDS, self._sweep)
 
-    def _record(self, wanted: Wanted, now: float, outcome: str, number: int, revision: int) -> None:
-        kind = "get" if wanted.is_read else "put"
+    def _record(
+        self, scheduled: ScheduledRequest, now: float, outcome: str, number: int, revision: int
+    ) -> None:
+        kind = "get" if scheduled.is_read else "put"
         self._history.append(
-            Operation(kind, wanted.key, number, wanted.start, now, revision, outcome)  # type: ignore[arg-type]
+            Operation(kind, scheduled.key, number, scheduled.start, now, revision, outcome)  # type: ignore[arg-type]
         )
-        self._due.append(wanted.due)
+        self._due.append(scheduled.due)
 
 
 async def run(plan: LoadPlan) -> Result:
-    """Perform ``plan`` in a process of its own. Raises RuntimeError when that fails."""
+    """Execute ``plan`` in a separate process; raise RuntimeError if it fails."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "benchmarks.open_loop"),
         stdin=asyncio.subprocess.PIPE,
@@ -330,15 +327,15 @@ async def run(plan: LoadPlan) -> Result:
 
 
 def addresses(urls: Sequence[str]) -> tuple[tuple[str, int], ...]:
-    """Host and port of `http://HOST:PORT` each."""
+    """Parse each `http://HOST:PORT` into a host and a port."""
     parts = (url.removeprefix("http://").rsplit(":", 1) for url in urls)
     return tuple((host, int(port)) for host, port in parts)
 
 
 def main() -> None:
-    """Read a plan, perform it, write what came of it."""
+    """Read a plan from standard input, execute it and write the result."""
     plan = msgspec.json.decode(sys.stdin.readline(), type=LoadPlan)
-    # Nothing here makes cycles in the hot path, and a collection would be charged to the server.
+    # The hot path creates no cycles, and a GC pause would be counted as server latency.
     gc.disable()
     loop = asyncio.SelectorEventLoop(MicrosecondSelector())
     with asyncio.Runner(loop_factory=lambda: loop) as runner:

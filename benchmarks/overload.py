@@ -1,14 +1,14 @@
-"""Three times as many puts as the system can do, then half as many: how it bears it, and recovers.
+"""Overload and recovery: three times the peak put rate, followed by half of it.
 
-Open loop over up to 1,000 connections. A request that found no connection within a second is given
-up by its client, and counts as not sent. What was acknowledged must keep its promises throughout.
+The load is open-loop over up to 1,000 connections. A request that gets no connection within a
+second counts as not sent. The history must stay linearizable throughout.
 """
 
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from benchmarks.judge import broken_promises
+from benchmarks.judge import violations
 from benchmarks.open_loop import LoadPlan, Result, addresses, run
 from benchmarks.samples import Metric, Recorder, percentile
 from benchmarks.systems import System, SystemType
@@ -16,7 +16,7 @@ from benchmarks.systems import System, SystemType
 PART: Final = "Overload"
 ACCEPTED: Final = Metric(PART, "3 x peak: accepted", "PUT/s", "higher")
 ACCEPTED_P99: Final = Metric(PART, "3 x peak: p99 of what was accepted, once sent", "ms", "lower")
-FAILED: Final = Metric(PART, "3 x peak: answered with an error", "% of those sent", "lower", 1)
+FAILED: Final = Metric(PART, "3 x peak: error responses", "% of those sent", "lower", 1)
 NORMAL: Final = Metric(PART, "half of the peak afterwards: until p99 is normal", "s", "lower", 1)
 AFTER_P99: Final = Metric(PART, "half of the peak afterwards: p99 when normal", "ms", "lower", 1)
 _SECONDS: Final = 8.0
@@ -33,7 +33,7 @@ async def run_all(
     peaks: dict[str, float],
     recorder: Recorder,
 ) -> None:
-    """Each system once. ``peaks``: the most puts a second over HTTP, of the closed loop."""
+    """Run each system once. ``peaks`` holds their closed-loop HTTP puts per second."""
     for system in systems:
         with recorder.guard(system.dialect, "overload"):
             async with system(directory) as running:
@@ -44,7 +44,7 @@ async def _overload(system: System, peak: float, recorder: Recorder) -> None:
     await run(await _plan(system, peak / 4, _PROBE_SECONDS, 0))
     much = await run(await _plan(system, 3 * peak, _SECONDS, 10_000_000))
     less = await run(await _plan(system, peak / 2, _SECONDS, 20_000_000))
-    faults = broken_promises([*much.history, *less.history])
+    faults = violations([*much.history, *less.history])
     if recorder.faults(system.dialect, "overload", faults):
         return
     sent = max(1, len(much.history))
@@ -65,12 +65,12 @@ async def _overload(system: System, peak: float, recorder: Recorder) -> None:
         (NORMAL, normal_seconds),
         (AFTER_P99, p99_seconds * 1e3),
     ):
-        recorder.tell(f"{system.dialect:<10}{metric.what}: {value:,.1f} {metric.unit}")
+        recorder.log(f"{system.dialect:<10}{metric.what}: {value:,.1f} {metric.unit}")
         recorder.add(metric, system.dialect, value)
 
 
 def return_to_normal(result: Result) -> tuple[float, float]:
-    """Seconds until the last window that was not normal ended; and the normal p99, in seconds."""
+    """Return the end of the last abnormal window and the normal p99, both in seconds."""
     windows: dict[int, list[float]] = {}
     first = min(result.due)
     for each, due in zip(result.history, result.due, strict=True):

@@ -1,4 +1,4 @@
-"""Plots as SVG: bars with ranges, readable on light and on dark pages."""
+"""SVG bar charts with ranges, legible on light and dark backgrounds."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -23,9 +23,9 @@ _STYLE: Final = (
 
 
 def bars(title: str, shown: Sequence[Row]) -> str:
-    """A group of horizontal bars for each row: medians, with a line from lowest to highest.
+    """Draw one group of horizontal bars per row, showing the median and the range.
 
-    All rows are of one unit. Empty, if nothing was measured.
+    All rows must have the same unit. Returns an empty string if nothing was measured.
     """
     shown = [row for row in shown if row.systems]
     if not shown:

@@ -1,7 +1,7 @@
-"""Puts from inside a pod, one after the other: `python - HOST PORT CONNECTIONS PUTS < pod_puts.py`.
+"""Sequential puts from inside a pod: `python - HOST PORT CONNECTIONS PUTS < pod_puts.py`.
 
-For the standard library alone, since it is sent into pods. Prints one line of JSON: for each
-connection which node answered, and the milliseconds of every put.
+It is piped into pods, so it uses only the standard library. It prints one line of JSON with each
+connection's node and put latencies in milliseconds.
 """
 
 import json
@@ -13,8 +13,8 @@ import time
 VALUE = b"v" * 256
 
 
-def _answer(connection: socket.socket) -> bytes:
-    """One whole answer."""
+def _read_response(connection: socket.socket) -> bytes:
+    """Read one complete response."""
     received = b""
     while b"\r\n\r\n" not in received:
         received += _more(connection)
@@ -36,7 +36,7 @@ def _more(connection: socket.socket) -> bytes:
 
 
 def puts(host: str, port: int, connections: int, count: int) -> list[dict[str, object]]:
-    """The first put of a connection is not counted. Raises ConnectionError for a refusal."""
+    """Time the puts, skipping each connection's first; raise ConnectionError on a rejection."""
     found: list[dict[str, object]] = []
     for number in range(connections):
         took_ms, node = [], ""
@@ -49,11 +49,11 @@ def puts(host: str, port: int, connections: int, count: int) -> list[dict[str, o
                 )
                 began = time.perf_counter()
                 connection.sendall(head.encode() + VALUE)
-                answer = _answer(connection)
+                response = _read_response(connection)
                 took_ms.append((time.perf_counter() - began) * 1e3)
-                if answer[9:12] not in {b"200", b"201"}:
-                    raise ConnectionError(answer[:200].decode(errors="replace"))
-                by = re.search(rb"\r\nx-raftkv-node: *([^\r]+)", answer, re.IGNORECASE)
+                if response[9:12] not in {b"200", b"201"}:
+                    raise ConnectionError(response[:200].decode(errors="replace"))
+                by = re.search(rb"\r\nx-raftkv-node: *([^\r]+)", response, re.IGNORECASE)
                 node = by[1].decode() if by else ""
         found.append({"node": node, "ms": took_ms[1:]})
     return found

@@ -1,6 +1,6 @@
-"""etcd's own tool against both systems: what a program for etcd gets when RaftKV takes its place.
+"""etcd's own load tool against both systems, showing what an existing etcd client would get.
 
-All clients speak gRPC, spread over the three nodes. Reads ask for one key, and are linearizable.
+All clients use gRPC, spread over the three nodes. Reads are linearizable and use one key.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -26,9 +26,9 @@ async def run_all(
     seconds: float,
     recorder: Recorder,
 ) -> None:
-    """All rounds; the order of the systems is turned around each time."""
+    """Run all rounds, alternating the order of the systems."""
     if etcd_tool.binary() is None:
-        recorder.tell("etcd's tool is missing: nothing to measure with")
+        recorder.log("etcd's tool is missing: nothing to measure with")
         return
     for number in range(rounds):
         for system in systems if number % 2 == 0 else systems[::-1]:
@@ -46,13 +46,13 @@ async def _round(number: int, system: System, seconds: float, recorder: Recorder
         "txn of one put": partial(etcd_tool.txns, urls, clients=_CLIENTS, **sizes),
         "range of one key": partial(etcd_tool.gets, urls, clients=_CLIENTS, key=key(0)),
     }
-    await loads["put"](count=_PROBE_REQUESTS)  # a probe of cold nodes would make its run short
+    await loads["put"](count=_PROBE_REQUESTS)  # warm up, or the probe would underestimate the count
     for what, ask in loads.items():
         total = etcd_tool.count_for(await ask(count=_PROBE_REQUESTS), seconds)
         before = cpu_seconds(system)
         result = await ask(count=total)
         used_us = (cpu_seconds(system) - before) / total * 1e6
-        recorder.tell(
+        recorder.log(
             f"round {number + 1}  {name:<10}{what:<18}{result.per_second:>9,.0f}/s"
             f"  p99 {result.p99_ms:.1f} ms  CPU {used_us:.0f} us"
         )
@@ -65,8 +65,10 @@ async def _round(number: int, system: System, seconds: float, recorder: Recorder
         ):
             recorder.add(metric, name, value)
     results = await etcd_tool.watches(urls, clients=_CLIENTS, count=_WATCHED_PUTS)
-    for what, result in zip(("a watched put", "from its answer to an event"), results, strict=True):
-        recorder.tell(
+    for what, result in zip(
+        ("a watched put", "from its response to an event"), results, strict=True
+    ):
+        recorder.log(
             f"round {number + 1}  {name:<10}{what:<29}"
             f"  p50 {result.p50_ms:.1f} ms  p99 {result.p99_ms:.1f} ms"
         )

@@ -1,7 +1,6 @@
-"""What was measured, and what it comes to: medians, ranges, ratios, and bars that were set before.
+"""Measurements and their statistics: medians, ranges, ratios and targets.
 
-A part of the benchmark yields `Sample`s; everything that a person sees is made of them, so that a
-page can be made anew from a file of samples.
+All output is derived from `Sample`s, so the page can be regenerated from a saved file.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -14,16 +13,16 @@ import msgspec
 OURS: Final = "RaftKV"
 GRPC: Final = "etcd gRPC"
 JSON: Final = "etcd JSON"
-ETCD: Final = "etcd"  # where the interface does not matter
+ETCD: Final = "etcd"  # for metrics that do not depend on the interface
 
 Better = Literal["higher", "lower"]
 Standing = Literal["ahead", "even", "behind"]
 
 
 class Metric(msgspec.Struct, frozen=True):
-    """One line of a table."""
+    """One row of a table."""
 
-    part: str  # the table
+    part: str  # the table's title
     what: str
     unit: str
     better: Better
@@ -39,7 +38,7 @@ class Sample(msgspec.Struct, frozen=True):
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """What must not have happened: an invariant that broke, or a part that could not be run."""
+    """A violated invariant, or a part that could not be run."""
 
     part: str
     system: str
@@ -63,17 +62,17 @@ class Row(msgspec.Struct, frozen=True):
 
 
 class Bar(msgspec.Struct, frozen=True):
-    """A ratio that is to be reached: ours over theirs."""
+    """A target for the ratio of RaftKV's result to etcd's."""
 
     title: str
     metric: Metric
     theirs: str
-    limit: float  # at least if more is better, at most if less is
+    limit: float  # a minimum if higher is better, otherwise a maximum
     aim: float
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """What came of a bar; no ratio: it could not be measured."""
+    """The result for one target; the ratio is None if it was not measured."""
 
     bar: Bar
     ours: Statistics | None
@@ -90,13 +89,13 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def statistics(values: Iterable[float]) -> Statistics:
-    """Of at least one value."""
+    """Summarize a non-empty sequence of values."""
     ordered = sorted(values)
     return Statistics(median(ordered), ordered[0], ordered[-1], len(ordered))
 
 
 def rows(samples: Sequence[Sample]) -> list[Row]:
-    """One row a metric, in the order in which they were first measured."""
+    """Return one row per metric, in order of first measurement."""
     values: dict[Metric, dict[str, list[float]]] = {}
     for sample in samples:
         values.setdefault(sample.metric, {}).setdefault(sample.system, []).append(sample.value)
@@ -107,12 +106,12 @@ def rows(samples: Sequence[Sample]) -> list[Row]:
 
 
 def ratio(ours: Statistics, theirs: Statistics) -> float | None:
-    """Our median over theirs; None when theirs is nothing to divide by."""
+    """Return our median divided by theirs, or None if theirs is zero."""
     return ours.median / theirs.median if theirs.median > 0 else None
 
 
 def standing(metric: Metric, ours: Statistics, theirs: Statistics) -> Standing:
-    """Ahead or behind; even where the ranges of several runs overlap."""
+    """Return "ahead" or "behind", or "even" if the ranges overlap."""
     if ours.count > 1 and ours.low <= theirs.high and theirs.low <= ours.high:
         return "even"
     if ours.median == theirs.median:
@@ -122,7 +121,7 @@ def standing(metric: Metric, ours: Statistics, theirs: Statistics) -> Standing:
 
 
 def judge(bars: Sequence[Bar], measured: Sequence[Row]) -> list[Verdict]:
-    """Each bar with what was measured of it."""
+    """Compare each target with its measurement."""
     by_metric = {row.metric: row.systems for row in measured}
     verdicts = []
     for bar in bars:
@@ -134,13 +133,13 @@ def judge(bars: Sequence[Bar], measured: Sequence[Row]) -> list[Verdict]:
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
-    """The least of the ascending values that ``share`` of them do not exceed (nearest rank)."""
+    """Return the nearest-rank percentile of ascending values."""
     place = max(0, -int(-share * len(ordered) // 1) - 1)
     return ordered[min(place, len(ordered) - 1)]
 
 
 class Measured(msgspec.Struct):
-    """Everything that a run of the benchmark found, as it is kept in a file."""
+    """All results of a benchmark run, as saved to a file."""
 
     samples: list[Sample] = []
     faults: list[Fault] = []
@@ -148,38 +147,38 @@ class Measured(msgspec.Struct):
 
 
 class Recorder:
-    """Where the parts of the benchmark put what they find; `tell` hears of all of it."""
+    """Collects the results of all parts, and prints progress through `log`."""
 
-    def __init__(self, part: str, measured: Measured, tell: Callable[[str], None]) -> None:
+    def __init__(self, part: str, measured: Measured, log: Callable[[str], None]) -> None:
         self.part = part
-        self.tell = tell
+        self.log = log
         self._measured = measured
 
     def add(self, metric: Metric, system: str, value: float) -> None:
-        """A measurement that counts."""
+        """Record a valid measurement."""
         self._measured.samples.append(Sample(metric, system, value))
 
     def note(self, text: str) -> None:
-        """A sentence that the page says."""
-        self.tell(text)
+        """Record a note for the page."""
+        self.log(text)
         self._measured.notes.append(text)
 
     def fault(self, system: str, what: str) -> None:
-        """Something broke: the measurement must not be added."""
-        self.tell(f"  INVALID  {system}: {what}")
+        """Record a fault. The caller must not add the affected measurement."""
+        self.log(f"  INVALID  {system}: {what}")
         self._measured.faults.append(Fault(self.part, system, what))
 
     def faults(self, system: str, what: str, found: Sequence[str]) -> bool:
-        """Record all that was ``found``; whether there was any."""
+        """Record the faults in ``found``, and return whether there were any."""
         for each in found:
             self.fault(system, f"{what}: {each}")
         return bool(found)
 
     @contextmanager
     def guard(self, system: str, what: str) -> Iterator[None]:
-        """Around a step whose failure is reported and must not lose the steps behind it."""
+        """Record an exception from the block as a fault, so that later steps still run."""
         try:
             yield
-        except Exception as error:  # noqa: BLE001 it is told, in the page too
+        except Exception as error:  # noqa: BLE001 - reported on the page
             said = str(error).strip().splitlines()
             self.fault(system, f"{what} failed: {type(error).__name__} {said[0] if said else ''}")

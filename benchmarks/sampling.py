@@ -1,7 +1,7 @@
-"""`python -m benchmarks.sampling RESULT node ...`: a node that counts where its CPU time goes.
+"""`python -m benchmarks.sampling RESULT node ...`: run a node under a sampling profiler.
 
-One SIGUSR2 begins, the next one ends it and writes the result. In between, a timer that runs while
-the process computes interrupts it, and the innermost frame of the package's code counts.
+The first SIGUSR2 starts sampling; the second stops it and writes the result. Each tick of a CPU
+timer is attributed to the innermost frame in the raftkv package.
 """
 
 import signal
@@ -22,10 +22,10 @@ _PACKAGE: Final = str(Path(raftkv.__file__).parent) + "/"
 
 
 class Sampled(msgspec.Struct, frozen=True):
-    """Between two signals."""
+    """The samples taken between the two signals."""
 
     cpu_seconds: float
-    ticks: dict[str, int]  # by the path of a module in the package
+    ticks: dict[str, int]  # by module path within the package
 
 
 class _Sampler:
@@ -56,5 +56,5 @@ if __name__ == "__main__":
         (signal.SIGPROF, sampler.count),
     ):
         signal.signal(signal_number, handler)
-        signal.siginterrupt(signal_number, False)  # calls of the kernel go on
+        signal.siginterrupt(signal_number, False)  # restart interrupted system calls
     main()

@@ -1,10 +1,9 @@
-"""`python -m benchmarks.service`: what the way through a Service adds to a put, on Kubernetes.
+"""`python -m benchmarks.service`: the latency that a Kubernetes Service adds to a put.
 
-KUBECONFIG names the cluster; `--cluster` a RaftKVCluster that runs there, without TLS and tokens.
-One client puts 256 bytes again and again: inside the leader's pod over loopback, from a pod of its
-own to the leader's address, and from there to the Service, on connections that the Service spreads
-over all nodes, of which those that do not lead forward to the one that does. The three ways take
-turns. The result goes to `docs/benchmarks/service.json`, which `make bench` puts into the page.
+It needs KUBECONFIG, and a RaftKVCluster (`--cluster`) without TLS or tokens. One client puts 256
+bytes over three routes in turn: loopback in the leader's pod, from another pod to the leader, and
+from that pod through the Service, where followers forward to the leader. `make bench` includes the
+output, `docs/benchmarks/service.json`, in the page.
 """
 
 import json
@@ -36,7 +35,7 @@ _Connections = list[dict[str, Any]]
 
 
 def summarise(found: dict[str, _Connections], leader: str) -> list[dict[str, object]]:
-    """One entry a way: median, p99, and what the median has above that of loopback."""
+    """Return each route's median, p99 and overhead over loopback."""
     service = found[_SERVICE]
     ways = found | {
         _AT_LEADER: [each for each in service if each["node"] == leader],
@@ -66,7 +65,7 @@ def _milliseconds(connections: Sequence[dict[str, Any]]) -> list[float]:
 
 
 def _pod(image: str) -> dict[str, Any]:
-    """A pod that waits, fit for Pod Security `restricted`."""
+    """Return the manifest of an idle pod that satisfies Pod Security `restricted`."""
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -79,7 +78,7 @@ def _pod(image: str) -> dict[str, Any]:
 
 
 def _leader(kubectl: Kubectl, namespace: str, cluster: str) -> tuple[dict[str, Any], str]:
-    """The pod that leads, and its node's name."""
+    """Return the leader's pod and its node name."""
     selector = f"app.kubernetes.io/instance={cluster}"
     for pod in kubectl.items("pods", "-n", namespace, "-l", selector):
         name = pod["metadata"]["name"]
@@ -87,13 +86,13 @@ def _leader(kubectl: Kubectl, namespace: str, cluster: str) -> tuple[dict[str, A
         status = json.loads(kubectl("get", "--raw", path))
         if status["role"] == "leader":
             return pod, str(status["name"])
-    raise click.ClickException(f"no pod with {selector} in {namespace} says that it leads")
+    raise click.ClickException(f"no pod with {selector} in {namespace} is the leader")
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--cluster", default="demo", show_default=True, help="Name of the RaftKVCluster.")
 @click.option("--namespace", default="default", show_default=True)
-@click.option("--image", help="Of the client's pod.  [default: the nodes' own]")
+@click.option("--image", help="Image for the client pod.  [default: the nodes' own]")
 @click.option("--rounds", type=click.IntRange(1), default=5, show_default=True)
 def main(cluster: str, namespace: str, image: str | None, rounds: int) -> None:
     """Measure a put over loopback, to a pod, and through the Service."""
@@ -124,7 +123,7 @@ def main(cluster: str, namespace: str, image: str | None, rounds: int) -> None:
             found[_DIRECT] += puts(_POD, pod["status"]["podIP"])
             found[_SERVICE] += puts(_POD, f"{cluster}.{namespace}")
         if _leader(kubectl, namespace, cluster)[1] != name:
-            sys.exit("the leader changed meanwhile: nothing was written")
+            sys.exit("the leader changed during the run, so no result was saved")
     finally:
         kubectl.delete("pod", _POD, "-n", namespace)
     entries = summarise(found, name)

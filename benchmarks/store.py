@@ -1,8 +1,7 @@
-"""A store of a million keys, on both systems: memory and disk a key, mixed load, restart of all.
+"""A million keys on both systems: memory and disk per key, mixed load, and a full restart.
 
-Both are filled with single puts. (Transactions would fill it sooner, but leave etcd with large
-entries in its memory, which are no property of the keys.) Memory is what the kernel counts as
-resident, pages of mapped files included, after a while without load, less what it was before.
+Both are filled with single puts, because transactions would leave large log entries in etcd's
+memory. Memory is the growth in resident set size, including mapped files, after an idle period.
 """
 
 import asyncio
@@ -45,7 +44,7 @@ async def run_all(
     *,
     is_quick: bool,
 ) -> None:
-    """Each system once."""
+    """Run each system once."""
     recorder.note(
         f"**The large store** has {keys:,} keys of {KEY_BYTES} bytes with values of {VALUE_BYTES} "
         f"bytes, written one by one by {_FILL_CONNECTIONS} clients: wrk for RaftKV, etcd's own "
@@ -74,7 +73,7 @@ async def _measure(
     await asyncio.sleep(idle_seconds)
     there = await system.count("")
     if there < keys:
-        recorder.fault(system.name, f"{keys} keys were written and {there} are there")
+        recorder.fault(system.name, f"{keys} keys were written but {there} exist")
         return
     grown = [
         (after - first) / there
@@ -87,7 +86,7 @@ async def _measure(
         (_MEMORY_LEADER, grown[leader]),
         (_DISK, await system.disk_bytes() / there),
     ):
-        recorder.tell(f"{system.name:<8}{metric.what}: {value:,.0f} {metric.unit}")
+        recorder.log(f"{system.name:<8}{metric.what}: {value:,.0f} {metric.unit}")
         recorder.add(metric, system.name, value)
     if is_quick:
         return
@@ -101,7 +100,7 @@ async def _measure(
 
 
 async def _fill(system: System, keys: int) -> float:
-    """Put keys 0 to ``keys`` by wrk, which runs for a time: there may be some more at the end."""
+    """Put keys 0 to ``keys`` with wrk. It runs for a fixed time, so it may write a few more."""
     leader = await system.leader()
     done, next_number, seconds = 0, 0, 2.0
     loading_seconds = 0.0
@@ -117,7 +116,7 @@ async def _fill(system: System, keys: int) -> float:
         if faults := result.faults():
             raise RuntimeError(", ".join(faults))
         done += result.requests
-        # Some of the last numbers were in flight at the end, and may not be there: once more.
+        # The last keys were in flight when wrk stopped and may be missing, so write them again.
         next_number += max(result.requests - _FILL_AGAIN, result.requests // 2)
         loading_seconds += result.seconds
         if loading_seconds > _FILL_SECONDS_MAX:
@@ -146,7 +145,7 @@ async def _fill_by_grpc(system: System, keys: int) -> float:
 async def _mixed(
     system: System, directory: Path, keys: int, recorder: Recorder, *, has_grpc: bool
 ) -> None:
-    """Reads and writes over all keys, as `closed_loop` does it over a few."""
+    """Run the mixed workload of `closed_loop` over all keys."""
     workload = Workload(
         f"90 % GET, 10 % PUT, zipf 0.99, {keys:,} keys",
         is_write=False,
@@ -169,7 +168,7 @@ async def _kill_all(system: System, keys: int, recorder: Recorder) -> None:
     async def read() -> int | None:
         try:
             return await system.count("bench/000000000")
-        except Exception:  # noqa: BLE001 nothing serves yet, in whatever way
+        except Exception:  # noqa: BLE001 - not serving yet
             return None
 
     await wait_until("a linearizable read", read, _RESTART_SECONDS_MAX)
@@ -177,8 +176,8 @@ async def _kill_all(system: System, keys: int, recorder: Recorder) -> None:
     await system.wait_ready(system.nodes, _RESTART_SECONDS_MAX)
     ready_again = monotonic() - began
     if (there := await system.count("")) < keys:
-        recorder.fault(system.name, f"of {keys} keys {there} are there after a SIGKILL of all")
+        recorder.fault(system.name, f"{there} of {keys} keys exist after killing all nodes")
         return
     for metric, value in ((_READ_AGAIN, read_again), (_READY_AGAIN, ready_again)):
-        recorder.tell(f"{system.name:<8}{metric.what}: {value:.2f} s")
+        recorder.log(f"{system.name:<8}{metric.what}: {value:.2f} s")
         recorder.add(metric, system.name, value)

@@ -1,8 +1,7 @@
-"""Three nodes of a system on loopback: start, find the leader, hurt, count, end.
+"""Three-node clusters of RaftKV and etcd on loopback, behind one interface.
 
-Every node has fsync on and default settings; its data directory is removed at the end. Processes
-are ended by their own ids only. The rest of the harness knows nothing of either API but what
-`dialects` says of requests.
+Nodes run with fsync and default settings, and their data is removed afterwards. Only this module,
+`dialects` and `watchers` know the two APIs.
 """
 
 import os
@@ -35,31 +34,31 @@ _CLIENT_SECONDS_MAX: Final = 2.0
 
 
 class System(Protocol):
-    """One cluster of three nodes, running while its context is entered."""
+    """A three-node cluster that runs while its context is entered."""
 
     @property
     def name(self) -> str:
-        """As tables name it where the interface does not matter."""
+        """The system's name in tables that do not distinguish interfaces."""
         ...
 
     @property
     def dialect(self) -> str:
-        """A key of `benchmarks.dialects.DIALECTS`; its HTTP interface in tables."""
+        """The name of its HTTP interface, and its key in `benchmarks.dialects.DIALECTS`."""
         ...
 
     @property
     def api(self) -> Api:
-        """How it spells the operations, for wrk."""
+        """The request encoders for wrk."""
         ...
 
     @property
     def nodes(self) -> Sequence[NodeProcess]:
-        """To be killed, stopped, started and looked at."""
+        """The node processes."""
         ...
 
     @property
     def trusted(self) -> Path | None:
-        """The certificate that clients trust; None: there is no TLS."""
+        """The CA certificate for clients, or None without TLS."""
         ...
 
     async def __aenter__(self) -> Self: ...
@@ -67,27 +66,25 @@ class System(Protocol):
     async def __aexit__(self, *_error: object) -> None: ...
 
     def load_url(self, node: NodeProcess) -> str:
-        """Where ``node`` takes the load: by TLS if there is any. Its own URL is plain HTTP."""
+        """Return the URL for load, which uses TLS if enabled. ``node.url`` is always plain HTTP."""
         ...
 
-    async def leader(self) -> NodeProcess:
-        """The node that leads now."""
-        ...
+    async def leader(self) -> NodeProcess: ...
 
     async def revision(self) -> int:
-        """The leader's store revision: every write adds one."""
+        """Return the leader's store revision."""
         ...
 
     async def wait_ready(self, nodes: Sequence[NodeProcess], seconds: float) -> None:
-        """Until each of ``nodes`` answers a linearizable read, or says that it would."""
+        """Wait until each of ``nodes`` can serve a linearizable read."""
         ...
 
     async def count(self, prefix: str) -> int:
-        """How many keys begin with ``prefix``, linearizably."""
+        """Count the keys with ``prefix``, using a linearizable read."""
         ...
 
     async def disk_bytes(self) -> int:
-        """What the leader's store uses on disk, its log left out."""
+        """Return the size of the leader's store on disk, excluding its log."""
         ...
 
 
@@ -95,18 +92,18 @@ SystemType = type["RaftKV"] | type["Etcd"]
 
 
 def cpu_seconds(system: System) -> float:
-    """User and system time that the nodes used since they started."""
+    """Return the user and system CPU time that the nodes have used."""
     times = [psutil.Process(node.pid).cpu_times() for node in system.nodes]
     return sum(time.user + time.system for time in times)
 
 
 def resident_bytes(nodes: Sequence[NodeProcess]) -> list[int]:
-    """Of each node, pages of files that are mapped included."""
+    """Return each node's resident set size, including mapped files."""
     return [psutil.Process(node.pid).memory_info().rss for node in nodes]
 
 
 class RaftKV:
-    """Ours, from this tree."""
+    """RaftKV from this checkout."""
 
     name = OURS
     dialect = OURS
@@ -123,17 +120,17 @@ class RaftKV:
         extra = ("--authority", str(place / _CERTIFICATES)) if is_encrypted else ()
         self._cluster = Cluster(place, NODES, extra)
         for node in self._cluster.nodes:
-            node.is_forked = False  # how it starts, and its memory, are measured
+            node.is_forked = False  # startup time and memory are measured
         self._session: aiohttp.ClientSession | None = None
 
     @staticmethod
     def describe() -> str:
-        """Name and version."""
+        """Return the name and version."""
         return f"RaftKV {version('raftkv')}"
 
     @property
     def cluster(self) -> Cluster:
-        """For what only RaftKV is asked."""
+        """The underlying cluster, for RaftKV-only benchmarks."""
         return self._cluster
 
     @property
@@ -176,7 +173,7 @@ class RaftKV:
 
     async def _status(self) -> dict[str, int | str]:
         status = await self._cluster.status(await self.leader())
-        assert status is not None, "the leader does not answer"
+        assert status is not None, "the leader does not respond"
         return status
 
 
@@ -226,16 +223,16 @@ class Etcd:
         self.trusted = _make_certificates(place) if is_encrypted else None
         self._session: aiohttp.ClientSession | None = None
         self.nodes: list[NodeProcess] = []
-        self._tls_ports: dict[str, int] = {}  # by name; it has one port for each protocol
+        self._tls_ports: dict[str, int] = {}  # by node name; etcd needs a separate port for TLS
 
     @staticmethod
     def binary() -> str | None:
-        """The program: `ETCD`, or `etcd` on the path; None when there is neither."""
+        """Return `ETCD`, or `etcd` on the path, or None."""
         return shutil.which(os.environ.get("ETCD", "etcd"))
 
     @staticmethod
     def describe() -> str:
-        """Name and version."""
+        """Return the name and version."""
         said = subprocess.run(
             [Etcd.binary() or "etcd", "--version"], capture_output=True, text=True, check=True
         )
@@ -272,13 +269,13 @@ class Etcd:
         return int((await self._leader_status()).header.revision)
 
     async def wait_ready(self, nodes: Sequence[NodeProcess], seconds: float) -> None:
-        async def look() -> bool | None:
+        async def poll() -> bool | None:
             for node in nodes:
                 if await self._read(node, '{"key":"AA=="}', _CLIENT_SECONDS_MAX) is None:
                     return None
             return True
 
-        await wait_until("etcd answers", look, seconds)
+        await wait_until("etcd answers", poll, seconds)
 
     async def count(self, prefix: str) -> int:
         if prefix:
@@ -287,7 +284,7 @@ class Etcd:
         else:
             span = '"key":"AA==","range_end":"AA=="'
         found = await self._read(await self.leader(), f'{{{span},"count_only":true}}', 60.0)
-        assert found is not None, "the leader does not answer"
+        assert found is not None, "the leader does not respond"
         return int(found.count)
 
     async def disk_bytes(self) -> int:
@@ -338,7 +335,7 @@ class Etcd:
 
     async def _leader_status(self) -> _EtcdStatus:
         status = await self._status(await self.leader())
-        assert status is not None, "the leader does not answer"
+        assert status is not None, "the leader does not respond"
         return status
 
     async def _find_leader(self) -> NodeProcess | None:
@@ -360,7 +357,7 @@ class Etcd:
 
 
 def _make_certificates(directory: Path) -> Path:
-    """An authority, and a certificate of it for nodes that make none; returns what to trust."""
+    """Create a CA and a node certificate, and return the CA certificate."""
     place, now = directory / _CERTIFICATES, time.time()
     write_authority(place, ["127.0.0.1"], now)
     (place / _OF_NODES).write_bytes(read_authority(place).issue("127.0.0.1", (), now).pem)
@@ -382,5 +379,5 @@ def _raftkv_txn(items: Sequence[tuple[str, str]]) -> str:
 
 
 def _base64(text: str) -> str:
-    """Each character is a byte: keys of etcd's own tool are no UTF-8."""
+    """Encode one byte per character, because the keys of etcd's tool are not UTF-8."""
     return b64encode(text.encode("latin-1")).decode()

@@ -1,4 +1,4 @@
-"""A program that measures, run to its end or killed at its deadline."""
+"""Running an external benchmark tool with a timeout."""
 
 import asyncio
 import os
@@ -12,7 +12,7 @@ async def output_of(
     directory: Path | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> str:
-    """What it printed. `RuntimeError` if it failed, `TimeoutError` if it was too slow."""
+    """Return the tool's output; raise `RuntimeError` if it fails, or `TimeoutError`."""
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.DEVNULL,

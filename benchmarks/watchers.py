@@ -1,14 +1,13 @@
-"""Many watchers of one node in one process: what each receives is counted and timed.
+"""Many watchers in one process, which counts and times the events they receive.
 
-`python -m benchmarks.watchers PORT COUNT SYSTEM` opens COUNT streams of all keys below `fan/` at
-127.0.0.1:PORT, of "RaftKV" or "etcd JSON". It prints ``ready`` when all have begun, and after a
-line ``end N`` on its input waits until each has seen N events, for a while. Then it prints a
-`Tally` as one line of JSON.
+`python -m benchmarks.watchers PORT COUNT SYSTEM` opens COUNT watches of `fan/` at 127.0.0.1:PORT;
+SYSTEM is "RaftKV" or "etcd JSON". It prints ``ready`` once all have started. After reading ``end
+N``, it waits a limited time for N events each and prints a `Tally` as JSON.
 
-Raw sockets, and no more parsing than is needed: a thousand streams are as much work to read as to
-write. Writes go to `KEYS` keys in turn, each key having one under way at most. The value of an
-event is ``<number> <seconds>``: its place in the order of its key, from 0, and the time of the
-monotonic clock, which processes of one machine share, at which it was to be written.
+It uses raw sockets and minimal parsing, because reading the streams costs as much as writing them.
+Writes rotate over `KEYS` keys, with at most one in flight per key. Each value is ``<number>
+<seconds>``: a per-key sequence number, and the write's scheduled time on the machine's monotonic
+clock.
 """
 
 import asyncio
@@ -25,7 +24,7 @@ import uvloop
 from typing_extensions import override
 
 KEYS: Final = 100
-# Buckets of a tenth of a millisecond; the last one is for all that took longer.
+# Histogram buckets of 0.1 ms; the last one holds the overflow.
 BUCKET_SECONDS: Final = 0.0001
 _BUCKETS: Final = 600_000
 END_SECONDS_MAX: Final = 40.0
@@ -43,12 +42,12 @@ Event = tuple[int, int, float]
 
 
 class Stream(msgspec.Struct, frozen=True):
-    """How a system is asked for a stream, and how its events are read."""
+    """A system's watch request and event parser."""
 
-    request: Callable[[int], bytes]  # for a port
-    beginning: bytes  # what says that the stream has begun
+    request: Callable[[int], bytes]  # takes the port
+    start_marker: bytes  # marks the start of the stream
     message_end: bytes
-    events: Callable[[bytes], Iterable[Event]]  # in whole messages
+    events: Callable[[bytes], Iterable[Event]]  # takes complete messages
 
 
 def _raftkv_request(port: int) -> bytes:
@@ -81,19 +80,19 @@ STREAMS: Final = {
 
 
 class Tally(msgspec.Struct):
-    """What all watchers of a process saw."""
+    """The totals of all watchers in a process."""
 
     watchers: int
     received: int
-    lost: int  # gaps in the order, and what was missing at the end
-    doubled: int  # seen before, or out of order
+    lost: int  # sequence gaps, and events missing at the end
+    doubled: int  # duplicated or out of order
     broken: int  # streams that ended
-    reads: int  # from sockets
+    reads: int  # socket reads
     #: How many events took how many buckets of `BUCKET_SECONDS`.
     buckets: dict[int, int]
 
     def percentile_seconds(self, share: float) -> float:
-        """The least time within which ``share`` of the events were received."""
+        """Return the latency within which ``share`` of the events were received."""
         left = share * self.received
         for bucket, count in sorted(self.buckets.items()):
             left -= count
@@ -102,39 +101,37 @@ class Tally(msgspec.Struct):
         return 0.0
 
 
-class _All:
-    """The counts of all watchers."""
+class _Counters:
+    """Counters shared by all watchers."""
 
     def __init__(self) -> None:
         self.buckets = [0] * (_BUCKETS + 1)
         self.lost = self.doubled = self.broken = self.reads = 0
         self.watchers: list[_Watcher] = []
-        self.begun = 0
+        self.started = 0
 
 
 class _Watcher(asyncio.Protocol):
-    """One stream."""
-
-    def __init__(self, all_: _All, port: int, stream: Stream) -> None:
-        self._all = all_
+    def __init__(self, counters: _Counters, port: int, stream: Stream) -> None:
+        self._all = counters
         self._stream = stream
         self._port = port
         self._tail = b""
         self._has_begun = False
-        self.count = 0  # of events
+        self.count = 0  # events received
         self._next_numbers = [0] * KEYS
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclass of asyncio's.
+        # uvloop's transports do not subclass asyncio's.
         transport = cast("asyncio.Transport", transport)
         transport.write(self._stream.request(self._port))
 
     @override
     def data_received(self, data: bytes) -> None:
         now = monotonic()
-        all_ = self._all
-        all_.reads += 1
+        counters = self._all
+        counters.reads += 1
         data = self._tail + data
         stream = self._stream
         place = data.rfind(stream.message_end)
@@ -143,15 +140,15 @@ class _Watcher(asyncio.Protocol):
             return
         whole = place + len(stream.message_end)
         self._tail = data[whole:]
-        if not self._has_begun and stream.beginning in data:
+        if not self._has_begun and stream.start_marker in data:
             self._has_begun = True
-            all_.begun += 1
-        expected, buckets = self._next_numbers, all_.buckets
+            counters.started += 1
+        expected, buckets = self._next_numbers, counters.buckets
         for key, number, due_at in stream.events(data[:whole]):
             if number < expected[key]:
-                all_.doubled += 1
+                counters.doubled += 1
                 continue
-            all_.lost += number - expected[key]
+            counters.lost += number - expected[key]
             expected[key] = number + 1
             self.count += 1
             buckets[min(_BUCKETS, int((now - due_at) / BUCKET_SECONDS))] += 1
@@ -163,37 +160,37 @@ class _Watcher(asyncio.Protocol):
 
 async def _run(port: int, count: int, system: str) -> None:
     loop = asyncio.get_running_loop()
-    all_ = _All()
+    counters = _Counters()
     connecting = asyncio.Semaphore(_CONNECTING_MAX)
 
     async def connect() -> None:
         async with connecting:
             _, watcher = await loop.create_connection(
-                lambda: _Watcher(all_, port, STREAMS[system]), "127.0.0.1", port
+                lambda: _Watcher(counters, port, STREAMS[system]), "127.0.0.1", port
             )
-            all_.watchers.append(watcher)
+            counters.watchers.append(watcher)
 
     await asyncio.gather(*(connect() for _ in range(count)))
-    while all_.begun < count and not all_.broken:  # noqa: ASYNC110 counted in a protocol
+    while counters.started < count and not counters.broken:  # noqa: ASYNC110 counted in a protocol
         await asyncio.sleep(0.01)
     print("ready", flush=True)
     words = (await asyncio.to_thread(sys.stdin.readline)).split()
     total = int(words[1])
     deadline = monotonic() + END_SECONDS_MAX
     while (  # noqa: ASYNC110 counted in a protocol
-        any(each.count < total for each in all_.watchers) and monotonic() < deadline
+        any(each.count < total for each in counters.watchers) and monotonic() < deadline
     ):
         await asyncio.sleep(0.02)
-    # What left a gap is counted already.
-    missing = sum(max(0, total - watcher.count) for watcher in all_.watchers)
-    buckets = {bucket: times for bucket, times in enumerate(all_.buckets) if times}
+    # Events in a gap have already been counted as lost.
+    missing = sum(max(0, total - watcher.count) for watcher in counters.watchers)
+    buckets = {bucket: times for bucket, times in enumerate(counters.buckets) if times}
     tally = Tally(
         watchers=count,
         received=sum(buckets.values()),
-        lost=max(all_.lost, missing),
-        doubled=all_.doubled,
-        broken=all_.broken,
-        reads=all_.reads,
+        lost=max(counters.lost, missing),
+        doubled=counters.doubled,
+        broken=counters.broken,
+        reads=counters.reads,
         buckets=buckets,
     )
     sys.stdout.buffer.write(msgspec.json.encode(tally) + b"\n")

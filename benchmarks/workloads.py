@@ -1,4 +1,4 @@
-"""What is asked of the systems by wrk, as data. Names are those of the tables."""
+"""The workloads that wrk sends. Their names appear in the tables."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ _ZIPF: Final = 0.99
 
 @dataclass(frozen=True)
 class Request:
-    """One HTTP request: target as sent, body without line ends."""
+    """An HTTP request. The target is already encoded, and the body has no line breaks."""
 
     method: str
     path: str
@@ -27,7 +27,7 @@ class Request:
 
 @dataclass(frozen=True)
 class Api:
-    """How a system spells the operations."""
+    """A system's request encoders."""
 
     put: Callable[[str, str], Request]  # key, value
     get: Callable[[str], Request]  # linearizable
@@ -36,21 +36,21 @@ class Api:
 
 @dataclass(frozen=True)
 class Workload:
-    """Requests that are sent over and over."""
+    """A set of requests that is sent repeatedly."""
 
     name: str
-    is_write: bool  # each request moves the revision by one; else none does
+    is_write: bool  # whether each request increments the revision
     order: str  # "cycle" or "random"
-    requests: Callable[[Api, int], Sequence[Request]]  # for this many keys
+    requests: Callable[[Api, int], Sequence[Request]]  # takes the number of keys
 
 
 def key(number: int) -> str:
-    """16 bytes."""
+    """Return a 16-byte key."""
     return f"bench/{number:010d}"
 
 
 def value() -> str:
-    """The same always."""
+    """Return a fixed value."""
     return "".join(Random(0).choices("abcdefghijklmnopqrstuvwxyz", k=VALUE_BYTES))
 
 
@@ -72,7 +72,7 @@ def _transactions(api: Api, count: int) -> list[Request]:
 
 
 def mixed(api: Api, count: int, name: Callable[[int], str] = key) -> list[Request]:
-    """90 reads to 10 writes over ``count`` keys, hot ones by Zipf's law."""
+    """Return 90 % reads and 10 % writes over ``count`` keys, with a Zipf distribution."""
     randomness = Random(2)
     text = value()
     keys = zipf_keys(count, _ZIPF, _MIXED_REQUESTS, randomness)

@@ -1,7 +1,7 @@
-"""Runs `wrk`, the closed-loop load generator, with the requests of one workload.
+"""A wrapper for `wrk`, the closed-loop load generator.
 
-Its latencies are those of a closed loop: a stall of the server also stops the clients, so the
-tails are too kind. They are for comparison within one run only.
+In a closed loop a server stall also stalls the clients, so tail latencies are understated. Compare
+them only within one run.
 """
 
 import resource
@@ -20,7 +20,7 @@ _GRACE_SECONDS: Final = 30.0
 
 
 class WrkResult(msgspec.Struct, frozen=True):
-    """One run: answered requests, latencies and everything that went wrong."""
+    """The request count, latencies and errors of one run."""
 
     requests: int
     seconds: float
@@ -32,27 +32,27 @@ class WrkResult(msgspec.Struct, frozen=True):
     read_errors: int
     write_errors: int
     timeouts: int
-    bad_status: int  # answers of 400 and above
+    bad_status: int  # responses with status 400 or above
 
     def faults(self) -> list[str]:
-        """What must not happen on a healthy cluster, in words."""
+        """Describe the errors, none of which should occur on a healthy cluster."""
         counted = {
             "connections refused": self.connect_errors,
             "broken reads": self.read_errors,
             "broken writes": self.write_errors,
             "timeouts": self.timeouts,
-            "answers of 400 and above": self.bad_status,
+            "responses with status 400 or above": self.bad_status,
         }
         return [f"{count} {what}" for what, count in counted.items() if count]
 
 
 def binary() -> str | None:
-    """The program, or None when it is not installed."""
+    """Return the path of wrk, or None if it is not installed."""
     return shutil.which("wrk")
 
 
 def write_requests(path: Path, requests: Sequence[Request]) -> None:
-    """The file that the script reads."""
+    """Write the request file for the Lua script."""
     lines = (f"{request.method} {request.path} {request.body}".rstrip() for request in requests)
     path.write_text("\n".join(lines) + "\n")
 
@@ -60,7 +60,7 @@ def write_requests(path: Path, requests: Sequence[Request]) -> None:
 async def run(
     urls: Sequence[str], requests: Path, *, order: str, connections: int, seconds: float
 ) -> tuple[WrkResult, float]:
-    """Load ``urls`` for about ``seconds``; the result and the CPU seconds wrk itself used.
+    """Load ``urls`` for about ``seconds``; return the result and wrk's own CPU seconds.
 
     Each URL gets a thread and an equal share of the connections.
     """
@@ -70,7 +70,7 @@ async def run(
 async def fill(
     url: str, dialect: str, first: int, step: int, *, connections: int, seconds: float
 ) -> tuple[WrkResult, float]:
-    """Put new keys `bench/NUMBER`, from ``first`` on, ``step`` apart, as long as it is told."""
+    """Put new keys `bench/NUMBER` for a fixed time, counting from ``first`` by ``step``."""
     arguments = [dialect, str(first), str(step)]
     return await _run([url], _SCRIPTS / "fill.lua", arguments, connections, seconds)
 

@@ -1,7 +1,7 @@
-"""Builds the client library from the sources of raftkv, in modules that raftkv does not have.
+"""Builds the client library from the raftkv sources, using only paths that raftkv does not install.
 
-raftkv/client.py    what programs import; beside `raftkv/client/` of raftkv, Python ignores it
-raftkv_client/      the modules behind it
+raftkv/client.py    the public module; Python ignores it if raftkv's `raftkv/client/` is present
+raftkv_client/      the implementation
 """
 
 import re
@@ -12,7 +12,7 @@ from setuptools import setup
 
 HERE = Path(__file__).resolve().parent
 SOURCES = HERE.parent / "node" / "raftkv"
-# Beside `client/`, what that imports.
+# The modules outside `client/` that it imports.
 PARTS = (
     *("__init__.py", "py.typed", "quantities.py", "text_files.py"),
     *("storage/__init__.py", "storage/trailer.py"),
@@ -28,7 +28,7 @@ for _name, _module in tuple(sys.modules.items()):
 
 
 def make_sources(target: Path) -> None:
-    """Copy the modules, which then import each other under their new names."""
+    """Copy the modules and rewrite their imports to the new package name."""
     shutil.rmtree(target, ignore_errors=True)
     parts = [SOURCES / part for part in PARTS] + sorted((SOURCES / "client").glob("*.py"))
     for part in parts:
@@ -41,10 +41,10 @@ def make_sources(target: Path) -> None:
     (target / "raftkv" / "client.py").write_text(
         facade.replace("\nfrom ", "\nimport sys\n\nfrom ", 1) + ALIASES
     )
-    (target / "raftkv" / "client" / "py.typed").touch()  # where type checkers look for it
+    (target / "raftkv" / "client" / "py.typed").touch()  # PEP 561
 
 
-if SOURCES.exists():  # else this is a source distribution, which has them
+if SOURCES.exists():  # a source distribution already contains src/
     make_sources(HERE / "src")
     shutil.copy(HERE.parent / "LICENSE", HERE)
 

@@ -1,7 +1,7 @@
-"""Settings in memory: reading them costs nothing, and changes arrive by themselves.
+"""Cached settings: reads come from memory, and changes arrive automatically.
 
-A reader is behind by the time that a change takes to arrive, and by more while no node can be
-reached. What must never be decided by an old value, such as who may pay, is read with `client.get`.
+The cache lags slightly, and more during an outage. Use `client.get` for decisions that must never
+rely on a stale value, such as authorizing a payment.
 """
 
 from raftkv.client import SyncClient
@@ -9,13 +9,12 @@ from raftkv.client.sync import SyncCache
 
 
 class Settings:
-    """Texts under ``settings/``, with a default for each."""
+    """String settings under ``settings/``, with defaults."""
 
     def __init__(self, cache: SyncCache) -> None:
         self._cache = cache
 
     def get(self, name: str, default: str) -> str:
-        """What is set now."""
         item = self._cache.get(f"settings/{name}")
         return item.value.decode() if item else default
 

@@ -1,10 +1,10 @@
-"""Django: notes that all workers share.
+"""Django: notes shared by all workers.
 
     python examples/django_app.py runserver
     curl -X PUT --data 'buy milk' http://127.0.0.1:8000/notes/today
 
-In a project of several files, `client` belongs into a module that the views import. One client
-serves all threads. Servers that fork, such as gunicorn, can load it before they do.
+In a larger project, define `client` in a module that the views import. It is thread-safe, and a
+forking server such as gunicorn can preload it.
 """
 
 import os

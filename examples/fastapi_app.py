@@ -1,9 +1,9 @@
-"""FastAPI: notes that all workers share.
+"""FastAPI: notes shared by all workers.
 
     fastapi run examples/fastapi_app.py
     curl -X PUT --data 'buy milk' http://127.0.0.1:8000/notes/today
 
-The client is open as long as the application runs, in its event loop.
+The lifespan handler opens the client in the application's event loop.
 """
 
 import os

@@ -1,9 +1,9 @@
-"""Flask: notes that all workers share.
+"""Flask: notes shared by all workers.
 
     flask --app examples/flask_app.py run
     curl -X PUT --data 'buy milk' http://127.0.0.1:5000/notes/today
 
-One client serves all threads. Servers that fork, such as gunicorn, can load it before they do.
+The client is thread-safe, and a forking server such as gunicorn can preload it.
 """
 
 import os

@@ -1,11 +1,10 @@
-"""Leader election: of all processes that run this, one works at a time.
+"""Leader election: only one of the processes that run this works at a time.
 
-The leader holds a lock; the others wait in its queue. When it ends or dies, the next one leads: at
-once, or after `ttl_seconds`.
+The leader holds a lock and the others queue for it. The next one takes over immediately when the
+leader exits, or after `ttl_seconds` if it crashes.
 
-A leader that was paused may go on for a moment after the next one began. So each of its writes
-carries the fence, and is refused then. Other systems do not know the fence: give them `lock.token`,
-which grows with every leader, if they can refuse a smaller one.
+A paused leader may briefly continue after its successor has started, so pass the fence with every
+write. Other systems can use `lock.token`, which increases with each leader, to reject stale writes.
 """
 
 from collections.abc import Callable
@@ -15,14 +14,14 @@ from raftkv.client.sync import SyncLock
 
 
 def lead(client: SyncClient, name: str, work: Callable[[SyncLock], None]) -> None:
-    """Call ``work`` whenever we lead, until it returns with the lead still ours.
+    """Call ``work`` each time this process is elected, until it finishes without losing the lock.
 
-    It should return soon after ``lock.is_lost``.
+    ``work`` should return promptly once ``lock.is_lost`` is true.
     """
     while True:
         try:
             with client.lock(f"leader/{name}", ttl_seconds=10) as lock:
                 work(lock)
         except LockLostError:
-            continue  # wait for our next turn
+            continue  # queue again
         return

@@ -1,11 +1,10 @@
-"""A work queue: each task is done by one worker at a time, and again if that one dies.
+"""A work queue: one worker runs each task at a time, and another retries it after a crash.
 
-A task can be done twice: when its worker dies or loses the lock after the work, and before the task
-is removed. So make work that does no harm the second time, or write its result in the transaction
-that removes the task, with the fence. A task that always fails comes back for ever.
+Delivery is at least once: a worker can crash or lose the lock between finishing a task and deleting
+it. Make tasks idempotent, or write the result in the fenced transaction that deletes the task. A
+task that always fails is retried indefinitely.
 
-Workers look for a free task one by one: good for a hundred tasks a second, and for tasks that take
-longer than some requests. A message broker does more.
+Workers scan for a free task, which suits about a hundred tasks per second. For more, use a broker.
 """
 
 import secrets
@@ -18,23 +17,23 @@ TTL_SECONDS = 30.0
 
 
 def add(client: SyncClient, queue: str, task: str) -> None:
-    """Put a task at the end: behind those that other clocks call older."""
+    """Enqueue a task. Tasks are ordered by their producers' clocks."""
     key = f"{queue}/tasks/{time.time_ns():020}-{secrets.token_hex(4)}"
     client.txn().then(op.put(key, task), op.increment(f"{queue}/added")).commit()
 
 
 def work_one(client: SyncClient, queue: str, do: Callable[[str], None]) -> bool:
-    """Do the first task that nobody works at; False if there is none."""
+    """Run the first unclaimed task; return False if there is none."""
     for item in client.range(f"{queue}/tasks/"):
         try:
             with client.lock(item.key.decode(), TTL_SECONDS, wait_seconds=0) as lock:
-                if client.get(item.key) is None:  # done since we looked
+                if client.get(item.key) is None:  # finished since the scan
                     continue
                 do(item.value.decode())
                 client.delete(item.key, fence=lock.fence)
                 return True
         except (LockHeldError, LockLostError, ConditionFailedError):
-            continue  # somebody else works at it
+            continue  # another worker has it
     return False
 
 
@@ -43,5 +42,5 @@ def work(client: SyncClient, queue: str, do: Callable[[str], None]) -> None:
     while True:
         seen = client.revision
         if not work_one(client, queue, do):
-            # A task whose worker died comes back without a sign, so we look from time to time.
+            # No event announces that a crashed worker's task is free, so also poll.
             client.wait_for_change(f"{queue}/added", after=seen, wait_seconds=TTL_SECONDS)

@@ -1,4 +1,4 @@
-"""A run that was to test something fails when all of it was skipped."""
+"""`--some-must-run` fails a run in which every test was skipped."""
 
 import os
 import subprocess
@@ -25,7 +25,7 @@ PASSED = "def test_what_can(): pass\n"
         (SKIPPED, (), pytest.ExitCode.OK),
     ],
 )
-def test_a_run_of_which_all_is_skipped_fails_where_something_must_run(
+def test_all_skipped_fails_with_some_must_run(
     tmp_path: Path, text: str, options: tuple[str, ...], code: pytest.ExitCode
 ) -> None:
     (tmp_path / "test_it.py").write_text(text)
@@ -37,7 +37,7 @@ def test_a_run_of_which_all_is_skipped_fails_where_something_must_run(
             *("-c", str(tmp_path / "pytest.ini"), str(tmp_path)),
         ],
         cwd=ROOT,
-        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},  # they take seconds
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},  # plugins take seconds to load
         capture_output=True,
         check=False,
         text=True,

@@ -1,4 +1,4 @@
-"""One grammar for times and sizes, and all that the first release took."""
+"""Parsing of durations and sizes, including every spelling that a release has accepted."""
 
 import re
 
@@ -25,17 +25,17 @@ NO_SIZES = ["", "Mi", "-5Mi", "5Pi", "5Mib/s", "many", "1,5Gi", "5i", "5iB", "1e
 
 
 @pytest.mark.parametrize(("text", "seconds"), TIMES.items())
-def test_times(text: str, seconds: float) -> None:
+def test_valid_durations(text: str, seconds: float) -> None:
     assert parse_seconds(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", NO_TIMES)
-def test_no_time(text: str) -> None:
+def test_invalid_durations(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not a time such as 500ms, 30s, 1.5h or 7d"):
         parse_seconds(text)
 
 
-def test_a_bare_number_counts_in_the_unit_of_its_place() -> None:
+def test_bare_number_uses_the_default_unit() -> None:
     assert parse_seconds("80", bare_unit="ms") == 0.08
     assert parse_seconds("80s", bare_unit="ms") == 80
 
@@ -46,13 +46,13 @@ def test_sizes(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", NO_SIZES)
-def test_no_size(text: str) -> None:
+def test_invalid_sizes(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not a size such as 67108864, 64MiB or 4Gi"):
         parse_bytes(text)
 
 
 @pytest.mark.parametrize("text", ["64m", "4g", "1t"])
-def test_a_size_that_may_be_two_is_refused(text: str) -> None:
+def test_ambiguous_size_is_rejected(text: str) -> None:
     with pytest.raises(
         ValueError, match=r"may mean two sizes: write (64Mi or 64M|4Gi or 4G|1Ti or 1T)"
     ):
@@ -60,5 +60,5 @@ def test_a_size_that_may_be_two_is_refused(text: str) -> None:
 
 
 @given(st.from_regex(re.compile(TIME_PATTERN), fullmatch=True))
-def test_what_fits_the_pattern_is_a_time(text: str) -> None:
+def test_every_match_of_the_pattern_parses(text: str) -> None:
     assert parse_seconds(text) >= 0

@@ -20,15 +20,15 @@ TEXT = "then put a 'ü €'\r\n"
         TEXT.encode("utf-32"),
     ],
 )
-def test_the_text_is_the_same(data: bytes) -> None:
+def test_encodings_decode_to_the_same_text(data: bytes) -> None:
     assert decode_text(data) == TEXT
 
 
-def test_what_is_empty() -> None:
+def test_empty_files() -> None:
     assert decode_text(b"") == decode_text(codecs.BOM_UTF8) == ""
 
 
-def test_another_encoding_is_named_with_its_line() -> None:
+def test_unsupported_encoding_is_reported_with_its_line() -> None:
     with pytest.raises(ValueError, match="line 2 is not UTF-8: save the file as UTF-8"):
         decode_text("a\nü".encode("cp1252"))
     assert decode_text(b"a\xff", "surrogateescape") == "a\udcff"

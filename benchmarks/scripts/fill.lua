@@ -1,5 +1,5 @@
--- Puts new keys, one a request: bench/NUMBER, from a first number on, a step apart.
--- Arguments: "RaftKV" or "etcd JSON"; the first number; the step.
+-- Puts one new key per request, named bench/NUMBER.
+-- Arguments: "RaftKV" or "etcd JSON"; the first number; the step between numbers.
 -- Prints one line of JSON at the end. See benchmarks/wrk.py.
 
 local letters = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
@@ -28,7 +28,7 @@ local step = 1
 function init(args)
   is_etcd = args[1] ~= "RaftKV"
   step = tonumber(args[3])
-  -- wrk asks for one request that it does not send, to see whether it is one.
+  -- wrk generates one request only to validate it, and never sends it.
   number = tonumber(args[2]) - step
 end
 
@@ -42,5 +42,5 @@ function request()
   return wrk.format("PUT", "/v1/kv/" .. key, nil, value)
 end
 
--- `done`, beside this script; wrk runs it in whatever directory it was started.
+-- Load `done` relative to this script, because wrk can run in any directory.
 dofile(debug.getinfo(1, "S").source:match("^@(.*/)") .. "report.lua")

@@ -1,4 +1,4 @@
--- Sends the requests of a file over and over, one a line: METHOD PATH [BODY].
+-- Repeatedly sends the requests in a file, one per line: METHOD PATH [BODY].
 -- Arguments: the file; "cycle" (in order) or "random".
 -- Each thread has one of the URLs in BENCH_URLS, and its own part of a cycle.
 -- Prints one line of JSON at the end. See benchmarks/wrk.py.
@@ -47,5 +47,5 @@ function request()
   return requests[place]
 end
 
--- `done`, beside this script; wrk runs it in whatever directory it was started.
+-- Load `done` relative to this script, because wrk can run in any directory.
 dofile(debug.getinfo(1, "S").source:match("^@(.*/)") .. "report.lua")

@@ -1,4 +1,4 @@
-"""Where the CPU time of a put goes: from samples to a column of the table."""
+"""Conversion of profiler samples into a CPU breakdown."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from benchmarks.account import area, split
 from benchmarks.sampling import Sampled
 
 
-def test_a_column_has_every_area_and_adds_up() -> None:
+def test_column_has_every_area_and_adds_up() -> None:
     ticks = {"kv/store.py": 30, "kv/engine.py": 10, "node/outbox.py": 10, "node/node.py": 50, "": 0}
     column = split(Sampled(2.0, ticks), puts=10_000)
     assert column["store"] == pytest.approx(80)
@@ -29,6 +29,6 @@ def test_a_column_has_every_area_and_adds_up() -> None:
         ("server/process.py", "event loop and the rest"),
     ],
 )
-def test_a_module_counts_for_its_area(module: str, name: str) -> None:
+def test_module_maps_to_its_area(module: str, name: str) -> None:
     assert (Path(raftkv.__file__).parent / module).exists()
     assert area(module) == name

@@ -1,10 +1,10 @@
-"""Histories that no linearizable store can have are refused."""
+"""The fast linearizability checks."""
 
 from typing import Literal
 
 import pytest
 
-from benchmarks.judge import Operation, broken_promises
+from benchmarks.judge import Operation, violations
 
 
 def put(
@@ -26,18 +26,18 @@ def get(number: int, start: float, end: float, revision: int, *, key: int = 0) -
 GOOD = [
     get(-1, 0, 1, 0),
     put(1, 1, 3, 5),
-    put(2, 2, 4, 4),  # beside it, and before it in the log
+    put(2, 2, 4, 4),  # concurrent with it, and earlier in the log
     get(1, 5, 6, 5),
     put(3, 7, 9, 6, key=1),
-    get(3, 8, 8.5, 6, key=1),  # before its writer was answered
+    get(3, 8, 8.5, 6, key=1),  # before the write was acknowledged
     put(4, 10, 11, 0, outcome="unknown"),
     get(4, 20, 21, 9),  # it took effect
     put(5, 22, 23, 0, outcome="refused"),
 ]
 
 
-def test_a_right_history_has_no_fault() -> None:
-    assert broken_promises(GOOD) == []
+def test_valid_history_passes() -> None:
+    assert violations(GOOD) == []
 
 
 @pytest.mark.parametrize(
@@ -45,15 +45,15 @@ def test_a_right_history_has_no_fault() -> None:
     [
         (put(9, 30, 31, 5), "both got 5"),
         (put(9, 30, 31, 0), "without a revision"),
-        (put(9, 30, 31, 3), "began after revision 6 and got 3"),
+        (put(9, 30, 31, 3), "started after revision 6 and got 3"),
         (get(1, 30, 31, 5), "saw 5 after 9"),
         (get(-1, 30, 31, 0), "saw 0 after 9"),
-        (get(77, 30, 31, 10), "which nobody had written"),
-        (get(3, 30, 31, 10), "which nobody had written"),  # of another key
+        (get(77, 30, 31, 10), "never written"),
+        (get(3, 30, 31, 10), "never written"),  # of another key
         (get(5, 30, 31, 10), "which was refused"),
         (get(3, 30, 31, 7, key=1), "which was acknowledged at 6"),
     ],
 )
-def test_a_wrong_operation_is_found(wrong: Operation, said: str) -> None:
-    faults = broken_promises([*GOOD, wrong])
+def test_invalid_operation_is_detected(wrong: Operation, said: str) -> None:
+    faults = violations([*GOOD, wrong])
     assert any(said in fault for fault in faults), faults

@@ -1,4 +1,4 @@
-"""The load generator: its schedule, what latencies count from, and what becomes of requests."""
+"""The open-loop generator's schedule, latency accounting and outcomes."""
 
 import asyncio
 from collections import Counter
@@ -30,7 +30,7 @@ def plan_of(port: int = 0, **more: object) -> LoadPlan:
 
 
 class Server(asyncio.Protocol):
-    """Answers by ``decide``: bytes, or None to cut the connection; stalls at the first request."""
+    """A server that responds with ``decide``'s bytes, or disconnects on None; it stalls first."""
 
     stall_seconds = 0.0
     refuse_every = 0
@@ -52,14 +52,14 @@ class Server(asyncio.Protocol):
             self._transport.abort()
             return
         is_refused = kind.refuse_every and kind.seen % kind.refuse_every == 0
-        answer = BUSY if is_refused else OK % kind.seen
+        response = BUSY if is_refused else OK % kind.seen
         delay = kind.stall_seconds if kind.seen <= 4 else 0.0
-        asyncio.get_running_loop().call_later(delay, self._answer, answer)
+        asyncio.get_running_loop().call_later(delay, self._answer, response)
 
-    def _answer(self, answer: bytes) -> None:
-        # In two pieces, as networks do.
-        self._transport.write(answer[:20])
-        self._transport.write(answer[20:])
+    def _answer(self, response: bytes) -> None:
+        # Split the response, as a network might.
+        self._transport.write(response[:20])
+        self._transport.write(response[20:])
 
 
 async def perform(kind: type[Server], **more: object) -> Result:
@@ -70,25 +70,25 @@ async def perform(kind: type[Server], **more: object) -> Result:
 
 
 def test_requests_are_evenly_spaced_and_numbered() -> None:
-    wanted = schedule(plan_of(rate=100.0, seconds=0.5, first_number=7, keys=20))
-    assert len(wanted) == 50
-    assert [each.due for each in wanted[:3]] == [0.0, 0.01, 0.02]
-    assert [each.number for each in wanted[:3]] == [7, 8, 9]
-    assert Counter(each.key for each in wanted) == dict.fromkeys(range(10), 3) | dict.fromkeys(
+    scheduled = schedule(plan_of(rate=100.0, seconds=0.5, first_number=7, keys=20))
+    assert len(scheduled) == 50
+    assert [each.due for each in scheduled[:3]] == [0.0, 0.01, 0.02]
+    assert [each.number for each in scheduled[:3]] == [7, 8, 9]
+    assert Counter(each.key for each in scheduled) == dict.fromkeys(range(10), 3) | dict.fromkeys(
         range(10, 20), 2
     )
     unique = schedule(plan_of(has_unique_keys=True, keys=1))
     assert len({each.key for each in unique}) == len(unique)
 
 
-def test_a_schedule_is_the_same_each_time_and_has_its_share_of_reads() -> None:
+def test_schedule_is_deterministic_and_has_the_requested_read_share() -> None:
     plan = plan_of(rate=2000.0, seconds=1.0, read_share=0.9, zipf=0.99, keys=1000)
-    wanted = schedule(plan)
-    assert [each.key for each in wanted] == [each.key for each in schedule(plan)]
-    assert 0.87 < sum(each.is_read for each in wanted) / len(wanted) < 0.93
+    scheduled = schedule(plan)
+    assert [each.key for each in scheduled] == [each.key for each in schedule(plan)]
+    assert 0.87 < sum(each.is_read for each in scheduled) / len(scheduled) < 0.93
 
 
-def test_zipf_has_the_frequencies_of_its_law() -> None:
+def test_zipf_frequencies() -> None:
     drawn = Counter(zipf_keys(1000, 1.0, 50_000, Random(3)))
     first, second, tenth = (
         count for _, count in [*drawn.most_common(2), *drawn.most_common(10)[9:]]
@@ -109,15 +109,15 @@ async def test_all_requests_are_made_once_and_recorded() -> None:
     assert Plain.seen == 100
 
 
-async def test_a_latency_counts_from_when_the_request_was_due() -> None:
+async def test_latency_is_measured_from_the_scheduled_time() -> None:
     class Stalling(Server):
         stall_seconds = 0.1
 
     result = await perform(Stalling)
     ordered = result.latencies("put")
-    # All four connections stall for 100 ms: the 50 requests of that time have waited, too.
+    # All four connections stall for 100 ms, which delays the 50 requests due in that time.
     assert sum(each > 0.05 for each in ordered) >= 25
-    # Most of them had to wait for a connection first: their own time on it says nothing of that.
+    # Most of them waited for a connection, which their service time does not include.
     assert sum(each.start - due > 0.03 for each, due in _with_due(result)) >= 20
 
 
@@ -125,7 +125,7 @@ def _with_due(result: Result) -> list[tuple[Operation, float]]:
     return list(zip(result.history, result.due, strict=True))
 
 
-async def test_refused_and_cut_requests_are_told_apart() -> None:
+async def test_rejected_and_disconnected_requests_have_different_outcomes() -> None:
     class Bad(Server):
         refuse_every = 5
         cut_every = 8
@@ -136,7 +136,7 @@ async def test_refused_and_cut_requests_are_told_apart() -> None:
     assert result.count("refused") == sum(n % 5 == 0 and n % 8 != 0 for n in range(1, 101))
 
 
-async def test_a_request_that_hangs_is_given_up_as_unknown() -> None:
+async def test_hung_request_times_out_as_unknown() -> None:
     class Holding(Server):
         hold_every = 50
 
@@ -145,7 +145,7 @@ async def test_a_request_that_hangs_is_given_up_as_unknown() -> None:
     assert result.count("done") == 98
 
 
-async def test_what_found_no_connection_in_time_is_not_sent() -> None:
+async def test_request_without_a_connection_is_dropped() -> None:
     class Stuck(Server):
         hold_every = 1
 

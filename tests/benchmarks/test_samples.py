@@ -1,4 +1,4 @@
-"""What samples come to: medians, ranges, ratios, verdicts, percentiles."""
+"""Medians, ranges, ratios, verdicts and percentiles."""
 
 import pytest
 
@@ -59,7 +59,7 @@ def test_overlapping_ranges_are_even(
     ("metric", "ours", "limit", "is_reached"),
     [(PUT, 15, 1.5, True), (PUT, 14, 1.5, False), (P99, 6, 0.6, True), (P99, 7, 0.6, False)],
 )
-def test_a_bar_is_a_least_or_a_most(
+def test_target_is_a_minimum_or_a_maximum(
     metric: Metric, ours: float, limit: float, is_reached: bool
 ) -> None:
     bar = Bar("bar", metric, GRPC, limit, limit)
@@ -68,7 +68,7 @@ def test_a_bar_is_a_least_or_a_most(
     assert verdict.is_reached is is_reached
 
 
-def test_a_bar_that_was_not_measured_is_not_reached() -> None:
+def test_unmeasured_target_is_not_reached() -> None:
     bar = Bar("bar", P99, GRPC, 1.0, 0.5)
     (verdict,) = judge([bar], rows(samples(P99, OURS, 1)))
     assert (verdict.ratio, verdict.is_reached) == (None, False)
@@ -78,11 +78,11 @@ def test_a_bar_that_was_not_measured_is_not_reached() -> None:
     ("count", "share", "value"),
     [(100, 0.99, 99), (100, 0.5, 50), (100, 1.0, 100), (1000, 0.999, 999), (1, 0.99, 1), (3, 0, 1)],
 )
-def test_percentiles_are_of_the_nearest_rank(count: int, share: float, value: int) -> None:
+def test_percentiles_use_the_nearest_rank(count: int, share: float, value: int) -> None:
     assert percentile(list(range(1, count + 1)), share) == value
 
 
-def test_a_step_that_fails_is_reported_and_loses_no_other() -> None:
+def test_failed_step_is_reported_and_later_steps_run() -> None:
     measured, told = Measured(samples=[], faults=[], notes=[]), list[str]()
     recorder = Recorder("part", measured, told.append)
     with recorder.guard("etcd", "step"):

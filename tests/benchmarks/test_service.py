@@ -1,4 +1,4 @@
-"""The command that runs in pods, tried on a socket, and what is made of what it says."""
+"""The in-pod script, run against a local socket, and the summary of its output."""
 
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -26,7 +26,7 @@ class Node(BaseHTTPRequestHandler):
         pass
 
 
-def test_puts_are_timed_on_connections_of_their_own() -> None:
+def test_puts_are_timed_per_connection() -> None:
     with HTTPServer(("127.0.0.1", 0), Node) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
@@ -42,7 +42,7 @@ def _list(value: object) -> list[float]:
     return value
 
 
-def test_ways_are_compared_with_loopback() -> None:
+def test_routes_are_compared_with_loopback() -> None:
     found = {
         service._LOOPBACK: [{"node": "n1", "ms": [1.0, 1.0, 1.5]}],
         service._DIRECT: [{"node": "n1", "ms": [1.25]}],

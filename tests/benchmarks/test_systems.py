@@ -1,4 +1,4 @@
-"""The load of an encrypted system goes by TLS, and everything else finds it where it always is."""
+"""With TLS enabled, the load uses HTTPS while control requests use plain HTTP."""
 
 from pathlib import Path
 
@@ -18,9 +18,7 @@ pytestmark = pytest.mark.process
         pytest.param(Etcd, marks=pytest.mark.skipif(Etcd.binary() is None, reason="no etcd here")),
     ],
 )
-async def test_an_encrypted_system_takes_its_load_by_tls(
-    tmp_path: Path, system: SystemType
-) -> None:
+async def test_encrypted_system_serves_load_over_tls(tmp_path: Path, system: SystemType) -> None:
     async with system(tmp_path, is_encrypted=True) as running, aiohttp.ClientSession() as session:
         assert running.trusted is not None
         trust = ssl_context(cacert=running.trusted)
@@ -30,4 +28,4 @@ async def test_an_encrypted_system_takes_its_load_by_tls(
             assert url.startswith("https:")
             async with session.request(put.method, url + put.path, data=put.body, ssl=trust) as got:
                 assert got.status < 300, await got.text()
-        assert await running.count("a") == 1  # by plain HTTP
+        assert await running.count("a") == 1  # over plain HTTP

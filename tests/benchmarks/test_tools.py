@@ -1,4 +1,4 @@
-"""What the benchmarks read from the output of others is what those print."""
+"""Running external tools and parsing their real output."""
 
 import sys
 
@@ -10,15 +10,15 @@ from benchmarks.tool import output_of
 from tests.simulation.__main__ import main
 
 
-def test_the_speed_of_the_simulation_is_read_from_its_own_words() -> None:
+def test_simulation_speed_is_parsed_from_its_output() -> None:
     said = CliRunner().invoke(main, ["--seeds", "1", "--length", "short", "--jobs", "1"])
     assert said.exit_code == 0, said.output
     assert steps_per_second(said.output) > 0
-    with pytest.raises(RuntimeError, match="said no speed"):
+    with pytest.raises(RuntimeError, match="speed"):
         steps_per_second("0 passed, 1 failed")
 
 
-async def test_a_tool_that_fails_or_hangs_is_told_and_ended() -> None:
+async def test_failing_or_hanging_tool_raises_and_is_killed() -> None:
     python = sys.executable
     assert await output_of((python, "-c", "print('fine')"), 30) == "fine\n"
     with pytest.raises(RuntimeError, match="failed with 3: bad"):

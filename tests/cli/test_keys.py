@@ -319,8 +319,8 @@ def test_somebody_new_is_told_how_to_start(
         (("get", "k", "--consistency", "strong"), "strong"),
         (("put", "k", "v", "--create-only", "--if-match", "7"), "contradict"),
         (("put", "k", "v", "--if-match", "x"), "--if-match"),
-        (("put", "k", "v", "--ttl", "0s"), "ttl_seconds is more than 0"),
-        (("put", "k", "v", "--idempotency-key", "ü"), "idempotency_key is printable ASCII"),
+        (("put", "k", "v", "--ttl", "0s"), "ttl_seconds must be more"),
+        (("put", "k", "v", "--idempotency-key", "ü"), "idempotency_key must be"),
         (("no-such-command",), "no-such-command"),
     ],
 )

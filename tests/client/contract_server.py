@@ -1,7 +1,7 @@
-"""A small server that keeps the contract of the API, and breaks connections when told to.
+"""An in-memory implementation of the HTTP API with fault injection.
 
-It counts what is really executed, remembers outcomes by Idempotency-Key, and never lets a lease or
-a lock end by itself. Values are kept in memory; there is one history for watches.
+It records the requests it executes and replays outcomes by Idempotency-Key. Leases and locks never
+expire on their own.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ EPOCH = "cafe"
 
 
 def backup_of(blob: bytes) -> bytes:
-    """A file as nodes send it, as far as its checksum goes."""
+    """Return ``content`` with a valid backup checksum appended."""
     conf = ConfState(voters=(1,))
     meta = SnapshotMeta("c-1", EntryId(5, 1), 1, conf, bytes(8), 105, len(blob))
     data = encode_header(meta, len(blob)) + blob
@@ -43,11 +43,11 @@ class Stored:
 
 @dataclass
 class Fault:
-    """What is to go wrong with one request."""
+    """A fault to inject into one request."""
 
-    before: bool = False  # cut the connection before anything is done
-    after: bool = False  # do it, then cut the connection
-    status: int = 0  # answer with this problem, and do nothing
+    before: bool = False  # drop the connection before executing
+    after: bool = False  # drop the connection after executing
+    status: int = 0  # respond with this error without executing
     code: str = "no_leader"
     outcome: str = "not_committed"
     retryable: bool = True
@@ -65,7 +65,7 @@ class ContractServer:
     def __init__(self) -> None:
         self.items: dict[bytes, Stored] = {}
         self.revision = 100
-        self.history: list[list[dict[str, Any]]] = []  # the events of a revision together
+        self.history: list[list[dict[str, Any]]] = []  # events, grouped by revision
         self.outcomes: dict[str, tuple[tuple[object, ...], int, dict[str, Any]]] = {}
         self.executed: list[tuple[str, str]] = []  # method and raw target, in order
         self.requests: list[web.BaseRequest] = []
@@ -77,7 +77,7 @@ class ContractServer:
         self.watch_ids: list[str | None] = []  # Last-Event-ID of every watch
         self.oldest_revision = 0
         self.epoch = EPOCH
-        # Cut a watch after so many events, counted anew for each; None: never.
+        # Drop each watch connection after this many events; None disables that.
         self.cut_after: Callable[[int], int | None] = lambda _: None
         self.members: list[dict[str, Any]] = []
         self.leader: str | None = None
@@ -102,34 +102,40 @@ class ContractServer:
         if path == "/v1/watch":
             return await self._watch(request, query)
         try:
-            status, answer = self._once(request, path, query, body)
+            status, result = self._once(request, path, query, body)
         except ProblemError as problem:
             return self._problem(problem.fault)
         if fault is not None and fault.after:
             self._cut(request)
-        if isinstance(answer, web.Response):
-            return answer
+        if isinstance(result, web.Response):
+            return result
         headers = {"X-RaftKV-Revision": str(self.revision)}
-        return web.json_response(answer, status=status, headers=headers)
+        return web.json_response(result, status=status, headers=headers)
 
     def _once(
         self, request: web.BaseRequest, path: str, query: dict[str, str], body: bytes
     ) -> tuple[int, Any]:
         key = request.headers.get("Idempotency-Key")
         fence = request.headers.get("X-RaftKV-Fence", "")
-        print_ = (request.method, request.raw_path, request.headers.get("If-Match"), fence, body)
+        fingerprint = (
+            request.method,
+            request.raw_path,
+            request.headers.get("If-Match"),
+            fence,
+            body,
+        )
         if key is not None and key in self.outcomes:
-            known, status, answer = self.outcomes[key]
-            if known != print_:
+            known, status, result = self.outcomes[key]
+            if known != fingerprint:
                 raise ProblemError(422, "idempotency_mismatch")
-            return status, answer
+            return status, result
         if request.method not in ("GET", "HEAD"):
             self.executed.append((request.method, request.raw_path))
             self._check_fence(fence)
-        status, answer = self._route(request, path, query, body)
+        status, result = self._route(request, path, query, body)
         if key is not None:
-            self.outcomes[key] = (print_, status, answer)
-        return status, answer
+            self.outcomes[key] = (fingerprint, status, result)
+        return status, result
 
     def _check_fence(self, fence: str) -> None:
         name, _, token = fence.rpartition(":")
@@ -153,10 +159,10 @@ class ContractServer:
                 return 200, {"deleted": deleted, "revision": self.revision}
             case "POST", ["txn"]:
                 return 200, self._txn(json.loads(body))
-            case method, ["leases", *rest]:
-                return self._lease(method, rest, body)
-            case method, ["locks", *rest]:
-                return self._lock(method, [unquote(part) for part in rest], query, body)
+            case method, ["leases", *segments]:
+                return self._lease(method, segments, body)
+            case method, ["locks", *segments]:
+                return self._lock(method, [unquote(part) for part in segments], query, body)
             case "GET", ["status"]:
                 return 200, {"member_id": self.member_id, "name": "n1", "role": "leader"}
             case "GET", ["cluster"]:
@@ -189,8 +195,8 @@ class ContractServer:
         stored = self.items.get(key)
         if method == "GET":
             return self._get(key, stored, query)
-        wanted = request.headers.get("If-Match")
-        if wanted is not None and (stored is None or wanted != f'"{stored.mod_revision}"'):
+        expected = request.headers.get("If-Match")
+        if expected is not None and (stored is None or expected != f'"{stored.mod_revision}"'):
             raise ProblemError(412, "condition_failed")
         prev = None if stored is None else self._item(key, stored)
         extra = {"prev": prev} if query.get("prev") == "true" else {}
@@ -267,7 +273,7 @@ class ContractServer:
         }
 
     def _apply(self, changes: list[tuple[bytes, bytes | None]], lease: str = "0") -> int:
-        """Store or remove (None) all of ``changes`` at one revision."""
+        """Apply ``changes`` at one revision; a value of None deletes the key."""
         self.revision += 1
         events = []
         for key, value in changes:
@@ -289,12 +295,14 @@ class ContractServer:
         def holds(compare: dict[str, Any]) -> bool:
             stored = self.items.get(to_bytes(compare["key"], compare.get("key_encoding", "utf-8")))
             if compare["target"] == "value":
-                wanted: object = to_bytes(compare["value"], compare.get("value_encoding", "utf-8"))
-                is_now: object = None if stored is None else stored.value
+                expected: object = to_bytes(
+                    compare["value"], compare.get("value_encoding", "utf-8")
+                )
+                actual: object = None if stored is None else stored.value
             else:
-                wanted, is_now = compare["value"], getattr(stored, compare["target"], 0)
-            signs = {"=": is_now == wanted, "!=": is_now != wanted}
-            return signs.get(compare["op"], isinstance(is_now, int) and is_now > int(str(wanted)))
+                expected, actual = compare["value"], getattr(stored, compare["target"], 0)
+            signs = {"=": actual == expected, "!=": actual != expected}
+            return signs.get(compare["op"], isinstance(actual, int) and actual > int(str(expected)))
 
         succeeded = all(holds(compare) for compare in asked["compare"])
         results: list[dict[str, Any]] = []
@@ -333,8 +341,8 @@ class ContractServer:
 
     # ---- leases and locks -------------------------------------------------------------------
 
-    def _lease(self, method: str, rest: list[str], body: bytes) -> tuple[int, Any]:
-        match method, rest:
+    def _lease(self, method: str, segments: list[str], body: bytes) -> tuple[int, Any]:
+        match method, segments:
             case "POST", []:
                 self.revision += 1
                 lease = f"{self.revision:016x}"
@@ -347,7 +355,7 @@ class ContractServer:
                 return 200, {"revision": self.revision, "leases": listed, "next_cursor": None}
             case _:
                 pass
-        lease = rest[0]
+        lease = segments[0]
         if lease not in self.leases:
             raise ProblemError(404, "lease_not_found")
         ttl = self.leases[lease]
@@ -362,21 +370,21 @@ class ContractServer:
         }
 
     def _lock(
-        self, method: str, rest: list[str], query: dict[str, str], body: bytes
+        self, method: str, segments: list[str], query: dict[str, str], body: bytes
     ) -> tuple[int, Any]:
-        if not rest:
+        if not segments:
             return 200, {"locks": list(self.locks.values()), "next_cursor": None}
-        held = self.locks.get(rest[0])
-        if method == "POST" and len(rest) == 1:
+        held = self.locks.get(segments[0])
+        if method == "POST" and len(segments) == 1:
             asked = json.loads(body)
             if held is not None and held["owner"] != asked["owner"]:
                 raise ProblemError(409, "lock_held")
             if held is None:
                 self.revision += 1
                 lease = f"{self.revision:016x}"
-                held = {"name": rest[0], "token": self.revision, "lease": lease}
+                held = {"name": segments[0], "token": self.revision, "lease": lease}
                 held |= {"ttl": asked["ttl"], "owner": asked["owner"]}
-                self.locks[rest[0]] = held
+                self.locks[segments[0]] = held
             return 200, held
         if method == "GET":
             if held is None:
@@ -385,7 +393,7 @@ class ContractServer:
         if held is None or held["token"] != int(query["token"]):
             raise ProblemError(412, "lock_lost")
         if method == "DELETE":
-            del self.locks[rest[0]]
+            del self.locks[segments[0]]
         return 200, held
 
     # ---- watches ----------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""What callers pass is checked before anything is sent, and the error says what to pass."""
+"""Arguments are validated before a request is sent, and errors name the argument."""
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -27,19 +27,19 @@ async def client(server: ContractServer) -> AsyncIterator[Client]:
         yield opened
 
 
-async def used(made: Any) -> None:
-    """All that a call does, whatever it returns."""
-    if isinstance(made, Awaitable):
-        await made
-    elif hasattr(made, "__aenter__"):
-        async with made:
+async def consume(result: Any) -> None:
+    """Drive a call's result to completion: await it, enter it or iterate over it."""
+    if isinstance(result, Awaitable):
+        await result
+    elif hasattr(result, "__aenter__"):
+        async with result:
             pass
     else:
-        async for _ in made:
+        async for _ in result:
             pass
 
 
-NO_BYTES = [None, 5, 1.5, True, {"a": 1}, [("a", "b")], object()]
+NOT_BYTES = [None, 5, 1.5, True, {"a": 1}, [("a", "b")], object()]
 
 KEYS: dict[str, Callable[[Client, Any], Any]] = {
     "get": lambda client, it: client.get(it),
@@ -74,16 +74,16 @@ KEYS: dict[str, Callable[[Client, Any], Any]] = {
 
 
 @pytest.mark.parametrize("call", KEYS.values(), ids=KEYS)
-async def test_what_is_no_key_and_no_value_is_refused(
+async def test_keys_and_values_must_be_bytes_or_str(
     server: ContractServer, client: Client, call: Callable[[Client, Any], Any]
 ) -> None:
-    for value in NO_BYTES:
-        with pytest.raises(TypeError, match=r"is bytes or str, not "):
-            await used(call(client, value))
+    for value in NOT_BYTES:
+        with pytest.raises(TypeError, match=r"must be bytes or str, not "):
+            await consume(call(client, value))
     assert not server.requests
 
 
-async def test_text_becomes_utf_8_everywhere(server: ContractServer, client: Client) -> None:
+async def test_text_is_encoded_as_utf_8(server: ContractServer, client: Client) -> None:
     await client.put("schlüssel", "wert €")
     assert server.items["schlüssel".encode()].value == "wert €".encode()
     item = await client.get("schlüssel")
@@ -101,14 +101,14 @@ async def test_text_becomes_utf_8_everywhere(server: ContractServer, client: Cli
         b"c": b"\x00",
     }
     assert [item.key async for item in client.range("b")] == [b"b"]
-    with pytest.raises(ValueError, match="no text that UTF-8 can hold"):
+    with pytest.raises(ValueError, match=r"key .* UTF-8"):
         await client.put("\ud800", b"")
 
 
-WRONG: dict[str, tuple[Call, str]] = {
+INVALID: dict[str, tuple[Call, str]] = {
     "a value that is a number": (lambda c: c.put(b"k", 5), r"store a number as text: str\("),
     "a value that is a dict": (lambda c: c.put(b"k", {}), r"store it as JSON: json\.dumps"),
-    "ttl 0": (lambda c: c.put(b"k", b"", ttl_seconds=0), "ttl_seconds is more than 0 seconds"),
+    "ttl 0": (lambda c: c.put(b"k", b"", ttl_seconds=0), "ttl_seconds must be more than 0 seconds"),
     "ttl -5": (lambda c: c.put(b"k", b"", ttl_seconds=-5), "more than 0 seconds, not -5"),
     "ttl nan": (lambda c: c.put(b"k", b"", ttl_seconds=math.nan), "not nan"),
     "ttl inf": (lambda c: c.put(b"k", b"", ttl_seconds=math.inf), "not inf"),
@@ -117,88 +117,101 @@ WRONG: dict[str, tuple[Call, str]] = {
         lambda c: c.put(b"k", b"", ttl_seconds=timedelta(minutes=1)),
         r"use \.total_seconds\(\)",
     ),
-    "a lease itself": (lambda c: c.put(b"k", b"", lease=c.lease(5)), r"lease is a str.*\.id"),
+    "a lease itself": (lambda c: c.put(b"k", b"", lease=c.lease(5)), r"lease must be a str.*\.id"),
     "if_match": (lambda c: c.put(b"k", b"", if_match="abc"), r'a revision or "\*", not .abc'),
-    "if_match 1.5": (lambda c: c.put(b"k", b"", if_match=1.5), "a whole number, not float"),
-    "a fence": (lambda c: c.put(b"k", b"", fence=("jobs", 5)), r"fence is the \.fence of a lock"),
+    "if_match 1.5": (lambda c: c.put(b"k", b"", if_match=1.5), "if_match .* not float"),
+    "a fence": (lambda c: c.put(b"k", b"", fence=("jobs", 5)), r"fence .*\.fence"),
     "idempotency_key": (
         lambda c: c.put(b"k", b"", idempotency_key="a\r\nX: y"),
-        "idempotency_key is printable ASCII",
+        "idempotency_key must be printable ASCII",
     ),
-    "by": (lambda c: c.increment(b"k", "1"), "by is a whole number, not str"),
-    "revision": (lambda c: c.get(b"k", revision=-1), "revision is 0 or more, not -1"),
-    "min_revision": (lambda c: c.get(b"k", min_revision="x"), "min_revision is a whole number"),
+    "by": (lambda c: c.increment(b"k", "1"), "by must be an integer, not str"),
+    "revision": (lambda c: c.get(b"k", revision=-1), "revision must be 0 or more, not -1"),
+    "min_revision": (lambda c: c.get(b"k", min_revision="x"), "min_revision must be an integer"),
     "consistency": (lambda c: c.get(b"k", consistency="strong"), "one of linearizable, bounded"),
-    "max_stale": (lambda c: c.get(b"k", max_stale_seconds="5s"), "max_stale_seconds is a number"),
-    "after": (lambda c: c.wait_for_change(b"k", after=None), "after is a whole number, not None"),
-    "limit": (lambda c: c.list(limit="all"), "limit is a whole number, not str"),
-    "cursor": (lambda c: c.list(cursor=b"x"), r"cursor is a str, not bytes; use \.decode\(\)"),
-    "a watched key": (lambda c: c.watch(key=5), "key is bytes or str, not int"),
-    "a watched prefix": (lambda c: c.watch(prefix=5), "prefix is bytes or str, not int"),
-    "from_revision": (lambda c: c.watch(key=b"k", from_revision="1"), "from_revision is a whole"),
-    "lease ttl": (lambda c: c.lease("10"), "ttl_seconds is a number of seconds"),
-    "grant_lease": (lambda c: c.grant_lease(0), "ttl_seconds is more than 0"),
-    "keep_lease_alive": (lambda c: c.keep_lease_alive(5), "lease is a str, not int"),
-    "get_lease": (lambda c: c.get_lease(None), "lease is a str, not None"),
-    "a lock's name": (lambda c: c.lock(b"jobs"), r"name is a str, not bytes; use \.decode\(\)"),
-    "a lock's ttl": (lambda c: c.lock("jobs", -1), "ttl_seconds is more than 0"),
-    "a lock's wait": (lambda c: c.lock("jobs", wait_seconds="1"), "wait_seconds is a number"),
-    "acquire_lock": (lambda c: c.acquire_lock("jobs", 5, owner=7), "owner is a str, not int"),
-    "release_lock": (lambda c: c.release_lock("jobs", "7"), "token is a whole number, not str"),
-    "compact": (lambda c: c.compact("7"), "revision is a whole number, not str"),
-    "remove_member": (lambda c: c.remove_member(7), "member_id is a str, not int"),
-    "transfer_leader": (lambda c: c.transfer_leader(7), "target is a str, not int"),
-    "status": (lambda c: c.status(7), "an endpoint is text such as"),
+    "max_stale": (
+        lambda c: c.get(b"k", max_stale_seconds="5s"),
+        "max_stale_seconds must be a number",
+    ),
+    "after": (lambda c: c.wait_for_change(b"k", after=None), "after must be an integer, not None"),
+    "limit": (lambda c: c.list(limit="all"), "limit must be an integer, not str"),
+    "cursor": (lambda c: c.list(cursor=b"x"), r"cursor must be a str, not bytes; use \.decode\(\)"),
+    "a watched key": (lambda c: c.watch(key=5), "key must be bytes or str, not int"),
+    "a watched prefix": (lambda c: c.watch(prefix=5), "prefix must be bytes or str, not int"),
+    "from_revision": (
+        lambda c: c.watch(key=b"k", from_revision="1"),
+        "from_revision must be an integer",
+    ),
+    "lease ttl": (lambda c: c.lease("10"), "ttl_seconds must be a number of seconds"),
+    "grant_lease": (lambda c: c.grant_lease(0), "ttl_seconds must be more than 0"),
+    "keep_lease_alive": (lambda c: c.keep_lease_alive(5), "lease must be a str, not int"),
+    "get_lease": (lambda c: c.get_lease(None), "lease must be a str, not None"),
+    "a lock's name": (
+        lambda c: c.lock(b"jobs"),
+        r"name must be a str, not bytes; use \.decode\(\)",
+    ),
+    "a lock's ttl": (lambda c: c.lock("jobs", -1), "ttl_seconds must be more than 0"),
+    "a lock's wait": (lambda c: c.lock("jobs", wait_seconds="1"), "wait_seconds must be a number"),
+    "acquire_lock": (lambda c: c.acquire_lock("jobs", 5, owner=7), "owner must be a str, not int"),
+    "release_lock": (lambda c: c.release_lock("jobs", "7"), "token must be an integer, not str"),
+    "compact": (lambda c: c.compact("7"), "revision must be an integer, not str"),
+    "remove_member": (lambda c: c.remove_member(7), "member_id must be a str, not int"),
+    "transfer_leader": (lambda c: c.transfer_leader(7), "target must be a str, not int"),
+    "status": (lambda c: c.status(7), "endpoint must be a URL"),
     "a sign": (lambda _: compare.value(b"k", "==", b""), r"one of = != < >, not '=='"),  # type: ignore[arg-type]
     "a compare to do": (lambda c: c.txn().then(compare.exists(b"k")), r"then\(\) takes .*`op`"),
     "an op to hold": (lambda c: c.txn().when(op.get(b"k")), r"when\(\) takes .*`compare`"),
-    "a list of ops": (lambda c: c.txn().then([op.get(b"k")]), "one after the other, not list"),
-    "pending_max": (lambda c: c.writer(pending_max=0), "pending_max is 1 or more, not 0"),
+    "a list of ops": (lambda c: c.txn().then([op.get(b"k")]), "then.* not list"),
+    "pending_max": (lambda c: c.writer(pending_max=0), "pending_max must be 1 or more, not 0"),
 }
 
 
-@pytest.mark.parametrize(("call", "said"), WRONG.values(), ids=WRONG)
-async def test_a_wrong_argument_is_named(
-    server: ContractServer, client: Client, call: Call, said: str
+@pytest.mark.parametrize(("call", "pattern"), INVALID.values(), ids=INVALID)
+async def test_invalid_argument_is_named_in_the_error(
+    server: ContractServer, client: Client, call: Call, pattern: str
 ) -> None:
-    with pytest.raises((TypeError, ValueError), match=said):
-        await used(call(client))
+    with pytest.raises((TypeError, ValueError), match=pattern):
+        await consume(call(client))
     assert not server.requests
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "pattern"),
     [
-        ({"endpoints": 7400}, "endpoints are a list"),
-        ({"endpoints": [7400]}, "an endpoint is text such as"),
-        ({"endpoints": [b"db:7400"]}, "an endpoint is text such as"),
+        ({"endpoints": 7400}, "endpoints must be a list"),
+        ({"endpoints": [7400]}, "endpoint must be a URL"),
+        ({"endpoints": [b"db:7400"]}, "endpoint must be a URL"),
         ({"endpoints": "http://"}, "is not an endpoint"),
         ({"endpoints": ""}, "at least one"),
-        ({"timeout_seconds": None}, "timeout_seconds is a number of seconds"),
-        ({"timeout_seconds": 0}, "timeout_seconds is more than 0"),
-        ({"timeout_seconds": math.inf}, "timeout_seconds is more than 0 seconds, not inf"),
-        ({"ssl": Path("ca.pem")}, r"ssl is what ssl_context\(cacert=\.\.\.\) returns"),
-        ({"token": b"secret"}, r"token is a str, not bytes; use \.decode\(\)"),
-        ({"token": "a\n"}, "token is printable ASCII"),
-        ({"cluster_id": 7}, "cluster_id is a str"),
+        ({"timeout_seconds": None}, "timeout_seconds must be a number of seconds"),
+        ({"timeout_seconds": 0}, "timeout_seconds must be more than 0"),
+        ({"timeout_seconds": math.inf}, "timeout_seconds must be more than 0 seconds, not inf"),
+        ({"ssl": Path("ca.pem")}, r"ssl .*ssl_context"),
+        ({"token": b"secret"}, r"token must be a str, not bytes; use \.decode\(\)"),
+        ({"token": "a\n"}, "token must be printable ASCII"),
+        ({"cluster_id": 7}, "cluster_id must be a str"),
     ],
 )
-def test_a_client_that_cannot_be_made(arguments: dict[str, Any], said: str) -> None:
-    with pytest.raises((TypeError, ValueError), match=said):
+def test_invalid_constructor_argument_is_named_in_the_error(
+    arguments: dict[str, Any], pattern: str
+) -> None:
+    with pytest.raises((TypeError, ValueError), match=pattern):
         Client(**{"endpoints": ["db:7400"], **arguments})
 
 
 @pytest.mark.parametrize(
     "endpoints", ["http://a:1,http://b:2", " a:1, b:2 ", [URL("http://a:1"), "b:2"], ("a:1", "b:2")]
 )
-def test_endpoints_as_people_give_them(endpoints: Any) -> None:
+def test_endpoint_spellings(endpoints: Any) -> None:
     assert [str(url.origin()) for url in Client(endpoints).endpoints] == [
         "http://a:1",
         "http://b:2",
     ]
 
 
-async def test_what_was_taken_before_is_taken_still(server: ContractServer, client: Client) -> None:
+async def test_lenient_argument_spellings_stay_accepted(
+    server: ContractServer, client: Client
+) -> None:
     await client.put(b"k", b"1", if_match=None, lease=None)
     await client.get(b"k", revision=None, min_revision=None)  # type: ignore[arg-type]
     written = await client.put(b"k", b"2", if_match=str(server.revision))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""A cache shows what the cluster has, a moment later."""
+"""The prefix cache."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -21,11 +21,11 @@ async def client(server: ContractServer) -> AsyncIterator[Client]:
         yield opened
 
 
-def shown(cache: Cache) -> dict[bytes, bytes]:
+def contents(cache: Cache) -> dict[bytes, bytes]:
     return {item.key: item.value for item in cache.items()}
 
 
-async def test_it_follows_all_changes_of_its_prefix(client: Client) -> None:
+async def test_cache_follows_changes_under_its_prefix(client: Client) -> None:
     async with client.batch() as batch:
         for number in range(1500):  # more than a page
             await batch.put(f"a/{number:04}", "")
@@ -34,19 +34,17 @@ async def test_it_follows_all_changes_of_its_prefix(client: Client) -> None:
         await client.put("b", "")
         done = await client.txn().then(op.put("a/x", "1"), op.put("a/y", "2")).commit()
         await cache.wait_for(done.revision)
-        assert shown(cache)[b"a/x"] == b"1"
+        assert contents(cache)[b"a/x"] == b"1"
         await cache.wait_for((await client.delete("a/x")).revision)
         assert cache.get("a/x") is None
         assert cache.get("a/y").value == b"2"
         assert cache.get("b") is None
 
 
-async def test_after_a_loss_of_history_it_reads_anew(
-    server: ContractServer, client: Client
-) -> None:
+async def test_cache_reloads_after_compaction(server: ContractServer, client: Client) -> None:
     await client.put("a", "1")
     async with client.cache(b"") as cache:
-        # What happens while it is cut off is forgotten before it can ask.
+        # Compact the changes that happen while the cache is disconnected.
         server.faults = lambda _: Fault(before=True)
         server.cut_after = lambda _: 0
         await asyncio.sleep(0)
@@ -57,4 +55,4 @@ async def test_after_a_loss_of_history_it_reads_anew(
         server.faults = lambda _: None
         server.cut_after = lambda _: None
         await asyncio.wait_for(cache.wait_for(server.revision), 20)
-        assert shown(cache) == {b"a": b"2", b"b": b"3"}
+        assert contents(cache) == {b"a": b"2", b"b": b"3"}

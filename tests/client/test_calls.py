@@ -1,7 +1,8 @@
-"""The client library against real listeners, and against servers that misbehave."""
+"""The client against real listeners and misbehaving servers."""
 
 import asyncio
 import json
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from urllib.parse import unquote_to_bytes
@@ -21,11 +22,9 @@ from raftkv.client.wire import key_path, parse_endpoint
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.http.parameters import key_of_base64url, key_of_path
+from tests.client.addresses import REFUSED
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
-
-# Nothing listens on the discard port of a test machine.
-NOBODY = "http://127.0.0.1:9"
 
 
 @asynccontextmanager
@@ -81,7 +80,7 @@ async def test_status_and_cluster() -> None:
 
 
 @given(st.binary(min_size=1, max_size=511))
-def test_every_key_has_a_path_that_names_it(key: bytes) -> None:
+def test_key_path_round_trips(key: bytes) -> None:
     path = key_path(key)
     if path.startswith("/v1/kv/"):
         text = path.removeprefix("/v1/kv/")
@@ -92,12 +91,12 @@ def test_every_key_has_a_path_that_names_it(key: bytes) -> None:
 
 
 @pytest.mark.parametrize("key", [b"..", b"a/../b", b"./a", b"a//b", b"/a", b"a/", b"/"])
-def test_keys_that_proxies_would_fold_travel_as_base64url(key: bytes) -> None:
+def test_keys_that_proxies_would_normalize_use_base64url(key: bytes) -> None:
     assert key_path(key).startswith("/v1/k/")
 
 
 @pytest.mark.parametrize("key", [b"a", b"a/b", b"...", b".a", b"a%2Fb", b"\xff", b"a b+c?d#e"])
-async def test_readable_keys_stay_readable_and_exact(key: bytes) -> None:
+async def test_readable_keys_are_sent_verbatim(key: bytes) -> None:
     assert key_path(key).startswith("/v1/kv/")
     async with serving() as served, client_of(served) as client:
         await client.put(key, b"v")
@@ -118,7 +117,7 @@ def test_endpoints(text: str, url: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "http://", "ftp://db", "http://db/path", "db:port", ":7400"])
-def test_not_an_endpoint(text: str) -> None:
+def test_invalid_endpoint_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not an endpoint"):
         parse_endpoint(text)
 
@@ -131,17 +130,17 @@ def test_a_client_needs_an_endpoint() -> None:
 # ---- failures and retries -------------------------------------------------------------------
 
 
-async def test_another_endpoint_is_tried_when_nothing_listens() -> None:
+async def test_fails_over_when_connection_is_refused() -> None:
     async with serving() as served:
-        endpoints = [NOBODY, f"http://127.0.0.1:{served.port}"]
+        endpoints = [REFUSED, f"http://127.0.0.1:{served.port}"]
         async with Client(endpoints) as client:
             assert await client.put(b"k", b"v") == Written(101, 1)
             assert len(served.driver.commands) == 1
 
 
-async def test_when_nothing_listens_anywhere_it_says_so_at_once() -> None:
+async def test_fail_fast_raises_immediately_when_no_endpoint_listens() -> None:
     loop = asyncio.get_running_loop()
-    async with Client([NOBODY, NOBODY], timeout_seconds=30, fail_fast=True) as client:
+    async with Client([REFUSED, REFUSED], timeout_seconds=30, fail_fast=True) as client:
         started_at = loop.time()
         with pytest.raises(UnreachableError, match="connection refused"):
             await client.put(b"k", b"v")
@@ -150,20 +149,24 @@ async def test_when_nothing_listens_anywhere_it_says_so_at_once() -> None:
         assert loop.time() - started_at < 5
 
 
-async def test_a_name_without_an_address_is_said_in_words() -> None:
+async def test_dns_failure_names_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def resolve(*_args: object, **_kwargs: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr("aiohttp.resolver.DefaultResolver.resolve", resolve)
     async with Client(["http://nosuch.invalid:7400"], fail_fast=True) as client:
-        with pytest.raises(UnreachableError, match=r"no address is known for nosuch\.invalid"):
+        with pytest.raises(UnreachableError, match=r"resolve nosuch\.invalid"):
             await client.get(b"k")
 
 
-async def test_a_write_that_was_not_committed_is_tried_elsewhere() -> None:
+async def test_uncommitted_write_is_retried_on_another_endpoint() -> None:
     refusing = FakeDriver(failure=Failure(FailureCode.NO_LEADER, "no leader"))
     async with serving(refusing) as first, serving() as second, client_of(first, second) as client:
         assert await client.put(b"k", b"v") == Written(101, 1)
         assert (len(refusing.commands), len(second.driver.commands)) == (1, 1)
 
 
-async def test_without_a_key_an_unknown_outcome_is_never_tried_again() -> None:
+async def test_unknown_outcome_is_not_retried_without_idempotency_key() -> None:
     unknown = FakeDriver(failure=Failure(FailureCode.UNKNOWN, "the leader went away"))
     async with (
         serving(unknown) as first,
@@ -176,7 +179,7 @@ async def test_without_a_key_an_unknown_outcome_is_never_tried_again() -> None:
         assert (len(unknown.commands), len(second.driver.commands)) == (3, 0)
 
 
-async def test_a_refusal_is_not_retried() -> None:
+async def test_rejection_is_not_retried() -> None:
     async with serving() as served, client_of(served) as client:
         with pytest.raises(RequestFailedError) as caught:
             await client.put(b"k", b"x" * ((1 << 20) + 1))
@@ -186,7 +189,7 @@ async def test_a_refusal_is_not_retried() -> None:
         assert not served.driver.commands
 
 
-async def test_a_node_is_left_alone_for_as_long_as_it_asks() -> None:
+async def test_retry_after_is_honoured() -> None:
     refusing = FakeDriver(failure=Failure(FailureCode.NO_LEADER, "no leader"))
     async with serving(refusing) as served, client_of(served, timeout_seconds=0.5) as client:
         with pytest.raises(RequestFailedError) as caught:
@@ -197,7 +200,7 @@ async def test_a_node_is_left_alone_for_as_long_as_it_asks() -> None:
 
 
 class Misbehaving:
-    """A server that counts the requests it gets and then does as it likes."""
+    """A server that records requests and responds according to a script."""
 
     def __init__(self) -> None:
         self.requests: list[bytes] = []
@@ -205,15 +208,15 @@ class Misbehaving:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            while head := await reader.readuntil(b"\r\n\r\n"):
-                self.requests.append(head)
-                lines = head.lower().split(b"\r\n")
+            while headers := await reader.readuntil(b"\r\n\r\n"):
+                self.requests.append(headers)
+                lines = headers.lower().split(b"\r\n")
                 lengths = [line[15:] for line in lines if line.startswith(b"content-length:")]
                 await reader.readexactly(int(lengths[0]) if lengths else 0)
-                answer = self.behave(len(self.requests))
-                if answer is None:
+                response = self.behave(len(self.requests))
+                if response is None:
                     break
-                writer.write(answer)
+                writer.write(response)
         except (asyncio.IncompleteReadError, ConnectionError):
             pass
         finally:
@@ -249,23 +252,23 @@ def problem(
 ) -> bytes:
     fields = {"detail": detail, "code": code, "retryable": retryable, "outcome": outcome}
     body = json.dumps(fields).encode()
-    head = f"HTTP/1.1 {status} Problem\r\nContent-Length: {len(body)}\r\n\r\n"
-    return head.encode() + body
+    headers = f"HTTP/1.1 {status} Problem\r\nContent-Length: {len(body)}\r\n\r\n"
+    return headers.encode() + body
 
 
 OK = b'HTTP/1.1 200 OK\r\nContent-Length: 26\r\n\r\n{"revision":7,"version":2}'
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE", "POST"])
-async def test_a_kept_connection_that_breaks_never_resends_a_write(method: str) -> None:
+async def test_broken_pooled_connection_does_not_resend_a_write(method: str) -> None:
     async with misbehaving(retry_writes=False) as (server, client):
         calls: dict[str, Callable[[], Awaitable[object]]] = {
             "PUT": lambda: client.put(b"k", b"v"),
             "DELETE": lambda: client.delete(b"k"),
             "POST": lambda: client.append(b"k", b"v"),
         }
-        # The first answer keeps the connection; on it the second request is read, executed,
-        # and the connection closed: exactly when aiohttp would send again by itself.
+        # The first response keeps the connection open. The second request is executed and the
+        # connection closed, which is the case in which aiohttp would resend.
         server.behave = lambda count: OK if count == 1 else None
         await client.put(b"k", b"v")
         with pytest.raises(OutcomeUnknownError):
@@ -274,22 +277,23 @@ async def test_a_kept_connection_that_breaks_never_resends_a_write(method: str) 
         assert server.requests[1].startswith(method.encode())
 
 
-async def test_a_write_is_repeated_only_as_the_same_bytes_under_one_key() -> None:
+async def test_retried_write_is_byte_identical() -> None:
     async with misbehaving(timeout_seconds=5) as (server, client):
         server.behave = lambda count: None if count < 3 else OK
         assert await client.put(b"k", b"v") == Written(7, 2)
         assert len(server.requests) == 3
         assert len(set(server.requests)) == 1
         assert b"Idempotency-Key: " in server.requests[0]
-        # Another call is another write.
+        # A new call gets a new key.
         await client.put(b"k", b"v")
         assert server.requests[3] != server.requests[0]
 
 
-async def test_what_may_have_happened_stays_unknown_until_its_outcome_is_learned() -> None:
+async def test_outcome_stays_unknown_until_it_is_resolved() -> None:
     refusal = problem(503, "no_leader", retryable=True)
     async with misbehaving() as (server, client):
-        # The first attempt is lost; that others are certainly not committed says nothing of it.
+        # The first response is lost. Later "not committed" responses say nothing about that
+        # attempt.
         server.behave = lambda count: None if count == 1 else refusal
         with pytest.raises(OutcomeUnknownError):
             await client.put(b"k", b"v", create_only=True)
@@ -298,13 +302,13 @@ async def test_what_may_have_happened_stays_unknown_until_its_outcome_is_learned
 @pytest.mark.parametrize(
     ("second", "error"),
     [
-        # The outcome of the first attempt, as the node remembers it.
+        # The replayed outcome of the first attempt.
         (problem(412, "condition_failed"), ConditionFailedError),
-        # A refusal that is none of an applied command settles nothing.
+        # An error that does not come from an applied command resolves nothing.
         (problem(401, "unauthorised"), OutcomeUnknownError),
     ],
 )
-async def test_only_an_applied_outcome_settles_an_attempt_that_was_lost(
+async def test_only_an_applied_outcome_resolves_a_lost_attempt(
     second: bytes, error: type[Exception]
 ) -> None:
     async with misbehaving(timeout_seconds=5) as (server, client):
@@ -314,7 +318,7 @@ async def test_only_an_applied_outcome_settles_an_attempt_that_was_lost(
         assert len(server.requests) == 2
 
 
-async def test_a_node_that_does_not_know_the_outcome_is_asked_again_under_the_key() -> None:
+async def test_unknown_outcome_is_retried_with_the_same_key() -> None:
     async with misbehaving(timeout_seconds=5) as (server, client):
         unknown = problem(504, "unknown", outcome="unknown")
         server.behave = lambda count: unknown if count == 1 else OK
@@ -334,7 +338,7 @@ async def test_retries_end_at_the_deadline() -> None:
         assert loop.time() - started_at < 2
 
 
-async def test_a_read_is_tried_again_when_its_connection_breaks() -> None:
+async def test_read_is_retried_after_a_broken_connection() -> None:
     async with misbehaving(timeout_seconds=5) as (server, client):
         found = (
             b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nX-RaftKV-Revision: 9\r\n"
@@ -348,7 +352,7 @@ async def test_a_read_is_tried_again_when_its_connection_breaks() -> None:
         assert len(server.requests) == 3
 
 
-async def test_a_proxys_error_page_says_nothing_about_a_write() -> None:
+async def test_proxy_error_page_leaves_write_outcome_unknown() -> None:
     async with misbehaving(retry_writes=False) as (server, client):
         page = b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 4\r\n\r\noops"
         server.behave = lambda _: page
@@ -360,51 +364,50 @@ async def test_a_proxys_error_page_says_nothing_about_a_write() -> None:
         assert len(server.requests) > 2  # a read is safe to repeat
 
 
-async def test_a_server_that_failed_at_a_read_has_changed_nothing(
+async def test_server_error_on_a_read_is_not_an_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def answer_wrongly(*_: object) -> Written:
-        return Written(1, 1)  # to a read: a bug
+    async def wrong_result(*_: object) -> Written:
+        return Written(1, 1)  # wrong result type for a read: a server bug
 
     async with serving() as served, client_of(served) as client:
-        monkeypatch.setattr(served.driver, "read", answer_wrongly)
+        monkeypatch.setattr(served.driver, "read", wrong_result)
         with pytest.raises(RequestFailedError, match="the server failed"):
             await client.get(b"k")
 
 
-async def test_some_other_servers_success_is_not_ours() -> None:
+async def test_success_from_a_foreign_server_is_an_error() -> None:
     async with misbehaving() as (server, client):
         server.behave = lambda _: b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi"
-        with pytest.raises(OutcomeUnknownError, match="no RaftKV node"):
+        with pytest.raises(OutcomeUnknownError, check=lambda error: error.code == "foreign_answer"):
             await client.put(b"k", b"v")
-        with pytest.raises(RequestFailedError, match="no RaftKV node"):
+        with pytest.raises(RequestFailedError, check=lambda error: error.code == "foreign_answer"):
             await client.get(b"k")
-        with pytest.raises(RequestFailedError, match="no RaftKV node"):
+        with pytest.raises(RequestFailedError, check=lambda error: error.code == "foreign_answer"):
             await client.status(client.endpoints[0])
 
 
 async def test_redirects_are_not_followed() -> None:
     async with misbehaving() as (server, client):
         server.behave = lambda _: (
-            b"HTTP/1.1 307 Temporary Redirect\r\nLocation: http://127.0.0.1:9/\r\n"
-            b"Content-Length: 0\r\n\r\n"
+            b"HTTP/1.1 307 Temporary Redirect\r\nLocation: /elsewhere\r\nContent-Length: 0\r\n\r\n"
         )
         with pytest.raises(OutcomeUnknownError, match="307"):
             await client.put(b"k", b"v")
         assert len(server.requests) == 1
 
 
-async def test_no_answer_in_time_is_an_unknown_outcome() -> None:
+async def test_write_timeout_is_an_unknown_outcome() -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with (
         serving(driver) as served,
         client_of(served, timeout_seconds=0.1, retry_writes=False) as client,
     ):
-        with pytest.raises(OutcomeUnknownError, match="in time"):
+        with pytest.raises(OutcomeUnknownError, match="timed out"):
             await client.put(b"k", b"v")
         assert len(driver.commands) == 1
 
 
-async def test_it_must_be_opened() -> None:
+async def test_unopened_client_raises() -> None:
     with pytest.raises(RuntimeError, match="context manager"):
-        await Client([NOBODY]).get(b"k")
+        await Client([REFUSED]).get(b"k")

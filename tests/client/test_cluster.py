@@ -12,7 +12,7 @@ from tests.client.contract_server import Fault, contract_server
 ID = "00000000000000b2"
 
 
-async def test_changes_of_the_membership_are_asked_for_as_the_api_spells_them() -> None:
+async def test_membership_requests_match_the_api() -> None:
     async with (
         contract_server() as server,
         Client([server.url], prefer_leader=False) as client,
@@ -51,7 +51,7 @@ async def test_changes_of_the_membership_are_asked_for_as_the_api_spells_them() 
         assert not any("Idempotency-Key" in request.headers for request in server.requests)
 
 
-async def test_a_change_of_the_membership_is_never_sent_twice() -> None:
+async def test_membership_change_is_never_resent() -> None:
     async with (
         contract_server() as server,
         Client([server.url], prefer_leader=False) as client,
@@ -72,7 +72,7 @@ async def test_members() -> None:
         assert (await client.status())["name"] == "n1"
 
 
-async def test_a_backup_arrives_whole() -> None:
+async def test_backup_download() -> None:
     async with contract_server() as server, Client([server.url]) as client:
         async with client.backup() as backup:
             assert (backup.size_bytes, backup.revision) == (len(server.backup), 105)
@@ -80,8 +80,8 @@ async def test_a_backup_arrives_whole() -> None:
         assert data == server.backup
 
 
-async def test_a_backup_is_sent_to_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup_module, "_PIECE_BYTES", 100_000)
+async def test_backup_upload(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_module, "_CHUNK_BYTES", 100_000)
     async with contract_server() as server, Client([server.url], token="t") as client:
         server.backup = bytes(range(256)) * 3000
         await client.restore(server.url, io.BytesIO(server.backup), cluster_id="c2")
@@ -92,7 +92,7 @@ async def test_a_backup_is_sent_to_a_node(monkeypatch: pytest.MonkeyPatch) -> No
         assert caught.value.code == "bad_body"
 
 
-async def test_a_backup_with_a_flipped_bit_is_damaged() -> None:
+async def test_corrupt_backup_is_detected() -> None:
     async with contract_server() as server, Client([server.url]) as client:
 
         async def take() -> None:
@@ -112,7 +112,7 @@ async def test_a_backup_with_a_flipped_bit_is_damaged() -> None:
         await take()
 
 
-async def test_a_backup_that_breaks_off_is_damaged() -> None:
+async def test_truncated_backup_is_detected() -> None:
     async with contract_server() as server, Client([server.url]) as client:
         server.backup = b"x" * (8 << 20)
 
@@ -123,5 +123,5 @@ async def test_a_backup_that_breaks_off_is_damaged() -> None:
                     if transport is not None:
                         transport.abort()
 
-        with pytest.raises(DamagedBackupError, match="broke off"):
+        with pytest.raises(DamagedBackupError, match="interrupted"):
             await take()

@@ -1,4 +1,4 @@
-"""`raftkv-client`: the library alone, which never gets in the way of raftkv."""
+"""The `raftkv-client` distribution, which must coexist with `raftkv`."""
 
 import re
 import shutil
@@ -22,30 +22,32 @@ PROGRAMS = re.findall(
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the modules of its wheel, which is built elsewhere than in the sources."""
-    place = tmp_path_factory.mktemp("client")
+    """Build the wheel outside the source tree and return the directory it is unpacked in."""
+    directory = tmp_path_factory.mktemp("client")
     others = shutil.ignore_patterns("__pycache__", "src", "build", "*.egg-info")
     for part in ("client-package", "node"):
-        shutil.copytree(ROOT / part, place / part, ignore=others)
-    shutil.copy(ROOT / "LICENSE", place)
+        shutil.copytree(ROOT / part, directory / part, ignore=others)
+    shutil.copy(ROOT / "LICENSE", directory)
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation"]
-    subprocess.run([*command, "-w", place, place / "client-package"], check=True, timeout=100)
-    (wheel,) = place.glob("*.whl")
-    zipfile.ZipFile(wheel).extractall(place / "site")
-    return place / "site"
+    subprocess.run(
+        [*command, "-w", directory, directory / "client-package"], check=True, timeout=100
+    )
+    (wheel,) = directory.glob("*.whl")
+    zipfile.ZipFile(wheel).extractall(directory / "site")
+    return directory / "site"
 
 
 def run(program: str, installed: Path) -> str:
-    """What a program prints that finds the library there, and raftkv nowhere."""
-    # -S: without what the environment adds, such as raftkv itself.
+    """Run a program with only the client wheel importable, and return its output."""
+    # -S skips .pth files, and with them the editable install of raftkv.
     paths = [str(installed), next(path for path in sys.path if path.endswith("site-packages"))]
-    begin = f"import sys; sys.path[:0] = {paths}\n"
-    command = [sys.executable, "-S", "-W", "error", "-c", begin + program]
+    preamble = f"import sys; sys.path[:0] = {paths}\n"
+    command = [sys.executable, "-S", "-W", "error", "-c", preamble + program]
     return subprocess.run(command, check=True, timeout=60, capture_output=True, text=True).stdout
 
 
-def test_it_has_no_file_of_raftkv(installed: Path) -> None:
-    """pip removes the files of a distribution that goes, whoever else has them."""
+def test_shares_no_file_with_raftkv(installed: Path) -> None:
+    """Uninstalling a distribution removes its files, even those another one also owns."""
     ours = {path.relative_to(installed) for path in installed.rglob("*") if path.is_file()}
     assert Path("raftkv/client.py") in ours
     for sources in (ROOT / "node", ROOT / "operator"):
@@ -55,12 +57,12 @@ def test_it_has_no_file_of_raftkv(installed: Path) -> None:
 
 
 @pytest.mark.parametrize("program", PROGRAMS, ids=["waiting", "asyncio"])
-def test_the_programs_of_its_page_run(installed: Path, program: str) -> None:
+def test_readme_programs_run(installed: Path, program: str) -> None:
     with in_a_thread(contract_server) as server:
         assert run(program.replace("http://127.0.0.1:7400", server.url), installed) == "b'hello'\n"
 
 
-def test_it_has_all_modules_that_it_imports(installed: Path) -> None:
+def test_wheel_is_self_contained(installed: Path) -> None:
     program = """
 import importlib, pkgutil
 import raftkv.client.errors
@@ -73,16 +75,15 @@ print(*sorted(name for name in sys.modules if name.startswith("raftkv.")))
     assert {name.split(".")[1] for name in run(program, installed).split()} == {"client"}
 
 
-def test_all_minimums_are_tried() -> None:
-    """`make test-lowest` runs with them."""
+def test_minimum_versions_are_in_the_lowest_lock() -> None:
     needed = (ROOT / "requirements" / "runtime.in").read_text().splitlines()
-    tried = (ROOT / "requirements" / "lowest.lock").read_text()
+    lowest = (ROOT / "requirements" / "lowest.lock").read_text()
     for line in needed:
         if line and not line.startswith("#"):
             least = re.match(r"([\w-]+)>=([\d.]+)", line)
             assert least is not None, line
             assert re.search(
-                rf"^{least[1]}=={re.escape(least[2])}[. ]", tried, re.MULTILINE | re.IGNORECASE
+                rf"^{least[1]}=={re.escape(least[2])}[. ]", lowest, re.MULTILINE | re.IGNORECASE
             ), line
     described = tomllib.loads((PACKAGE / "pyproject.toml").read_text())
     ours = described["project"]["dependencies"]

@@ -1,4 +1,4 @@
-"""The samples of docs/client.md run as they stand."""
+"""The samples in docs/client.md run as written."""
 
 import ast
 import asyncio
@@ -17,9 +17,7 @@ GUIDE = (Path(__file__).parents[2] / "docs" / "client.md").read_text()
 SAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
 
 
-async def test_the_samples_of_the_guide_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_samples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert len(SAMPLES) > 8
     names: dict[str, Any] = {}
@@ -39,7 +37,7 @@ async def test_the_samples_of_the_guide_run(
         assert (tmp_path / "store.backup").read_bytes() == server.backup
 
 
-def test_everything_that_is_public_has_a_docstring() -> None:
+def test_public_api_has_docstrings() -> None:
     for name in raftkv.client.__all__:
         value = getattr(raftkv.client, name)
         if inspect.isclass(value) or inspect.isfunction(value):
@@ -48,7 +46,7 @@ def test_everything_that_is_public_has_a_docstring() -> None:
         assert name.startswith("_") or method.__doc__, name
 
 
-def test_the_guide_names_every_call_of_the_client() -> None:
+def test_guide_mentions_every_client_method() -> None:
     calls = [name for name in dir(Client) if not name.startswith("_")]
     others = {"acquire_lock", "keep_lock_alive", "release_lock", "get_lock", "list_locks"}
     others |= {"commit_txn", "delete_prefix", "count", "endpoints", "revision"}

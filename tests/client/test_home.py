@@ -1,4 +1,4 @@
-"""A client is refused in another event loop and after a fork, before it touches a socket."""
+"""A client refuses to run in another event loop or after a fork, before it touches a socket."""
 
 import asyncio
 import gc
@@ -65,7 +65,7 @@ CALLS: dict[str, Callable[[Client], Any]] = {
 
 
 async def used(made: Any) -> None:
-    """The first step of whatever a call returns."""
+    """Run the first step of an awaitable, context manager or iterator."""
     if isinstance(made, Awaitable):
         await made
     elif hasattr(made, "__aenter__"):
@@ -76,32 +76,32 @@ async def used(made: Any) -> None:
 
 @pytest.fixture
 def server() -> Iterator[ContractServer]:
-    """On a loop of its own, as the tests run loops of theirs."""
+    """Run the server in its own thread, because these tests create their own loops."""
     with in_a_thread(contract_server) as served:
         yield served
 
 
 @pytest.fixture
 def leaks() -> Iterator[None]:
-    """What a test leaves open on purpose goes with it, while its warnings are ignored."""
+    """Collect deliberately unclosed objects while their warnings are still ignored."""
     yield
     gc.collect()
 
 
 @pytest.fixture
 def home() -> Iterator[asyncio.Runner]:
-    """The loop in which things are opened."""
+    """The loop in which the client is opened."""
     with asyncio.Runner() as runner:
         yield runner
 
 
-def test_all_calls_are_known_here() -> None:
+def test_every_client_method_is_covered() -> None:
     values = {"endpoints", "revision"}
     assert CALLS.keys() == {name for name in dir(Client) if name[0] != "_"} - values
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_no_call_goes_out_from_another_loop(
+def test_calls_from_another_loop_send_nothing(
     server: ContractServer, home: asyncio.Runner, name: str
 ) -> None:
     client = Client([server.url])
@@ -115,7 +115,7 @@ def test_no_call_goes_out_from_another_loop(
 @pytest.mark.usefixtures("leaks")
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_a_client_can_be_opened_again_in_the_next_loop(server: ContractServer) -> None:
+def test_client_can_be_reopened_in_a_new_loop(server: ContractServer) -> None:
     client = Client([server.url])
 
     async def increment() -> int:
@@ -124,7 +124,7 @@ def test_a_client_can_be_opened_again_in_the_next_loop(server: ContractServer) -
 
     assert [asyncio.run(increment()) for _ in range(3)] == [1, 2, 3]
 
-    # Also where it was left open in a loop that has ended.
+    # This also works if it was left open in a loop that is now closed.
     async def leave_open() -> None:
         await client.__aenter__()
         await client.increment(b"n")
@@ -135,7 +135,7 @@ def test_a_client_can_be_opened_again_in_the_next_loop(server: ContractServer) -
     assert asyncio.run(increment()) == 5
 
 
-def test_opening_it_again_takes_it_from_no_living_loop(
+def test_client_cannot_be_reopened_while_its_loop_is_alive(
     server: ContractServer, home: asyncio.Runner
 ) -> None:
     client = Client([server.url])
@@ -165,7 +165,7 @@ USES: dict[str, tuple[Callable[[Client], Any], Callable[[Any], Any]]] = {
 
 
 @pytest.mark.parametrize("name", USES)
-def test_what_was_opened_here_is_not_used_there(
+def test_objects_opened_in_one_loop_raise_in_another(
     server: ContractServer, home: asyncio.Runner, name: str
 ) -> None:
     make, use = USES[name]
@@ -174,46 +174,48 @@ def test_what_was_opened_here_is_not_used_there(
     home.run(client.put(b"k", b"v"))
     made = make(client)
     entered = home.run(made.__aenter__())
-    if name == "cache":  # it follows what it has read by a watch, which may still be on its way
+    if name == "cache":  # its watch request may still be in flight
         home.run(until("a watch", lambda: server.requests[-1].path == "/v1/watch"))
     asked = len(server.requests)
 
-    async def go_on() -> None:
+    async def resume() -> None:
         await (use(entered) if use else made.__aexit__(None, None, None))
 
-    if name != "backup":  # its block is a plain generator's, which ends where it began
+    if name != "backup":  # a plain generator, which is closed with its loop
         with pytest.raises(RuntimeError, match=ELSEWHERE):
             asyncio.run(made.__aexit__(None, None, None))
     with pytest.raises(RuntimeError, match=ELSEWHERE):
-        asyncio.run(go_on())
+        asyncio.run(resume())
     assert len(server.requests) == asked
     home.run(made.__aexit__(None, None, None))
     home.run(client.__aexit__(None, None, None))
 
 
 @pytest.mark.parametrize("name", ["range", "stream"])
-def test_an_iterator_does_not_end_early_in_another_loop(server: ContractServer, name: str) -> None:
+def test_iterator_raises_in_another_loop_instead_of_ending_early(
+    server: ContractServer, name: str
+) -> None:
     client = Client([server.url], prefer_leader=False)
     items: list[AsyncIterator[Any]] = []
 
-    async def begin() -> None:
+    async def start() -> None:
         async with client:
             for key in (b"a", b"b", b"c"):
                 await client.put(key, b"")
             items.append(getattr(client, name)())
             assert (await anext(items[0])).key == b"a"
 
-    async def go_on() -> list[Any]:
-        async with client:  # open again, but not where the iterator began
+    async def resume() -> list[Any]:
+        async with client:  # reopened, but not in the iterator's loop
             return [item async for item in items[0]]
 
-    asyncio.run(begin())
+    asyncio.run(start())
     with pytest.raises(RuntimeError, match=ELSEWHERE):
-        asyncio.run(go_on())
+        asyncio.run(resume())
 
 
-def test_after_a_fork_the_parents_connections_are_left_alone(server: ContractServer) -> None:
-    """The child ends in order, with all that Python does then; the parent's loop misses nothing."""
+def test_forked_child_does_not_disturb_parent_connections(server: ContractServer) -> None:
+    """The child exits normally, running all finalizers, and the parent's loop still works."""
     program = textwrap.dedent(
         """
         import asyncio, os, sys, threading

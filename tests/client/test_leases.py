@@ -1,4 +1,4 @@
-"""Leases and locks: kept alive, given back, and lost in time."""
+"""Renewal, release and loss of leases and locks."""
 
 import asyncio
 from contextlib import suppress
@@ -27,7 +27,7 @@ def keepalives(server: ContractServer) -> int:
     return sum(path.partition("?")[0].endswith("keepalive") for _, path in server.executed)
 
 
-async def test_a_lease_lives_as_long_as_its_block_and_takes_its_keys_along() -> None:
+async def test_lease_is_renewed_in_the_block_and_revoked_on_exit() -> None:
     async with contract_server() as server, client_of(server) as client:
         async with client.lease(0.3) as lease:
             await client.put(b"k", b"v", lease=lease.id)
@@ -45,7 +45,7 @@ async def test_a_lease_lives_as_long_as_its_block_and_takes_its_keys_along() -> 
             await client.keep_lease_alive(lease.id)
 
 
-async def test_a_lease_that_ended_cancels_the_block() -> None:
+async def test_expired_lease_cancels_the_block() -> None:
     async with contract_server() as server, client_of(server) as client:
 
         async def hold() -> None:
@@ -53,14 +53,14 @@ async def test_a_lease_that_ended_cancels_the_block() -> None:
                 server.leases.clear()
                 await asyncio.sleep(30)
 
-        with pytest.raises(LeaseLostError, match="has ended"):
+        with pytest.raises(LeaseLostError, match="has expired"):
             await hold()
         task = asyncio.current_task()
         assert task is not None
         assert task.cancelling() == 0
 
 
-async def test_a_lease_that_nobody_renews_is_lost_before_nodes_end_it() -> None:
+async def test_unrenewed_lease_is_lost_before_nodes_expire_it() -> None:
     async with contract_server() as server, client_of(server, seconds=0.1) as client:
         loop = asyncio.get_running_loop()
         granted_at = loop.time()
@@ -75,7 +75,7 @@ async def test_a_lease_that_nobody_renews_is_lost_before_nodes_end_it() -> None:
         assert 0.3 < loop.time() - granted_at < 5
 
 
-async def test_renewing_survives_failures_that_pass() -> None:
+async def test_renewal_survives_transient_failures() -> None:
     async with contract_server() as server, client_of(server) as client:
         async with client.lease(0.5):
             seen = 0
@@ -91,7 +91,7 @@ async def test_renewing_survives_failures_that_pass() -> None:
         assert not server.leases
 
 
-async def test_without_cancelling_the_loss_is_an_event() -> None:
+async def test_loss_sets_an_event_without_cancel_on_loss() -> None:
     async with contract_server() as server, client_of(server) as client:
         async with client.lease(0.2, cancel_on_loss=False) as lease:
             server.leases.clear()
@@ -100,7 +100,7 @@ async def test_without_cancelling_the_loss_is_an_event() -> None:
         assert lease.is_lost
 
 
-async def test_a_cancelled_block_is_cancelled_and_gives_the_lease_back() -> None:
+async def test_cancelled_block_revokes_the_lease() -> None:
     async with contract_server() as server, client_of(server) as client:
         entered = asyncio.Event()
 
@@ -118,7 +118,7 @@ async def test_a_cancelled_block_is_cancelled_and_gives_the_lease_back() -> None
         assert not server.leases
 
 
-async def test_an_error_of_the_block_is_the_blocks() -> None:
+async def test_exception_in_the_block_propagates() -> None:
     async with contract_server() as server, client_of(server) as client:
         with pytest.raises(ZeroDivisionError):
             async with client.lease(10):
@@ -129,7 +129,7 @@ async def test_an_error_of_the_block_is_the_blocks() -> None:
 # ---- locks ----------------------------------------------------------------------------------
 
 
-async def test_a_lock_is_held_fences_writes_and_is_given_back() -> None:
+async def test_lock_fences_writes_and_is_released() -> None:
     async with contract_server() as server, client_of(server) as client:
         async with client.lock("my jobs/1", 0.3) as lock:
             await client.put(b"k", b"v", fence=lock.fence)
@@ -145,7 +145,7 @@ async def test_a_lock_is_held_fences_writes_and_is_given_back() -> None:
         assert caught.value.code == "lock_lost"
 
 
-async def test_a_lock_that_is_held_by_another() -> None:
+async def test_lock_held_by_another_owner() -> None:
     async with contract_server() as server, client_of(server) as client:
         first = await client.acquire_lock("jobs", 10, owner="one")
         assert await client.acquire_lock("jobs", 10, owner="one") == first
@@ -159,7 +159,7 @@ async def test_a_lock_that_is_held_by_another() -> None:
         await client.release_lock("jobs", first.token)
 
 
-async def test_a_lock_is_waited_for_again_and_again() -> None:
+async def test_long_lock_wait_spans_several_requests() -> None:
     async with contract_server() as server, client_of(server) as client:
         first = await client.acquire_lock("jobs", 10, owner="one")
 
@@ -174,7 +174,7 @@ async def test_a_lock_is_waited_for_again_and_again() -> None:
             assert await waiting > first.token
 
 
-async def test_a_lock_that_is_lost_cancels_the_block() -> None:
+async def test_lost_lock_cancels_the_block() -> None:
     async with contract_server() as server, client_of(server) as client:
 
         async def hold() -> None:
@@ -182,11 +182,11 @@ async def test_a_lock_that_is_lost_cancels_the_block() -> None:
                 server.locks.clear()
                 await asyncio.sleep(30)
 
-        with pytest.raises(LockLostError, match="the lock 'jobs' has ended"):
+        with pytest.raises(LockLostError, match="the lock 'jobs' has expired"):
             await hold()
 
 
-async def test_the_answer_to_an_acquisition_may_be_lost() -> None:
+async def test_lock_is_acquired_despite_a_lost_response() -> None:
     async with contract_server() as server, client_of(server) as client:
         faults = iter([Fault(after=True)])
         server.faults = lambda _: next(faults, None)

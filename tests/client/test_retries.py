@@ -1,7 +1,7 @@
-"""Retries, endpoints and the leader, against a server that keeps the contract and breaks."""
+"""Retries, failover and leader discovery under injected faults."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from random import Random
 
@@ -18,6 +18,7 @@ from raftkv.client import (
     UnreachableError,
 )
 from raftkv.client.endpoints import EndpointPool
+from tests.client.addresses import REFUSED, blackhole
 from tests.client.contract_server import ContractServer, Fault, contract_server
 from tests.server.http.harness import until
 
@@ -34,7 +35,7 @@ def once(fault: Fault) -> "Faults":
 
 
 class Faults:
-    """The first requests fail so, then none."""
+    """Inject these faults into the first requests only."""
 
     def __init__(self, faults: list[Fault]) -> None:
         self.left = faults
@@ -55,7 +56,7 @@ class Faults:
         Fault(status=504, code="unknown", outcome="unknown", retryable=False),
     ],
 )
-async def test_every_write_is_executed_once_however_its_answer_is_lost(
+async def test_write_is_executed_once_despite_lost_responses(
     fault: Fault,
 ) -> None:
     async with contract_server() as server, client_of(server) as client:
@@ -74,7 +75,7 @@ async def test_every_write_is_executed_once_however_its_answer_is_lost(
         assert item.value == b"x"
 
 
-async def test_aiohttp_resends_nothing_on_a_kept_connection_that_breaks() -> None:
+async def test_aiohttp_does_not_resend_on_a_broken_pooled_connection() -> None:
     async with contract_server() as server:
         async with Client([server.url], retry_writes=False, prefer_leader=False) as client:
             await client.put(b"k", b"1")
@@ -82,13 +83,13 @@ async def test_aiohttp_resends_nothing_on_a_kept_connection_that_breaks() -> Non
                 server.faults = once(Fault(after=True))
                 with pytest.raises(OutcomeUnknownError):
                     await call
-                # The connection that is kept for the next call.
+                # Leave a connection in the pool for the next call.
                 await client.put(b"other", b"")
         assert len(server.executed) == 1 + 2 * 3
         assert len(server.requests) == len(server.executed)
 
 
-async def test_a_given_key_makes_two_calls_one() -> None:
+async def test_explicit_idempotency_key_deduplicates_calls() -> None:
     async with contract_server() as server, client_of(server) as client:
         assert await client.increment(b"n", idempotency_key="job-7") == 1
         assert await client.increment(b"n", idempotency_key="job-7") == 1
@@ -98,7 +99,7 @@ async def test_a_given_key_makes_two_calls_one() -> None:
         assert len(server.executed) == 1
 
 
-async def test_errors_say_what_the_node_said() -> None:
+async def test_errors_carry_the_nodes_status_and_detail() -> None:
     async with contract_server() as server, client_of(server) as client:
         with pytest.raises(ConditionFailedError) as condition:
             await client.put(b"k", b"v", if_match=7)
@@ -125,7 +126,7 @@ async def test_retry_after_is_honoured_while_another_endpoint_serves() -> None:
         assert (len(busy.requests), len(good.executed)) == (1, 5)
 
 
-async def test_a_call_does_not_wait_longer_than_its_deadline_for_a_busy_node() -> None:
+async def test_retry_after_does_not_extend_the_deadline() -> None:
     async with contract_server() as busy:
         busy.faults = lambda _: Fault(status=503, headers={"Retry-After": "60"})
         async with client_of(busy, seconds=0.5) as client:
@@ -136,7 +137,7 @@ async def test_a_call_does_not_wait_longer_than_its_deadline_for_a_busy_node() -
         assert len(busy.requests) == 2
 
 
-async def test_a_service_that_comes_back_within_the_deadline_is_found() -> None:
+async def test_call_succeeds_if_the_node_returns_before_the_deadline() -> None:
     async with contract_server() as server:
         server.faults = Faults([Fault(before=True)] * 4)
         async with client_of(server) as client:
@@ -144,7 +145,7 @@ async def test_a_service_that_comes_back_within_the_deadline_is_found() -> None:
         assert len(server.executed) == 1
 
 
-def test_back_off_is_random_grows_and_is_bounded() -> None:
+def test_backoff_is_jittered_exponential_and_bounded() -> None:
     pool = EndpointPool((URL("http://a"),), Random(7))
     waits = []
     endpoint, _ = pool.pick(100.0)
@@ -159,7 +160,7 @@ def test_back_off_is_random_grows_and_is_bounded() -> None:
     assert pool.pick(100.0)[1] == 0
 
 
-def test_endpoints_take_turns_when_they_fail() -> None:
+def test_failed_endpoints_rotate() -> None:
     a, b, c = urls = (URL("http://a"), URL("http://b"), URL("http://c"))
     pool = EndpointPool(urls, Random(7))
     asked = []
@@ -191,11 +192,11 @@ async def test_writes_go_to_the_leader_once_it_is_known() -> None:
             await client.put(b"k", b"2")
             await client.get(b"k")
         assert [len(each.executed) for each in (follower, leader)] == [1, 1]
-        # Reads stay where they were.
+        # Reads keep using their endpoint.
         assert follower.requests[-1].method == "GET"
 
 
-async def test_a_leader_that_fails_is_forgotten() -> None:
+async def test_failed_leader_is_no_longer_preferred() -> None:
     async with contract_server() as follower, contract_server() as leader:
         knows_leader(follower, leader)
         async with Client([follower.url]) as client:
@@ -206,8 +207,12 @@ async def test_a_leader_that_fails_is_forgotten() -> None:
         assert len(follower.executed) == 2
 
 
-@pytest.mark.parametrize("url", ["http://127.0.0.1:9", "https://127.0.0.1:7400", "nonsense://"])
-async def test_an_address_that_the_client_cannot_use_is_not_used(url: str) -> None:
+@pytest.mark.parametrize(
+    "url",
+    [REFUSED, REFUSED.replace("http", "https"), "nonsense://"],
+    ids=["closed", "https", "invalid"],
+)
+async def test_unreachable_leader_address_is_ignored(url: str) -> None:
     async with contract_server() as follower:
         knows_leader(follower, follower, url=url)
         async with Client([follower.url]) as client:
@@ -221,7 +226,7 @@ async def test_an_address_that_the_client_cannot_use_is_not_used(url: str) -> No
 # ---- access, sessions -----------------------------------------------------------------------
 
 
-async def test_the_token_and_the_cluster_go_with_every_request() -> None:
+async def test_token_and_cluster_id_are_sent_with_every_request() -> None:
     async with contract_server() as server:
         async with Client([server.url], token="s3cret", cluster_id="c1") as client:
             await client.put(b"k", b"v")
@@ -232,12 +237,12 @@ async def test_the_token_and_the_cluster_go_with_every_request() -> None:
 
 
 @pytest.mark.parametrize("token", ["", "two\nlines", "ü"])
-def test_a_token_that_is_none(token: str) -> None:
+def test_invalid_token_is_rejected(token: str) -> None:
     with pytest.raises(ValueError, match="printable ASCII"):
         Client(["http://127.0.0.1:7400"], token=token)
 
 
-async def test_reads_wait_for_what_the_client_has_written() -> None:
+async def test_read_your_writes() -> None:
     async with contract_server() as ahead, contract_server() as behind:
         async with Client([ahead.url], prefer_leader=False) as plain:
             await plain.put(b"k", b"v")
@@ -250,7 +255,7 @@ async def test_reads_wait_for_what_the_client_has_written() -> None:
             assert "min_revision=102" in ahead.requests[-1].raw_path
             await client.list(b"", min_revision=1)
             assert "min_revision=102" in ahead.requests[-1].raw_path
-            # A node that is behind says so, and another is asked.
+            # A lagging node returns an error, and the client fails over.
             client._transport.pool._preferred = 1
             item = await client.get(b"k", consistency="local")
             assert item is not None
@@ -258,13 +263,18 @@ async def test_reads_wait_for_what_the_client_has_written() -> None:
             assert behind.requests
 
 
-async def test_an_address_that_swallows_packets_does_not_use_up_the_call(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.fixture
+def blackholed() -> Iterator[str]:
+    with blackhole() as url:
+        yield url
+
+
+async def test_blackholed_address_does_not_consume_the_whole_timeout(
+    monkeypatch: pytest.MonkeyPatch, blackholed: str
 ) -> None:
-    # 192.0.2.0/24 is for documentation: nobody answers there, or nothing is routed there.
     monkeypatch.setattr("raftkv.client.transport._CONNECT_SECONDS_MAX", 0.2)
     async with contract_server() as server:
-        endpoints = ["http://192.0.2.1:7400", server.url]
+        endpoints = [blackholed, server.url]
         async with Client(endpoints, timeout_seconds=5, prefer_leader=False) as client:
             started_at = asyncio.get_running_loop().time()
             await client.put(b"k", b"v")

@@ -1,4 +1,4 @@
-"""`SyncClient`: the calls of `Client`, for threads that wait."""
+"""The blocking client."""
 
 import asyncio
 import gc
@@ -31,12 +31,13 @@ from raftkv.client import (
     sync,
 )
 from tests.cli.conftest import in_a_thread
+from tests.client.addresses import REFUSED
 from tests.client.contract_server import ContractServer, Fault, contract_server
 
 
 @pytest.fixture
 def server() -> Iterator[ContractServer]:
-    """On a loop of its own, as the tests wait."""
+    """Run the server in its own thread, because these tests block."""
     with in_a_thread(contract_server) as served:
         yield served
 
@@ -48,12 +49,12 @@ def client(server: ContractServer) -> Iterator[SyncClient]:
 
 
 def loop_threads() -> int:
-    gc.collect()  # closes the clients that earlier tests have left
+    gc.collect()  # closes clients left over from earlier tests
     return sum(thread.name == "raftkv" for thread in threading.enumerate())
 
 
 def until(holds: Callable[[], object]) -> None:
-    """A condition that other threads bring about."""
+    """Poll until another thread makes the condition true."""
     end = time.monotonic() + 10
     while not holds():
         assert time.monotonic() < end
@@ -61,10 +62,13 @@ def until(holds: Callable[[], object]) -> None:
 
 
 def run(server: ContractServer, program: str, *, stop: bool = False) -> tuple[int, str, str]:
-    """A program of its own with ``client``: exit code, output, errors. ``stop``: by Ctrl-C."""
-    begin = "import os, sys\nfrom raftkv.client import SyncClient\n"
-    begin += f"client = SyncClient({server.url!r}, prefer_leader=False)\n"
-    command = [sys.executable, "-W", "ignore", "-c", begin + textwrap.dedent(program)]
+    """Run a program that has ``client``; return its exit code, stdout and stderr.
+
+    With ``stop``, interrupt it with Ctrl-C.
+    """
+    preamble = "import os, sys\nfrom raftkv.client import SyncClient\n"
+    preamble += f"client = SyncClient({server.url!r}, prefer_leader=False)\n"
+    command = [sys.executable, "-W", "ignore", "-c", preamble + textwrap.dedent(program)]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as process:
@@ -92,7 +96,7 @@ PAIRS = [
 
 
 @pytest.mark.parametrize("pair", PAIRS, ids=lambda pair: pair[0].__name__)
-def test_it_has_the_same_calls_with_the_same_arguments(pair: tuple[type, type]) -> None:
+def test_methods_and_signatures_match_the_async_client(pair: tuple[type, type]) -> None:
     known, waiting = pair
     calls = {name for name in dir(known) if not name.startswith("_")}
     assert calls <= {name for name in dir(waiting) if not name.startswith("_")}
@@ -124,7 +128,7 @@ def test_keys_ranges_and_transactions(client: SyncClient) -> None:
         client.put("users/ann", "3", if_match=1)
 
 
-def test_errors_are_those_of_the_async_client(server: ContractServer, client: SyncClient) -> None:
+def test_errors_match_the_async_client(server: ContractServer, client: SyncClient) -> None:
     with pytest.raises(TypeError, match="store a number as text"):
         client.put("a", 1)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="at least one endpoint"):
@@ -132,11 +136,11 @@ def test_errors_are_those_of_the_async_client(server: ContractServer, client: Sy
     server.faults = lambda _: Fault(after=True)
     with SyncClient([server.url], timeout_seconds=0.2) as hasty, pytest.raises(OutcomeUnknownError):
         hasty.put("a", "1")
-    with SyncClient("127.0.0.1:1", fail_fast=True) as lost, pytest.raises(UnreachableError):
+    with SyncClient(REFUSED, fail_fast=True) as lost, pytest.raises(UnreachableError):
         lost.get("a")
 
 
-def test_long_ranges_are_whole(server: ContractServer, client: SyncClient) -> None:
+def test_long_range_is_complete(server: ContractServer, client: SyncClient) -> None:
     with client.batch() as batch:
         for number in range(950):
             batch.put(f"k/{number:03}", "x" * 5000)
@@ -145,9 +149,7 @@ def test_long_ranges_are_whole(server: ContractServer, client: SyncClient) -> No
         assert [item.key.decode() for item in items] == [f"k/{n:03}" for n in range(950)]
 
 
-def test_what_came_before_an_error_is_handed_out(
-    server: ContractServer, client: SyncClient
-) -> None:
+def test_items_before_an_error_are_yielded(server: ContractServer, client: SyncClient) -> None:
     for number in range(5):
         client.put(f"k/{number}", "")
     server.faults = lambda request: (
@@ -161,7 +163,7 @@ def test_what_came_before_an_error_is_handed_out(
         next(items)
 
 
-def test_a_backup_arrives_whole_or_fails(
+def test_backup_is_complete_or_raises(
     server: ContractServer, client: SyncClient, tmp_path: Path
 ) -> None:
     with client.backup() as backup, (tmp_path / "b").open("wb") as file:
@@ -173,7 +175,9 @@ def test_a_backup_arrives_whole_or_fails(
         list(backup)
 
 
-def test_a_watch_goes_on_after_a_break(server: ContractServer, client: SyncClient) -> None:
+def test_watch_resumes_after_a_broken_connection(
+    server: ContractServer, client: SyncClient
+) -> None:
     server.cut_after = lambda number: 1 if number == 1 else None
     with client.watch(prefix="a/") as watch:
         for number in range(4):
@@ -191,7 +195,7 @@ def test_a_watch_goes_on_after_a_break(server: ContractServer, client: SyncClien
         assert watch.revision == client.revision
 
 
-def test_a_cache_is_read_without_asking(server: ContractServer, client: SyncClient) -> None:
+def test_cache_reads_send_no_requests(server: ContractServer, client: SyncClient) -> None:
     client.put("a/1", "old")
     with client.cache("a/") as cache:
         written = client.put("a/1", "new")
@@ -207,7 +211,7 @@ def test_a_cache_is_read_without_asking(server: ContractServer, client: SyncClie
 # ---- leases and locks ----------------------------------------------------------------------
 
 
-def test_a_lock_is_kept_and_given_back(server: ContractServer, client: SyncClient) -> None:
+def test_lock_is_renewed_and_released(server: ContractServer, client: SyncClient) -> None:
     with client.lock("jobs", ttl_seconds=1.0) as lock, client.lease(10) as lease:
         client.put("report", "1", fence=lock.fence)
         client.put("worker", "1", lease=lease.id)
@@ -222,7 +226,7 @@ def test_a_lock_is_kept_and_given_back(server: ContractServer, client: SyncClien
         assert server.locks["jobs"]["token"] == lock.token
 
 
-def test_a_lost_lock_ends_the_block_with_an_error(
+def test_lost_lock_raises_at_the_end_of_the_block(
     server: ContractServer, client: SyncClient
 ) -> None:
     def work(error: type[Exception] | None = None) -> None:
@@ -237,14 +241,14 @@ def test_a_lost_lock_ends_the_block_with_an_error(
 
     with pytest.raises(LockLostError):
         work()
-    with pytest.raises(ZeroDivisionError):  # what went wrong in the block matters more
+    with pytest.raises(ZeroDivisionError):  # the block's own exception takes precedence
         work(ZeroDivisionError)
     with client.lock("jobs", ttl_seconds=0.3, cancel_on_loss=False) as lock:
         server.locks.clear()
         assert lock.lost.wait(10)
 
 
-def test_a_block_that_fails_sends_no_rest(server: ContractServer, client: SyncClient) -> None:
+def test_failed_batch_is_not_flushed(server: ContractServer, client: SyncClient) -> None:
     with suppress(KeyboardInterrupt), client.batch() as batch:
         batch.put("a", "1")
         raise KeyboardInterrupt
@@ -254,7 +258,7 @@ def test_a_block_that_fails_sends_no_rest(server: ContractServer, client: SyncCl
     assert not server.locks
 
 
-def test_closing_gives_locks_back_and_ends_calls(
+def test_close_releases_locks_and_interrupts_calls(
     server: ContractServer, client: SyncClient
 ) -> None:
     lock = client.lock("jobs")
@@ -280,7 +284,7 @@ def test_closing_gives_locks_back_and_ends_calls(
 # ---- threads, processes, loops -------------------------------------------------------------
 
 
-def test_all_threads_can_use_it_at_once(server: ContractServer, client: SyncClient) -> None:
+def test_client_is_thread_safe(server: ContractServer, client: SyncClient) -> None:
     with ThreadPoolExecutor(16) as pool, client.writer() as writer:
         sums = list(pool.map(lambda _: client.increment("n"), range(200)))
         versions = list(pool.map(lambda n: writer.put(f"k/{n}", "").version, range(200)))
@@ -289,8 +293,8 @@ def test_all_threads_can_use_it_at_once(server: ContractServer, client: SyncClie
     assert loop_threads() == 1
 
 
-def test_a_client_that_nobody_has_any_more_is_closed(server: ContractServer) -> None:
-    lock = SyncClient([server.url]).lock("jobs")  # the lock has it
+def test_unreferenced_client_is_closed(server: ContractServer) -> None:
+    lock = SyncClient([server.url]).lock("jobs")  # the lock keeps the client alive
     with lock:
         gc.collect()
         assert server.locks
@@ -299,9 +303,7 @@ def test_a_client_that_nobody_has_any_more_is_closed(server: ContractServer) -> 
     until(lambda: not loop_threads())
 
 
-def test_what_cannot_be_opened_is_tried_again(
-    client: SyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_open_is_retried(client: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
 
         async def fail(_self: Client) -> Client:
@@ -314,7 +316,7 @@ def test_what_cannot_be_opened_is_tried_again(
     assert client.get("a") is None
 
 
-def test_an_async_function_is_told_what_to_use(client: SyncClient) -> None:
+def test_use_in_an_event_loop_suggests_the_async_client(client: SyncClient) -> None:
     async def use() -> None:
         client.get("a")
 
@@ -327,7 +329,7 @@ def test_an_async_function_is_told_what_to_use(client: SyncClient) -> None:
     assert asyncio.run(in_a_thread_of_its_own()) is None
 
 
-def test_a_forked_process_goes_on_with_it(server: ContractServer) -> None:
+def test_client_works_after_a_fork(server: ContractServer) -> None:
     done = run(
         server,
         """
@@ -348,12 +350,10 @@ def test_a_forked_process_goes_on_with_it(server: ContractServer) -> None:
             assert client.get_lock("jobs") is None
         """,
     )
-    assert done == (
-        0,
-        "2\nthis was begun before the process was forked, and belongs to the parent; the SyncClient"
-        " itself can be used here, to begin it anew\n3\n",
-        "",
-    )
+    code, output, errors = done
+    first, error, second = output.splitlines()
+    assert (code, first, second, errors) == (0, "2", "3", "")
+    assert "forked" in error
 
 
 @pytest.mark.parametrize(
@@ -365,7 +365,7 @@ def test_a_forked_process_goes_on_with_it(server: ContractServer) -> None:
         "client.lease(10).__enter__().lost.wait()",
     ],
 )
-def test_ctrl_c_ends_what_waits(server: ContractServer, waiting: str) -> None:
+def test_ctrl_c_interrupts_blocking_calls(server: ContractServer, waiting: str) -> None:
     server.locks["held"] = {"name": "held", "token": 1, "owner": "she", "lease": "1", "ttl": "9s"}
     program = f"""
         import threading
@@ -380,7 +380,7 @@ def test_ctrl_c_ends_what_waits(server: ContractServer, waiting: str) -> None:
     assert list(server.locks) == ["held"]
 
 
-def test_a_program_ends_although_nothing_was_closed(server: ContractServer) -> None:
+def test_program_exits_without_closing_the_client(server: ContractServer) -> None:
     program = """
         import threading
         client.lock("jobs").__enter__()

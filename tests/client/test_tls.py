@@ -1,4 +1,4 @@
-"""https: who is trusted, and what is said when somebody is not."""
+"""Certificate verification and TLS error messages."""
 
 import ssl
 from pathlib import Path
@@ -27,17 +27,17 @@ def theirs(tmp_path: Path) -> Authority:
     return Authority(tmp_path / "theirs")
 
 
-def server_context(authority: Authority, *, asks_clients: bool = False) -> ssl.SSLContext:
+def server_context(ca: Authority, *, asks_clients: bool = False) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    node = authority.issue("node")
+    node = ca.issue("node")
     context.load_cert_chain(node.cert, node.key)
     if asks_clients:
-        context.load_verify_locations(str(authority.cert))
+        context.load_verify_locations(str(ca.cert))
         context.verify_mode = ssl.CERT_REQUIRED
     return context
 
 
-async def test_a_trusted_node_is_talked_to(ours: Authority, mine: Issued) -> None:
+async def test_trusted_node_is_accepted(ours: Authority, mine: Issued) -> None:
     async with contract_server(server_context(ours, asks_clients=True)) as server:
         context = ssl_context(cacert=ours.cert, cert=mine.cert, key=mine.key)
         async with Client([server.url], ssl=context) as client:
@@ -45,7 +45,7 @@ async def test_a_trusted_node_is_talked_to(ours: Authority, mine: Issued) -> Non
         assert len(server.executed) == 1
 
 
-async def test_authority_without_key_identifiers_is_trusted_as_by_curl(
+async def test_ca_without_key_identifiers_is_trusted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     be_strict(monkeypatch)
@@ -53,13 +53,13 @@ async def test_authority_without_key_identifiers_is_trusted_as_by_curl(
     async with contract_server(server_context(old)) as server:
         async with Client([server.url], ssl=ssl_context(cacert=old.cert), fail_fast=True) as client:
             await client.put(b"k", b"v")
-        monkeypatch.setenv("SSL_CERT_FILE", str(old.cert))  # one of the system's
+        monkeypatch.setenv("SSL_CERT_FILE", str(old.cert))  # stands in for a system CA
         async with Client([server.url], fail_fast=True) as client:
             await client.put(b"k", b"v")
     assert len(server.executed) == 2
 
 
-async def test_a_stranger_is_not_and_is_told_nothing(ours: Authority, theirs: Authority) -> None:
+async def test_untrusted_node_receives_no_request(ours: Authority, theirs: Authority) -> None:
     async with contract_server(server_context(theirs)) as server:
         context = ssl_context(cacert=ours.cert)
         async with Client([server.url], ssl=context, token="s3cret", fail_fast=True) as client:
@@ -68,31 +68,31 @@ async def test_a_stranger_is_not_and_is_told_nothing(ours: Authority, theirs: Au
         assert not server.requests
 
 
-async def test_http_to_a_node_that_speaks_https_is_said_at_once(ours: Authority) -> None:
+async def test_http_to_an_https_port_fails_immediately_with_a_hint(ours: Authority) -> None:
     async with contract_server(server_context(ours)) as server:
         plain = server.url.replace("https", "http")
-        said = f"{plain} speaks https: use {server.url}"
+        pattern = f"{plain} requires https: use {server.url}"
         async with Client([plain], timeout_seconds=30) as client:
-            with pytest.raises(UnreachableError, match=said):
+            with pytest.raises(UnreachableError, match=pattern):
                 await client.get(b"k")
-            with pytest.raises(OutcomeUnknownError, match=said):
+            with pytest.raises(OutcomeUnknownError, match=pattern):
                 await client.put(b"k", b"v")
         async with Client([plain], timeout_seconds=0.3) as client:
-            with pytest.raises(UnreachableError, match=said):
+            with pytest.raises(UnreachableError, match=pattern):
                 await client.watch(key=b"k").__aenter__()
         assert not server.requests
 
 
-async def test_https_to_a_node_that_speaks_http(ours: Authority) -> None:
+async def test_https_to_an_http_port_fails_with_a_hint(ours: Authority) -> None:
     async with contract_server() as server:
         secure = server.url.replace("http", "https")
         async with Client([secure], fail_fast=True) as client:
-            with pytest.raises(UnreachableError, match=f"speaks http, not https: use {server.url}"):
+            with pytest.raises(UnreachableError, match=f"not https: use {server.url}"):
                 await client.put(b"k", b"v")
         assert not server.requests
 
 
-async def test_a_node_that_asks_for_a_certificate_gets_none(ours: Authority) -> None:
+async def test_missing_client_certificate_fails(ours: Authority) -> None:
     async with contract_server(server_context(ours, asks_clients=True)) as server:
         context = ssl_context(cacert=ours.cert)
         async with Client([server.url], ssl=context, timeout_seconds=0.5) as client:
@@ -101,20 +101,18 @@ async def test_a_node_that_asks_for_a_certificate_gets_none(ours: Authority) -> 
         assert not server.requests
 
 
-def test_files_that_cannot_be_used_are_named(
-    ours: Authority, mine: Issued, theirs: Authority
-) -> None:
-    with pytest.raises(ValueError, match=r"client\.key holds no certificates"):
+def test_invalid_files_are_named(ours: Authority, mine: Issued, theirs: Authority) -> None:
+    with pytest.raises(ValueError, match=r"CA .*client\.key"):
         ssl_context(cacert=mine.key)
-    with pytest.raises(ValueError, match=r"gone\.pem holds no certificates"):
+    with pytest.raises(ValueError, match=r"CA .*gone\.pem"):
         ssl_context(cacert=ours.cert.with_name("gone.pem"))
-    with pytest.raises(ValueError, match=r"client\.pem and its key cannot be used"):
+    with pytest.raises(ValueError, match=r"client\.pem .* key"):
         ssl_context(cert=mine.cert, key=theirs.issue("client").key)
-    with pytest.raises(ValueError, match="a key needs the certificate"):
+    with pytest.raises(ValueError, match=r"key .* certificate"):
         ssl_context(key=mine.key)
 
 
-def test_the_command_line_names_them_too(mine: Issued) -> None:
+def test_command_line_names_invalid_files(mine: Issued) -> None:
     for flags in (("--cacert", str(mine.key)), ("--key", str(mine.key)), ("--cert", "/gone")):
         failed = CliRunner().invoke(main, ["get", "k", *flags])
         assert failed.exit_code == 2

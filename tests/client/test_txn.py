@@ -24,7 +24,7 @@ def client_of(url: str) -> Client:
     return Client([url], prefer_leader=False)
 
 
-async def test_a_transaction_does_one_list_and_says_what_came_of_it() -> None:
+async def test_transaction_runs_one_branch_and_returns_its_results() -> None:
     async with contract_server() as server, client_of(server.url) as client:
         await client.put(b"stock", b"1")
         sale = (
@@ -44,7 +44,7 @@ async def test_a_transaction_does_one_list_and_says_what_came_of_it() -> None:
         assert (sold.item.value, stock) == (b"\xff", GetResult(None))
 
 
-async def test_a_transaction_whose_answer_is_lost_is_done_once() -> None:
+async def test_transaction_with_a_lost_response_is_applied_once() -> None:
     async with contract_server() as server, client_of(server.url) as client:
         faults = iter([Fault(after=True)])
         server.faults = lambda _: next(faults, None)
@@ -53,7 +53,7 @@ async def test_a_transaction_whose_answer_is_lost_is_done_once() -> None:
         assert len(server.executed) == 1
 
 
-def test_everything_that_a_transaction_can_say() -> None:
+def test_transaction_json_encoding() -> None:
     txn = Txn(Client(["localhost"]))
     txn.when(
         compare.version(b"k", ">", 3),
@@ -89,7 +89,7 @@ def test_everything_that_a_transaction_can_say() -> None:
 
 
 @given(st.binary(max_size=40))
-def test_any_bytes_travel_as_json(data: bytes) -> None:
+def test_arbitrary_bytes_round_trip_through_json(data: bytes) -> None:
     fields: JsonFields = bytes_fields("key", data)
     assert to_bytes(str(fields["key"]), str(fields.get("key_encoding", "utf-8"))) == data
 
@@ -98,7 +98,7 @@ def test_any_bytes_travel_as_json(data: bytes) -> None:
     ("text", "seconds"),
     [("500ms", 0.5), ("30s", 30), ("1m30s", 90), ("2h", 7200), ("1500ms", 1.5)],
 )
-def test_times(text: str, seconds: float) -> None:
+def test_duration_format(text: str, seconds: float) -> None:
     assert parse_seconds(text) == seconds
     assert parse_seconds(duration(seconds)) == seconds
 
@@ -106,7 +106,7 @@ def test_times(text: str, seconds: float) -> None:
 # ---- batches --------------------------------------------------------------------------------
 
 
-async def test_a_batch_sends_128_at_a_time_and_the_rest_at_the_end() -> None:
+async def test_batch_sends_groups_of_128_and_flushes_on_exit() -> None:
     async with contract_server() as server, client_of(server.url) as client:
         async with client.batch() as batch:
             for number in range(300):
@@ -118,7 +118,7 @@ async def test_a_batch_sends_128_at_a_time_and_the_rest_at_the_end() -> None:
         assert batch.revision == server.revision
 
 
-async def test_a_batch_is_bounded_in_bytes_too() -> None:
+async def test_batch_is_bounded_in_bytes() -> None:
     async with contract_server() as server, client_of(server.url) as client:
         async with client.batch() as batch:
             for number in range(5):
@@ -126,7 +126,7 @@ async def test_a_batch_is_bounded_in_bytes_too() -> None:
         assert len(server.bodies) == 3
 
 
-async def test_a_batch_that_is_left_with_an_error_sends_nothing_more() -> None:
+async def test_batch_is_not_flushed_after_an_exception() -> None:
     async with contract_server() as server, client_of(server.url) as client:
 
         async def fail() -> None:
@@ -142,7 +142,7 @@ async def test_a_batch_that_is_left_with_an_error_sends_nothing_more() -> None:
 # ---- ranges ---------------------------------------------------------------------------------
 
 
-async def test_a_range_is_paged_by_itself() -> None:
+async def test_range_fetches_all_pages() -> None:
     async with contract_server() as server, client_of(server.url) as client:
         for number in range(7):
             await client.put(b"k%d" % number, b"v")
@@ -154,7 +154,7 @@ async def test_a_range_is_paged_by_itself() -> None:
 
 
 @pytest.mark.parametrize("fault", [Fault(before=True), Fault(status=503)])
-async def test_a_stream_goes_on_where_it_broke(fault: Fault) -> None:
+async def test_stream_resumes_after_a_broken_connection(fault: Fault) -> None:
     async with contract_server() as server, client_of(server.url) as client:
         for number in range(5):
             await client.put(b"k%d" % number, b"v")
@@ -165,7 +165,7 @@ async def test_a_stream_goes_on_where_it_broke(fault: Fault) -> None:
         assert {item.revision for item in items} == {105}
 
 
-async def test_waiting_for_a_change() -> None:
+async def test_wait_for_change() -> None:
     async with contract_server() as server, client_of(server.url) as client:
         assert await client.wait_for_change(b"k", after=100, wait_seconds=0.1) is None
         await client.put(b"k", b"v")

@@ -1,4 +1,4 @@
-"""Watches: nothing lost, nothing twice, whatever breaks."""
+"""Watches deliver each event exactly once, whatever breaks."""
 
 import asyncio
 import itertools
@@ -19,6 +19,7 @@ from raftkv.client import (
 )
 from raftkv.client.sse import SseEvent, SseParser
 from raftkv.client.streams import BrokenStreamError, lines
+from tests.client.addresses import REFUSED
 from tests.client.contract_server import ContractServer, Fault, contract_server
 
 
@@ -37,7 +38,7 @@ async def take(events: AsyncIterable[Event], count: int) -> list[Event]:
     return taken
 
 
-async def test_a_watch_sees_what_happens_after_it_began() -> None:
+async def test_watch_sees_changes_after_it_starts() -> None:
     async with contract_server() as server, client_of(server) as client:
         await client.put(b"a", b"before")
         async with client.watch(prefix=b"a", prev=True) as watch:
@@ -64,12 +65,12 @@ async def test_a_watch_of_one_key_from_a_revision() -> None:
 
 
 @pytest.mark.parametrize("cut_after", range(8))
-async def test_a_watch_that_breaks_anywhere_goes_on_without_loss_or_repetition(
+async def test_watch_resumes_without_loss_or_duplicates(
     cut_after: int,
 ) -> None:
     async with contract_server() as server, client_of(server) as client:
         async with client.watch(prefix=b"") as watch:
-            # Single changes and groups of three, so that a cut falls into the middle of some.
+            # Mix single changes with groups of three, so that some disconnects split a group.
             for number in range(3):
                 await client.put(b"single", str(number).encode())
                 server._apply([(f"g{each}".encode(), b"%d" % number) for each in range(3)])
@@ -82,7 +83,7 @@ async def test_a_watch_that_breaks_anywhere_goes_on_without_loss_or_repetition(
         assert len(server.watch_ids) > 2
 
 
-async def test_groups_of_one_revision_come_whole() -> None:
+async def test_groups_contain_whole_revisions() -> None:
     async with contract_server() as server, client_of(server) as client:
         server.cut_after = lambda count: 2 if count == 1 else None
         async with client.watch(prefix=b"") as watch:
@@ -97,7 +98,7 @@ async def test_groups_of_one_revision_come_whole() -> None:
         assert watch.last_event_id == "cafe:102"
 
 
-async def test_who_stops_amid_a_revision_and_iterates_again_misses_nothing() -> None:
+async def test_iteration_can_resume_within_a_revision() -> None:
     async with contract_server() as server, client_of(server) as client:
         async with client.watch(prefix=b"") as watch:
             server._apply([(b"a", b"1"), (b"b", b"1")])
@@ -106,7 +107,7 @@ async def test_who_stops_amid_a_revision_and_iterates_again_misses_nothing() -> 
         assert seen == [b"a", b"b", b"c"]
 
 
-async def test_a_wait_for_events_that_is_cancelled_can_be_repeated() -> None:
+async def test_cancelled_iteration_can_be_resumed() -> None:
     async with contract_server() as server, client_of(server) as client:
         async with client.watch(prefix=b"") as watch:
             await client.put(b"a", b"1")
@@ -121,7 +122,7 @@ async def test_a_wait_for_events_that_is_cancelled_can_be_repeated() -> None:
         assert [event.key for event in seen] == [b"a", b"b", b"c"]
 
 
-async def test_a_watch_goes_on_at_another_endpoint() -> None:
+async def test_watch_fails_over_to_another_endpoint() -> None:
     async with contract_server() as one, contract_server() as other:
         async with client_of(one, other) as client, client.watch(prefix=b"") as watch:
             for server in (one, other):
@@ -139,7 +140,7 @@ async def test_a_watch_goes_on_at_another_endpoint() -> None:
         assert other.watch_ids == ["cafe:102"]
 
 
-async def test_lost_history_is_said() -> None:
+async def test_compaction_raises() -> None:
     async with contract_server() as server, client_of(server) as client:
         server.oldest_revision = 90
         with pytest.raises(CompactedError) as caught:
@@ -148,7 +149,7 @@ async def test_lost_history_is_said() -> None:
         assert caught.value.oldest_revision == 90
 
 
-async def test_another_epoch_is_said() -> None:
+async def test_epoch_change_raises() -> None:
     async with (
         contract_server() as server,
         client_of(server) as client,
@@ -164,18 +165,18 @@ async def test_another_epoch_is_said() -> None:
             await take(watch, 1)
 
 
-async def test_a_watch_that_never_began_says_why() -> None:
-    async with client_of_nobody() as client:
+async def test_watch_that_cannot_start_raises() -> None:
+    async with unreachable_client() as client:
         with pytest.raises(UnreachableError, match="connection refused"):
             async with client.watch(prefix=b""):
                 pass
 
 
-def client_of_nobody() -> Client:
-    return Client(["http://127.0.0.1:9"], timeout_seconds=0.3)
+def unreachable_client() -> Client:
+    return Client([REFUSED], timeout_seconds=0.3)
 
 
-async def test_a_refusal_that_will_pass_is_waited_for() -> None:
+async def test_transient_rejection_is_retried() -> None:
     async with contract_server() as server, client_of(server) as client:
         waits = iter([Fault(status=503), Fault(status=429, code="overloaded")])
         server.faults = lambda _: next(waits, None)
@@ -184,7 +185,7 @@ async def test_a_refusal_that_will_pass_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 2\r\n\r\nhi",
         b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nContent-Length: 0\r\n\r\n",
@@ -192,10 +193,10 @@ async def test_a_refusal_that_will_pass_is_waited_for() -> None:
         b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\nid: x\n\n",
     ],
 )
-async def test_what_is_no_stream_of_events_is_said_in_time(answer: bytes) -> None:
+async def test_response_that_is_not_an_event_stream_raises(response: bytes) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(answer)
+        writer.write(response)
         writer.close()
 
     listening = await asyncio.start_server(serve, "127.0.0.1", 0)
@@ -205,8 +206,8 @@ async def test_what_is_no_stream_of_events_is_said_in_time(answer: bytes) -> Non
             await asyncio.wait_for(client.watch(prefix=b"").__aenter__(), 20)
 
 
-async def test_misuse_is_said() -> None:
-    async with client_of_nobody() as client:
+async def test_misuse_raises() -> None:
+    async with unreachable_client() as client:
         with pytest.raises(ValueError, match="either a key or a prefix"):
             client.watch()
         with pytest.raises(ValueError, match="either a key or a prefix"):
@@ -238,7 +239,7 @@ async def chunks_of(data: bytes, sizes: list[int]) -> AsyncIterator[bytes]:
 
 
 @given(st.binary(max_size=60), st.lists(st.integers(0, 9), max_size=12))
-def test_lines_do_not_depend_on_how_they_arrive(data: bytes, sizes: list[int]) -> None:
+def test_line_splitting_is_independent_of_chunking(data: bytes, sizes: list[int]) -> None:
     async def collect() -> list[bytes]:
         return [line async for line in lines(chunks_of(data, sizes), 1000)]
 
@@ -246,7 +247,7 @@ def test_lines_do_not_depend_on_how_they_arrive(data: bytes, sizes: list[int]) -
     assert asyncio.run(collect()) == expected
 
 
-async def test_a_line_without_end_is_cut_off() -> None:
+async def test_overlong_line_raises() -> None:
     with pytest.raises(BrokenStreamError, match="longer than 100 bytes"):
         async for _ in lines(chunks_of(b"x" * 300, [50] * 6), 100):
             pass

@@ -1,4 +1,4 @@
-"""Writes of many tasks that share transactions: each caller gets its own outcome."""
+"""The writer shares transactions between tasks, and each caller gets its own result."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ def sizes(server: ContractServer) -> list[int]:
     return [len(json.loads(body)["success"]) for body in server.bodies]
 
 
-async def test_writes_of_one_turn_share_transactions_of_128() -> None:
+async def test_concurrent_writes_share_transactions_of_128() -> None:
     async with (
         contract_server() as server,
         client_of(server.url) as client,
@@ -30,14 +30,14 @@ async def test_writes_of_one_turn_share_transactions_of_128() -> None:
         assert {each.revision for each in done} == {101, 102, 103}
 
 
-async def test_a_lone_write_does_not_wait_and_the_next_gather_behind_it() -> None:
+async def test_single_write_is_sent_immediately_and_later_ones_accumulate() -> None:
     async with (
         contract_server() as server,
         client_of(server.url) as client,
         client.writer() as writer,
     ):
         first = asyncio.create_task(writer.put(b"a", b"1"))
-        while not server.bodies:  # noqa: ASYNC110 the server tells nobody
+        while not server.bodies:  # noqa: ASYNC110 - the server has no event for this
             await asyncio.sleep(0)
         appended, again, total = await asyncio.gather(
             writer.append(b"a", b"2"), writer.append(b"a", b"3"), writer.increment(b"n", 5)
@@ -60,7 +60,7 @@ async def test_a_transaction_is_bounded_in_bytes() -> None:
         assert sizes(server) == [2, 2, 1]
 
 
-async def test_a_write_that_cannot_be_done_fails_alone() -> None:
+async def test_invalid_write_fails_alone() -> None:
     async with (
         contract_server() as server,
         client_of(server.url) as client,
@@ -82,7 +82,7 @@ async def test_a_write_that_cannot_be_done_fails_alone() -> None:
         assert set(server.items) == {b"a", b"c"}
 
 
-async def test_an_unknown_outcome_is_unknown_for_all_and_nothing_is_sent_again() -> None:
+async def test_unknown_outcome_applies_to_all_writes_without_retry() -> None:
     async with contract_server() as server:
         client = Client([server.url], prefer_leader=False, retry_writes=False)
         server.faults = lambda _: Fault(after=True)
@@ -94,7 +94,7 @@ async def test_an_unknown_outcome_is_unknown_for_all_and_nothing_is_sent_again()
         assert len(server.executed) == 1
 
 
-async def test_a_write_that_was_given_up_before_it_was_sent_is_not_sent() -> None:
+async def test_write_cancelled_before_sending_is_not_sent() -> None:
     async with (
         contract_server() as server,
         client_of(server.url) as client,
@@ -109,7 +109,7 @@ async def test_a_write_that_was_given_up_before_it_was_sent_is_not_sent() -> Non
         assert set(server.items) == {b"kept"}
 
 
-async def test_no_more_than_so_many_writes_are_held() -> None:
+async def test_pending_writes_are_bounded() -> None:
     async with (
         contract_server() as server,
         client_of(server.url) as client,
@@ -120,7 +120,7 @@ async def test_no_more_than_so_many_writes_are_held() -> None:
         assert len(server.items) == 12
 
 
-async def test_leaving_the_block_waits_for_what_is_held_and_closes() -> None:
+async def test_exit_waits_for_pending_writes_and_closes() -> None:
     async with contract_server() as server, client_of(server.url) as client:
         async with client.writer() as writer:
             held = asyncio.create_task(writer.put(b"k", b"v"))
@@ -131,17 +131,17 @@ async def test_leaving_the_block_waits_for_what_is_held_and_closes() -> None:
             await writer.put(b"k", b"v")
 
 
-async def test_leaving_the_block_waits_for_calls_that_have_no_room_yet() -> None:
+async def test_exit_waits_for_blocked_calls() -> None:
     async with contract_server() as server, client_of(server.url) as client:
         async with client.writer(pending_max=2) as writer:
             calls = [asyncio.create_task(writer.put(b"k%d" % n, b"v")) for n in range(7)]
-            await asyncio.sleep(0)  # all are called; five wait for room
+            await asyncio.sleep(0)  # start all calls; five are blocked
         assert all(call.done() for call in calls)
         assert [call.result().version for call in calls] == [1] * 7
         assert len(server.items) == 7
 
 
-async def test_leaving_the_block_with_an_error_drops_what_was_not_sent() -> None:
+async def test_exit_with_an_exception_drops_unsent_writes() -> None:
     async with contract_server() as server, client_of(server.url) as client:
         held: list[asyncio.Task[object]] = []
 

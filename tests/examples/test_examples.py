@@ -1,4 +1,4 @@
-"""Every file of `examples/` does what it says, against a real node."""
+"""Runs each file in `examples/` against a real node."""
 
 import importlib
 import runpy
@@ -31,7 +31,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture
 def client(node: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[SyncClient]:
-    """Of an empty store; the examples find the node by themselves."""
+    """A client of an empty store. The examples find the node through the environment."""
     monkeypatch.setenv("RAFTKV_ENDPOINTS", node)
     with SyncClient(node) as opened:
         opened.delete_range(all_keys=True)
@@ -40,7 +40,7 @@ def client(node: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[SyncClient]:
 
 @pytest.fixture(autouse=True)
 def programs() -> Iterator[None]:
-    """Programs that a test has loaded end with it, and close their clients."""
+    """Close the module-level clients of the examples that a test imported."""
     yield
     for name in ("flask_app", "django_app"):
         if program := sys.modules.get(name):
@@ -49,7 +49,7 @@ def programs() -> Iterator[None]:
 
 @pytest.fixture
 def other(node: str) -> Iterator[SyncClient]:
-    """That of another process."""
+    """A second client, standing in for another process."""
     with SyncClient(node) as opened:
         yield opened
 
@@ -67,7 +67,7 @@ def started(function: Callable[..., object], *args: object) -> threading.Thread:
 
 
 def until(holds: Callable[[], object]) -> None:
-    """A condition that other threads bring about."""
+    """Poll until another thread makes the condition true."""
     for _ in range(1000):
         if holds():
             return
@@ -107,8 +107,8 @@ def test_django() -> None:
     assert browser.get("/notes/today").content == b"buy milk"
 
 
-async def asked(app: Any, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
-    """Status and body of an answer, as an ASGI server gets them."""
+async def call_asgi(app: Any, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
+    """Call an ASGI application, and return the response's status and body."""
     sent: list[dict[str, Any]] = []
 
     async def receive() -> dict[str, Any]:
@@ -126,42 +126,42 @@ async def asked(app: Any, method: str, path: str, body: bytes = b"") -> tuple[in
 async def test_fastapi() -> None:
     app = example("fastapi_app").app
     async with app.router.lifespan_context(app):
-        assert (await asked(app, "GET", "/notes/today"))[0] == 404
-        assert await asked(app, "PUT", "/notes/today", b"buy milk") == (200, b'{"version":1}')
-        assert await asked(app, "GET", "/notes/today") == (200, b"buy milk")
+        assert (await call_asgi(app, "GET", "/notes/today"))[0] == 404
+        assert await call_asgi(app, "PUT", "/notes/today", b"buy milk") == (200, b'{"version":1}')
+        assert await call_asgi(app, "GET", "/notes/today") == (200, b"buy milk")
 
 
 # ---- recipes -------------------------------------------------------------------------------
 
 
 def test_leader_election(client: SyncClient, other: SyncClient) -> None:
-    """One leads at a time; one that lost the lead without noticing can write nothing more."""
+    """There is one leader at a time, and a deposed leader's writes are fenced."""
     lead = example("leader_election").lead
     leaders: list[SyncLock] = []
-    may_go_on = threading.Event()
+    may_finish = threading.Event()
 
     def work(lock: SyncLock) -> None:
         leaders.append(lock)
-        may_go_on.wait(20)
+        may_finish.wait(20)
 
     threads = [started(lead, each, "mail", work) for each in (client, other)]
     until(lambda: leaders)
     until(lambda: client.get_lock("leader/mail").waiters)
     (first,) = leaders
-    client.release_lock(first.name, first.token)  # as if it was paused for long
+    client.release_lock(first.name, first.token)  # as if it had been paused for too long
     until(lambda: len(leaders) == 2)
     assert leaders[1].token > first.token
     with pytest.raises(ConditionFailedError):
         client.put("mail/sent", "1", fence=first.fence)
     client.put("mail/sent", "1", fence=leaders[1].fence)
-    may_go_on.set()
+    may_finish.set()
     for thread in threads:
         thread.join(20)
         assert not thread.is_alive()
 
 
 def test_service_registry(client: SyncClient, other: SyncClient) -> None:
-    """Who runs is listed, also after its lease was lost; who ends is not."""
+    """A running instance registers again after losing its lease; a stopped one is removed."""
     registry = example("service_registry")
     running = {"a:80", "b:80"}
     threads = [
@@ -193,12 +193,12 @@ def test_counter(client: SyncClient, other: SyncClient) -> None:
     counter = example("counter")
     assert [counter.count(each, "a") for each in (client, other, client)] == [1, 1, 1]
     assert counter.count(client, "b") == 2
-    assert [counter.count_for_good(each, "c") for each in (client, other)] == [True, False]
+    assert [counter.count_durably(each, "c") for each in (client, other)] == [True, False]
     assert client.get("orders/count").value == b"3"
 
 
 def test_work_queue(client: SyncClient, other: SyncClient) -> None:
-    """All tasks are done; one whose worker lost it is done again, by another."""
+    """Every task runs, and a task whose worker lost the lock runs again."""
     queue = example("work_queue")
     done: list[str] = []
     assert not queue.work_one(client, "mail", done.append)
@@ -215,12 +215,12 @@ def test_work_queue(client: SyncClient, other: SyncClient) -> None:
     assert done == ["0", "1"]
 
     def work(each: SyncClient) -> None:
-        with suppress(RuntimeError, ClientError):  # it works until its client is closed
+        with suppress(RuntimeError, ClientError):  # runs until its client is closed
             queue.work(each, "mail", done.append)
 
     for each in (client, other):
         started(work, each)
     until(lambda: client.count("mail/tasks/") == 0)
-    queue.add(client, "mail", "late")  # they wait for more
+    queue.add(client, "mail", "late")  # idle workers pick up new tasks
     until(lambda: "late" in done)
-    assert sorted(done[1:-1]) == [str(number) for number in range(10)]  # 0 once more
+    assert sorted(done[1:-1]) == [str(number) for number in range(10)]  # task 0 ran twice

@@ -1,17 +1,14 @@
-"""The client library of a RaftKV cluster, with asyncio and without.
+"""The RaftKV client library, with synchronous and asyncio clients.
 
     from raftkv.client import Client, SyncClient
 
-    async with Client(["http://127.0.0.1:7400"]) as client:
-        await client.put("greeting", "hello")
+    client = SyncClient("http://127.0.0.1:7400")
+    client.put("greeting", "hello")
+
+    async with Client("http://127.0.0.1:7400") as client:
         item = await client.get("greeting")
 
-    client = SyncClient(["http://127.0.0.1:7400"])
-    item = client.get("greeting")
-
-Both have every call of the HTTP API; `compare` and `op` are the parts of transactions;
-`ssl_context` is for https. How calls fail is in `raftkv.client.errors`. A guide with samples is
-docs/client.md.
+Both cover the whole HTTP API. `raftkv.client.errors` lists the exceptions; see docs/client.md.
 """
 
 from raftkv.client.backup import Backup

@@ -1,4 +1,4 @@
-"""What callers pass, checked before anything is sent; each error names the argument and helps."""
+"""Argument validation. It runs before a request is sent, and each error names the argument."""
 
 import math
 import ssl as ssl_module
@@ -13,19 +13,19 @@ from raftkv.client.wire import parse_endpoint
 
 Part = TypeVar("Part")
 
-_HOW_TO_STORE: Final = (
+_ENCODING_HINTS: Final = (
     ((bool, int, float), "store a number as text: str(...)"),
     ((dict, list, tuple), "store it as JSON: json.dumps(...)"),
-    ((type(None),), 'an empty one is b""'),
+    ((type(None),), 'use b"" for an empty value'),
 )
 
 
 class ArgumentError(ValueError):
-    """An argument makes no sense, so nothing was sent."""
+    """An argument is invalid; no request was sent."""
 
 
 def checked_bytes(name: str, value: object) -> bytes:
-    """A key, a value or a bound of a range; text becomes UTF-8."""
+    """Return a key, value or range bound as bytes, encoding text as UTF-8."""
     match value:
         case bytes():
             return value
@@ -35,17 +35,14 @@ def checked_bytes(name: str, value: object) -> bytes:
             try:
                 return value.encode(errors="surrogateescape")
             except UnicodeEncodeError:
-                raise ArgumentError(
-                    f"{name} is no text that UTF-8 can hold: {value!r:.80}"
-                ) from None
+                raise ArgumentError(f"{name} cannot be encoded as UTF-8: {value!r:.80}") from None
         case _:
-            hints = (hint for kinds, hint in _HOW_TO_STORE if isinstance(value, kinds))
+            hints = (hint for kinds, hint in _ENCODING_HINTS if isinstance(value, kinds))
             hint = next((f"; {hint}" for hint in hints), "")
-            raise TypeError(f"{name} is bytes or str, not {_kind(value)}{hint}")
+            raise TypeError(f"{name} must be bytes or str, not {_type_name(value)}{hint}")
 
 
 def checked_text(name: str, value: object) -> str:
-    """A name or an id."""
     if isinstance(value, str):
         return value
     hint = ""
@@ -53,95 +50,90 @@ def checked_text(name: str, value: object) -> str:
         hint = "; use .decode()"
     elif isinstance(getattr(value, "id", None), str):
         hint = "; use its .id"
-    raise TypeError(f"{name} is a str, not {_kind(value)}{hint}")
+    raise TypeError(f"{name} must be a str, not {_type_name(value)}{hint}")
 
 
 def checked_header(name: str, value: object) -> str:
-    """What travels in a header, and must not become two of them."""
+    """Validate a header value, rejecting characters that would allow header injection."""
     text = checked_text(name, value)
     if not (text and text.isascii() and text.isprintable()):
-        raise ArgumentError(f"{name} is printable ASCII")
+        raise ArgumentError(f"{name} must be printable ASCII")
     return text
 
 
 def checked_number(name: str, value: object, *, least: int | None = 0) -> int:
-    """A whole number that is not below ``least``."""
     if isinstance(value, bool) or not hasattr(value, "__index__"):
-        raise TypeError(f"{name} is a whole number, not {_kind(value)}")
+        raise TypeError(f"{name} must be an integer, not {_type_name(value)}")
     number = int(value)
     if least is not None and number < least:
-        raise ArgumentError(f"{name} is {least} or more, not {number}")
+        raise ArgumentError(f"{name} must be {least} or more, not {number}")
     return number
 
 
 def checked_seconds(name: str, value: object, *, may_be_zero: bool = False) -> float:
-    """A time above zero."""
     if isinstance(value, timedelta):
-        raise TypeError(f"{name} is a number of seconds; use .total_seconds()")
+        raise TypeError(f"{name} must be a number of seconds; use .total_seconds()")
     if isinstance(value, bool) or not hasattr(value, "__float__"):
-        raise TypeError(f"{name} is a number of seconds such as 30, not {_kind(value)}")
+        raise TypeError(f"{name} must be a number of seconds such as 30, not {_type_name(value)}")
     seconds = float(value)
     if not math.isfinite(seconds) or seconds < 0 or (seconds == 0 and not may_be_zero):
         least = "0 or more" if may_be_zero else "more than 0"
-        raise ArgumentError(f"{name} is {least} seconds, not {value}")
+        raise ArgumentError(f"{name} must be {least} seconds, not {value}")
     return seconds
 
 
 def checked_wait(name: str, value: object) -> float:
-    """How long to wait; what is left of a time that is over may be less than nothing."""
+    """Validate a wait time. A negative number, as left by a passed deadline, counts as zero."""
     if isinstance(value, (int, float)) and value < 0:
         return 0.0
     return checked_seconds(name, value, may_be_zero=True)
 
 
 def checked_condition(value: object) -> IfMatch:
-    """What ``if_match`` may be."""
     if value == "*":
         return "*"
     if isinstance(value, str) and not (value.isascii() and value.isdigit()):
-        raise ArgumentError(f'if_match is a revision or "*", not {value!r}')
+        raise ArgumentError(f'if_match must be a revision or "*", not {value!r}')
     return checked_number("if_match", int(value) if isinstance(value, str) else value)
 
 
 def checked_fence(value: object) -> Fence:
-    """What protects a write by a lock."""
     if isinstance(value, Fence):
         return value
-    raise TypeError(f"fence is the .fence of a lock or Fence(name, token), not {_kind(value)}")
+    raise TypeError(f"fence must be a lock's .fence or Fence(name, token), not {_type_name(value)}")
 
 
 def checked_parts(
     method: str, parts: tuple[object, ...], kind: type[Part], maker: str
 ) -> tuple[Part, ...]:
-    """What a transaction is put together from."""
+    """Validate the compares or operations passed to a transaction method."""
     for part in parts:
         if not isinstance(part, kind):
             raise TypeError(
-                f"{method}() takes what the functions of `{maker}` return, one after the other,"
-                f" not {_kind(part)}"
+                f"{method}() takes results of the `{maker}` functions as separate arguments,"
+                f" not {_type_name(part)}"
             )
-    return parts  # type: ignore[return-value]  # each was looked at
+    return parts  # type: ignore[return-value]
 
 
 def checked_endpoint(value: object, scheme: str = "http") -> URL:
-    """One endpoint; ``scheme`` if it names none."""
+    """Parse one endpoint, using ``scheme`` if it has none."""
     if not isinstance(value, (str, URL)):
-        raise TypeError(f"an endpoint is text such as http://127.0.0.1:7400, not {_kind(value)}")
+        raise TypeError(
+            f"an endpoint must be a URL such as http://127.0.0.1:7400, not {_type_name(value)}"
+        )
     return parse_endpoint(str(value), scheme)
 
 
 def checked_endpoints(value: object, scheme: str = "http") -> tuple[URL, ...]:
-    """The endpoints of a client: several, or one text with commas between them.
-
-    ``scheme`` is for those that name none.
-    """
+    """Parse a sequence or comma-separated string of endpoints; ``scheme`` is the default."""
     if isinstance(value, str):
         value = [part.strip() for part in value.split(",") if part.strip()]
     elif isinstance(value, URL):
         value = [value]
     if not isinstance(value, Iterable):
         raise TypeError(
-            f'endpoints are a list such as ["http://127.0.0.1:7400"], not {_kind(value)}'
+            f'endpoints must be a list such as ["http://127.0.0.1:7400"], not {_type_name(value)}'
         )
     urls = tuple(checked_endpoint(each, scheme) for each in value)
     if not urls:
@@ -150,13 +142,15 @@ def checked_endpoints(value: object, scheme: str = "http") -> tuple[URL, ...]:
 
 
 def checked_ssl(value: object) -> ssl_module.SSLContext | bool | None:
-    """How nodes are trusted; True and False are what aiohttp makes of them."""
+    """Validate the ``ssl`` argument. Booleans are passed through to aiohttp."""
     match value:
         case None | ssl_module.SSLContext() | bool():
             return value
         case _:
-            raise TypeError(f"ssl is what ssl_context(cacert=...) returns, not {_kind(value)}")
+            raise TypeError(
+                f"ssl must be an SSLContext from ssl_context(), not {_type_name(value)}"
+            )
 
 
-def _kind(value: object) -> str:
+def _type_name(value: object) -> str:
     return "None" if value is None else type(value).__name__

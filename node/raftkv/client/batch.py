@@ -1,7 +1,6 @@
-"""Many writes in few requests: what is to be written is gathered into transactions.
+"""Grouping of many writes into few transactions.
 
-A `Batch` is for one task that has much to store; a `Writer` for many tasks of which each has a
-little, and waits for what came of its own.
+`Batch` serves one task that writes in bulk. `Writer` serves many tasks that each await one write.
 """
 
 import asyncio
@@ -13,7 +12,7 @@ from typing import Final, Self
 
 from raftkv.client.arguments import checked_bytes, checked_fence, checked_number
 from raftkv.client.errors import ClientError, RequestFailedError
-from raftkv.client.home import Home, Resident
+from raftkv.client.home import Home, LoopBound
 from raftkv.client.model import Data, Deleted, Fence, Written
 from raftkv.client.txn import (
     OPS_MAX,
@@ -26,27 +25,25 @@ from raftkv.client.txn import (
     op,
 )
 
-# Of keys and values in one transaction, so that it stays far below what a node takes.
+# Total size of keys and values per transaction, well below a node's request limit.
 _BYTES_MAX: Final = 1 << 20
 PENDING_MAX: Final = 4096
-# Refusals that may be the fault of one operation: a bad or forbidden key, an absent lease, a value
-# that is no counter, one that is too large.
-_MAY_BE_OF_ONE: Final = frozenset({400, 403, 404, 409, 413})
+# Statuses that a single operation can cause: an invalid or forbidden key, a missing lease, a value
+# that is not a counter or is too large.
+_PER_OPERATION_STATUSES: Final = frozenset({400, 403, 404, 409, 413})
 
 
-class Batch(Resident):
-    """Use as ``async with client.batch() as batch: await batch.put(key, value)``.
+class Batch(LoopBound):
+    """A bulk writer: ``async with client.batch() as batch: await batch.put(key, value)``.
 
-    Writes are sent 128 at a time, each 128 atomically, in the order in which they were given;
-    leaving the block sends the rest. It is not one transaction: when a call fails, what was sent
-    before stays, and what was gathered and not sent is dropped with an error. ``revision`` is
-    that of the last transaction that was done.
+    Writes are sent in order, in transactions of up to 128, and flushed when the block exits. The
+    batch as a whole is not atomic: after an error, earlier transactions stay committed and buffered
+    writes are dropped. ``revision`` is the revision of the last committed transaction.
     """
 
     def __init__(
         self, calls: TxnCalls, find_home: Callable[[], Home], *, fence: Fence | None = None
     ) -> None:
-        """Made by `Client.batch`."""
         super().__init__(find_home)
         self._calls = calls
         self._fence = fence
@@ -55,34 +52,34 @@ class Batch(Resident):
         self.revision = 0
 
     async def put(self, key: Data, value: Data, *, lease: str | None = None) -> None:
-        """Store ``value`` under ``key`` with this batch."""
+        """Add a put to the batch."""
         key, value = checked_bytes("key", key), checked_bytes("value", value)
         await self._add(op.put(key, value, lease=lease), len(key) + len(value))
 
     async def delete(self, key: Data) -> None:
-        """Remove ``key`` with this batch."""
+        """Add a delete to the batch."""
         key = checked_bytes("key", key)
         await self._add(op.delete(key), len(key))
 
     async def flush(self) -> None:
-        """Send what was gathered, and wait until it is done."""
-        self._at_home()
+        """Send the buffered writes and wait until they are committed."""
+        self._check_loop()
         if self._ops:
             ops, self._ops, self._bytes = self._ops, [], 0
             done = await self._calls.txn().then(*ops).commit(fence=self._fence)
             self.revision = done.revision
 
-    async def _add(self, what: Op, size: int) -> None:
-        self._at_home()
+    async def _add(self, operation: Op, size: int) -> None:
+        self._check_loop()
         if self._ops and self._bytes + size > _BYTES_MAX:
             await self.flush()
-        self._ops.append(what)
+        self._ops.append(operation)
         self._bytes += size
         if len(self._ops) == OPS_MAX:
             await self.flush()
 
     async def __aenter__(self) -> Self:
-        self._at_home()
+        self._check_loop()
         return self
 
     async def __aexit__(
@@ -91,34 +88,30 @@ class Batch(Resident):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if error_type is None and self._is_left():
+        if error_type is None and self._should_close():
             await self.flush()
 
 
 @dataclass
-class _Waiting:
-    """A write that somebody waits for."""
-
-    what: Op
+class _PendingWrite:
+    operation: Op
     size: int
-    done: asyncio.Future[tuple[OpResult, int]]  # and the revision
+    done: asyncio.Future[tuple[OpResult, int]]  # with the revision
 
 
-class Writer(Resident):
-    """Use as ``async with client.writer() as writer``, and call it from many tasks at once.
+class Writer(LoopBound):
+    """Combines the writes of concurrent tasks: ``async with client.writer() as writer``.
 
-    While one transaction is under way, writes gather for the next: up to 128 of them and 1 MiB,
-    without any delay for its own sake. They are done in the order in which they were called, those
-    of one transaction at one revision. Each call returns or raises what came of its own write: when
-    nodes refuse a transaction for what may be the fault of one write in it, nothing of it was done,
-    and its writes are sent again one by one. An unknown outcome is unknown for all of them.
+    While one transaction is in flight, up to 128 writes and 1 MiB accumulate for the next; no delay
+    is added. Writes are applied in call order, and each call gets its own result. If a transaction
+    is rejected for a reason that a single write could cause, its writes are retried individually.
+    An unknown outcome applies to every write in the transaction.
 
-    Conditions are not taken: one that fails would undo its neighbours. Use `Client.put` with
-    ``if_match``, or a transaction of your own.
+    Conditions are not supported, because one failure would abort the other writes. Use `Client.put`
+    with ``if_match``, or a transaction.
 
-    At most ``pending_max`` writes are held; further calls wait for room before anything else.
-    Leaving the block waits for all that was called; leaving it with an error drops, as cancelled,
-    what is not under way yet.
+    Calls block once ``pending_max`` writes are pending. Exiting the block waits for all of them;
+    exiting with an exception cancels those that have not been sent.
     """
 
     def __init__(
@@ -129,16 +122,15 @@ class Writer(Resident):
         fence: Fence | None = None,
         pending_max: int = PENDING_MAX,
     ) -> None:
-        """Made by `Client.writer`."""
         super().__init__(find_home)
         self._calls = calls
         self._fence = fence
-        self._room = asyncio.Semaphore(pending_max)
+        self._slots = asyncio.Semaphore(pending_max)
         self._pending_max = pending_max
-        self._waiting: deque[_Waiting] = deque()
+        self._pending: deque[_PendingWrite] = deque()
         self._sender: asyncio.Task[None] | None = None
         self._is_closed = False
-        self._is_dropping = False
+        self._is_aborted = False
 
     async def put(
         self,
@@ -150,8 +142,8 @@ class Writer(Resident):
     ) -> Written:
         """Store ``value`` under ``key``."""
         key, value = checked_bytes("key", key), checked_bytes("value", value)
-        what = op.put(key, value, lease=lease, ttl_seconds=ttl_seconds)
-        return _written(await self._write(what, len(key) + len(value)))
+        operation = op.put(key, value, lease=lease, ttl_seconds=ttl_seconds)
+        return _written(await self._write(operation, len(key) + len(value)))
 
     async def append(self, key: Data, suffix: Data) -> Written:
         """Append to the value, creating the key if it is absent."""
@@ -159,72 +151,73 @@ class Writer(Resident):
         return _written(await self._write(op.append(key, suffix), len(key) + len(suffix)))
 
     async def increment(self, key: Data, by: int = 1) -> int:
-        """Add to the decimal number under the key; the sum."""
+        """Add ``by`` to the decimal number stored under ``key`` and return the sum."""
         key = checked_bytes("key", key)
         result, _ = await self._write(op.increment(key, by), len(key))
         assert isinstance(result, CounterResult)
         return result.value
 
     async def delete(self, key: Data) -> Deleted:
-        """Remove the key, if it is there."""
+        """Delete ``key`` if it exists."""
         key = checked_bytes("key", key)
         result, revision = await self._write(op.delete(key), len(key))
         assert isinstance(result, DeleteResult)
         return Deleted(result.deleted, revision)
 
-    async def _write(self, what: Op, size: int) -> tuple[OpResult, int]:
-        self._at_home()
+    async def _write(self, operation: Op, size: int) -> tuple[OpResult, int]:
+        self._check_loop()
         if self._is_closed:
             raise RuntimeError("the writer is closed")
-        async with self._room:
-            if self._is_dropping:
+        async with self._slots:
+            if self._is_aborted:
                 raise asyncio.CancelledError
-            waiting = _Waiting(what, size, asyncio.get_running_loop().create_future())
-            self._waiting.append(waiting)
+            write = _PendingWrite(operation, size, asyncio.get_running_loop().create_future())
+            self._pending.append(write)
             if self._sender is None:
-                # It begins in the next turn of the loop, with all that is called in this one.
+                # The task starts in the next loop iteration, so this iteration's writes are
+                # grouped.
                 self._sender = asyncio.create_task(self._send_all())
-            return await waiting.done
+            return await write.done
 
     async def _send_all(self) -> None:
-        group: list[_Waiting] = []
+        group: list[_PendingWrite] = []
         try:
             while group := self._next_group():
                 await self._send(group)
-        except BaseException as error:  # cancelled with the loop, or a defect: nobody waits on
-            for each in (*group, *self._waiting):
+        except BaseException as error:  # loop shutdown or a bug: wake every waiter
+            for each in (*group, *self._pending):
                 if isinstance(error, Exception) and not each.done.done():
                     each.done.set_exception(error)
                 each.done.cancel()
-            self._waiting.clear()
+            self._pending.clear()
             raise
         finally:
             self._sender = None
 
-    def _next_group(self) -> list[_Waiting]:
-        """What goes into the next transaction; cancelled writes are left out."""
-        group: list[_Waiting] = []
+    def _next_group(self) -> list[_PendingWrite]:
+        """Take the writes for the next transaction, skipping cancelled ones."""
+        group: list[_PendingWrite] = []
         size = 0
-        while self._waiting and len(group) < OPS_MAX:
-            first = self._waiting[0]
+        while self._pending and len(group) < OPS_MAX:
+            first = self._pending[0]
             if first.done.done():
-                self._waiting.popleft()
+                self._pending.popleft()
                 continue
             size += first.size
             if group and size > _BYTES_MAX:
                 break
-            group.append(self._waiting.popleft())
+            group.append(self._pending.popleft())
         return group
 
-    async def _send(self, group: list[_Waiting]) -> None:
+    async def _send(self, group: list[_PendingWrite]) -> None:
         try:
             done = (
                 await self._calls.txn()
-                .then(*(each.what for each in group))
+                .then(*(each.operation for each in group))
                 .commit(fence=self._fence)
             )
         except RequestFailedError as error:
-            if len(group) > 1 and error.status in _MAY_BE_OF_ONE:
+            if len(group) > 1 and error.status in _PER_OPERATION_STATUSES:
                 for each in group:
                     if not each.done.done():
                         await self._send([each])
@@ -238,7 +231,7 @@ class Writer(Resident):
                     each.done.set_result((result, done.revision))
 
     async def __aenter__(self) -> Self:
-        self._at_home()
+        self._check_loop()
         return self
 
     async def __aexit__(
@@ -247,19 +240,19 @@ class Writer(Resident):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if not self._is_left():
+        if not self._should_close():
             return
         self._is_closed = True
         if error_type is not None:
-            self._is_dropping = True
-            for each in self._waiting:
+            self._is_aborted = True
+            for each in self._pending:
                 each.done.cancel()
-        # Room is given in the order of asking: once all of it is ours, every call has ended.
+        # The semaphore is fair, so holding every slot means that all earlier calls have finished.
         for _ in range(self._pending_max):
-            await self._room.acquire()
+            await self._slots.acquire()
 
 
-def _fail(group: list[_Waiting], error: ClientError) -> None:
+def _fail(group: list[_PendingWrite], error: ClientError) -> None:
     for each in group:
         if not each.done.done():
             each.done.set_exception(error)
@@ -272,14 +265,14 @@ def _written(done: tuple[OpResult, int]) -> Written:
 
 
 class BatchCalls(TxnCalls):
-    """Gathered writes."""
+    """Batched writes."""
 
     def batch(self, *, fence: Fence | None = None) -> Batch:
-        """Gather puts and deletes into transactions of 128."""
-        return Batch(self, self._at_home, fence=None if fence is None else checked_fence(fence))
+        """Return a `Batch`, which sends puts and deletes in transactions of 128."""
+        return Batch(self, self._check_loop, fence=None if fence is None else checked_fence(fence))
 
     def writer(self, *, fence: Fence | None = None, pending_max: int = PENDING_MAX) -> Writer:
-        """Gather the writes of many tasks, each of which waits for its own."""
+        """Return a `Writer`, which combines the writes of concurrent tasks."""
         pending_max = checked_number("pending_max", pending_max, least=1)
         fence = None if fence is None else checked_fence(fence)
-        return Writer(self, self._at_home, fence=fence, pending_max=pending_max)
+        return Writer(self, self._check_loop, fence=fence, pending_max=pending_max)

@@ -1,4 +1,4 @@
-"""The keys of a prefix in memory, kept up to date by a watch."""
+"""An in-memory copy of a prefix, kept current by a watch."""
 
 import asyncio
 from collections.abc import Callable
@@ -7,7 +7,7 @@ from typing import Final, Self
 
 from raftkv.client.arguments import checked_bytes, checked_number
 from raftkv.client.errors import ClientError, HistoryLostError
-from raftkv.client.home import Home, Resident
+from raftkv.client.home import Home, LoopBound
 from raftkv.client.model import Data, Event, Item
 from raftkv.client.ranges import RangeCalls
 from raftkv.client.watch import WatchCalls
@@ -15,7 +15,7 @@ from raftkv.client.watch import WatchCalls
 _RETRY_SECONDS: Final = 1.0
 
 
-class Cache(Resident):
+class Cache(LoopBound):
     """Use as ``async with client.cache("config/") as cache``, then read from it without waiting.
 
     It is behind the cluster by the time that a change takes to arrive, and by more while no node
@@ -43,7 +43,7 @@ class Cache(Resident):
 
     async def wait_for(self, revision: int) -> None:
         """Wait until it shows the change of this revision, such as `Written.revision`."""
-        self._at_home()
+        self._check_loop()
         revision = checked_number("revision", revision)
         async with self._changed:
             await self._changed.wait_for(lambda: self.revision >= revision)
@@ -91,7 +91,7 @@ class Cache(Resident):
 
     async def __aenter__(self) -> Self:
         """Returns once all keys are there."""
-        self._at_home()
+        self._check_loop()
         await self._load()
         self._follower = asyncio.create_task(self._follow())
         return self
@@ -102,7 +102,7 @@ class Cache(Resident):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if self._is_left() and self._follower is not None:
+        if self._should_close() and self._follower is not None:
             self._follower.cancel()
             await asyncio.wait([self._follower])
 
@@ -112,4 +112,4 @@ class CacheCalls(RangeCalls, WatchCalls):
 
     def cache(self, prefix: Data) -> Cache:
         """All keys that begin with ``prefix`` (``b""``: every key), followed as they change."""
-        return Cache(self, checked_bytes("prefix", prefix), self._at_home)
+        return Cache(self, checked_bytes("prefix", prefix), self._check_loop)

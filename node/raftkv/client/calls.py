@@ -1,4 +1,4 @@
-"""What all groups of calls stand on: an open transport, keys for writes, a known leader."""
+"""The base class of the client: connection lifecycle, idempotency keys and leader discovery."""
 
 import asyncio
 import ssl as ssl_module
@@ -29,10 +29,10 @@ from raftkv.client.transport import (
     Transport,
     new_key,
 )
-from raftkv.client.wire import Answer, decode, fence_header, parse_endpoint
+from raftkv.client.wire import Response, decode, fence_header, parse_endpoint
 
-_LOOK_FOR_LEADER_SECONDS: Final = 5.0
-_LEADER_ANSWER_SECONDS: Final = 2.0
+_DISCOVERY_INTERVAL_SECONDS: Final = 5.0
+_LEADER_TIMEOUT_SECONDS: Final = 2.0
 
 
 class _MemberBody(msgspec.Struct, frozen=True):
@@ -50,7 +50,7 @@ class _StatusBody(msgspec.Struct, frozen=True):
 
 
 class Caller:
-    """Opens and closes with ``async with``; the groups of calls derive from it."""
+    """Base class of the method groups that make up `Client`."""
 
     def __init__(
         self,
@@ -65,29 +65,28 @@ class Caller:
         fail_fast: bool = False,
         cluster_id: str | None = None,
     ) -> None:
-        """Talk to any of ``endpoints`` ("http://host:port" or "host:port").
+        """Configure a client. No connection is opened yet.
 
         Args:
-            endpoints: nodes, or an address that leads to some node. Any of them will do. A text may
-                name several, with commas between them.
-            token: sent as ``Authorization: Bearer``. None: the one that is mounted for this
-                program, if any (`raftkv.client.identity`).
-            ssl: for https endpoints, see `ssl_context`. None: the system's authorities, and those
-                that are mounted.
-            timeout_seconds: bounds every call with all its retries.
-            read_your_writes: reads wait until their node has all that this client has seen, so
-                that ``consistency="local"`` never goes back.
-            retry_writes: give every write an Idempotency-Key, so that it can be sent again after
-                any failure; else it is sent again only where it certainly was not committed.
-            prefer_leader: find out who leads, and send writes there.
-            fail_fast: give up when no endpoint can be connected to, rather than at the deadline.
-            cluster_id: calls fail if the nodes belong to another cluster.
+            endpoints: one or more nodes or load balancers, as "http://host:port" or "host:port".
+                A string may list several, separated by commas.
+            token: a bearer token. Defaults to the mounted one (`raftkv.client.identity`).
+            ssl: the TLS context for https endpoints, see `ssl_context`. By default the system's
+                CAs and the mounted CA are trusted.
+            timeout_seconds: the deadline for each call, including retries.
+            read_your_writes: make reads wait for the highest revision this client has seen, so
+                that ``consistency="local"`` is monotonic.
+            retry_writes: send an Idempotency-Key with every write and retry after any failure.
+                If False, retry only writes that were certainly not committed.
+            prefer_leader: discover the leader and send writes directly to it.
+            fail_fast: fail as soon as no endpoint accepts a connection, not at the deadline.
+            cluster_id: fail calls if the nodes belong to a different cluster.
 
         Raises:
-            TypeError, ValueError: there is no endpoint, or an argument is not what it should be.
+            TypeError, ValueError: an argument is invalid.
         """
         identity = find_identity()
-        is_known = identity is not None and identity.has_authorities
+        is_known = identity is not None and identity.has_ca
         self._transport = Transport(
             checked_endpoints(endpoints, "https" if is_known else "http"),
             identity=identity,
@@ -105,7 +104,7 @@ class Caller:
 
     async def __aenter__(self) -> Self:
         await self._transport.open()
-        self._leader_search = None  # of an earlier loop
+        self._leader_search = None  # may belong to a previous event loop
         return self
 
     async def __aexit__(
@@ -122,19 +121,19 @@ class Caller:
 
     @property
     def endpoints(self) -> tuple[URL, ...]:
-        """The configured ones."""
+        """The configured endpoints."""
         return self._transport.urls
 
     @property
     def revision(self) -> int:
-        """The highest revision of the store that any answer named; 0 before the first."""
+        """The highest store revision seen in any response, or 0 before the first."""
         return self._transport.revision
 
-    def _at_home(self) -> Home:
+    def _check_loop(self) -> Home:
         return self._transport.at_home()
 
-    async def _read(self, request: Request) -> Answer:
-        """Send a read, which waits for what this client has seen, if that was asked for."""
+    async def _read(self, request: Request) -> Response:
+        """Send a read, adding ``min_revision`` if ``read_your_writes`` is enabled."""
         if self._read_your_writes and self.revision and request.has_deadline:
             least = max(self.revision, int(request.query.get("min_revision", "0")))
             query = request.query | {"min_revision": str(least)}
@@ -143,8 +142,8 @@ class Caller:
 
     async def _write(
         self, request: Request, *, idempotency_key: str | None = None, fence: Fence | None = None
-    ) -> Answer:
-        """Send a write under a key of its own, so that it can be repeated without harm."""
+    ) -> Response:
+        """Send a write, with an idempotency key if it may be retried."""
         headers = dict(request.headers)
         if fence is not None:
             headers["X-RaftKV-Fence"] = fence_header(checked_fence(fence))
@@ -156,38 +155,36 @@ class Caller:
             headers["Idempotency-Key"] = new_key()
             repeat = Repeat.KEYED
         self._transport.at_home()
-        self._look_for_leader()
+        self._start_discovery()
         return await self._transport.call(
             msgspec.structs.replace(request, headers=headers, repeat=repeat, to_leader=True)
         )
 
-    # ---- who leads --------------------------------------------------------------------------
-
-    def _look_for_leader(self) -> None:
-        """Start to find the leader if it is not known; a write never waits for that."""
+    def _start_discovery(self) -> None:
+        """Start leader discovery in the background if the leader is unknown."""
         loop = asyncio.get_running_loop()
         is_known = self._transport.pool.leader is not None
         if not self._prefer_leader or is_known or loop.time() < self._next_search_at:
             return
         if self._leader_search is None or self._leader_search.done():
-            self._next_search_at = loop.time() + _LOOK_FOR_LEADER_SECONDS
+            self._next_search_at = loop.time() + _DISCOVERY_INTERVAL_SECONDS
             self._leader_search = asyncio.create_task(self._find_leader())
 
     async def _find_leader(self) -> None:
-        """Learn the leader's address, if it is one that this client can use.
+        """Discover the leader's address and check that this client can reach it.
 
-        A member's address may be known inside a Kubernetes cluster only, so it counts when the
-        leader itself answers there.
+        An advertised address may resolve only inside Kubernetes, so it is used only if the leader
+        itself responds there.
         """
         with suppress(ClientError, NotSentError, InterruptedRequestError, ValueError):
-            answer = await self._transport.call(Request("GET", "/v1/cluster"))
-            cluster = decode(answer, _ClusterBody)
+            response = await self._transport.call(Request("GET", "/v1/cluster"))
+            cluster = decode(response, _ClusterBody)
             url = self._leader_url(cluster)
             if url is None:
                 return
             status = Request("GET", "/v1/status")
-            answer = await self._transport.once(url, status, _LEADER_ANSWER_SECONDS)
-            if decode(answer, _StatusBody).member_id == cluster.leader:
+            response = await self._transport.once(url, status, _LEADER_TIMEOUT_SECONDS)
+            if decode(response, _StatusBody).member_id == cluster.leader:
                 self._transport.pool.learned_leader(url)
 
     def _leader_url(self, cluster: _ClusterBody) -> URL | None:
@@ -195,17 +192,17 @@ class Caller:
         if cluster.leader is None or cluster.leader not in urls:
             return None
         url = parse_endpoint(urls[cluster.leader])
-        # A token that is kept secret by TLS must not leave it.
+        # Never switch schemes: that could send the token without TLS.
         return url if url.scheme == self.endpoints[0].scheme else None
 
-    async def _cluster_answer(self) -> Answer:
-        """`/v1/cluster` as the leader sees it, else as any node does."""
+    async def _fetch_cluster(self) -> Response:
+        """Fetch `/v1/cluster` from the leader, falling back to any node."""
         request = Request("GET", "/v1/cluster")
-        answer = await self._transport.call(request)
+        response = await self._transport.call(request)
         with suppress(ClientError, NotSentError, InterruptedRequestError, ValueError):
-            url = self._leader_url(decode(answer, _ClusterBody))
+            url = self._leader_url(decode(response, _ClusterBody))
             if url is not None:
-                of_leader = await self._transport.once(url, request, _LEADER_ANSWER_SECONDS)
-                decode(of_leader, _ClusterBody)
-                return of_leader
-        return answer
+                from_leader = await self._transport.once(url, request, _LEADER_TIMEOUT_SECONDS)
+                decode(from_leader, _ClusterBody)
+                return from_leader
+        return response

@@ -1,4 +1,4 @@
-"""The client: all groups of calls in one class."""
+"""The asyncio client, composed of one mixin per API resource."""
 
 from raftkv.client.backup import BackupCalls
 from raftkv.client.batch import BatchCalls
@@ -18,9 +18,9 @@ class Client(
     ClusterCalls,
     BackupCalls,
 ):
-    """An async client of a cluster: ``async with Client(["http://127.0.0.1:7400"]) as client``.
+    """The asyncio client: ``async with Client("http://127.0.0.1:7400") as client``.
 
-    One client serves any number of tasks; it belongs to one event loop. Calls go to any endpoint
-    that answers, and are tried again until ``timeout_seconds`` are over where that is safe: a
-    write carries an Idempotency-Key, so that nodes do it once however often it arrives.
+    A client belongs to one event loop, whose tasks can share it. Calls fail over between endpoints
+    and are retried for up to ``timeout_seconds``. Writes carry an Idempotency-Key, so a retried
+    write is applied only once.
     """

@@ -1,4 +1,4 @@
-"""Looking at the cluster and operating it."""
+"""Cluster status, membership and maintenance."""
 
 import msgspec
 from yarl import URL
@@ -8,7 +8,7 @@ from raftkv.client.calls import Caller
 from raftkv.client.errors import UnreachableError
 from raftkv.client.model import JsonObject, Member
 from raftkv.client.transport import InterruptedRequestError, NotSentError, Repeat, Request
-from raftkv.client.wire import Answer, decode, segment
+from raftkv.client.wire import Response, decode, segment
 
 
 class _MembersBody(msgspec.Struct, frozen=True):
@@ -16,31 +16,30 @@ class _MembersBody(msgspec.Struct, frozen=True):
 
 
 class ClusterCalls(Caller):
-    """Status, members and maintenance.
+    """Status, membership and maintenance calls.
 
-    Calls that change the membership are refused (`RequestFailedError`, the reason in its text)
-    when they would endanger the cluster. None of them is ever sent twice by itself.
+    A membership change that would endanger the cluster raises `RequestFailedError` with the reason.
+    Membership changes are never resent automatically.
     """
 
     async def status(self, endpoint: URL | str | None = None) -> JsonObject:
-        """What one node says of itself: the one at ``endpoint``, or whichever answers."""
+        """Return the status of the node at ``endpoint``, or of any node."""
         request = Request("GET", "/v1/status")
         if endpoint is None:
             return decode(await self._transport.call(request), JsonObject)
-        return decode(await self._ask(endpoint, request), JsonObject)
+        return decode(await self._call_node(endpoint, request), JsonObject)
 
     async def cluster(self, endpoint: URL | str | None = None) -> JsonObject:
-        """The configuration and its members.
-
-        As the node at ``endpoint`` sees them, or else as the leader does if it can be asked.
-        """
+        """Return the cluster configuration as seen by ``endpoint``, or by default by the leader."""
         if endpoint is not None:
-            return decode(await self._ask(endpoint, Request("GET", "/v1/cluster")), JsonObject)
-        return decode(await self._cluster_answer(), JsonObject)
+            return decode(
+                await self._call_node(endpoint, Request("GET", "/v1/cluster")), JsonObject
+            )
+        return decode(await self._fetch_cluster(), JsonObject)
 
     async def members(self) -> list[Member]:
-        """The members; how far each is, only the leader knows."""
-        return list(decode(await self._cluster_answer(), _MembersBody).members)
+        """Return the members. Replication progress is included only if the leader is reachable."""
+        return list(decode(await self._fetch_cluster(), _MembersBody).members)
 
     async def add_member(
         self,
@@ -52,15 +51,15 @@ class ClusterCalls(Caller):
         promote: bool = False,
         config_index: int | None = None,
     ) -> JsonObject:
-        """Add a node as a learner: it gets everything and has no vote yet.
+        """Add a node as a learner, which replicates the log but does not vote.
 
         Args:
             member_id: 16 hex digits, from the new node's `status`.
             name: letters, digits and ``. _ -``.
-            peer_url: host and port where its peers reach it.
-            client_url: where clients reach it.
-            promote: let it vote by itself once it has caught up.
-            config_index: only if the configuration is still this one (`cluster`).
+            peer_url: the host and port for peer traffic.
+            client_url: the URL for client traffic.
+            promote: promote it to a voter automatically once it has caught up.
+            config_index: fail unless the configuration still has this index (see `cluster`).
         """
         fields = {
             "id": checked_text("member_id", member_id),
@@ -75,40 +74,40 @@ class ClusterCalls(Caller):
     async def promote_member(
         self, member_id: str, *, config_index: int | None = None
     ) -> JsonObject:
-        """Give a learner that has caught up its vote."""
+        """Promote a learner that has caught up to a voter."""
         path = f"{_path(member_id)}/promote"
         return await self._change("POST", path, None, config_index)
 
     async def replace_member(
         self, member_id: str, *, by: str, config_index: int | None = None
     ) -> JsonObject:
-        """Let the learner ``by`` take the place of a voter, in one step."""
+        """Atomically replace a voter with the learner ``by``."""
         path = f"{_path(member_id)}/replace"
         return await self._change("POST", path, {"by": checked_text("by", by)}, config_index)
 
     async def remove_member(self, member_id: str, *, config_index: int | None = None) -> JsonObject:
-        """Remove a member; its id never comes back."""
+        """Remove a member. Its ID cannot be reused."""
         return await self._change("DELETE", _path(member_id), None, config_index)
 
     async def transfer_leader(self, target: str | None = None) -> JsonObject:
-        """Hand leadership to ``target`` (default: the most caught-up voter).
+        """Transfer leadership to ``target``, by default the most up-to-date voter.
 
-        Answered when the new leader has committed.
+        Returns once the new leader has committed an entry.
         """
         fields = {} if target is None else {"target": checked_text("target", target)}
         return await self._change("POST", "/v1/cluster/leader", fields, None)
 
     async def snapshot(self, endpoint: URL | str | None = None) -> JsonObject:
-        """Let one node write a snapshot of its state to its disk now."""
+        """Make one node write a snapshot to its disk now."""
         request = Request("POST", "/v1/maintenance/snapshot", repeat=Repeat.SAFE)
         if endpoint is None:
             return decode(await self._transport.call(request), JsonObject, is_write=True)
-        return decode(await self._ask(endpoint, request), JsonObject, is_write=True)
+        return decode(await self._call_node(endpoint, request), JsonObject, is_write=True)
 
     async def compact(self, revision: int) -> JsonObject:
-        """Forget the history before ``revision``; what is stored now stays."""
+        """Discard the history before ``revision``. Current values are not affected."""
         body = msgspec.json.encode({"revision": checked_number("revision", revision)})
-        # Forgetting it twice is no harm, so it goes without a key.
+        # Compaction is idempotent and needs no Idempotency-Key.
         request = Request(
             "POST", "/v1/maintenance/compact", body=body, has_deadline=True, to_leader=True
         )
@@ -132,14 +131,14 @@ class ClusterCalls(Caller):
         )
         return decode(await self._transport.call(request), JsonObject, is_write=True)
 
-    async def _ask(self, endpoint: URL | str, request: Request) -> Answer:
+    async def _call_node(self, endpoint: URL | str, request: Request) -> Response:
         endpoint = checked_endpoint(endpoint)
         try:
             return await self._transport.once(endpoint, request, self._transport.timeout_seconds)
         except NotSentError as error:
             raise UnreachableError(f"cannot connect to {error}") from None
         except InterruptedRequestError as error:
-            raise UnreachableError(f"{endpoint.origin()} did not answer: {error}") from None
+            raise UnreachableError(f"{endpoint.origin()} did not respond: {error}") from None
 
 
 def _path(member_id: str) -> str:

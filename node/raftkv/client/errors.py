@@ -1,21 +1,21 @@
-"""How a call of the client library can fail.
+"""Exceptions raised by the client.
 
-ClientError                     anything below; its text is one sentence for a person
-├── UnreachableError            no endpoint could be connected to, or none answered a read
-├── RequestFailedError          a node answered with a problem; a write did not take effect
+ClientError
+├── UnreachableError            no connection, or no response to a read
+├── RequestFailedError          a node returned an error; a write did not take effect
 │   ├── NotFoundError           404: no such lease, lock or member
-│   ├── ConditionFailedError    412: if_match or create_only did not hold, or the fence is lost
-│   ├── LockHeldError           409: somebody else holds the lock, and the wait is over
-│   ├── AccessError             401 or 403: the token is missing, unknown, or does not allow it
-│   └── HistoryLostError        410: what was asked for is no longer there
-│       ├── CompactedError          the history before ``oldest_revision`` was removed
-│       └── EpochChangedError       the store was restored from a backup since
-├── OutcomeUnknownError         a write may or may not have taken effect, now or later
-├── LeaseLostError              a lease ended, or could not be kept alive
-│   └── LockLostError           the same of a lock: another may hold it by now
-└── DamagedBackupError          a backup did not arrive as the node sent it
+│   ├── ConditionFailedError    412: if_match, create_only or the fence failed
+│   ├── LockHeldError           409: another owner held the lock for the whole wait
+│   ├── AccessError             401 or 403: missing, invalid or insufficient credentials
+│   └── HistoryLostError        410: the requested revision is no longer available
+│       ├── CompactedError          the history before ``oldest_revision`` was compacted
+│       └── EpochChangedError       the store was restored from a backup
+├── OutcomeUnknownError         a write may or may not have taken effect, or still may
+├── LeaseLostError              a lease expired or could not be renewed
+│   └── LockLostError           likewise for a lock, which may have a new holder
+└── DamagedBackupError          a downloaded backup is truncated or corrupt
 
-Each has ``status`` (0: no answer), ``code`` (the API's stable code), ``outcome`` and ``detail``.
+Each has ``status`` (0 without a response), the API's stable ``code``, ``outcome`` and ``detail``.
 """
 
 from typing import Literal
@@ -24,7 +24,7 @@ Outcome = Literal["not_committed", "committed", "unknown"]
 
 
 class ClientError(Exception):
-    """The call could not be fulfilled."""
+    """Base class of all errors from a call."""
 
     def __init__(
         self,
@@ -42,24 +42,24 @@ class ClientError(Exception):
 
 
 class UnreachableError(ClientError):
-    """No endpoint could be connected to, or none answered a read: nothing was changed."""
+    """No endpoint accepted a connection or responded to a read. Nothing was changed."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(detail, code="unreachable")
 
 
 class RequestFailedError(ClientError):
-    """A node refused, or could not do it; ``code`` is the API's stable code ("no_leader")."""
+    """A node rejected or failed the request; ``code`` gives the reason, such as "no_leader"."""
 
 
 class NotFoundError(RequestFailedError):
-    """What the call names does not exist. A key that is absent is no error: it reads as None."""
+    """The lease, lock or member does not exist. Reading a missing key returns None instead."""
 
 
 class ConditionFailedError(RequestFailedError):
-    """The key is not as the condition wants it, or the lock of the fence is lost.
+    """A condition on the key failed, or the fence's lock is no longer held.
 
-    ``mod_revision`` is the key's, None when it is absent or when it was not the key that failed.
+    ``mod_revision`` is the key's current revision, or None if it is absent or the fence failed.
     """
 
     def __init__(
@@ -75,19 +75,19 @@ class ConditionFailedError(RequestFailedError):
 
 
 class LockHeldError(RequestFailedError):
-    """Somebody else holds the lock, and the time to wait for it is over."""
+    """Another owner still held the lock when the wait timed out."""
 
 
 class AccessError(RequestFailedError):
-    """The token is missing or unknown (401), or does not allow the call (403)."""
+    """The token is missing or invalid (401), or does not permit the call (403)."""
 
 
 class HistoryLostError(RequestFailedError):
-    """The revision that was asked for cannot be had: read the present state and go on from it."""
+    """The requested revision is unavailable. Read the current state and continue from there."""
 
 
 class CompactedError(HistoryLostError):
-    """The history was removed up to ``oldest_revision`` (0: the node did not say)."""
+    """The history before ``oldest_revision`` (0 if not reported) was compacted."""
 
     def __init__(self, detail: str, *, oldest_revision: int = 0, code: str = "compacted") -> None:
         super().__init__(detail, status=410, code=code)
@@ -95,14 +95,14 @@ class CompactedError(HistoryLostError):
 
 
 class EpochChangedError(HistoryLostError):
-    """The store was restored from a backup: its revisions are another history's."""
+    """The store was restored from a backup, so earlier revisions are no longer valid."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(detail, status=410, code="epoch_changed")
 
 
 class OutcomeUnknownError(ClientError):
-    """The write was sent and its answer was lost, or the node itself does not know."""
+    """The write was sent, but the response was lost or the node does not know the outcome."""
 
     def __init__(self, reason: str, *, status: int = 0, code: str = "unknown") -> None:
         super().__init__(
@@ -114,12 +114,12 @@ class OutcomeUnknownError(ClientError):
 
 
 class LeaseLostError(ClientError):
-    """The lease ended, or could not be kept alive for as long as it lives."""
+    """The lease expired or could not be renewed within its TTL."""
 
 
 class LockLostError(LeaseLostError):
-    """The lock ended, or could not be kept alive: another client may hold it by now."""
+    """The lock expired or could not be renewed. Another client may hold it now."""
 
 
 class DamagedBackupError(ClientError):
-    """The stream ended early, or its checksum does not fit."""
+    """The download ended early or failed its checksum."""

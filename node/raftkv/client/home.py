@@ -1,4 +1,4 @@
-"""Where a client is open: one event loop of one process, to which its sockets belong."""
+"""Checks that a client is used only in its home: the event loop and process that opened it."""
 
 import asyncio
 import os
@@ -16,8 +16,8 @@ else:
 Yielded = TypeVar("Yielded")
 Arguments = ParamSpec("Arguments")
 
-_ELSEWHERE: Final = (
-    "this client was opened in another event loop, where its connections are;"
+_WRONG_LOOP: Final = (
+    "this client was opened in another event loop;"
     " open one with `async with Client(...)` in each loop, such as each asyncio.run()"
 )
 _FORKED: Final = (
@@ -27,7 +27,7 @@ _FORKED: Final = (
 
 
 class Home:
-    """The loop and the process that run now; made when a client is opened."""
+    """The event loop and process that own a client's sockets."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -35,24 +35,20 @@ class Home:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether it is that of a process which was forked since."""
+        """Whether this object was inherited from a parent process through a fork."""
         return self._process != os.getpid()
 
     def check(self) -> None:
-        """Refuse whoever calls from elsewhere, before a socket is touched.
-
-        Raises:
-            RuntimeError: it is another loop or process; the text says what to do.
-        """
+        """Raise RuntimeError if called from another event loop or process."""
         if self.is_inherited:
             raise RuntimeError(_FORKED)
         if asyncio.get_running_loop() is not self.loop:
-            raise RuntimeError(_ELSEWHERE)
+            raise RuntimeError(_WRONG_LOOP)
 
     def is_left(self) -> bool:
-        """Whether a block is left that was entered here. Raises as `check` if it is another loop.
+        """Return whether an exiting block should clean up; raise if it is in another loop.
 
-        A process that was forked within the block has nothing to close: all of it is the parent's.
+        A process forked inside the block must not clean up, because the parent owns the resources.
         """
         if self.is_inherited:
             return False
@@ -60,27 +56,26 @@ class Home:
         return True
 
 
-class Resident:
-    """What belongs to a client, and is used only where its first use was."""
+class LoopBound:
+    """Base class of objects that are bound to the client's event loop on first use."""
 
     def __init__(self, find_home: Callable[[], Home]) -> None:
-        """``find_home``: of the client, which need not be open yet."""
         self._find_home = find_home
         self._home: Home | None = None
 
-    def _at_home(self) -> Home:
+    def _check_loop(self) -> Home:
         self._home = self._home or self._find_home()
         self._home.check()
         return self._home
 
-    def _is_left(self) -> bool:
+    def _should_close(self) -> bool:
         return self._home is None or self._home.is_left()
 
 
-class HomeGenerator(Resident, AsyncGenerator[Yielded, None]):
-    """An async generator that goes on only where it began.
+class HomeGenerator(LoopBound, AsyncGenerator[Yielded, None]):
+    """An async generator that raises if it is resumed in another event loop.
 
-    A plain one is closed together with its loop, and would then seem to have come to its end.
+    A plain one is closed with its loop, and would then silently appear to be exhausted.
     """
 
     def __init__(self, inner: AsyncGenerator[Yielded, None], find_home: Callable[[], Home]) -> None:
@@ -89,7 +84,7 @@ class HomeGenerator(Resident, AsyncGenerator[Yielded, None]):
 
     @override
     async def asend(self, value: None) -> Yielded:
-        self._at_home()
+        self._check_loop()
         return await self._inner.asend(value)
 
     @override
@@ -99,29 +94,32 @@ class HomeGenerator(Resident, AsyncGenerator[Yielded, None]):
         val: BaseException | object = None,
         tb: TracebackType | None = None,
     ) -> Yielded:
-        self._at_home()
+        self._check_loop()
         return await self._inner.athrow(typ if isinstance(typ, BaseException) else typ())
 
 
 class HasHome(Protocol):
-    """What can say where it is open."""
-
-    def _at_home(self) -> Home: ...
+    def _check_loop(self) -> Home: ...
 
 
 Owner = TypeVar("Owner", bound=HasHome)
 Generating = Callable[Concatenate[Owner, Arguments], AsyncGenerator[Yielded, None]]
 
 
-def goes_on_at_home(
+def bound_to_loop(
     method: Generating[Owner, Arguments, Yielded],
 ) -> Generating[Owner, Arguments, Yielded]:
-    """Decorates an async generator method, so that it returns a `HomeGenerator`."""
+    """Decorate an async generator method so that it returns a `HomeGenerator`."""
 
     @wraps(method)
     def start(
         owner: Owner, /, *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> AsyncGenerator[Yielded, None]:
-        return HomeGenerator(method(owner, *args, **kwargs), owner._at_home)  # noqa: SLF001
+        return HomeGenerator(method(owner, *args, **kwargs), owner._check_loop)  # noqa: SLF001
 
     return start
+
+
+# Former names, kept for compatibility.
+Resident = LoopBound
+goes_on_at_home = bound_to_loop

@@ -1,9 +1,9 @@
-"""Who a program is by itself: what Kubernetes mounts for it, at `RAFTKV_IDENTITY` or a usual place.
+"""Credentials mounted by Kubernetes, in `RAFTKV_IDENTITY` or the default directory.
 
-    /var/run/raftkv/token     shown to nodes; Kubernetes replaces it long before it ends
-    /var/run/raftkv/ca.crt    the authorities whose nodes are trusted, beside the system's
+    /var/run/raftkv/token     the bearer token, which Kubernetes rotates before it expires
+    /var/run/raftkv/ca.crt    CA certificates, trusted in addition to the system's
 
-Both are read again every minute. What a program gives to its client goes before them.
+Both are reloaded every minute. Arguments passed to the client take precedence.
 """
 
 import os
@@ -20,68 +20,68 @@ READ_AGAIN_SECONDS: Final = 60.0
 
 
 class Identity:
-    """A token and authorities, either of which may be missing."""
+    """A mounted token and CA bundle, either of which may be missing."""
 
     def __init__(self, directory: Path) -> None:
-        """Raises OSError or ValueError if there is something that cannot be used."""
+        """Load the files; raise OSError or ValueError if one is unreadable or invalid."""
         self._directory = directory
         self._read_at = monotonic()
         self._token = _token(directory / "token")
-        self._authorities = _authorities(directory / "ca.crt")
+        self._ca_pem = _read_ca(directory / "ca.crt")
         self._context: ssl.SSLContext | None = None
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is there."""
-        return self._token is None and self._authorities is None
+        return self._token is None and self._ca_pem is None
 
     @property
-    def has_authorities(self) -> bool:
-        """Whether nodes can be known by their certificates."""
-        return self._authorities is not None
+    def has_ca(self) -> bool:
+        return self._ca_pem is not None
+
+    has_authorities = has_ca  # former name, kept for compatibility
 
     def token(self) -> str | None:
-        """The one that is valid now."""
+        """Return the current token, reloading the files if they are due."""
         if monotonic() - self._read_at >= READ_AGAIN_SECONDS:
-            self._read_again()
+            self._reload()
         return self._token
 
     def trust(self, context: ssl.SSLContext) -> None:
-        """Let ``context`` accept nodes of the authorities, also of those to come."""
+        """Add the CA bundle to ``context``, now and whenever it is reloaded."""
         self._context = context
-        if self._authorities is not None:
-            context.load_verify_locations(cadata=self._authorities)
+        if self._ca_pem is not None:
+            context.load_verify_locations(cadata=self._ca_pem)
 
-    def _read_again(self) -> None:
-        """What cannot be read now is left as it was."""
+    def _reload(self) -> None:
+        """Reload the files, keeping the previous values on failure."""
         self._read_at = monotonic()
         try:
             self._token = _token(self._directory / "token") or self._token
-            authorities = _authorities(self._directory / "ca.crt")
-            if authorities not in (None, self._authorities) and self._context is not None:
-                self._context.load_verify_locations(cadata=authorities)
-            self._authorities = authorities or self._authorities
+            ca_pem = _read_ca(self._directory / "ca.crt")
+            if ca_pem not in (None, self._ca_pem) and self._context is not None:
+                self._context.load_verify_locations(cadata=ca_pem)
+            self._ca_pem = ca_pem or self._ca_pem
         except (OSError, ValueError):
             return
 
 
 def find_identity() -> Identity | None:
-    """What is mounted for this program. Raises ArgumentError if a named place has nothing."""
+    """Return the mounted credentials, if any. `RAFTKV_IDENTITY` must not name an empty folder."""
     named = os.environ.get(VARIABLE)
     if named == "":
         return None
-    place = USUAL_PLACE if named is None else Path(named)
+    directory = USUAL_PLACE if named is None else Path(named)
     try:
-        found = Identity(place)
-        if found.has_authorities:
+        found = Identity(directory)
+        if found.has_ca:
             found.trust(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     except (OSError, ValueError) as error:
-        raise ArgumentError(f"the identity in {place} cannot be used: {error}") from None
+        raise ArgumentError(f"the identity in {directory} cannot be used: {error}") from None
     if not found.is_empty:
         return found
     if named is None:
         return None
-    raise ArgumentError(f"{VARIABLE} names {place}, which has neither a token nor a ca.crt")
+    raise ArgumentError(f"{VARIABLE} names {directory}, which has neither a token nor a ca.crt")
 
 
 def _token(path: Path) -> str | None:
@@ -90,13 +90,13 @@ def _token(path: Path) -> str | None:
         return None
     token = text.strip()
     if not (token and token.isascii() and token.isprintable() and " " not in token):
-        raise ValueError(f"{path} holds no token")
+        raise ValueError(f"{path} does not contain a valid token")
     return token
 
 
-def _authorities(path: Path) -> str | None:
+def _read_ca(path: Path) -> str | None:
     text = _text(path)
-    # Comments between the certificates may be in any language.
+    # OpenSSL accepts only ASCII, but comments between certificates may contain anything.
     return None if text is None else text.encode("ascii", "ignore").decode()
 
 

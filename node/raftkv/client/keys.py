@@ -1,4 +1,4 @@
-"""Calls on single keys."""
+"""Operations on single keys."""
 
 from typing import get_args
 
@@ -25,9 +25,9 @@ from raftkv.client.model import (
 )
 from raftkv.client.transport import Request
 from raftkv.client.wire import (
-    Answer,
     CounterBody,
     DeletedBody,
+    Response,
     WrittenBody,
     decode,
     duration,
@@ -45,10 +45,10 @@ def read_query(
     min_revision: int,
     revision: int,
 ) -> dict[str, str]:
-    """The parameters that every read takes."""
+    """Build the query parameters common to all reads."""
     if consistency not in get_args(Consistency):
         known = ", ".join(get_args(Consistency))
-        raise ValueError(f"consistency is one of {known}, not {consistency!r}")
+        raise ValueError(f"consistency must be one of {known}, not {consistency!r}")
     query: dict[str, str] = {"consistency": consistency}
     if max_stale_seconds is not None:
         query["max_stale"] = duration(checked_wait("max_stale_seconds", max_stale_seconds))
@@ -60,7 +60,7 @@ def read_query(
 
 
 class WriteOptions(msgspec.Struct, frozen=True):
-    """When a write happens, and what it answers."""
+    """The conditions and options of a write."""
 
     if_match: IfMatch | None = None
     create_only: bool = False
@@ -69,17 +69,15 @@ class WriteOptions(msgspec.Struct, frozen=True):
     lease: str | None = None
 
     def headers(self) -> dict[str, str]:
-        """The conditions."""
         headers = {}
         if self.if_match is not None:
-            wanted = checked_condition(self.if_match)
-            headers["If-Match"] = "*" if wanted == "*" else f'"{wanted}"'
+            condition = checked_condition(self.if_match)
+            headers["If-Match"] = "*" if condition == "*" else f'"{condition}"'
         if self.create_only:
             headers["If-None-Match"] = "*"
         return headers
 
     def query(self) -> dict[str, str]:
-        """Everything else."""
         query = {}
         if self.prev:
             query["prev"] = "true"
@@ -91,12 +89,10 @@ class WriteOptions(msgspec.Struct, frozen=True):
 
 
 class KeyCalls(Caller):
-    """Read and write one key.
+    """Reads and writes of one key.
 
-    All writes take ``if_match`` (only if the key is at this mod revision, or exists: ``"*"``),
-    ``fence`` (only while that lock is held) and ``idempotency_key`` (1 to 128 visible ASCII bytes:
-    the same call under the same key happens once, also from another process; default: a new one).
-    A condition that does not hold is `ConditionFailedError`, and nothing has changed.
+    Every write accepts ``if_match``, ``fence`` and ``idempotency_key``, as described for `put`. A
+    failed condition raises `ConditionFailedError` and changes nothing.
     """
 
     async def get(
@@ -108,37 +104,37 @@ class KeyCalls(Caller):
         min_revision: int = 0,
         revision: int = 0,
     ) -> Item | None:
-        """The item under ``key``, or None.
+        """Return the item stored under ``key``, or None.
 
         Args:
             key: 1 to 511 bytes.
-            consistency: "linearizable" sees every write that was answered before; "bounded" may
-                be up to ``max_stale_seconds`` behind; "local" is whatever the node has.
-            max_stale_seconds: for "bounded"; the node's default if not given.
-            min_revision: wait until the node has this revision.
-            revision: as the key was then; 0 is now. `CompactedError` if that is forgotten.
+            consistency: "linearizable" sees every acknowledged write; "bounded" may be up to
+                ``max_stale_seconds`` behind; "local" reads the node's current state.
+            max_stale_seconds: the bound for "bounded"; defaults to the node's setting.
+            min_revision: wait until the node has applied this revision.
+            revision: read at this past revision; raises `CompactedError` if it was compacted.
         """
         key = checked_bytes("key", key)
         query = read_query(consistency, max_stale_seconds, min_revision, revision)
-        answer = await self._read(Request("GET", key_path(key), query, has_deadline=True))
-        return _item(key, answer)
+        response = await self._read(Request("GET", key_path(key), query, has_deadline=True))
+        return _item(key, response)
 
     async def wait_for_change(
         self, key: Data, *, after: int, wait_seconds: float = 30.0
     ) -> Change | None:
-        """The next change of ``key`` after revision ``after``; None if the wait is over first.
+        """Wait for the first change of ``key`` after revision ``after``; None on timeout.
 
-        For one key now and then; `watch` follows many without missing any change in between.
+        Use `watch` to follow many keys, or to receive every change.
         """
         key = checked_bytes("key", key)
         wait_seconds = checked_wait("wait_seconds", wait_seconds)
         query = {"after": str(checked_number("after", after)), "wait": duration(wait_seconds)}
         request = Request("GET", key_path(key), query, wait_seconds=wait_seconds)
-        answer = await self._read(request)
-        if answer.status == 204:
+        response = await self._read(request)
+        if response.status == 204:
             return None
-        item = _item(key, answer)
-        return Change(item, answer.revision() if item is None else item.mod_revision)
+        item = _item(key, response)
+        return Change(item, response.revision() if item is None else item.mod_revision)
 
     async def put(
         self,
@@ -156,15 +152,16 @@ class KeyCalls(Caller):
         """Store ``value`` under ``key``.
 
         Args:
-            key: 1 to 511 bytes; text becomes UTF-8.
-            value: text becomes UTF-8; up to 1 MiB by default (``--max-value-bytes`` of the nodes).
-            if_match: only at this mod revision, or if it exists at all ("*").
-            create_only: only if the key is absent.
-            prev: also return the item as it was before.
-            ttl_seconds: the key vanishes after this time, unless it is stored again.
-            lease: the key vanishes with this lease (the id of `grant_lease`).
-            fence: only while this lock is held.
-            idempotency_key: see the class.
+            key: 1 to 511 bytes; text is encoded as UTF-8.
+            value: up to 1 MiB by default (the nodes' ``--max-value-bytes``).
+            if_match: write only if the key has this mod revision, or exists at all ("*").
+            create_only: write only if the key does not exist.
+            prev: also return the previous item.
+            ttl_seconds: expire the key after this time unless it is written again.
+            lease: attach the key to the lease with this ID.
+            fence: write only while this lock is held.
+            idempotency_key: 1 to 128 visible ASCII bytes, random by default. Identical calls
+                with the same key are applied once, even from different processes.
         """
         key = checked_bytes("key", key)
         value = checked_bytes("value", value)
@@ -172,8 +169,8 @@ class KeyCalls(Caller):
         request = Request(
             "PUT", key_path(key), options.query(), options.headers(), value, has_deadline=True
         )
-        answer = await self._write(request, idempotency_key=idempotency_key, fence=fence)
-        return _written(answer)
+        response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
+        return _written(response)
 
     async def append(
         self,
@@ -197,8 +194,8 @@ class KeyCalls(Caller):
             suffix,
             has_deadline=True,
         )
-        answer = await self._write(request, idempotency_key=idempotency_key, fence=fence)
-        return _written(answer)
+        response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
+        return _written(response)
 
     async def increment(
         self,
@@ -209,7 +206,7 @@ class KeyCalls(Caller):
         fence: Fence | None = None,
         idempotency_key: str | None = None,
     ) -> int:
-        """Add ``by`` to the decimal number under ``key`` (0 if it is absent); the sum."""
+        """Add ``by`` to the decimal number under ``key`` (0 if absent) and return the sum."""
         request = Request(
             "POST",
             key_path(checked_bytes("key", key)),
@@ -217,8 +214,8 @@ class KeyCalls(Caller):
             WriteOptions(if_match).headers(),
             has_deadline=True,
         )
-        answer = await self._write(request, idempotency_key=idempotency_key, fence=fence)
-        return int(decode(answer, CounterBody, is_write=True).value)
+        response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
+        return int(decode(response, CounterBody, is_write=True).value)
 
     async def delete(
         self,
@@ -229,29 +226,29 @@ class KeyCalls(Caller):
         fence: Fence | None = None,
         idempotency_key: str | None = None,
     ) -> Deleted:
-        """Remove ``key``; removing an absent one is no error."""
+        """Delete ``key``. Deleting a missing key is not an error."""
         key = checked_bytes("key", key)
         options = WriteOptions(if_match, prev=prev)
         request = Request(
             "DELETE", key_path(key), options.query(), options.headers(), has_deadline=True
         )
-        answer = await self._write(request, idempotency_key=idempotency_key, fence=fence)
-        body = decode(answer, DeletedBody, is_write=True)
+        response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
+        body = decode(response, DeletedBody, is_write=True)
         return Deleted(body.deleted, body.revision, prev_item(body.prev, body.revision))
 
 
-def _item(key: bytes, answer: Answer) -> Item | None:
-    problem = answer.problem() if answer.status == 404 else None
+def _item(key: bytes, response: Response) -> Item | None:
+    problem = response.problem() if response.status == 404 else None
     if problem is not None and problem.code == "key_not_found":
         return None
-    if answer.status != 200:
-        raise failure(answer, is_write=False)
+    if response.status != 200:
+        raise failure(response, is_write=False)
     try:
-        return item_of(key, answer)
-    except (KeyError, ValueError):  # some other server's idea of success
-        raise failure(answer, is_write=False) from None
+        return item_of(key, response)
+    except (KeyError, ValueError):  # a 200 from something other than RaftKV
+        raise failure(response, is_write=False) from None
 
 
-def _written(answer: Answer) -> Written:
-    body = decode(answer, WrittenBody, is_write=True)
+def _written(response: Response) -> Written:
+    body = decode(response, WrittenBody, is_write=True)
     return Written(body.revision, body.version, prev_item(body.prev, body.revision))

@@ -1,4 +1,4 @@
-"""Leases: keys that vanish together, when nobody keeps them alive."""
+"""Leases: groups of keys that expire together unless they are renewed."""
 
 import asyncio
 import sys
@@ -46,10 +46,10 @@ class _LeasesBody(msgspec.Struct, frozen=True):
 
 
 class Lease(KeptAlive):
-    """A lease that is kept alive in the background: ``async with client.lease(10) as lease``.
+    """A lease that is renewed in the background: ``async with client.lease(10) as lease``.
 
-    Leaving the block revokes it, and its keys vanish. If it is lost, the block is cancelled and
-    ends with `LeaseLostError`; its keys are gone then, or will be.
+    Exiting the block revokes it and deletes its keys. If the lease is lost, the block is cancelled
+    and raises `LeaseLostError`.
     """
 
     def __init__(
@@ -60,19 +60,18 @@ class Lease(KeptAlive):
         *,
         cancel_on_loss: bool,
     ) -> None:
-        """Made by `Client.lease`."""
         super().__init__("the lease", find_home)
         self._calls = calls
-        self._wanted_seconds = ttl_seconds
+        self._requested_ttl = ttl_seconds
         self._cancel_on_loss = cancel_on_loss
         self.id = ""
 
     @override
     async def _acquire(self) -> None:
         granted_at = asyncio.get_running_loop().time()
-        granted = await self._calls.grant_lease(self._wanted_seconds)
+        granted = await self._calls.grant_lease(self._requested_ttl)
         self.id = granted.id
-        self._keep(
+        self._start_renewing(
             lambda: self._calls.keep_lease_alive(granted.id),
             ttl_seconds=granted.ttl_seconds,
             granted_at=granted_at,
@@ -82,7 +81,7 @@ class Lease(KeptAlive):
 
     @override
     async def _release(self) -> None:
-        with suppress(ClientError):  # it ends by itself
+        with suppress(ClientError):  # it will expire anyway
             await self._calls.revoke_lease(self.id)
 
 
@@ -90,50 +89,50 @@ class LeaseCalls(Caller):
     """Grant, renew and revoke leases."""
 
     def lease(self, ttl_seconds: float, *, cancel_on_loss: bool = True) -> Lease:
-        """A lease that lives as long as the block it is used in, and ``ttl_seconds`` if we die."""
+        """Return a lease that lasts for a ``with`` block, or ``ttl_seconds`` past a crash."""
         ttl_seconds = checked_seconds("ttl_seconds", ttl_seconds)
-        return Lease(self, ttl_seconds, self._at_home, cancel_on_loss=cancel_on_loss)
+        return Lease(self, ttl_seconds, self._check_loop, cancel_on_loss=cancel_on_loss)
 
     async def grant_lease(
         self, ttl_seconds: float, *, idempotency_key: str | None = None
     ) -> LeaseInfo:
-        """A new lease; it ends after ``ttl_seconds`` unless it is kept alive."""
+        """Create a lease that expires after ``ttl_seconds`` unless it is renewed."""
         ttl = duration(checked_seconds("ttl_seconds", ttl_seconds))
         body = msgspec.json.encode({"ttl": ttl})
         request = Request("POST", "/v1/leases", body=body, has_deadline=True)
-        answer = await self._write(request, idempotency_key=idempotency_key)
-        return decode(answer, _LeaseBody, is_write=True).info()
+        response = await self._write(request, idempotency_key=idempotency_key)
+        return decode(response, _LeaseBody, is_write=True).info()
 
     async def keep_lease_alive(self, lease: str) -> LeaseInfo:
-        """Renew a lease for another ttl; `NotFoundError` if it has ended."""
+        """Renew a lease for another TTL; raise `NotFoundError` if it has expired."""
         path = f"{_path(lease)}/keepalive"
-        # Doing it twice is no harm, so it goes without a key.
-        answer = await self._transport.call(
+        # Renewal is idempotent and needs no Idempotency-Key.
+        response = await self._transport.call(
             Request("POST", path, has_deadline=True, to_leader=True)
         )
-        return decode(answer, _LeaseBody, is_write=True).info()
+        return decode(response, _LeaseBody, is_write=True).info()
 
     async def revoke_lease(self, lease: str) -> None:
-        """End a lease now: its keys vanish, at one revision; `NotFoundError` if it had ended."""
+        """Revoke a lease and delete its keys atomically; raise `NotFoundError` if it is gone."""
         request = Request("DELETE", _path(lease), has_deadline=True)
-        answer = await self._write(request)
-        decode(answer, dict[str, object], is_write=True)
+        response = await self._write(request)
+        decode(response, dict[str, object], is_write=True)
 
     async def get_lease(self, lease: str) -> LeaseInfo | None:
-        """A lease with its keys, or None."""
-        answer = await self._read(Request("GET", _path(lease), has_deadline=True))
+        """Return a lease with its keys, or None."""
+        response = await self._read(Request("GET", _path(lease), has_deadline=True))
         try:
-            return decode(answer, _LeaseBody).info()
+            return decode(response, _LeaseBody).info()
         except NotFoundError:
             return None
 
     async def list_leases(self) -> list[LeaseInfo]:
-        """All leases, in the order in which they were granted."""
+        """Return all leases in the order they were granted."""
         found: list[LeaseInfo] = []
         query: dict[str, str] = {}
         while True:
-            answer = await self._read(Request("GET", "/v1/leases", query, has_deadline=True))
-            page = decode(answer, _LeasesBody)
+            response = await self._read(Request("GET", "/v1/leases", query, has_deadline=True))
+            page = decode(response, _LeasesBody)
             found += (each.info() for each in page.leases)
             if page.next_cursor is None:
                 return found

@@ -1,7 +1,7 @@
 """Locks with fencing tokens.
 
-A lock alone does not protect anything: its holder may be paused, lose it, and go on writing. Only
-a write that carries the fence (``fence=lock.fence``) is refused when the lock is lost.
+A lock alone protects nothing: its holder can be paused, lose the lock and continue writing. Only
+writes that pass ``fence=lock.fence`` are rejected once the lock is lost.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ if sys.version_info >= (3, 12):
 else:
     from typing_extensions import override
 
-# How long one request waits in the queue; the next one asks again under the same name.
+# The longest wait of one request. A longer wait repeats the request with the same owner.
 _WAIT_SECONDS_MAX: Final = 30.0
 
 
@@ -80,10 +80,10 @@ class _LocksBody(msgspec.Struct, frozen=True):
 
 
 class Lock(KeptAlive):
-    """A lock that is kept in the background: ``async with client.lock("jobs", 10) as lock``.
+    """A lock that is renewed in the background: ``async with client.lock("jobs") as lock``.
 
-    Leaving the block releases it. If it is lost, the block is cancelled and ends with
-    `LockLostError`. ``token`` grows with every holder; give ``fence`` to every write.
+    Exiting the block releases it. If the lock is lost, the block is cancelled and raises
+    `LockLostError`. ``token`` increases with each holder; pass ``fence`` to every write.
     """
 
     def __init__(
@@ -97,10 +97,9 @@ class Lock(KeptAlive):
         owner: str | None,
         cancel_on_loss: bool,
     ) -> None:
-        """Made by `Client.lock`."""
         super().__init__(f"the lock {name!r}", find_home)
         self._calls = calls
-        self._wanted_seconds = ttl_seconds
+        self._requested_ttl = ttl_seconds
         self._wait_seconds = wait_seconds
         self._cancel_on_loss = cancel_on_loss
         self.name = name
@@ -109,53 +108,55 @@ class Lock(KeptAlive):
 
     @property
     def fence(self) -> Fence:
-        """For the writes that the lock is to protect."""
+        """The fence to pass to writes that this lock protects."""
         return Fence(self.name, self.token)
 
     @override
     async def _acquire(self) -> None:
         loop = asyncio.get_running_loop()
-        give_up_at = None if self._wait_seconds is None else loop.time() + self._wait_seconds
+        deadline = None if self._wait_seconds is None else loop.time() + self._wait_seconds
         held: LockInfo | None = None
-        asked_at = loop.time()
+        sent_at = loop.time()
         while held is None:
-            left = _WAIT_SECONDS_MAX if give_up_at is None else max(0.0, give_up_at - loop.time())
-            asked_at = loop.time()
+            left = _WAIT_SECONDS_MAX if deadline is None else max(0.0, deadline - loop.time())
+            sent_at = loop.time()
             try:
                 held = await self._calls.acquire_lock(
                     self.name,
-                    self._wanted_seconds,
+                    self._requested_ttl,
                     owner=self.owner,
                     wait_seconds=min(_WAIT_SECONDS_MAX, left),
                 )
             except LockHeldError:
-                if give_up_at is not None and loop.time() >= give_up_at - 0.001:
+                if deadline is not None and loop.time() >= deadline - 0.001:
                     raise
         token = held.token
         self.token = token
-        if loop.time() - asked_at > held.ttl_seconds / 4:
-            # It was granted at some time while the request waited: only a renewal says when.
-            asked_at = loop.time()
+        if loop.time() - sent_at > held.ttl_seconds / 4:
+            # The TTL started at an unknown time during the wait, so renew to get a known start.
+            sent_at = loop.time()
             try:
                 await self._calls.keep_lock_alive(self.name, token)
             except (ConditionFailedError, NotFoundError) as error:
-                raise LockLostError(f"the lock {self.name!r} ended at once: {error}") from None
-        self._keep(
+                raise LockLostError(
+                    f"the lock {self.name!r} expired right after it was granted: {error}"
+                ) from None
+        self._start_renewing(
             lambda: self._calls.keep_lock_alive(self.name, token),
             ttl_seconds=held.ttl_seconds,
-            granted_at=asked_at,
+            granted_at=sent_at,
             cancels=self._cancel_on_loss,
             error=LockLostError,
         )
 
     @override
     async def _release(self) -> None:
-        with suppress(ClientError):  # it ends by itself
+        with suppress(ClientError):  # it will expire anyway
             await self._calls.release_lock(self.name, self.token)
 
 
 class LockCalls(Caller):
-    """Take, renew and release locks."""
+    """Acquire, renew and release locks."""
 
     def lock(
         self,
@@ -166,15 +167,15 @@ class LockCalls(Caller):
         owner: str | None = None,
         cancel_on_loss: bool = True,
     ) -> Lock:
-        """A lock that is held as long as the block it is used in.
+        """Return a lock that is held for the duration of a ``with`` block.
 
         Args:
-            name: 1 to 511 bytes. Locks are apart from keys of the same name.
-            ttl_seconds: how long others wait when this process dies.
-            wait_seconds: for the holder before; `LockHeldError` then. None: for ever.
-            owner: who asks, for people and for `list_locks`; the same owner gets the same lock
-                again. Default: a random one.
-            cancel_on_loss: cancel the block when the lock is lost; else look at ``lost``.
+            name: 1 to 511 bytes. Locks and keys have separate namespaces.
+            ttl_seconds: how long the lock outlives this process after a crash.
+            wait_seconds: raise `LockHeldError` after this time. By default, wait indefinitely.
+            owner: the name shown by `list_locks`, random by default. An owner that already
+                holds the lock acquires it again immediately.
+            cancel_on_loss: cancel the block if the lock is lost. If False, check ``lost``.
         """
         if wait_seconds is not None and wait_seconds != inf:
             wait_seconds = checked_wait("wait_seconds", wait_seconds)
@@ -182,7 +183,7 @@ class LockCalls(Caller):
             self,
             checked_text("name", name),
             checked_seconds("ttl_seconds", ttl_seconds),
-            self._at_home,
+            self._check_loop,
             wait_seconds=wait_seconds,
             owner=None if owner is None else checked_text("owner", owner),
             cancel_on_loss=cancel_on_loss,
@@ -191,10 +192,10 @@ class LockCalls(Caller):
     async def acquire_lock(
         self, name: str, ttl_seconds: float, *, owner: str, wait_seconds: float = 0.0
     ) -> LockInfo:
-        """Take a lock without keeping it alive; the same ``owner`` gets the same token again.
+        """Acquire a lock without renewing it. The current owner gets its existing token.
 
         Raises:
-            LockHeldError: another owner holds it, and the wait is over.
+            LockHeldError: another owner still holds the lock after ``wait_seconds``.
         """
         fields = {"ttl": duration(checked_seconds("ttl_seconds", ttl_seconds))}
         fields |= bytes_fields("owner", checked_bytes("owner", checked_text("owner", owner)))
@@ -205,7 +206,7 @@ class LockCalls(Caller):
             "POST",
             _path(name),
             body=msgspec.json.encode(fields),
-            # The owner makes it repeatable, so it goes without a key.
+            # The owner makes this idempotent, so it needs no Idempotency-Key.
             wait_seconds=wait_seconds,
             has_deadline=True,
             to_leader=True,
@@ -213,33 +214,33 @@ class LockCalls(Caller):
         return decode(await self._transport.call(request), _LockBody, is_write=True).info()
 
     async def keep_lock_alive(self, name: str, token: int) -> LockInfo:
-        """Renew the lock; `ConditionFailedError` or `NotFoundError` if it is lost."""
+        """Renew a lock; raise `ConditionFailedError` or `NotFoundError` if it is lost."""
         path = f"{_path(name)}/keepalive"
         query = {"token": str(checked_number("token", token))}
         request = Request("POST", path, query, has_deadline=True, to_leader=True)
         return decode(await self._transport.call(request), _LockBody, is_write=True).info()
 
     async def release_lock(self, name: str, token: int) -> None:
-        """Give a lock back; `ConditionFailedError` if it is not held under ``token``."""
+        """Release a lock; raise `ConditionFailedError` if it is not held under ``token``."""
         query = {"token": str(checked_number("token", token))}
         request = Request("DELETE", _path(name), query, has_deadline=True)
         decode(await self._write(request), dict[str, object], is_write=True)
 
     async def get_lock(self, name: str) -> LockInfo | None:
-        """Who holds a lock, or None."""
-        answer = await self._read(Request("GET", _path(name), has_deadline=True))
+        """Return the lock's holder and waiters, or None if it is free."""
+        response = await self._read(Request("GET", _path(name), has_deadline=True))
         try:
-            return decode(answer, _LockBody).info()
+            return decode(response, _LockBody).info()
         except NotFoundError:
             return None
 
     async def list_locks(self) -> list[LockInfo]:
-        """All locks that are held, by name."""
+        """Return all held locks, sorted by name."""
         found: list[LockInfo] = []
         query: dict[str, str] = {}
         while True:
-            answer = await self._read(Request("GET", "/v1/locks", query, has_deadline=True))
-            page = decode(answer, _LocksBody)
+            response = await self._read(Request("GET", "/v1/locks", query, has_deadline=True))
+            page = decode(response, _LocksBody)
             found += (each.info() for each in page.locks)
             if page.next_cursor is None:
                 return found

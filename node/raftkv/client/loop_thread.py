@@ -1,7 +1,7 @@
-"""The thread behind `SyncClient`: an event loop in which the async client is open.
+"""The background thread of `SyncClient`, which runs the asyncio client in its own event loop.
 
-It serves all threads of a program, so that leases and watches go on while nobody calls. It starts
-with the first call, and keeps no program from ending.
+It serves all application threads, and keeps leases and watches running between calls. It is a
+daemon thread, started by the first call.
 """
 
 import asyncio
@@ -19,44 +19,44 @@ Result = TypeVar("Result")
 Entered = TypeVar("Entered")
 Arguments = ParamSpec("Arguments")
 
-# Windows does not interrupt a thread that waits: Ctrl-C is seen between two waits.
-_WAIT_SECONDS: Final = 0.2
-# For what an interrupted call or the end of a program leaves behind.
-_LEAVE_SECONDS: Final = 2.0
+# On Windows, Ctrl-C does not interrupt a blocked thread, so wait in short intervals.
+_POLL_SECONDS: Final = 0.2
+# Time allowed for cleanup after an interrupted call or at exit.
+_CLEANUP_SECONDS: Final = 2.0
 
 _IN_A_LOOP: Final = (
-    "a SyncClient would hold up the event loop that runs here; in async functions and notebooks use"
-    " `async with Client(...)`, which has the same calls with `await`"
+    "a SyncClient would block the running event loop; in async functions and notebooks use"
+    " `async with Client(...)`, which has the same methods with `await`"
 )
 _FORKED: Final = (
-    "this was begun before the process was forked, and belongs to the parent; the SyncClient"
-    " itself can be used here, to begin it anew"
+    "this object was created before the process was forked and belongs to the parent; create a"
+    " new one from the same SyncClient in this process"
 )
 
 
 class ClosedError(RuntimeError):
-    """Somebody else closed the client."""
+    """The client was closed while a call was in progress."""
 
     def __init__(self) -> None:
-        super().__init__("the client was closed meanwhile")
+        super().__init__("the client was closed during the call")
 
 
 class LoopThread:
-    """Runs coroutines for threads that wait for them; for one process, as threads are."""
+    """Runs coroutines on behalf of blocking threads. Each process needs its own."""
 
     def __init__(self, client: Client) -> None:
         self.client = client
         self._process = os.getpid()
-        self._lock = threading.Lock()  # for the beginning and the end
+        self._lock = threading.Lock()  # guards startup and shutdown
         self._is_closed = False
         self._thread: threading.Thread | None = None
-        self._loop: Future[asyncio.AbstractEventLoop] = Future()  # once the client is open
+        self._loop: Future[asyncio.AbstractEventLoop] = Future()  # set once the client is open
         self._closing = asyncio.Event()
-        self._tasks: set[asyncio.Task[Any]] = set()  # touched in the loop alone
+        self._tasks: set[asyncio.Task[Any]] = set()  # accessed only in the loop
 
     @property
     def is_inherited(self) -> bool:
-        """Whether it stayed behind in the parent when this process was forked."""
+        """Whether the thread belongs to a parent process; threads do not survive a fork."""
         return self._process != os.getpid()
 
     def run(
@@ -65,48 +65,50 @@ class LoopThread:
         *args: Arguments.args,
         **kwargs: Arguments.kwargs,
     ) -> Result:
-        """What ``function`` returns or raises in the loop."""
-        task = self.begin(lambda: function(*args, **kwargs))
+        """Run ``function`` in the loop and return its result or raise its exception."""
+        task = self.submit(lambda: function(*args, **kwargs))
         return self.wait(task, task.outcome)
 
-    def begin(self, start: Callable[[], Coroutine[Any, Any, Result]]) -> "LoopTask[Result]":
-        """Let a coroutine run in the loop without waiting for it."""
+    def submit(self, start: Callable[[], Coroutine[Any, Any, Result]]) -> "LoopTask[Result]":
+        """Start a coroutine in the loop without waiting for it."""
         if self.is_inherited:
             raise RuntimeError(_FORKED)
         if _is_in_a_loop():
             raise RuntimeError(_IN_A_LOOP)
         task = LoopTask(start, self._opened(), self._tasks)
         try:
-            task.begin()
-        except RuntimeError:  # the loop has just ended
+            task.start()
+        except RuntimeError:  # the loop has just closed
             raise ClosedError from None
         return task
 
+    begin = submit  # former name, kept for compatibility
+
     def wait(self, task: "LoopTask[Any]", outcome: Future[Result]) -> Result:
-        """What comes of ``task``, or of a part of it; an interrupted wait cancels it."""
+        """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted."""
         try:
-            while not _is_done(outcome, _WAIT_SECONDS) and self._is_running():
+            while not _wait_done(outcome, _POLL_SECONDS) and self._is_running():
                 pass
-        except BaseException:  # Ctrl-C, or what another signal handler raises
+        except BaseException:  # KeyboardInterrupt, or an exception from a signal handler
             task.cancel()
-            _is_done(task.outcome, _LEAVE_SECONDS)
+            _wait_done(task.outcome, _CLEANUP_SECONDS)
             raise
         if not outcome.done():
             raise ClosedError
         return outcome.result()
 
     def close(self) -> None:
-        """End all that runs, so that locks and leases are given back, and then the thread."""
+        """Cancel all tasks, which releases locks and leases, then stop the thread."""
         if self.is_inherited:
             return
         with self._lock:
             self._is_closed = True
         if self._thread is None or not self._is_running():
             return
-        with suppress(RuntimeError):  # it is ending by itself
+        with suppress(RuntimeError):  # the loop is already closed
             self._loop.result().call_soon_threadsafe(self._closing.set)
-        if self._thread is not threading.current_thread():  # garbage is collected in any thread
-            self._thread.join(_LEAVE_SECONDS)
+        if self._thread is not threading.current_thread():  # a finalizer can run in any thread
+            self._thread.join(_CLEANUP_SECONDS)
 
     def _is_running(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
@@ -139,7 +141,7 @@ class LoopThread:
 
 
 class LoopTask(Generic[Result]):
-    """A coroutine in a loop, and its outcome for other threads."""
+    """A task in the loop, with a future that other threads can wait on."""
 
     def __init__(
         self,
@@ -147,28 +149,29 @@ class LoopTask(Generic[Result]):
         loop: asyncio.AbstractEventLoop,
         tasks: set[asyncio.Task[Any]],
     ) -> None:
-        """``tasks``: all that run in the loop."""
         self.outcome: Future[Result] = Future()
         self._start = start
         self._loop = loop
         self._tasks = tasks
         self._task: asyncio.Task[Result] | None = None
 
-    def begin(self) -> None:
-        """Start it, from another thread."""
-        self._loop.call_soon_threadsafe(self._begin)
+    def start(self) -> None:
+        """Schedule the task. Thread-safe."""
+        self._loop.call_soon_threadsafe(self._create_task)
+
+    begin = start  # former name, kept for compatibility
 
     def cancel(self) -> None:
-        """Cancel it, from another thread."""
-        with suppress(RuntimeError):  # the loop is closed, and nothing runs
+        """Cancel the task. Thread-safe."""
+        with suppress(RuntimeError):  # the loop is already closed
             self._loop.call_soon_threadsafe(lambda: self._task and self._task.cancel())
 
-    def _begin(self) -> None:
+    def _create_task(self) -> None:
         self._task = self._loop.create_task(self._start())
         self._tasks.add(self._task)
-        self._task.add_done_callback(self._end)
+        self._task.add_done_callback(self._on_done)
 
-    def _end(self, task: asyncio.Task[Result]) -> None:
+    def _on_done(self, task: asyncio.Task[Result]) -> None:
         self._tasks.discard(task)
         error = ClosedError() if task.cancelled() else task.exception()
         if error is None:
@@ -178,45 +181,44 @@ class LoopTask(Generic[Result]):
 
 
 class HeldBlock(Generic[Entered]):
-    """An ``async with`` block in the loop, which another thread enters and leaves.
+    """An ``async with`` block in the loop that another thread enters and exits.
 
-    One task does both, so that it ends as it should when it is cancelled at any moment.
+    A single task does both, so the block is cleaned up correctly wherever it is cancelled.
     """
 
     def __init__(self, thread: LoopThread, block: AbstractAsyncContextManager[Entered]) -> None:
         self._thread = thread
         self._block = block
         self._entered: Future[Entered] = Future()
-        self._left = asyncio.Event()
+        self._exited = asyncio.Event()
         self._has_failed = False
         self._task: LoopTask[None] | None = None
 
     def enter(self) -> Entered:
-        """Enter it, and return what it gives."""
-        self._task = self._thread.begin(self._hold)
+        self._task = self._thread.submit(self._hold)
         return self._thread.wait(self._task, self._entered)
 
     def leave(self, *, has_failed: bool) -> None:
-        """Leave it. ``has_failed``: with an error, which matters more than what ended it before."""
+        """Exit the block. If ``has_failed``, do not mask the caller's exception with a loss."""
         if self._task is None or self._thread.is_inherited:
             return
         self._has_failed = has_failed
         try:
-            self._thread.run(self._leave)
+            self._thread.run(self._exit)
             self._thread.wait(self._task, self._task.outcome)
         except (LeaseLostError, ClosedError):
             if not has_failed:
                 raise
 
-    async def _leave(self) -> None:
-        self._left.set()
+    async def _exit(self) -> None:
+        self._exited.set()
 
     async def _hold(self) -> None:
         try:
             async with self._block as entered:
                 self._entered.set_result(entered)
-                await self._left.wait()
-                self._pass_on_failure()
+                await self._exited.wait()
+                self._propagate_failure()
         except _FailedError:
             pass
         except BaseException as error:
@@ -224,13 +226,13 @@ class HeldBlock(Generic[Entered]):
                 raise
             self._entered.set_exception(error)
 
-    def _pass_on_failure(self) -> None:
+    def _propagate_failure(self) -> None:
         if self._has_failed:
             raise _FailedError
 
 
 class _FailedError(Exception):
-    """Stands for the error with which the other thread leaves a block."""
+    """Stands in for the exception with which the calling thread exits a block."""
 
 
 def _is_in_a_loop() -> bool:
@@ -241,8 +243,7 @@ def _is_in_a_loop() -> bool:
     return True
 
 
-def _is_done(outcome: Future[Any], seconds: float) -> bool:
-    """Wait for it, but not for ever."""
+def _wait_done(outcome: Future[Any], seconds: float) -> bool:
     with suppress(TimeoutError):
         outcome.exception(seconds)
     return outcome.done()

@@ -1,98 +1,97 @@
-"""What calls return: plain values, keys and values as bytes, times in seconds.
+"""Result types. Keys and values are bytes, and durations are seconds.
 
-A revision counts the changes of the whole store; ``mod_revision`` of an item is its ETag.
+A revision numbers the changes to the whole store. An item's ``mod_revision`` is its ETag.
 """
 
 from typing import Literal
 
 import msgspec
 
-#: What is stored: text becomes UTF-8. What comes back is always bytes.
+#: A key or value argument. Text is stored as UTF-8; results are always bytes.
 Data = bytes | str
 Consistency = Literal["linearizable", "bounded", "local"]
 IfMatch = int | Literal["*"]
 JsonObject = dict[str, object]
 
-# The lease of a key that has none.
+# The lease ID of a key without a lease.
 NO_LEASE = "0"
 
 
 class Item(msgspec.Struct, frozen=True):
-    """A key as a node served it."""
+    """A key with its value and metadata."""
 
     key: bytes
-    value: bytes  # empty when only keys were asked for
+    value: bytes  # empty with keys_only=True
     create_revision: int
     mod_revision: int
-    version: int  # changes since it was created, from 1
-    revision: int  # the store's, when it was served
+    version: int  # 1 on creation, incremented by each write
+    revision: int  # the store's revision at the time of the read
     lease: str = NO_LEASE
-    # Of a bounded or local read: it shows at least all that was committed so long ago; None:
-    # it was never stale, or nothing is known.
+    # For bounded and local reads, an upper bound on staleness. None if current or unknown.
     age_seconds: float | None = None
 
 
 class Written(msgspec.Struct, frozen=True):
-    """A stored key: its new revision, and how often it was written since it was created."""
+    """The result of a write: the key's new revision and version."""
 
     revision: int
     version: int
-    prev: Item | None = None  # as it was before, if asked for
+    prev: Item | None = None  # the previous item, with prev=True
 
 
 class Deleted(msgspec.Struct, frozen=True):
-    """How many keys were removed, and the store's revision."""
+    """The result of a delete: the number of keys deleted and the store's revision."""
 
     deleted: int
     revision: int
-    prev: Item | None = None  # as it was before, if asked for
+    prev: Item | None = None  # the previous item, with prev=True
 
 
 class Page(msgspec.Struct, frozen=True):
-    """Keys of a range, and how to go on."""
+    """One page of a range."""
 
     items: tuple[Item, ...]
-    prefixes: tuple[bytes, ...]  # instead of the keys that hold the delimiter
-    revision: int  # of the store, the same for all pages of a cursor
-    next_cursor: str | None  # None: there is no more
+    prefixes: tuple[bytes, ...]  # common prefixes of the keys that contain the delimiter
+    revision: int  # the store's revision, the same on every page
+    next_cursor: str | None  # None on the last page
 
 
 class Change(msgspec.Struct, frozen=True):
-    """What a long poll saw: the key at ``revision``; ``item`` is None when it was removed."""
+    """The result of a long poll. ``item`` is None if the key was deleted at ``revision``."""
 
     item: Item | None
     revision: int
 
 
 class Event(msgspec.Struct, frozen=True):
-    """One key that changed at ``revision``."""
+    """A change to one key, as reported by a watch."""
 
     kind: Literal["put", "delete"]
     key: bytes
-    item: Item | None  # None: it was removed
+    item: Item | None  # None for a delete
     revision: int
-    prev: Item | None = None  # as it was before, if asked for
+    prev: Item | None = None  # the previous item, with prev=True
 
 
 class LeaseInfo(msgspec.Struct, frozen=True):
-    """A lease as the cluster knows it."""
+    """The state of a lease."""
 
     id: str
     ttl_seconds: float
-    remaining_seconds: float | None = None  # None: the node did not say
+    remaining_seconds: float | None = None  # None if not reported
     keys: tuple[bytes, ...] = ()
 
 
 class LockInfo(msgspec.Struct, frozen=True):
-    """A lock that is held."""
+    """The state of a held lock."""
 
-    name: str  # bytes that are not UTF-8 as surrogates
-    token: int  # a revision: grows with every new holder
-    lease: str  # its end is the lock's
+    name: str  # invalid UTF-8 is decoded with surrogateescape
+    token: int  # the fencing token, a revision that increases with each new holder
+    lease: str  # the lock is released when this lease expires
     ttl_seconds: float
     owner: str = ""
-    remaining_seconds: float | None = None  # None: the node did not say
-    waiters: tuple[str, ...] = ()  # their owners, the next one first
+    remaining_seconds: float | None = None  # None if not reported
+    waiters: tuple[str, ...] = ()  # waiting owners, in queue order
 
 
 class Fence(msgspec.Struct, frozen=True):
@@ -103,7 +102,7 @@ class Fence(msgspec.Struct, frozen=True):
 
 
 class Member(msgspec.Struct, frozen=True):
-    """A member of the configuration, as one node sees it; None is what only the leader knows."""
+    """A cluster member. The optional fields are reported only by the leader."""
 
     id: str
     name: str

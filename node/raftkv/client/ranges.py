@@ -1,4 +1,4 @@
-"""Calls on ranges of keys."""
+"""Operations on key ranges."""
 
 from collections.abc import AsyncGenerator
 from contextlib import suppress
@@ -6,7 +6,7 @@ from typing import Final
 
 from raftkv.client.arguments import checked_bytes, checked_number, checked_text
 from raftkv.client.calls import Caller
-from raftkv.client.home import goes_on_at_home
+from raftkv.client.home import bound_to_loop
 from raftkv.client.keys import read_query
 from raftkv.client.model import Consistency, Data, Deleted, Fence, Item, Page
 from raftkv.client.streams import BrokenStreamError, Streams, lines
@@ -21,17 +21,17 @@ from raftkv.client.wire import (
     query_bytes,
 )
 
-# A line holds one item: a value of 16 MiB in base64, and room for the key and the names.
+# One item per line: a 16 MiB value in base64, plus the key and metadata.
 _LINE_BYTES_MAX: Final = 24 << 20
-_SILENCE_SECONDS: Final = 30.0
-_LINES: Final = "application/x-ndjson"
+_READ_TIMEOUT_SECONDS: Final = 30.0
+_NDJSON: Final = "application/x-ndjson"
 
 
 class RangeCalls(Caller):
-    """Read and remove the keys of a range.
+    """Reads and deletes of key ranges.
 
-    A range is the keys that begin with ``prefix``, from ``start`` on and below ``end`` (both may be
-    left open); keys are ordered bytewise.
+    A range contains the keys that start with ``prefix``, from ``start`` (inclusive) to ``end``
+    (exclusive). Both bounds are optional. Keys are ordered bytewise.
     """
 
     async def list(
@@ -50,11 +50,10 @@ class RangeCalls(Caller):
         consistency: Consistency = "linearizable",
         max_stale_seconds: float | None = None,
     ) -> Page:
-        """A page of a range, at one revision (0: now).
+        """Return one page of a range, at ``revision`` or by default the current one.
 
-        For the next page pass its ``next_cursor`` with the same other arguments; `range` does
-        that by itself. Keys that hold ``delimiter`` behind the prefix are given once, as far as
-        the delimiter, in ``prefixes``.
+        For the next page, repeat the call with ``cursor=page.next_cursor``, or use `range`. Keys
+        that contain ``delimiter`` after the prefix are collapsed into ``prefixes``.
         """
         query = {"limit": str(checked_number("limit", limit))}
         query |= _range_query(prefix, start, end)
@@ -67,8 +66,8 @@ class RangeCalls(Caller):
             query["order"] = "desc"
         if keys_only:
             query["keys_only"] = "true"
-        answer = await self._read(Request("GET", "/v1/kv", query, has_deadline=True))
-        body = decode(answer, PageBody)
+        response = await self._read(Request("GET", "/v1/kv", query, has_deadline=True))
+        body = decode(response, PageBody)
         return Page(
             tuple(each.item(body.revision) for each in body.items),
             tuple(each.data() for each in body.prefixes),
@@ -76,7 +75,7 @@ class RangeCalls(Caller):
             body.next_cursor,
         )
 
-    @goes_on_at_home
+    @bound_to_loop
     async def range(
         self,
         prefix: Data = b"",
@@ -89,10 +88,7 @@ class RangeCalls(Caller):
         keys_only: bool = False,
         consistency: Consistency = "linearizable",
     ) -> AsyncGenerator[Item, None]:
-        """All items of a range as they were at one moment, asked for page by page.
-
-        Pages may come from different nodes; they still show one revision.
-        """
+        """Iterate over a range page by page. All pages show the same revision."""
         cursor = None
         while True:
             page = await self.list(
@@ -121,13 +117,13 @@ class RangeCalls(Caller):
         revision: int = 0,
         consistency: Consistency = "linearizable",
     ) -> int:
-        """How many keys a range holds, without any limit."""
+        """Return the number of keys in a range."""
         query = _range_query(prefix, start, end) | {"count_only": "true"}
         query |= read_query(consistency, None, 0, revision)
-        answer = await self._read(Request("GET", "/v1/kv", query, has_deadline=True))
-        return decode(answer, CountBody).count
+        response = await self._read(Request("GET", "/v1/kv", query, has_deadline=True))
+        return decode(response, CountBody).count
 
-    @goes_on_at_home
+    @bound_to_loop
     async def stream(
         self,
         prefix: Data = b"",
@@ -137,17 +133,17 @@ class RangeCalls(Caller):
         revision: int = 0,
         keys_only: bool = False,
     ) -> AsyncGenerator[Item, None]:
-        """All items of a range as they were at one moment, in one answer (NDJSON).
+        """Iterate over a range at one revision, using a single streaming NDJSON response.
 
-        The fastest way through many keys. When the connection breaks it goes on behind the last
-        item, at the same revision, on another endpoint.
+        This is the fastest way to read many keys. If the connection breaks, it resumes after the
+        last item on another endpoint.
 
         Raises:
-            UnreachableError: no endpoint could go on for the time that calls may take.
+            UnreachableError: no endpoint could resume within the client's timeout.
         """
         start = checked_bytes("start", start)
-        streams = Streams(self._transport, _LINES, silence_seconds=_SILENCE_SECONDS)
-        headers = {"Accept": _LINES}
+        streams = Streams(self._transport, _NDJSON, silence_seconds=_READ_TIMEOUT_SECONDS)
+        headers = {"Accept": _NDJSON}
         while True:
             query = _range_query(prefix, start, end)
             query |= read_query("linearizable", None, 0, revision)
@@ -174,21 +170,21 @@ class RangeCalls(Caller):
         fence: Fence | None = None,
         idempotency_key: str | None = None,
     ) -> Deleted:
-        """Remove all keys of a range at one revision: all or none.
+        """Atomically delete all keys in a range.
 
-        At most 10,000 keys (`RequestFailedError` with code "too_many_keys"). A range without a
-        prefix that is open at an end needs ``all_keys``.
+        More than 10,000 keys raise `RequestFailedError` with the code "too_many_keys". An unbounded
+        range without a prefix requires ``all_keys``.
         """
         query = _range_query(prefix, start, end)
         if all_keys:
             query["all"] = "true"
         request = Request("DELETE", "/v1/kv", query, has_deadline=True)
-        answer = await self._write(request, idempotency_key=idempotency_key, fence=fence)
-        body = decode(answer, DeletedBody, is_write=True)
+        response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
+        body = decode(response, DeletedBody, is_write=True)
         return Deleted(body.deleted, body.revision)
 
     async def delete_prefix(self, prefix: Data) -> Deleted:
-        """Remove the keys that begin with ``prefix`` (not empty), all or none."""
+        """Atomically delete all keys that start with ``prefix``, which must not be empty."""
         return await self.delete_range(prefix)
 
 

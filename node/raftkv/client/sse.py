@@ -1,7 +1,7 @@
-"""Server-Sent Events as RaftKV sends them. No I/O.
+"""A parser for Server-Sent Events, without I/O.
 
-All events of one revision come together, and only the last has an id: a group is what lies between
-two ids, so that a broken connection never leaves half a revision behind.
+RaftKV sends the events of a revision together and gives only the last one an ID, so a client that
+resumes from an ID never sees half a revision.
 Source: https://html.spec.whatwg.org/multipage/server-sent-events.html#event-stream-interpretation
 """
 
@@ -9,23 +9,19 @@ import msgspec
 
 
 class SseEvent(msgspec.Struct, frozen=True):
-    """One event of the stream."""
-
     kind: str
     data: bytes
-    id: str | None  # None: more of the same revision follows
+    id: str | None  # None if more events of the same revision follow
 
 
 class SseParser:
-    """Lines in, events out."""
-
     def __init__(self) -> None:
         self._kind = ""
         self._data: list[bytes] = []
         self._id: str | None = None
 
     def feed(self, line: bytes) -> SseEvent | None:
-        """Take a line without its end; the event that it completes."""
+        """Consume a line without its terminator, and return the event if it is complete."""
         if not line:
             return self._complete()
         name, _, value = line.partition(b":")
@@ -38,7 +34,7 @@ class SseParser:
             case b"id" if b"\x00" not in value:
                 self._id = value.decode(errors="replace")
             case _:
-                pass  # a comment keeps the connection alive; other fields are for browsers
+                pass  # keepalive comments, and fields that only browsers use
         return None
 
     def _complete(self) -> SseEvent | None:

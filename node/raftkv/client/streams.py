@@ -1,4 +1,4 @@
-"""What long answers share: patience with endpoints, and lines of a stream of bytes."""
+"""Failover and line splitting for streaming responses."""
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator
@@ -14,17 +14,18 @@ from raftkv.client.transport import (
     Request,
     Transport,
 )
-from raftkv.client.wire import Answer, failure
+from raftkv.client.wire import Response, failure
 
 
 class BrokenStreamError(Exception):
-    """The answer ended before its end; what came until then is good."""
+    """The response ended prematurely. The data received so far is valid."""
 
 
 class Streams:
-    """Opens the same kind of answer again and again, on whichever endpoint gives one.
+    """Opens and reopens a streaming response on any available endpoint.
 
-    Without any progress for the time that calls may take it gives up.
+    It gives up after the client's timeout passes without progress. With ``is_endless``, it never
+    gives up once some data has arrived.
     """
 
     def __init__(
@@ -35,10 +36,9 @@ class Streams:
         silence_seconds: float,
         is_endless: bool = False,
     ) -> None:
-        """``is_endless``: once something came, never give up."""
         self._transport = transport
         self._content_type = content_type
-        self._endpoint: Endpoint | None = None  # of the present answer
+        self._endpoint: Endpoint | None = None  # serving the current response
         self._silence_seconds = silence_seconds
         self._is_endless = is_endless
         self._deadline: float | None = self._new_deadline()
@@ -47,44 +47,46 @@ class Streams:
         return asyncio.get_running_loop().time() + self._transport.timeout_seconds
 
     def progressed(self) -> None:
-        """Something came: be patient anew."""
+        """Reset the deadline, because data has arrived."""
         self._deadline = None if self._is_endless else self._new_deadline()
 
     def leave(self, why: ClientError) -> None:
-        """The present answer is of no more use: ask elsewhere. Raises ``why`` if it is time to."""
+        """Back off from the current endpoint; raise ``why`` if the deadline has passed."""
         if self._endpoint is not None:
             self._failed(self._endpoint)
-        self._give_up_in_time(why)
+        self._raise_if_expired(why)
 
     @asynccontextmanager
     async def open(self, request: Request) -> AsyncIterator[aiohttp.ClientResponse]:
-        """A good answer (200), whose body is still to be read.
+        """Yield a 200 response with its body unread.
 
         Raises:
-            BrokenStreamError: from inside the block; open again, from where it broke.
-            ClientError: no node gives that answer.
+            BrokenStreamError: the stream broke inside the block; reopen it to resume.
+            ClientError: the request was rejected, or no node responded in time.
         """
         while True:
             endpoint = self._endpoint = await self._next_endpoint()
-            is_good = False
+            is_open = False
             try:
                 async with self._transport.stream(
                     endpoint.url, request, silence_seconds=self._silence_seconds
                 ) as response:
                     if response.status == 200 and response.content_type == self._content_type:
-                        is_good = True
+                        is_open = True
                         self._transport.pool.succeeded(endpoint)
                         yield response
                         return
                     body = await response.read()
-                    answer = Answer(response.status, response.headers.copy(), body)
-                self._refused(endpoint, answer)
+                    rejection = Response(response.status, response.headers.copy(), body)
+                self._handle_rejection(endpoint, rejection)
             except (NotSentError, InterruptedRequestError) as error:
                 self._failed(endpoint)
-                if is_good:
+                if is_open:
                     raise BrokenStreamError(str(error)) from error
-                what = "cannot connect to" if isinstance(error, NotSentError) else "no answer from"
-                self._give_up_in_time(UnreachableError(f"{what} {_named(endpoint, error)}"))
+                what = (
+                    "cannot connect to" if isinstance(error, NotSentError) else "no response from"
+                )
+                self._raise_if_expired(UnreachableError(f"{what} {_with_origin(endpoint, error)}"))
 
     async def _next_endpoint(self) -> Endpoint:
         loop = asyncio.get_running_loop()
@@ -93,27 +95,27 @@ class Streams:
             await asyncio.sleep(wait_seconds)
         return endpoint
 
-    def _refused(self, endpoint: Endpoint, answer: Answer) -> None:
-        error = failure(answer, is_write=False)
-        problem = answer.problem()
-        if answer.status < 429 or (problem is not None and not problem.retryable):
+    def _handle_rejection(self, endpoint: Endpoint, rejection: Response) -> None:
+        error = failure(rejection, is_write=False)
+        problem = rejection.problem()
+        if rejection.status < 429 or (problem is not None and not problem.retryable):
             raise error
-        self._failed(endpoint, answer.retry_after_seconds())
-        self._give_up_in_time(error)
+        self._failed(endpoint, rejection.retry_after_seconds())
+        self._raise_if_expired(error)
 
     def _failed(self, endpoint: Endpoint, retry_after_seconds: float = 0.0) -> None:
         now = asyncio.get_running_loop().time()
         self._transport.pool.failed(endpoint, now, retry_after_seconds)
 
-    def _give_up_in_time(self, error: ClientError) -> None:
+    def _raise_if_expired(self, error: ClientError) -> None:
         if self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline:
             raise error
 
 
 async def lines(chunks: AsyncIterable[bytes], line_bytes_max: int) -> AsyncIterator[bytes]:
-    """The lines of a stream without their ends; what follows the last end is dropped.
+    """Split a stream into lines without terminators, dropping an incomplete last line.
 
-    Raises `BrokenStreamError` when a line is longer than ``line_bytes_max``.
+    Raises `BrokenStreamError` if a line exceeds ``line_bytes_max``.
     """
     pending: list[bytes] = []
     size = 0
@@ -128,6 +130,6 @@ async def lines(chunks: AsyncIterable[bytes], line_bytes_max: int) -> AsyncItera
             raise BrokenStreamError(f"a line is longer than {line_bytes_max} bytes")
 
 
-def _named(endpoint: Endpoint, error: Exception) -> str:
+def _with_origin(endpoint: Endpoint, error: Exception) -> str:
     origin = str(endpoint.url.origin())
     return str(error) if str(error).startswith(origin) else f"{origin}: {error}"

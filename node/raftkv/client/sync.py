@@ -1,11 +1,7 @@
-"""The client for programs without asyncio: the same calls and errors, which return when done.
+"""The blocking client, for programs without asyncio.
 
-    client = SyncClient(["http://127.0.0.1:7400"])
-    client.put("greeting", "hello")
-    print(client.get("greeting").value)
-
-Nothing of the protocol is here. Each call is the one of `Client` that it names, done in the event
-loop of a thread (`raftkv.client.loop_thread`); arguments, types and docstrings come along.
+This module contains no protocol logic. Each method wraps the `Client` method of the same name,
+inherits its signature and docstring, and runs it in `raftkv.client.loop_thread`.
 """
 
 import asyncio
@@ -39,16 +35,13 @@ Block = TypeVar("Block", bound=AbstractAsyncContextManager[Any])
 Kept = TypeVar("Kept", bound=KeptAlive)
 Arguments = ParamSpec("Arguments")
 
-# Items of a range are fetched from the loop so many at a time, or so many bytes.
-_ITEMS_AT_ONCE: Final = 100
-_BYTES_AT_ONCE: Final = 1 << 20
+# Range items cross from the loop to the calling thread in batches of at most this size.
+_BATCH_ITEMS: Final = 100
+_BATCH_BYTES: Final = 1 << 20
 
 
-# ---- how a method of the async client becomes one that waits ---------------------------------
-
-
-class _Twin(Protocol[Inner_co]):
-    """What threads use in place of ``_inner``, which lives in the loop of ``_thread``."""
+class _Wrapper(Protocol[Inner_co]):
+    """A blocking wrapper around ``_inner``, which lives in the event loop of ``_thread``."""
 
     @property
     def _inner(self) -> Inner_co: ...
@@ -57,32 +50,32 @@ class _Twin(Protocol[Inner_co]):
     def _thread(self) -> LoopThread: ...
 
 
-def _waits(
+def _blocking(
     method: Callable[Concatenate[Inner, Arguments], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate[_Twin[Inner], Arguments], Result]:
-    """A call."""
+) -> Callable[Concatenate[_Wrapper[Inner], Arguments], Result]:
+    """Wrap a coroutine method as a blocking method."""
 
     @wraps(method)
-    def call(self: _Twin[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+    def call(self: _Wrapper[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         return self._thread.run(method, self._inner, *args, **kwargs)
 
     return call
 
 
-def _iterates(
+def _blocking_iterator(
     method: Callable[Concatenate[Inner, Arguments], AsyncIterator[Result]],
-) -> Callable[Concatenate[_Twin[Inner], Arguments], Iterator[Result]]:
-    """Something to iterate over."""
+) -> Callable[Concatenate[_Wrapper[Inner], Arguments], Iterator[Result]]:
+    """Wrap an async generator method as a blocking generator."""
 
     @wraps(method)
     def iterate(
-        self: _Twin[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+        self: _Wrapper[Inner], /, *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> Iterator[Result]:
         thread, values = self._thread, method(self._inner, *args, **kwargs)
         end: Exception | None = None
         while end is None:
-            some, end = thread.run(_next_values, values)
-            yield from some
+            batch, end = thread.run(_next_values, values)
+            yield from batch
         if not isinstance(end, StopAsyncIteration):
             raise end
 
@@ -90,48 +83,48 @@ def _iterates(
 
 
 async def _next_values(values: AsyncIterator[Result]) -> tuple[list[Result], Exception | None]:
-    """At least one, and what it ended with: an item of a range is soon followed by the next."""
-    some: list[Result] = []
+    """Return a batch of values, and the exception that ended the iteration, if any.
+
+    Only range items are batched: any other value might be followed by a long wait.
+    """
+    batch: list[Result] = []
     size = 0
     try:
-        while len(some) < _ITEMS_AT_ONCE and size < _BYTES_AT_ONCE:
+        while len(batch) < _BATCH_ITEMS and size < _BATCH_BYTES:
             value = await anext(values)
-            some.append(value)
-            size += len(value.value) if isinstance(value, Item) else _BYTES_AT_ONCE
-    except Exception as error:  # noqa: BLE001 - it is raised behind these values
-        return some, error
-    return some, None
+            batch.append(value)
+            size += len(value.value) if isinstance(value, Item) else _BATCH_BYTES
+    except Exception as error:  # noqa: BLE001 - raised after the values are yielded
+        return batch, error
+    return batch, None
 
 
-def _makes(
+def _factory(
     method: Callable[Concatenate[Client, Arguments], Made],
-    twin: Callable[["SyncClient", Made], Result],
+    wrapper: Callable[["SyncClient", Made], Result],
 ) -> Callable[Concatenate["SyncClient", Arguments], Result]:
-    """Something with calls of its own."""
+    """Wrap a factory method so that it returns the blocking wrapper ``wrapper``."""
 
     @wraps(method)
     def make(self: "SyncClient", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        return twin(self, method(self._inner, *args, **kwargs))
+        return wrapper(self, method(self._inner, *args, **kwargs))
 
     return make
 
 
-def _takes(
-    _made: Callable[Arguments, object],
+def _signature_of(
+    _original: Callable[Arguments, object],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate["SyncClient", Arguments], None]]:
-    """Gives a constructor the arguments of another."""
+    """Give a constructor the signature of another, for type checkers."""
     return lambda constructor: constructor
 
 
-# ---- what clients make ---------------------------------------------------------------------
-
-
 class _Block(Generic[Block]):
-    """To be used in a ``with``."""
+    """A blocking wrapper around an async context manager."""
 
     def __init__(self, client: "SyncClient", inner: Block) -> None:
-        self._client = client  # which is closed when nobody has it any more
-        self._thread = client._thread  # noqa: SLF001 - our own
+        self._client = client  # prevents the client from being garbage-collected
+        self._thread = client._thread  # noqa: SLF001
         self._inner = inner
 
     def __enter__(self) -> Self:
@@ -149,43 +142,43 @@ class _Block(Generic[Block]):
 
 
 class SyncBatch(_Block[Batch]):
-    """`Batch`: ``with client.batch() as batch: batch.put(key, value)``."""
+    """A blocking `Batch`: ``with client.batch() as batch: batch.put(key, value)``."""
 
-    put = _waits(Batch.put)
-    delete = _waits(Batch.delete)
-    flush = _waits(Batch.flush)
+    put = _blocking(Batch.put)
+    delete = _blocking(Batch.delete)
+    flush = _blocking(Batch.flush)
 
     @property
     def revision(self) -> int:
-        """Of the last transaction that was done."""
+        """The revision of the last committed transaction."""
         return self._inner.revision
 
 
 class SyncWriter(_Block[Writer]):
-    """`Writer`: gathers the writes of many threads, each of which waits for its own."""
+    """A blocking `Writer`, which combines the writes of concurrent threads."""
 
-    put = _waits(Writer.put)
-    append = _waits(Writer.append)
-    increment = _waits(Writer.increment)
-    delete = _waits(Writer.delete)
+    put = _blocking(Writer.put)
+    append = _blocking(Writer.append)
+    increment = _blocking(Writer.increment)
+    delete = _blocking(Writer.delete)
 
 
 class SyncWatch(_Block[Watch]):
-    """`Watch`: ``with client.watch(prefix="a/") as watch``, then iterate over it."""
+    """A blocking `Watch`: ``with client.watch(prefix="a/") as watch``, then iterate over it."""
 
-    __iter__ = _iterates(Watch.__aiter__)
-    groups = _iterates(Watch.groups)
+    __iter__ = _blocking_iterator(Watch.__aiter__)
+    groups = _blocking_iterator(Watch.groups)
 
     @property
     def revision(self) -> int:
-        """The store's, up to which nothing is missing."""
+        """The revision up to which all changes have been received."""
         return self._inner.revision
 
 
 class SyncCache(_Block[Cache]):
     """`Cache`: ``with client.cache("config/") as cache``, then read from it without waiting."""
 
-    wait_for = _waits(Cache.wait_for)
+    wait_for = _blocking(Cache.wait_for)
 
     @property
     def revision(self) -> int:
@@ -205,18 +198,17 @@ class SyncCache(_Block[Cache]):
 
 
 class Lost:
-    """Whether a lease or a lock is lost; used like a `threading.Event`."""
+    """A read-only `threading.Event` lookalike that is set when a lease or lock is lost."""
 
     def __init__(self, thread: LoopThread, inner: asyncio.Event) -> None:
         self._thread = thread
         self._inner = inner
 
     def is_set(self) -> bool:
-        """Whether it is."""
         return self._inner.is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is, or for so many seconds; whether it is."""
+        """Wait up to ``timeout`` seconds for the loss, and return whether it happened."""
         return self._thread.run(self._wait, timeout)
 
     async def _wait(self, seconds: float | None) -> bool:
@@ -226,63 +218,61 @@ class Lost:
         return self._inner.is_set()
 
 
-class _KeptBlock(_Block[Kept]):
-    """Kept alive while the block lasts.
+class _RenewedBlock(_Block[Kept]):
+    """A lease or lock that is renewed for the duration of the block.
 
-    No thread can be stopped from outside: when it is lost, the block goes on, and ends with the
-    error. Look at ``lost`` between two steps, and protect writes by the fence of a lock.
+    A thread cannot be cancelled, so after a loss the block keeps running and raises when it exits.
+    Check ``lost`` between steps, and protect writes with the lock's fence.
     """
 
     @property
     def lost(self) -> Lost:
-        """Set when it is lost."""
+        """An event that is set on loss."""
         return Lost(self._thread, self._inner.lost)
 
     @property
     def is_lost(self) -> bool:
-        """Whether it is known to be gone."""
+        """Whether the lease or lock is known to be lost."""
         return self._inner.is_lost
 
 
-class SyncLease(_KeptBlock[Lease]):
-    """`Lease`: ``with client.lease(10) as lease: client.put(key, value, lease=lease.id)``."""
+class SyncLease(_RenewedBlock[Lease]):
+    """A blocking `Lease`: ``with client.lease(10) as lease``."""
 
     @property
     def id(self) -> str:
-        """What writes name it by."""
+        """The ID to pass as ``lease=`` to writes."""
         return self._inner.id
 
 
-class SyncLock(_KeptBlock[Lock]):
-    """`Lock`: ``with client.lock("jobs") as lock: client.put(key, value, fence=lock.fence)``."""
+class SyncLock(_RenewedBlock[Lock]):
+    """A blocking `Lock`: ``with client.lock("jobs") as lock``."""
 
     @property
     def name(self) -> str:
-        """The lock's."""
         return self._inner.name
 
     @property
     def owner(self) -> str:
-        """Who asks for it."""
         return self._inner.owner
 
     @property
     def token(self) -> int:
-        """Grows with every holder."""
+        """The fencing token, which increases with each holder."""
         return self._inner.token
 
     @property
     def fence(self) -> Fence:
-        """For the writes that the lock is to protect."""
+        """The fence to pass to writes that this lock protects."""
         return self._inner.fence
 
 
 class SyncBackup:
-    """`Backup`: ``with client.backup() as backup``, then iterate over its chunks, to the end."""
+    """A blocking `Backup`: ``with client.backup() as backup``, then iterate to the end."""
 
     def __init__(self, client: "SyncClient", block: AbstractAsyncContextManager[Backup]) -> None:
         self._client = client
-        self._thread = client._thread  # noqa: SLF001 - our own
+        self._thread = client._thread  # noqa: SLF001
         self._held = HeldBlock(self._thread, block)
 
     def __enter__(self) -> Self:
@@ -299,11 +289,11 @@ class SyncBackup:
     ) -> None:
         self._held.leave(has_failed=error_type is not None)
 
-    __iter__ = _iterates(Backup.__aiter__)
+    __iter__ = _blocking_iterator(Backup.__aiter__)
 
 
 class SyncTxn(TxnParts):
-    """A transaction that is being put together; nothing happens before `commit`."""
+    """A transaction builder. Nothing is sent until `commit`."""
 
     def __init__(self, client: "SyncClient") -> None:
         super().__init__()
@@ -312,90 +302,87 @@ class SyncTxn(TxnParts):
     def commit(
         self, *, fence: Fence | None = None, idempotency_key: str | None = None
     ) -> TxnResult:
-        """Do it: all of one list, or nothing."""
+        """Execute the transaction atomically."""
         return self._client.commit_txn(self.body(), fence, idempotency_key)
 
 
-# ---- the client ----------------------------------------------------------------------------
-
-
 class SyncClient:
-    """`Client` without asyncio: one for the whole program, at module level if you like.
+    """The blocking client. One instance, at module level if you like, serves a whole program.
 
-    All threads can use it at once, and forked processes too. It opens with the first call; `close`
-    it, or use it in a ``with``, to give back its connections earlier than at the program's end.
+    It is thread-safe and can be used after a fork. It connects on the first call and closes at
+    exit, on `close`, or at the end of a ``with`` block.
     """
 
-    @_takes(Client)
-    def __init__(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401 - see `_takes`
+    @_signature_of(Client)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401 - see `_signature_of`
         self._make_client = partial(Client, *args, **kwargs)
-        # One for each process, as a fork takes no thread along.
+        # Keyed by PID, because a thread does not survive a fork.
         self._threads = {os.getpid(): LoopThread(self._make_client())}
-        weakref.finalize(self, _close_thread, self._threads)  # also at the program's end
+        weakref.finalize(self, _close_thread, self._threads)  # also runs at exit
 
-    get = _waits(Client.get)
-    put = _waits(Client.put)
-    append = _waits(Client.append)
-    increment = _waits(Client.increment)
-    delete = _waits(Client.delete)
-    wait_for_change = _waits(Client.wait_for_change)
+    get = _blocking(Client.get)
+    put = _blocking(Client.put)
+    append = _blocking(Client.append)
+    increment = _blocking(Client.increment)
+    delete = _blocking(Client.delete)
+    wait_for_change = _blocking(Client.wait_for_change)
 
-    range = _iterates(Client.range)
-    stream = _iterates(Client.stream)
-    list = _waits(Client.list)
-    count = _waits(Client.count)
-    delete_range = _waits(Client.delete_range)
-    delete_prefix = _waits(Client.delete_prefix)
+    range = _blocking_iterator(Client.range)
+    stream = _blocking_iterator(Client.stream)
+    list = _blocking(Client.list)
+    count = _blocking(Client.count)
+    delete_range = _blocking(Client.delete_range)
+    delete_prefix = _blocking(Client.delete_prefix)
 
-    batch = _makes(Client.batch, SyncBatch)
-    writer = _makes(Client.writer, SyncWriter)
-    watch = _makes(Client.watch, SyncWatch)
-    cache = _makes(Client.cache, SyncCache)
-    commit_txn = _waits(Client.commit_txn)
+    batch = _factory(Client.batch, SyncBatch)
+    writer = _factory(Client.writer, SyncWriter)
+    watch = _factory(Client.watch, SyncWatch)
+    cache = _factory(Client.cache, SyncCache)
+    commit_txn = _blocking(Client.commit_txn)
 
     def txn(self) -> SyncTxn:
-        """An empty transaction, to be filled and committed."""
+        """Return a builder for a new transaction."""
         return SyncTxn(self)
 
-    lease = _makes(Client.lease, SyncLease)
-    grant_lease = _waits(Client.grant_lease)
-    keep_lease_alive = _waits(Client.keep_lease_alive)
-    revoke_lease = _waits(Client.revoke_lease)
-    get_lease = _waits(Client.get_lease)
-    list_leases = _waits(Client.list_leases)
+    lease = _factory(Client.lease, SyncLease)
+    grant_lease = _blocking(Client.grant_lease)
+    keep_lease_alive = _blocking(Client.keep_lease_alive)
+    revoke_lease = _blocking(Client.revoke_lease)
+    get_lease = _blocking(Client.get_lease)
+    list_leases = _blocking(Client.list_leases)
 
-    lock = _makes(Client.lock, SyncLock)
-    acquire_lock = _waits(Client.acquire_lock)
-    keep_lock_alive = _waits(Client.keep_lock_alive)
-    release_lock = _waits(Client.release_lock)
-    get_lock = _waits(Client.get_lock)
-    list_locks = _waits(Client.list_locks)
+    lock = _factory(Client.lock, SyncLock)
+    acquire_lock = _blocking(Client.acquire_lock)
+    keep_lock_alive = _blocking(Client.keep_lock_alive)
+    release_lock = _blocking(Client.release_lock)
+    get_lock = _blocking(Client.get_lock)
+    list_locks = _blocking(Client.list_locks)
 
-    status = _waits(Client.status)
-    cluster = _waits(Client.cluster)
-    members = _waits(Client.members)
-    add_member = _waits(Client.add_member)
-    promote_member = _waits(Client.promote_member)
-    replace_member = _waits(Client.replace_member)
-    remove_member = _waits(Client.remove_member)
-    transfer_leader = _waits(Client.transfer_leader)
-    snapshot = _waits(Client.snapshot)
-    compact = _waits(Client.compact)
-    backup = _makes(Client.backup, SyncBackup)
-    restore = _waits(Client.restore)
+    status = _blocking(Client.status)
+    cluster = _blocking(Client.cluster)
+    members = _blocking(Client.members)
+    add_member = _blocking(Client.add_member)
+    promote_member = _blocking(Client.promote_member)
+    replace_member = _blocking(Client.replace_member)
+    remove_member = _blocking(Client.remove_member)
+    transfer_leader = _blocking(Client.transfer_leader)
+    snapshot = _blocking(Client.snapshot)
+    compact = _blocking(Client.compact)
+    backup = _factory(Client.backup, SyncBackup)
+    restore = _blocking(Client.restore)
 
     @property
     def endpoints(self) -> tuple[URL, ...]:
-        """The configured ones."""
+        """The configured endpoints."""
         return self._inner.endpoints
 
     @property
     def revision(self) -> int:
-        """The highest revision of the store that any answer named; 0 before the first."""
+        """The highest store revision seen in any response, or 0 before the first."""
         return self._inner.revision
 
     def close(self) -> None:
-        """Close all connections. A later call opens them again."""
+        """Close all connections. A later call reopens them."""
         thread = self._thread
         thread.close()
         self._threads[os.getpid()] = LoopThread(thread.client)

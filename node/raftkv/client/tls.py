@@ -1,4 +1,4 @@
-"""How a client proves who it talks to, and who it is."""
+"""TLS configuration for clients."""
 
 import ssl
 from pathlib import Path
@@ -7,27 +7,27 @@ from pathlib import Path
 def ssl_context(
     *, cacert: Path | None = None, cert: Path | None = None, key: Path | None = None
 ) -> ssl.SSLContext:
-    """For https endpoints.
+    """Create a TLS context for https endpoints.
 
-    ``cacert`` is the authority (PEM) that nodes' certificates must come from (default: the
-    system's); ``cert`` and ``key`` are this client's own, for nodes that ask for one.
+    ``cacert`` is the PEM file of the CA to trust instead of the system's CAs. ``cert`` and ``key``
+    are the client certificate and its private key, for mutual TLS.
 
     Raises:
-        ValueError: a file cannot be read or is not what it should be; the text names it.
+        ValueError: a file is unreadable or invalid.
     """
     if (key is not None) and (cert is None):
-        raise ValueError("a key needs the certificate that it belongs to")
+        raise ValueError("a private key requires a client certificate")
     try:
         context = ssl.create_default_context(cafile=None if cacert is None else str(cacert))
     except (OSError, ssl.SSLError) as error:
-        raise ValueError(f"{cacert} holds no certificates that can be read: {error}") from None
+        raise ValueError(f"cannot load CA certificates from {cacert}: {error}") from None
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # Python 3.13 refuses authorities without key identifiers, as plain `openssl req -x509` makes
-    # them. curl takes them.
+    # Like curl, accept a CA without key identifiers, as created by a plain `openssl req -x509`.
+    # Python 3.13 rejects those by default.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if cert is not None:
         try:
             context.load_cert_chain(cert, key)
         except (OSError, ssl.SSLError) as error:
-            raise ValueError(f"{cert} and its key cannot be used: {error}") from None
+            raise ValueError(f"cannot load {cert} and its private key: {error}") from None
     return context

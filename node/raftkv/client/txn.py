@@ -1,4 +1,4 @@
-"""Transactions: compares, then one of two lists of operations, all or nothing, at one revision.
+"""Transactions: evaluate compares, then apply one of two lists of operations atomically.
 
 result = await (
     client.txn()
@@ -34,38 +34,38 @@ JsonFields = Mapping[str, str | int | bool]
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """What must hold of a key; made by the functions of `compare`."""
+    """A condition on a key, created by a `compare` function."""
 
     fields: JsonFields
 
 
 class Op(msgspec.Struct, frozen=True):
-    """What is to be done; made by the functions of `op`."""
+    """An operation, created by an `op` function."""
 
     fields: JsonFields
 
 
 class PutResult(msgspec.Struct, frozen=True):
-    """Of `op.put` and `op.append`: the key was stored."""
+    """The result of `op.put` or `op.append`."""
 
     version: int
 
 
 class CounterResult(msgspec.Struct, frozen=True):
-    """Of `op.increment`: the sum."""
+    """The result of `op.increment`."""
 
     value: int
     version: int
 
 
 class GetResult(msgspec.Struct, frozen=True):
-    """Of `op.get`: the item as the operations before left it; None: there is none."""
+    """The result of `op.get`; ``item`` is None if the key does not exist."""
 
     item: Item | None
 
 
 class DeleteResult(msgspec.Struct, frozen=True):
-    """Of `op.delete` and `op.delete_range`: how many keys were removed."""
+    """The result of `op.delete` or `op.delete_range`."""
 
     deleted: int
 
@@ -74,13 +74,13 @@ OpResult = PutResult | CounterResult | GetResult | DeleteResult
 
 
 class TxnResult(msgspec.Struct, frozen=True):
-    """What came of a transaction."""
+    """The result of a transaction."""
 
-    succeeded: bool  # the compares held, and ``then`` was done; else ``otherwise``
-    revision: int  # the store's, after it
-    results: tuple[OpResult, ...]  # one for each operation that was done
-    # The answer to an earlier attempt was lost, and nodes do not keep what `op.get` had read:
-    # those items are None. Read the keys again at ``revision``.
+    succeeded: bool  # True if the ``then`` branch ran, False if ``otherwise`` did
+    revision: int  # the store's revision after the transaction
+    results: tuple[OpResult, ...]  # one per executed operation
+    # True if this is the replayed result of an earlier attempt. Nodes do not store what `op.get`
+    # read, so those items are None; read the keys again at ``revision``.
     replayed: bool = False
 
 
@@ -99,54 +99,51 @@ class _TxnBody(msgspec.Struct, frozen=True):
 
 
 class compare:  # noqa: N801 read as a namespace: compare.value(...)
-    """What a transaction can ask of keys."""
+    """Conditions for `Txn.when`."""
 
     @staticmethod
     def value(key: Data, sign: Sign, value: Data) -> Compare:
-        """The value, bytewise; an absent key has none, and only ``!=`` holds of it."""
+        """Compare the value bytewise. Only ``!=`` is true for a missing key."""
         return _compare(key, "value", sign, _data("value", value))
 
     @staticmethod
     def version(key: Data, sign: Sign, version: int) -> Compare:
-        """How often the key was written since it was created; 0 when it is absent."""
+        """Compare the number of writes since the key was created (0 if it is missing)."""
         return _compare(key, "version", sign, {"value": checked_number("version", version)})
 
     @staticmethod
     def mod_revision(key: Data, sign: Sign, revision: int) -> Compare:
-        """The revision that changed the key last; 0 when it is absent."""
+        """Compare the revision of the key's last change (0 if it is missing)."""
         return _compare(key, "mod_revision", sign, {"value": checked_number("revision", revision)})
 
     @staticmethod
     def create_revision(key: Data, sign: Sign, revision: int) -> Compare:
-        """The revision that created the key; 0 when it is absent."""
+        """Compare the revision that created the key (0 if it is missing)."""
         return _compare(
             key, "create_revision", sign, {"value": checked_number("revision", revision)}
         )
 
     @staticmethod
     def lease(key: Data, sign: Sign, lease: str) -> Compare:
-        """The lease of the key; "0" when it has none."""
+        """Compare the key's lease ID ("0" if it has none)."""
         return _compare(key, "lease", sign, {"value": checked_text("lease", lease)})
 
     @staticmethod
     def exists(key: Data) -> Compare:
-        """The key is there."""
         return compare.version(key, ">", 0)
 
     @staticmethod
     def absent(key: Data) -> Compare:
-        """The key is not there."""
         return compare.version(key, "=", 0)
 
 
 class op:  # noqa: N801 read as a namespace: op.put(...)
-    """What a transaction can do."""
+    """Operations for `Txn.then` and `Txn.otherwise`."""
 
     @staticmethod
     def put(
         key: Data, value: Data, *, lease: str | None = None, ttl_seconds: float | None = None
     ) -> Op:
-        """Store ``value``."""
         fields = {"op": "put"} | _data("key", key) | _data("value", value)
         if lease is not None:
             fields["lease"] = checked_text("lease", lease)
@@ -156,19 +153,18 @@ class op:  # noqa: N801 read as a namespace: op.put(...)
 
     @staticmethod
     def get(key: Data) -> Op:
-        """Read the item, as the operations before left it."""
+        """Read the key, including changes by earlier operations in the transaction."""
         return Op({"op": "get"} | _data("key", key))
 
     @staticmethod
     def delete(key: Data) -> Op:
-        """Remove the key, if it is there."""
         return Op({"op": "delete"} | _data("key", key))
 
     @staticmethod
     def delete_range(
         prefix: Data = b"", *, start: Data = b"", end: Data = b"", all_keys: bool = False
     ) -> Op:
-        """Remove the keys of a range, as `Client.delete_range`."""
+        """Delete a range of keys, like `Client.delete_range`."""
         fields: dict[str, str | int | bool] = {"op": "delete_range"}
         for name, bound in (("prefix", prefix), ("start", start), ("end", end)):
             if checked_bytes(name, bound):
@@ -195,7 +191,7 @@ class op:  # noqa: N801 read as a namespace: op.put(...)
 
 
 class TxnParts:
-    """What a transaction is put together from."""
+    """The builder methods shared by `Txn` and `SyncTxn`."""
 
     def __init__(self) -> None:
         self._compares: list[Compare] = []
@@ -203,22 +199,22 @@ class TxnParts:
         self._failure: list[Op] = []
 
     def when(self, *compares: Compare) -> Self:
-        """All of these must hold; without any, they do."""
+        """Add conditions, all of which must be true. A transaction without any succeeds."""
         self._compares += checked_parts("when", compares, Compare, "compare")
         return self
 
     def then(self, *ops: Op) -> Self:
-        """What to do if they hold, in this order."""
+        """Add operations to run, in order, if all conditions are true."""
         self._success += checked_parts("then", ops, Op, "op")
         return self
 
     def otherwise(self, *ops: Op) -> Self:
-        """What to do if one does not hold."""
+        """Add operations to run if any condition is false."""
         self._failure += checked_parts("otherwise", ops, Op, "op")
         return self
 
     def body(self) -> bytes:
-        """The JSON that is sent."""
+        """Return the JSON request body."""
         return msgspec.json.encode(
             {
                 "compare": [each.fields for each in self._compares],
@@ -229,21 +225,20 @@ class TxnParts:
 
 
 class Txn(TxnParts):
-    """A transaction that is being put together; nothing happens before `commit`."""
+    """A transaction builder. Nothing is sent until `commit`."""
 
     def __init__(self, caller: "TxnCalls") -> None:
-        """Made by `Client.txn`."""
         super().__init__()
         self._caller = caller
 
     async def commit(
         self, *, fence: Fence | None = None, idempotency_key: str | None = None
     ) -> TxnResult:
-        """Do it: all of one list, or nothing.
+        """Execute the transaction atomically.
 
         Raises:
-            RequestFailedError: an operation cannot be done ("not_a_counter", "too_large", ...);
-                nothing has changed.
+            RequestFailedError: an operation failed ("not_a_counter", "too_large", ...), and
+                nothing was changed.
         """
         return await self._caller.commit_txn(self.body(), fence, idempotency_key)
 
@@ -252,20 +247,20 @@ class TxnCalls(Caller):
     """Transactions."""
 
     def txn(self) -> Txn:
-        """An empty transaction, to be filled and committed."""
+        """Return a builder for a new transaction."""
         return Txn(self)
 
     async def commit_txn(
         self, body: Data, fence: Fence | None = None, idempotency_key: str | None = None
     ) -> TxnResult:
-        """Send the JSON of a transaction (docs/http-api.md); `txn` writes it for you."""
+        """Execute a transaction given as JSON (docs/http-api.md). `txn` builds this for you."""
         headers = {"Content-Type": "application/json"}
         body = checked_bytes("body", body)
         request = Request("POST", "/v1/txn", headers=headers, body=body, has_deadline=True)
-        answer = await self._write(request, idempotency_key=idempotency_key, fence=fence)
-        done = decode(answer, _TxnBody, is_write=True)
+        response = await self._write(request, idempotency_key=idempotency_key, fence=fence)
+        done = decode(response, _TxnBody, is_write=True)
         results = tuple(_result(each, done.revision) for each in done.results)
-        replayed = answer.headers.get("Idempotency-Replayed") == "true"
+        replayed = response.headers.get("Idempotency-Replayed") == "true"
         return TxnResult(done.succeeded, done.revision, results, replayed)
 
 
@@ -287,5 +282,5 @@ def _data(name: str, value: Data) -> dict[str, str]:
 
 def _compare(key: Data, target: Target, sign: Sign, value: JsonFields) -> Compare:
     if sign not in get_args(Sign):
-        raise ValueError(f"the sign of a compare is one of = != < >, not {sign!r}")
+        raise ValueError(f"the sign of a compare must be one of = != < >, not {sign!r}")
     return Compare({"target": target, "op": sign, **_data("key", key), **value})

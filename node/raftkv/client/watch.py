@@ -1,8 +1,7 @@
-"""Following the changes of keys, without losing one or seeing one twice.
+"""Watches, which deliver each change exactly once.
 
-A `Watch` reads the server's stream of events (docs/http-api.md). When the stream breaks, for
-whatever reason, it goes on at another endpoint behind the last revision that it has handed out
-completely: the server is told by Last-Event-ID, and what comes again is dropped.
+A `Watch` reads the server's event stream (docs/http-api.md). If the stream breaks, it resumes on
+another endpoint after the last complete revision, using Last-Event-ID, and drops duplicates.
 """
 
 import asyncio
@@ -16,19 +15,19 @@ import msgspec
 from raftkv.client.arguments import checked_bytes, checked_number
 from raftkv.client.calls import Caller
 from raftkv.client.errors import CompactedError, EpochChangedError, UnreachableError
-from raftkv.client.home import Resident, goes_on_at_home
+from raftkv.client.home import LoopBound, bound_to_loop
 from raftkv.client.model import Data, Event, Item
 from raftkv.client.sse import SseEvent, SseParser
 from raftkv.client.streams import BrokenStreamError, Streams, lines
 from raftkv.client.transport import Request, Transport
 from raftkv.client.wire import ItemBody, decode_line, query_bytes, to_bytes
 
-# The server says something at least every 10 s.
-_SILENCE_SECONDS: Final = 25.0
+# The server sends an event or a keepalive at least every 10 s.
+_READ_TIMEOUT_SECONDS: Final = 25.0
 _EVENTS: Final = "text/event-stream"
-# One line is one event: a value and the one before, 16 MiB each, in base64.
+# One event per line: the new and the previous value, up to 16 MiB each, in base64.
 _LINE_BYTES_MAX: Final = 48 << 20
-# A node changes no more keys than that at one revision.
+# The most keys that one revision can change.
 _GROUP_EVENTS_MAX: Final = 10_000
 
 
@@ -49,36 +48,33 @@ class _PositionBody(msgspec.Struct, frozen=True):
     oldest_revision: int = 0
 
 
-class Watch(Resident):
-    """Use as ``async with client.watch(prefix=b"a/") as watch``, then iterate over it.
+class Watch(LoopBound):
+    """A stream of changes: ``async with client.watch(prefix="a/") as watch``, then iterate.
 
-    From the moment the block is entered every change is seen. Iterating gives single events;
-    `groups` gives the events of one revision together. Each is for one task at a time.
+    No change is missed once the block is entered. Iteration yields single events; `groups` yields
+    them by revision. Only one task may iterate at a time.
     """
 
     def __init__(
         self, transport: Transport, query: dict[str, str], *, from_revision: int | None
     ) -> None:
-        """Made by `WatchCalls.watch`."""
         super().__init__(transport.at_home)
         self._transport = transport
         self._query = query
         self._from_revision = from_revision
-        # What has been handed out completely, as the server names it: "<epoch>:<revision>".
+        # The last complete revision received, as "<epoch>:<revision>".
         self.last_event_id: str | None = None
-        # The store's revision up to which nothing is missing.
+        # The revision up to which all changes have been received.
         self.revision = from_revision or 0
         self._groups: AsyncIterator[tuple[Event, ...]] | None = None
-        # Of a group that was begun with, and not handed out to its end.
-        self._left: deque[Event] = deque()
-        self._started = asyncio.Event()
+        # The remaining events of a partly consumed group.
+        self._buffered: deque[Event] = deque()
 
     async def __aenter__(self) -> Self:
-        """Returns when the server has named the revision from which on all changes are seen."""
-        self._at_home()
+        """Wait until the server has confirmed the starting revision."""
+        self._check_loop()
         self._groups = self._follow()
-        # The first step runs up to the server's first word, which is never a change.
-        assert await anext(self._groups) == ()
+        await anext(self._groups)  # the initial progress event
         return self
 
     async def __aexit__(
@@ -87,7 +83,7 @@ class Watch(Resident):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if not self._is_left():
+        if not self._should_close():
             return
         groups, self._groups = self._groups, None
         if groups is not None:
@@ -96,21 +92,21 @@ class Watch(Resident):
     def __aiter__(self) -> AsyncIterator[Event]:
         return self._events()
 
-    @goes_on_at_home
+    @bound_to_loop
     async def _events(self) -> AsyncGenerator[Event, None]:
-        while self._left:
-            yield self._left.popleft()
+        while self._buffered:
+            yield self._buffered.popleft()
         async for group in self.groups():
-            self._left.extend(group)
-            while self._left:
-                yield self._left.popleft()
+            self._buffered.extend(group)
+            while self._buffered:
+                yield self._buffered.popleft()
 
-    @goes_on_at_home
+    @bound_to_loop
     async def groups(self) -> AsyncGenerator[tuple[Event, ...], None]:
-        """The events of one revision together, which is how they happened.
+        """Yield the events of each revision as one tuple.
 
         Raises:
-            CompactedError: the changes since the last one seen are no longer there.
+            CompactedError: the changes since the last event have been compacted.
             EpochChangedError: the store was restored from a backup.
         """
         if self._groups is None:
@@ -119,10 +115,10 @@ class Watch(Resident):
             groups = self._groups
             try:
                 group = await anext(groups)
-            except StopAsyncIteration:  # it has failed before, and said so
+            except StopAsyncIteration:  # the error has already been raised
                 return
             except asyncio.CancelledError:
-                # That ends what follows, not the watch: it goes on behind the last group.
+                # Cancellation ends the generator but not the watch, so resume after the last group.
                 if self._groups is groups:
                     self._groups = self._follow()
                 raise
@@ -130,12 +126,12 @@ class Watch(Resident):
                 yield group
 
     async def _follow(self) -> AsyncIterator[tuple[Event, ...]]:
-        """Groups without end; an empty one for the server's first word."""
+        """Yield groups indefinitely, starting with an empty one for the first progress event."""
         streams = Streams(
-            self._transport, _EVENTS, silence_seconds=_SILENCE_SECONDS, is_endless=True
+            self._transport, _EVENTS, silence_seconds=_READ_TIMEOUT_SECONDS, is_endless=True
         )
         is_first = True
-        why = "the stream ended"
+        reason = "the stream ended"
         while True:
             request = Request("GET", "/v1/watch", self._query | self._start(), self._headers())
             try:
@@ -146,7 +142,7 @@ class Watch(Resident):
                         event = parser.feed(line)
                         if event is None:
                             continue
-                        complete = self._take(event, group)
+                        complete = self._collect(event, group)
                         streams.progressed()
                         if complete or (is_first and event.kind == "progress"):
                             is_first = False
@@ -154,9 +150,9 @@ class Watch(Resident):
                         if event.kind == "bye":
                             break
             except BrokenStreamError as error:
-                why = str(error)
-            # Go on elsewhere; the endpoint rests, so that a broken one is not asked in a circle.
-            streams.leave(UnreachableError(f"no events came: {why}"))
+                reason = str(error)
+            # Back off from this endpoint, so that a broken one is not retried in a tight loop.
+            streams.leave(UnreachableError(f"no events received: {reason}"))
 
     def _start(self) -> dict[str, str]:
         if self.last_event_id is not None or self._from_revision is None:
@@ -164,14 +160,14 @@ class Watch(Resident):
         return {"from": str(self._from_revision)}
 
     def _headers(self) -> dict[str, str]:
-        # A client that accepts only events gets failures inside the stream, as a browser does.
+        # If only events were acceptable, errors would arrive inside the stream, as for a browser.
         headers = {"Accept": f"{_EVENTS}, application/problem+json"}
         if self.last_event_id is not None:
             headers["Last-Event-ID"] = self.last_event_id
         return headers
 
-    def _take(self, event: SseEvent, group: list[Event]) -> tuple[Event, ...]:
-        """Add ``event`` to its group; the whole group when it was the last of its revision."""
+    def _collect(self, event: SseEvent, group: list[Event]) -> tuple[Event, ...]:
+        """Add ``event`` to ``group``, and return the group once its revision is complete."""
         match event.kind:
             case "put" | "delete":
                 group.append(_event(event.kind, event))
@@ -180,9 +176,11 @@ class Watch(Resident):
             case "compacted":
                 body = decode_line(event.data or b"{}", _PositionBody)
                 oldest = body.oldest_revision
-                raise CompactedError("the changes are no longer kept", oldest_revision=oldest)
+                raise CompactedError(
+                    "the requested changes have been compacted", oldest_revision=oldest
+                )
             case _:
-                pass  # progress and bye carry nothing but their id
+                pass  # progress and bye carry only an ID
         if event.id is None:
             return ()
         complete = tuple(group)
@@ -190,12 +188,12 @@ class Watch(Resident):
         return complete if self._advance(event.id) else ()
 
     def _advance(self, event_id: str) -> bool:
-        """Note that everything up to ``event_id`` is seen; False if it was before."""
+        """Record ``event_id`` as received, and return False if it is a duplicate."""
         epoch, _, number = event_id.rpartition(":")
         if not number.isascii() or not number.isdigit():
-            raise BrokenStreamError(f"an event id that is none: {event_id!r}")
+            raise BrokenStreamError(f"invalid event ID: {event_id!r}")
         if self.last_event_id is not None and self.last_event_id.rpartition(":")[0] != epoch:
-            raise EpochChangedError("the store was restored from a backup since")
+            raise EpochChangedError("the store was restored from a backup")
         is_new = int(number) > self.revision or self.last_event_id is None
         self.last_event_id = event_id if is_new else self.last_event_id
         self.revision = max(self.revision, int(number))
@@ -203,7 +201,7 @@ class Watch(Resident):
 
 
 class WatchCalls(Caller):
-    """Follow changes."""
+    """Watches."""
 
     def watch(
         self,
@@ -213,18 +211,18 @@ class WatchCalls(Caller):
         from_revision: int | None = None,
         prev: bool = False,
     ) -> Watch:
-        """Follow ``key``, or all keys that begin with ``prefix`` (``b""``: every key).
+        """Watch one key or a prefix.
 
         Args:
-            key: one key.
-            prefix: or all with this prefix.
-            from_revision: begin behind this revision; None: with what happens from now on.
-            prev: events also carry the item as it was before.
+            key: the key to watch.
+            prefix: the prefix to watch instead; ``b""`` matches every key.
+            from_revision: start after this revision. By default, start now.
+            prev: include the previous item in each event.
         """
         if (key is None) == (prefix is None):
-            raise ValueError("a watch follows either a key or a prefix")
-        name, followed = ("prefix", prefix) if key is None else ("key", key)
-        query = {name: query_bytes(checked_bytes(name, followed))}
+            raise ValueError("pass either a key or a prefix to watch()")
+        name, target = ("prefix", prefix) if key is None else ("key", key)
+        query = {name: query_bytes(checked_bytes(name, target))}
         if from_revision is not None:
             from_revision = checked_number("from_revision", from_revision)
         if prev:
