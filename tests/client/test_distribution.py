@@ -40,7 +40,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run(program: str, installed: Path) -> str:
     """Run a program with only the client wheel importable, and return its output."""
     # -S skips .pth files, and with them the editable install of raftkv.
-    paths = [str(installed), next(path for path in sys.path if path.endswith("site-packages"))]
+    paths = [str(installed), *(path for path in sys.path if path.endswith("site-packages"))]
     preamble = f"import sys; sys.path[:0] = {paths}\n"
     command = [sys.executable, "-S", "-W", "error", "-c", preamble + program]
     return subprocess.run(command, check=True, timeout=60, capture_output=True, text=True).stdout

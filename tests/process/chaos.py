@@ -1,12 +1,12 @@
-"""Everything at once to real nodes whose links go through a fault proxy; all of it is judged.
+"""Chaos test: random faults against real nodes behind a fault proxy, with checked histories.
 
     python -m tests.process.chaos --seconds 300        (make chaos CHAOS_SECONDS=300)
 
-Harm follows harm, drawn from a seed: kills, pauses, partitions of every shape, slow, thin and
-broken links, transfers of the leadership, members replaced, snapshots. Each goes on until what it
-is for was seen to happen, and the run fails if that never was. Meanwhile clients read and write
-keys (`tests.process.load`), count, lock, lease and watch (`tests.process.sessions`). At the end all
-is healed, and the histories are judged.
+A seed selects a sequence of kills, pauses, partitions, degraded links, leadership transfers, member
+replacements and snapshots. Each fault lasts until its effect is observed, and the run fails if it
+never is. Clients use keys (`tests.process.load`), counters, locks, leases and watches
+(`tests.process.sessions`) throughout. At the end the cluster is healed and the histories are
+checked.
 """
 
 import argparse
@@ -39,16 +39,16 @@ from tests.process.load import Load
 from tests.process.proxied import ProxiedCluster
 from tests.process.sessions import Counting, Leasing, Locking, Session, Watching
 
-# Snapshots and segments dropped all the time, a history that lasts as long as the run.
+# Snapshot and drop segments constantly, but keep the history for the whole run.
 SETTINGS = ("--snapshot-min-bytes", "65536", "--history-keep", "3h", "--drain-seconds", "1")
 
-# No promise: on a machine with many other things to do a process takes its time to start.
+# Generous, because processes start slowly on a busy machine.
 READY_SECONDS = 180.0
 
 
 @dataclass
 class Run:
-    """What the harms act on."""
+    """The cluster and load that faults act on."""
 
     cluster: ProxiedCluster
     client: Client
@@ -63,18 +63,18 @@ class Run:
         await asyncio.sleep(self.random.uniform(least, most))
 
     def effects(self) -> Counter[str]:
-        """All that was seen to happen so far."""
+        """The effects observed so far."""
         return self.seen + self.cluster.proxy.effects()
 
     def members(self) -> list[NodeProcess]:
-        """All nodes that are in the cluster."""
+        """The current members."""
         return [node for node in self.cluster.nodes if node is not self.spare]
 
     def names(self) -> list[str]:
         return [node.name for node in self.members()]
 
     async def some(self, *, leader: bool | None = None) -> NodeProcess:
-        """The leader, a follower, or (None) any member."""
+        """Pick the leader, a follower, or with None any member."""
         if leader is None:
             return self.random.choice(self.members())
         leading = await self.cluster.wait_leader(30.0)
@@ -85,33 +85,33 @@ class Run:
     async def leading(self) -> tuple[NodeProcess, int]:
         """The leader and its term."""
 
-        async def look() -> tuple[NodeProcess, int] | None:
+        async def poll() -> tuple[NodeProcess, int] | None:
             leader = await self.cluster.leader()
             status = leader and await self.cluster.status(leader)
             return (leader, status["term"]) if leader and status else None
 
-        return await wait_until("some node leads", look, READY_SECONDS)
+        return await wait_until("some node leads", poll, READY_SECONDS)
 
     async def other_leads(self, than: NodeProcess | None, term: int) -> None:
         """Wait until a member other than ``than`` leads a term after ``term``."""
 
-        async def look() -> bool | None:
+        async def poll() -> bool | None:
             for node in self.members():
                 status = None if node is than else await self.cluster.status(node)
                 if status and status["role"] == "leader" and status["term"] > term:
                     return True
             return None
 
-        await wait_until(f"another leader in a term after {term}", look, READY_SECONDS)
+        await wait_until(f"another leader in a term after {term}", poll, READY_SECONDS)
 
     async def writes_go_on(self) -> None:
-        """Wait until a write that is made from now on is acknowledged."""
+        """Wait until a write sent after this call is acknowledged."""
         now_ns = monotonic_ns()
 
-        async def look() -> bool | None:
+        async def poll() -> bool | None:
             return self.load.first_write_called_after(now_ns) is not None or None
 
-        await wait_until("writes go on", look, READY_SECONDS)
+        await wait_until("writes go on", poll, READY_SECONDS)
 
     async def suffer(
         self,
@@ -119,23 +119,23 @@ class Run:
         faults: dict[Link, Fault],
         enough: Callable[[Iterable[bool]], bool] = all,
     ) -> None:
-        """Hurt links for a while, and until ``kind`` was done to ``enough`` of them."""
+        """Apply link faults until ``kind`` has been injected on ``enough`` links."""
         proxy = self.cluster.proxy
         before = proxy.done.copy()
         proxy.set_faults(faults)
         await self.hold()
 
-        async def look() -> bool | None:
+        async def poll() -> bool | None:
             return enough(proxy.done[kind, link] > before[kind, link] for link in faults) or None
 
-        await wait_until(f"{kind} on {sorted(faults)}", look, READY_SECONDS)
+        await wait_until(f"{kind} on {sorted(faults)}", poll, READY_SECONDS)
 
 
 # ---- harms ---------------------------------------------------------------------------------
 
 
 def gone(run: Run, node: NodeProcess) -> None:
-    """SIGKILL what runs there; count that it ended of that."""
+    """Kill the node's process and count the kill."""
     run.cluster.check_alive([node])
     node.kill()
     assert node.process is not None
@@ -173,10 +173,10 @@ async def kill_all(run: Run) -> None:
 
 async def drain_one(run: Run) -> None:
     node = await run.some()
-    # One that is only just starting ends at once.
+    # A node that is still starting exits immediately.
     codes = {0} if await run.cluster.status(node) else {0, -signal.SIGTERM}
     node.send_signal(signal.SIGTERM)
-    # Nobody to hand over to, or to answer: it waits for its disk and its clients, not for ever.
+    # Even without a successor, the wait for its disk and clients is bounded.
     assert await run.cluster.wait_exit(node, 30.0) in codes
     run.seen["drain"] += 1
     node.start()
@@ -187,7 +187,7 @@ async def pause_one(run: Run) -> None:
     node.send_signal(signal.SIGSTOP)
     try:
         await run.hold(0.3, 3.0)
-        # It stands still now, and so it did since.
+        # It is stopped now, so it has been stopped throughout.
         assert stands_still(node), f"{node.name} was not paused"
         run.seen["pause"] += 1
     finally:
@@ -200,7 +200,7 @@ def stands_still(node: NodeProcess) -> bool:
 
 
 async def isolate_leader(run: Run) -> None:
-    """While it is cut off, another leads in a higher term."""
+    """Isolate the leader until another one leads in a higher term."""
     leader, term = await run.leading()
     await run.suffer("cut", around([leader.name], run.names()))
     await run.other_leads(leader, term)
@@ -217,7 +217,7 @@ async def no_majority(run: Run) -> None:
 
 
 async def one_way(run: Run) -> None:
-    """Nobody hears one node, which hears everybody; or the other way round."""
+    """Cut one node's links in one direction only."""
     node = (await run.some(leader=run.random.random() < 0.6)).name
     is_deaf = run.random.random() < 0.5
     cut = {
@@ -230,7 +230,7 @@ async def one_way(run: Run) -> None:
 
 
 async def bridge(run: Run) -> None:
-    """Two nodes that reach each other through a third alone, which is enough to go on."""
+    """Cut the link between two nodes that can both still reach a third."""
     first, second = run.random.sample(run.names(), 2)
     cut = Fault(is_cut=True)
     await run.suffer("cut", {(first, second): cut, (second, first): cut})
@@ -264,7 +264,7 @@ async def flipped_bits(run: Run) -> None:
 
 
 async def behind_a_snapshot(run: Run) -> None:
-    """A follower misses so much that the leader has no entries for it any more."""
+    """Make a follower lag so far that it needs a snapshot."""
     cluster, client = run.cluster, run.client
     await cluster.wait_ready(run.members(), READY_SECONDS)
     node = await run.some(leader=False)
@@ -275,7 +275,7 @@ async def behind_a_snapshot(run: Run) -> None:
     for other in run.members():
         if other is not node:
             await change(partial(client.snapshot, URL(other.url)))
-            # Its log in memory would reach farther back.
+            # Otherwise its in-memory log would still have the entries.
             gone(run, other)
             other.start()
             await cluster.wait_ready([other], READY_SECONDS)
@@ -285,20 +285,20 @@ async def behind_a_snapshot(run: Run) -> None:
     gone(run, node)
     node.start()
 
-    async def look() -> bool | None:
+    async def poll() -> bool | None:
         return bool(await asyncio.to_thread(installs, node) - before) or None
 
-    await wait_until(f"{node.name} installs a snapshot", look, READY_SECONDS)
+    await wait_until(f"{node.name} installs a snapshot", poll, READY_SECONDS)
     run.seen["install"] += 1
 
 
 def installs(node: NodeProcess) -> set[str]:
-    """The snapshots that the node took in place of its log, as its log on disk has it."""
+    """Return the snapshots that the node has installed, according to its log on disk."""
     disk = OsDisk(str(node.data))
     listing = run_task(disk, read_listing())
     reader, names = SegmentReader(disk), set()
     for segment in listing.segments:
-        # None if it was removed meanwhile.
+        # None if it has just been removed.
         for item in reader.read(segment, is_last=segment is listing.segments[-1]) or ():
             record = item.record if isinstance(item, Record) else None
             if isinstance(record, Snapshot) and record.installs:
@@ -314,7 +314,7 @@ async def transfer(run: Run) -> None:
 
 
 async def replace_member(run: Run) -> None:
-    """A member is replaced, and its machine is the next spare, with an empty disk."""
+    """Replace a member, whose machine becomes the next spare with an empty disk."""
     cluster = run.cluster
     spare = run.spare
     if spare is None:
@@ -355,7 +355,7 @@ async def replace_member(run: Run) -> None:
 
 
 async def change(ask: Callable[[], Awaitable[object]], done: Sequence[str] = ()) -> None:
-    """A change, asked for until it has happened; ``done``: refused for having happened before."""
+    """Retry a membership change until it succeeds or is rejected as already ``done``."""
     deadline = monotonic() + 60.0
     while True:
         try:
@@ -392,7 +392,7 @@ EFFECTS: Mapping[Harm, str] = {
 
 
 async def chaos(directory: Path, harms: Callable[[Random], Harm | None], seed: int) -> str:
-    """Do ``harms`` until they end (None); judge. What was done, for a person."""
+    """Inject ``harms`` until they run out, check the histories, and return a summary."""
     cluster = ProxiedCluster(directory, 3, SETTINGS, seed=seed)
     async with cluster, Client(cluster.urls, timeout_seconds=10.0) as client:
         watching = Watching(cluster.urls)
@@ -403,7 +403,7 @@ async def chaos(directory: Path, harms: Callable[[Random], Harm | None], seed: i
         try:
             async with asyncio.TaskGroup() as watchers:
                 watchers.create_task(watching.run(client, stopping))
-                await watching.begun()
+                await watching.wait_started()
                 async with asyncio.TaskGroup() as group:
                     for session in sessions:
                         group.create_task(session.run(client, stopping))
@@ -413,21 +413,21 @@ async def chaos(directory: Path, harms: Callable[[Random], Harm | None], seed: i
                             await _heal(run)
                     finally:
                         stopping.set()
-                said = [await session.check(client) for session in sessions]
+                output = [await session.check(client) for session in sessions]
                 await load.read_back()
                 await client.put(watching.end, b"")
-            said.append(await watching.check(client, load.history))
+            output.append(await watching.check(client, load.history))
         finally:
-            # Of a run that ends here it is the evidence.
+            # Keep it as evidence if the run fails here.
             write_history(directory / "history.jsonl", load.history)
         cluster.check_alive(run.members())
     judge(load.history, directory)
-    said.append(summary(load.history))
+    output.append(summary(load.history))
     harmed, effects = (
         ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
         for counts in (run.done, run.effects())
     )
-    return f"seed {seed}\nharms: {harmed}\neffects: {effects}\n" + "\n".join(said)
+    return f"seed {seed}\nharms: {harmed}\neffects: {effects}\n" + "\n".join(output)
 
 
 async def _do(run: Run, harms: Callable[[Random], Harm | None]) -> None:
@@ -451,13 +451,13 @@ async def _heal(run: Run) -> None:
 
 
 def at_random(seconds: float) -> Callable[[Random], Harm | None]:
-    """Any harms, for so long."""
+    """Choose random faults for the given time."""
     end_at = monotonic() + seconds
     return lambda random: random.choice(HARMS) if monotonic() < end_at else None
 
 
 def one_after_the_other(*harms: Harm) -> Callable[[Random], Harm | None]:
-    """These, in this order."""
+    """Inject the given faults in order."""
     left = list(harms)
     return lambda _: left.pop(0) if left else None
 

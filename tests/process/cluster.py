@@ -1,7 +1,7 @@
-"""Real `raftkv node` processes on loopback: start them, hurt them, and read what they logged.
+"""Real `raftkv node` processes on loopback, for tests and benchmarks.
 
-Every process belongs to one `Cluster`, which ends it by its own id, whatever happened, and prints
-the end of its log when the test failed. Waiting always means polling a condition with a deadline.
+A `Cluster` always kills its processes on exit, and prints the end of their logs if the test failed.
+Every wait polls a condition with a deadline.
 """
 
 import asyncio
@@ -31,16 +31,16 @@ Found = TypeVar("Found")
 
 
 class ClusterError(AssertionError):
-    """A cluster did not do in time what was waited for."""
+    """The cluster did not reach the expected state in time."""
 
 
 async def wait_until(
-    what: str, look: Callable[[], Awaitable[Found | None]], seconds: float
+    what: str, poll: Callable[[], Awaitable[Found | None]], seconds: float
 ) -> Found:
-    """The first answer of ``look`` that is not None. Raises ClusterError after ``seconds``."""
+    """Poll until ``poll`` returns something other than None, or raise ClusterError."""
     deadline = monotonic() + seconds
     while True:
-        found = await look()
+        found = await poll()
         if found is not None:
             return found
         if monotonic() > deadline:
@@ -50,7 +50,7 @@ async def wait_until(
 
 @dataclass
 class NodeProcess:
-    """One node: its place, and the process that runs it now, if any."""
+    """A node's ports and directory, and its current process, if any."""
 
     name: str
     port: int
@@ -61,7 +61,7 @@ class NodeProcess:
     process: subprocess.Popen[bytes] | nursery.Forked | None = field(default=None, repr=False)
     scheme: str = "http"
     command: Sequence[str] = COMMAND
-    is_forked: bool = True  # without its imports, see `tests.process.nursery`
+    is_forked: bool = True  # skips the import time; see `tests.process.nursery`
 
     @property
     def url(self) -> str:
@@ -77,8 +77,8 @@ class NodeProcess:
         return self.process is not None and self.process.poll() is None
 
     def start(self) -> None:
-        """Start the process; returns at once."""
-        assert not self.is_running, f"{self.name} runs already"
+        """Start the process without waiting for it to be ready."""
+        assert not self.is_running, f"{self.name} is already running"
         with self.log.open("ab") as log:
             if self.is_forked and self.command is COMMAND:
                 self.process = nursery.start(["node", *self.arguments], log, log)
@@ -91,11 +91,10 @@ class NodeProcess:
             )
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Deliver a signal: SIGSTOP, SIGCONT, SIGTERM."""
         os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """SIGKILL; returns when the process is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
@@ -120,9 +119,8 @@ class Cluster:
         token: str | None = None,
         ready_seconds: float = 60.0,
     ) -> None:
-        """With ``tls`` and ``token``, how nodes are looked at that ``extra`` makes demand it.
-
-        ``ready_seconds``: how long the machine may take to start them all.
+        """Configure the nodes; ``tls`` and ``token`` are needed if the ``extra`` flags require
+        them.
         """
         self._ready_seconds = ready_seconds
         self.directory = directory
@@ -139,7 +137,7 @@ class Cluster:
     def new_node(
         self, name: str, ports: tuple[int, int], more: Sequence[str], data: Path | None = None
     ) -> NodeProcess:
-        """A node of this directory that is not part of ``nodes``: end it yourself."""
+        """Create a node that is not added to ``nodes``. The caller must stop it."""
         data = data or self.directory / name
         arguments = [
             *("--id", name, "--data", str(data)),
@@ -187,7 +185,7 @@ class Cluster:
         return [node for node in self.nodes if node.is_running]
 
     async def status(self, node: NodeProcess) -> dict[str, Any] | None:
-        """`/v1/status` of a node; None when it does not answer."""
+        """Return a node's `/v1/status`, or None if it does not respond."""
         assert self._session is not None
         try:
             async with self._session.get(f"{node.url}/v1/status") as response:
@@ -197,7 +195,7 @@ class Cluster:
             return None
 
     async def leader(self) -> NodeProcess | None:
-        """The running node that says it leads the highest term, if any does."""
+        """Return the running leader with the highest term, if any."""
         statuses = await asyncio.gather(*(self.status(node) for node in self.running))
         leaders = [
             (status["term"], node.name, node)
@@ -210,15 +208,15 @@ class Cluster:
         return await wait_until("some node leads", self.leader, seconds)
 
     async def wait_ready(self, nodes: Sequence[NodeProcess] = (), seconds: float = 60.0) -> None:
-        """Until ``nodes`` (default: all) answer /readyz with 200."""
+        """Wait until /readyz returns 200 on ``nodes``, by default all of them."""
         waited_for = nodes or self.nodes
 
-        async def look() -> bool | None:
+        async def poll() -> bool | None:
             self.check_alive(waited_for)
             ready = await asyncio.gather(*(self._is_ready(node) for node in waited_for))
             return all(ready) or None
 
-        await wait_until(f"{', '.join(node.name for node in waited_for)} ready", look, seconds)
+        await wait_until(f"{', '.join(node.name for node in waited_for)} ready", poll, seconds)
 
     async def _is_ready(self, node: NodeProcess) -> bool:
         assert self._session is not None
@@ -229,18 +227,18 @@ class Cluster:
             return False
 
     def check_alive(self, nodes: Sequence[NodeProcess]) -> None:
-        """Raises ClusterError if one of the nodes ended by itself."""
+        """Raise ClusterError if one of the nodes has exited."""
         for node in nodes:
             if not node.is_running and node.process is not None:
                 code = node.process.returncode
-                raise ClusterError(f"{node.name} ended by itself with exit code {code}")
+                raise ClusterError(f"{node.name} exited unexpectedly with code {code}")
 
     async def wait_exit(self, node: NodeProcess, seconds: float) -> int:
-        """The node's exit code, once it ended."""
+        """Wait for the node to exit and return its exit code."""
         process = node.process
         assert process is not None
 
-        async def look() -> int | None:
+        async def poll() -> int | None:
             return process.poll()
 
-        return await wait_until(f"{node.name} ended", look, seconds)
+        return await wait_until(f"{node.name} ended", poll, seconds)

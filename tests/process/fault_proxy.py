@@ -1,9 +1,9 @@
-"""A TCP proxy between the nodes that does to their links what networks do.
+"""A TCP proxy that injects network faults between nodes.
 
-Every node advertises the proxy's port in place of its own. The proxy reads who speaks from the
-first frame of a connection (`Hello`, or `Probe`), so each *direction* between two nodes has faults
-of its own: a one-way cut, a bridge. Bytes are delayed, held, cut short, flipped or reset; they are
-never lost within a connection that lives on, since TCP does not do that either.
+Each node advertises a proxy port instead of its own. The proxy identifies the sender from a
+connection's first frame (`Hello` or `Probe`), so each *direction* can have its own faults. Bytes
+are delayed, held or corrupted, and connections are reset. As in TCP, a live connection never drops
+bytes.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from typing import cast
 from raftkv.server.peers.connection import FrameReader, Hello, ProtocolError, decode_opening
 
 _PIECE_BYTES = 64 << 10
-# Of a piece that goes byte by byte; the rest follows at once, or nothing would ever get through.
+# Only this many bytes of a chunk are sent singly; otherwise nothing would get through in time.
 _SLICED_BYTES = 64
 
 #: From whom to whom, names of nodes.
@@ -28,23 +28,23 @@ Link = tuple[str, str]
 
 @dataclass(frozen=True)
 class Fault:
-    """What happens to the bytes of one direction."""
+    """The faults of one direction."""
 
-    is_cut: bool = False  # nothing passes; it waits, as behind a firewall that drops
-    delay_seconds: float = 0.0  # for each piece
-    clog_chance: float = 0.0  # that a piece waits for `clog_seconds`: lost segments, sent again
+    is_cut: bool = False  # hold all data, like a firewall that drops packets
+    delay_seconds: float = 0.0  # per chunk
+    clog_chance: float = 0.0  # chance that a chunk waits `clog_seconds`, as in a retransmission
     clog_seconds: float = 0.2
-    reset_chance: float = 0.0  # that the connection is reset in the middle of a piece
-    flip_chance: float = 0.0  # that one bit of a piece is another
+    reset_chance: float = 0.0  # chance of a reset in the middle of a chunk
+    flip_chance: float = 0.0  # chance that one bit of a chunk is flipped
     is_sliced: bool = False  # a byte at a time
-    bytes_per_second: int = 0  # 0: as fast as it goes
+    bytes_per_second: int = 0  # 0 is unlimited
 
 
 WELL = Fault()
 
 
 def around(names: Iterable[str], among: Iterable[str]) -> dict[Link, Fault]:
-    """``names`` are cut off from the others, both ways."""
+    """Partition ``names`` from the others in both directions."""
     inside, everybody = set(names), list(among)
     return {
         (a, b): Fault(is_cut=True)
@@ -55,14 +55,14 @@ def around(names: Iterable[str], among: Iterable[str]) -> dict[Link, Fault]:
 
 
 def everywhere(fault: Fault, among: Iterable[str]) -> dict[Link, Fault]:
-    """Every direction suffers the same."""
+    """Apply the same faults to every direction."""
     names = list(among)
     return {(a, b): fault for a in names for b in names if a != b}
 
 
 @dataclass
 class FaultProxy:
-    """Forwards to the peer ports of nodes, and does ``faults`` to them on the way."""
+    """Forwards connections to the nodes' peer ports and applies ``faults``."""
 
     seed: int = 0
     faults: dict[Link, Fault] = field(default_factory=dict)
@@ -96,17 +96,17 @@ class FaultProxy:
     # ---- faults ----------------------------------------------------------------------------
 
     def set_faults(self, faults: dict[Link, Fault]) -> None:
-        """From now on these, and no others."""
+        """Replace the current faults."""
         self.faults = faults
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
     def heal(self) -> None:
-        """All is well again; what was held goes on."""
+        """Remove all faults and release held data."""
         self.set_faults({})
 
     def effects(self) -> Counter[str]:
-        """How often each thing was done, to whichever link."""
+        """Count the injected faults by kind, over all links."""
         total: Counter[str] = Counter()
         for (kind, _), count in self.done.items():
             total[kind] += count
@@ -125,9 +125,10 @@ class FaultProxy:
         self._tasks.add(task)
         onward: asyncio.StreamWriter | None = None
         try:
-            begun, sender = await self._introduction(reader)
+            wait_started, sender = await self._introduction(reader)
 
-            # Asked for each piece: most connections are older than what is known of their ends.
+            # Look it up per chunk, because most connections open before their members are
+            # identified.
             def to_node() -> Link:
                 return self.names.get(sender, ""), name
 
@@ -136,7 +137,7 @@ class FaultProxy:
 
             await self._pass(to_node)
             back, onward = await asyncio.open_connection("127.0.0.1", target_port)
-            onward.write(begun)
+            onward.write(wait_started)
             there = asyncio.create_task(self._pump(reader, onward, to_node))
             here = asyncio.create_task(self._pump(back, writer, to_sender))
             try:
@@ -146,7 +147,7 @@ class FaultProxy:
                 here.cancel()
                 await asyncio.gather(there, here, return_exceptions=True)
         except (OSError, EOFError, ProtocolError, asyncio.CancelledError):
-            pass  # the end of a connection, or of the proxy
+            pass  # the connection or the proxy was closed
         finally:
             self._tasks.discard(task)
             for each in (writer, onward):
@@ -154,20 +155,20 @@ class FaultProxy:
                     each.transport.abort()
 
     async def _introduction(self, reader: asyncio.StreamReader) -> tuple[bytes, int]:
-        """The bytes up to the end of the first frame, and the id of who sent them."""
-        begun, frames = b"", FrameReader(expects_preamble=True)
+        """Read through the first frame, and return the bytes and the sender's ID."""
+        wait_started, frames = b"", FrameReader(expects_preamble=True)
         while True:
-            piece = await reader.read(_PIECE_BYTES)
-            if not piece:
+            chunk = await reader.read(_PIECE_BYTES)
+            if not chunk:
                 raise EOFError
-            begun += piece
-            for body in frames.feed(piece):
+            wait_started += chunk
+            for body in frames.feed(chunk):
                 opening = decode_opening(body)
-                # What asks who is there belongs to nobody's link.
-                return begun, opening.sender if isinstance(opening, Hello) else 0
+                # Probes do not belong to any link.
+                return wait_started, opening.sender if isinstance(opening, Hello) else 0
 
     async def _pass(self, direction: Callable[[], Link]) -> tuple[Fault, Link]:
-        """Wait until the direction is open; what it suffers then, and which one it is."""
+        """Wait until the direction is not cut, then return it and its faults."""
         while (fault := self.faults.get(link := direction(), WELL)).is_cut:
             self.done["cut", link] += 1
             await self._changed.wait()
@@ -220,7 +221,7 @@ class FaultProxy:
 
 
 def _reset(writer: asyncio.StreamWriter) -> None:
-    """Close with a RST: what the other end has not read is gone."""
+    """Close with a RST, discarding any data that the peer has not read."""
     sock = writer.get_extra_info("socket")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()

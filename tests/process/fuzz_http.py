@@ -1,8 +1,7 @@
-"""Requests made up from the nodes' own OpenAPI document, by schemathesis, against real nodes.
+"""Fuzzes real nodes with schemathesis, using their own OpenAPI document.
 
-Nothing may answer with a bug (500), or in a way that the document does not tell. The document that
-schemathesis is given is narrowed, or most of the time would be spent waiting; what takes the node
-out of service, or has no end, is left out.
+No request may get a 500 or an undocumented response. The document is narrowed so that little time
+is spent waiting, and calls that are endless or take the node out of service are excluded.
 
     python -m tests.process.fuzz_http --seconds 600
 """
@@ -25,21 +24,21 @@ _CHECKS = (
 )  # fmt: skip
 _SHORT: dict[str, Any] = {"type": "string", "enum": ["1ms", "20ms", "0.05s"]}
 _TAG: dict[str, Any] = {"type": "string", "enum": ["*", '"7"', '"7-j", "9"']}
-# For parameters that would make most requests wait, or be refused for what is said elsewhere.
+# Limits for parameters that would otherwise make most requests wait or fail early.
 _NARROWED: dict[str, dict[str, Any]] = {
     "wait": _SHORT,
     "timeout": {"type": "string", "enum": ["5s", "1m", "10000ms"]},
     "If-Match": _TAG,
     "If-None-Match": {"type": "string", "enum": ["*"]},
 }
-# Mostly another cluster's name, and a revision that is never reached: 421 and 504, as they should.
+# Random values mostly name another cluster or an unreachable revision, giving only 421 and 504.
 _DROPPED = frozenset({"X-RaftKV-Cluster", "min_revision"})
-# Ids are taken from earlier answers: a node that is removed on the way answers nothing more.
+# IDs are reused from earlier responses, so the fuzzer could remove the node under test.
 _LEFT_OUT = r"^/v1/(watch|maintenance/drain|cluster/members/\{id\}(/replace)?)$"
 
 
 def narrowed(document: Any) -> Any:
-    """The same document, with fewer values for some parameters."""
+    """Return the document with narrower ranges for some parameters."""
     for methods in document["paths"].values():
         for described in methods.values():
             described["parameters"] = [
@@ -55,9 +54,9 @@ def narrowed(document: Any) -> Any:
 
 
 async def fuzz(url: str, directory: Path, *options: str) -> tuple[int, str]:
-    """Fuzz the node at ``url``: the exit code of schemathesis, and what it said."""
-    async with aiohttp.ClientSession() as session, session.get(f"{url}/openapi.json") as answer:
-        document = narrowed(await answer.json())
+    """Fuzz the node at ``url``; return the exit code and output of schemathesis."""
+    async with aiohttp.ClientSession() as session, session.get(f"{url}/openapi.json") as response:
+        document = narrowed(await response.json())
     path = directory / "openapi.json"
     path.write_text(json.dumps(document))
     process = await asyncio.create_subprocess_exec(
@@ -69,13 +68,13 @@ async def fuzz(url: str, directory: Path, *options: str) -> tuple[int, str]:
         stderr=asyncio.subprocess.STDOUT,
     )
     try:
-        said, _ = await process.communicate()
+        output, _ = await process.communicate()
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     assert process.returncode is not None
-    return process.returncode, said.decode(errors="replace")
+    return process.returncode, output.decode(errors="replace")
 
 
 async def _main(seconds: int, seed: int) -> int:
@@ -83,9 +82,9 @@ async def _main(seconds: int, seed: int) -> int:
         async with Cluster(Path(name)) as cluster:
             leader = await cluster.wait_leader()
             options = ("--max-time", str(seconds), "--max-examples", "200", "--seed", str(seed))
-            code, said = await fuzz(leader.url, Path(name), *options)
+            code, output = await fuzz(leader.url, Path(name), *options)
             cluster.check_alive(cluster.nodes)
-    print(said)  # noqa: T201 the report
+    print(output)  # noqa: T201 the report
     return code
 
 

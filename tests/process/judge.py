@@ -1,4 +1,4 @@
-"""What must hold of a finished load, whatever happened to the cluster meanwhile."""
+"""Checks for the history of a finished load."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -10,9 +10,9 @@ from tests.linearizability.witness import find_revision_violation
 
 
 def judge(history: Sequence[Operation], directory: Path) -> None:
-    """Fail with a counterexample unless the history, read back at its end, is linearizable.
+    """Fail with a counterexample unless the history and a final read-back are linearizable.
 
-    ``directory`` keeps the history for looking at it again.
+    The history is saved in ``directory`` for later inspection.
     """
     path = directory / "history.jsonl"
     write_history(path, history)
@@ -24,7 +24,7 @@ def judge(history: Sequence[Operation], directory: Path) -> None:
 
 
 def lost_ledger_writes(history: Sequence[Operation]) -> list[Operation]:
-    """Acknowledged writes to keys written once that the last read of the key does not show."""
+    """Return acknowledged writes to write-once keys that the final read did not see."""
     last_read = {
         operation.key: (operation.value, operation.mod_revision)
         for operation in history
@@ -40,6 +40,6 @@ def lost_ledger_writes(history: Sequence[Operation]) -> list[Operation]:
 
 
 def summary(history: Sequence[Operation]) -> str:
-    """How many operations of which certainty."""
+    """Count the operations by certainty."""
     counts = Counter(operation.certainty.value for operation in history)
     return ", ".join(f"{count} {what}" for what, count in sorted(counts.items()))

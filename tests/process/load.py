@@ -1,8 +1,7 @@
-"""Clients that write and read on all nodes of a cluster while it is hurt, and record everything.
+"""Clients that read and write on all nodes during faults, and record the history.
 
-Each client is one task that makes one request at a time, on a node it picks anew for each. Most
-requests meet on a few contested keys; some write a key of their own, once, so that the loss of
-any acknowledged write shows at the end (the contested ones are overwritten).
+Each client sends one request at a time to a random node. Most requests use a few contested keys.
+Some write a unique key once, so that the loss of any acknowledged write is visible at the end.
 """
 
 import asyncio
@@ -29,9 +28,9 @@ class Load:
     urls: Sequence[str]
     clients: int = 8
     keys: int = 5
-    pause_seconds: float = 0.008  # between two requests of one client
+    pause_seconds: float = 0.008  # between a client's requests
     seed: int = 0
-    consistency: str | None = None  # of the reads made while it runs; None: linearizable
+    consistency: str | None = None  # for reads during the run; None is linearizable
     history: list[Operation] = field(default_factory=list)
     _stopping: asyncio.Event = field(default_factory=asyncio.Event)
     _tasks: list[asyncio.Task[None]] = field(default_factory=list)
@@ -50,11 +49,11 @@ class Load:
         await asyncio.gather(*self._tasks, return_exceptions=kind is not None)
 
     def acknowledged_writes(self) -> list[Operation]:
-        """Writes with a positive answer, in the order of their answers."""
+        """The acknowledged writes, in order of acknowledgement."""
         return [operation for operation in self.history if operation.is_effective_write]
 
     def first_write_called_after(self, time_ns: int) -> Operation | None:
-        """The earliest answered of the acknowledged writes called after ``time_ns``."""
+        """Return the first write to be acknowledged among those sent after ``time_ns``."""
         for place in range(len(self.history) - 1, -1, -1):
             answered_ns = self.history[place].return_ns
             if answered_ns is not None and answered_ns < time_ns:
@@ -71,7 +70,7 @@ class Load:
         )
 
     async def read_back(self) -> None:
-        """Read every key ever written, spread over the nodes; recorded like all else."""
+        """Read back every written key, spread over the nodes, and add the reads to the history."""
         keys = sorted({operation.key for operation in self.history})
         shares = [keys[number :: self.clients] for number in range(self.clients)]
         async with recording_session(_REQUEST_SECONDS_MAX) as session:
@@ -85,7 +84,7 @@ class Load:
         for place, key in enumerate(keys):
             url = self.urls[(client + place) % len(self.urls)]
             read = await attempt(session, url, Operation(client, key, Kind.GET, 0))
-            assert read.certainty is Certainty.KNOWN, f"{url} did not answer for {key}"
+            assert read.certainty is Certainty.KNOWN, f"{url} did not respond for {key}"
             self.history.append(read)
 
     async def _client(self, client: int) -> None:

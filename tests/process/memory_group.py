@@ -1,9 +1,7 @@
-"""A memory cgroup for one node: the kernel ends the node where it wants more than it may have.
+"""A memory cgroup for one node, so that the kernel OOM-kills it at a limit.
 
-Needs a memory controller (of cgroup v2, or of v1) in which this process may make a group; who asks
-for one is told by a skip, with the reason, where there is none. The group lies within the group of
-the tests themselves where the kernel allows that, so that no limit that holds for them is left.
-Everything is undone by `MemoryGroup.remove`, whatever happened before.
+Tests are skipped unless this process can create a v1 or v2 memory cgroup. Where possible it is
+nested in the tests' own cgroup, so their limits still apply. `MemoryGroup.remove` always cleans up.
 """
 
 import contextlib
@@ -19,17 +17,17 @@ _REMOVE_SECONDS_MAX = 5.0
 
 
 class _Version1:
-    """The names of the files of the first version."""
+    """File names in cgroup v1."""
 
     limit = "memory.limit_in_bytes"
     limit_with_swap = "memory.memsw.limit_in_bytes"
     no_limit = "-1"
-    private = "rss"  # in memory.stat: what no file stands behind
+    private = "rss"  # anonymous memory, in memory.stat
     kills = "memory.oom_control"
 
 
 class _Version2:
-    """The names of the files of the second version."""
+    """File names in cgroup v2."""
 
     limit = "memory.max"
     limit_of_swap = "memory.swap.max"
@@ -39,29 +37,29 @@ class _Version2:
 
 
 class MemoryGroup:
-    """One cgroup; whoever `command` starts is in it from the first byte on."""
+    """A cgroup. A process started through `command` is in it from the start."""
 
     def __init__(self, name: str) -> None:
         self.place, self._files = _make(f"raftkv-{os.getpid()}-{name}")
 
     def command(self, *command: str) -> tuple[str, ...]:
-        """A command that does the same within the group, under the same process id."""
+        """Wrap a command so that it runs in the group, keeping its PID."""
         enter = f'echo $$ > "{self.place}/cgroup.procs" && exec "$@"'
         return ("/bin/sh", "-c", enter, "sh", *command)
 
     @property
     def pids(self) -> list[int]:
-        """Who is in it."""
+        """The PIDs in the group."""
         return [int(pid) for pid in (self.place / "cgroup.procs").read_text().split()]
 
     @property
     def private_bytes(self) -> int:
-        """Memory that no file stands behind: without swap the kernel cannot take it back."""
+        """Anonymous memory, which the kernel cannot reclaim without swap."""
         return self._number("memory.stat", self._files.private)
 
     @property
     def kills(self) -> int:
-        """How many processes the kernel has ended for want of memory."""
+        """The number of processes killed by the OOM killer."""
         return self._number(self._files.kills, "oom_kill")
 
     def _number(self, file: str, name: str) -> int:
@@ -69,13 +67,13 @@ class MemoryGroup:
         return next(int(words[1]) for words in lines if words[0] == name)
 
     def limit(self, size_bytes: int) -> None:
-        """Allow so much from now on, and nothing on a swap device."""
+        """Set the memory limit and disable swap."""
         files = self._files
         if isinstance(files, _Version2):
             self._write(files.limit_of_swap, "0", may_lack=True)
             self._write(files.limit, str(size_bytes))
             return
-        # The limit of both together may at no time be below the one of memory.
+        # The memory+swap limit must never be below the memory limit.
         self._write(files.limit_with_swap, files.no_limit, may_lack=True)
         self._write(files.limit, str(size_bytes))
         self._write(files.limit_with_swap, str(size_bytes), may_lack=True)
@@ -86,7 +84,7 @@ class MemoryGroup:
             file.write_text(value)
 
     def remove(self) -> None:
-        """Whoever was in it must have been killed; the kernel may take its time to notice."""
+        """Remove the group, retrying until the kernel notices that its processes are dead."""
         deadline = monotonic() + _REMOVE_SECONDS_MAX
         while True:
             try:
@@ -100,7 +98,7 @@ class MemoryGroup:
 
 
 def _make(name: str) -> tuple[Path, _Version1 | _Version2]:
-    """Make a group with a memory limit. Skips the test, with the reason, where none can be made."""
+    """Create a group with a memory limit, or skip the test if that is impossible."""
     if sys.platform != "linux":
         pytest.skip("memory cgroups are Linux's")
     why = "no memory controller is mounted here"
@@ -113,15 +111,15 @@ def _make(name: str) -> tuple[Path, _Version1 | _Version2]:
             continue
         if (place / files.limit).exists():
             return place, files
-        place.rmdir()  # the controller is not there, or not for groups at this place
+        place.rmdir()  # the memory controller is not enabled here
     pytest.skip(why)
 
 
 def _parents() -> Iterator[tuple[Path, _Version1 | _Version2]]:
-    """Where a group might be made, the group of this process first.
+    """List candidate parent cgroups, starting with this process's own.
 
-    In version 2 a group whose own processes are limited has none within it: those around it are
-    next. A root that is no whole hierarchy (a container's) does not know the path: its top is last.
+    In v2, a cgroup that contains processes cannot have limited children, so its ancestors come
+    next. The root comes last, because a container may not see the full path.
     """
     own = {}
     for line in Path("/proc/self/cgroup").read_text().splitlines():
@@ -143,7 +141,7 @@ def _parents() -> Iterator[tuple[Path, _Version1 | _Version2]]:
 
 @contextlib.contextmanager
 def memory_group(name: str) -> Iterator[MemoryGroup]:
-    """Made before the node starts, removed after it ended: enter it around the cluster."""
+    """Create the group and remove it on exit. Enter this outside the cluster's context."""
     made = MemoryGroup(name)
     try:
         yield made

@@ -1,7 +1,7 @@
-"""Nodes without their imports: a process that has them all forks one after the other.
+"""A fork server that starts nodes without paying for their imports.
 
-To import takes a node, or a command, as much work as most tests do with it. What is forked runs
-`main` of the command with its own arguments, environment, files and working directory.
+Importing takes about as long as a typical test. Each forked child runs the `raftkv` entry point
+with its own arguments, environment, files and working directory.
 """
 
 import atexit
@@ -20,65 +20,62 @@ from pathlib import Path
 from typing import BinaryIO
 
 import raftkv.cli.main
-import raftkv.server.process  # noqa: F401 - for the nodes
+import raftkv.server.process  # noqa: F401 - preloaded for the nodes
 from raftkv.__main__ import main
 
 _NUMBER = struct.Struct("<i")
 
 
 class Forked:
-    """A forked node, as `subprocess.Popen` shows a process."""
+    """A forked node, with the interface of `subprocess.Popen`."""
 
-    def __init__(self, news: int) -> None:
-        """``news`` is read: first the process's id, and its exit code when it has ended."""
+    def __init__(self, status_fd: int) -> None:
+        """Read the PID from ``status_fd``. The exit code follows when the process exits."""
         self.returncode: int | None = None
-        self._news = news
+        self._status_fd = status_fd
         self.pid = self._read()
 
     def __del__(self) -> None:
-        os.close(self._news)
+        os.close(self._status_fd)
 
     def poll(self) -> int | None:
-        """The exit code, if it has ended."""
-        return self._look(0)
+        return self._wait(0)
 
     def wait(self, timeout: float | None = None) -> int:
-        """The exit code, when it has ended."""
-        code = self._look(timeout)
+        code = self._wait(timeout)
         if code is None:
             raise subprocess.TimeoutExpired("a forked node", timeout)
         return code
 
-    def _look(self, seconds: float | None) -> int | None:
-        if self.returncode is None and select.select([self._news], [], [], seconds)[0]:
+    def _wait(self, seconds: float | None) -> int | None:
+        if self.returncode is None and select.select([self._status_fd], [], [], seconds)[0]:
             self.returncode = self._read()
         return self.returncode
 
     def kill(self) -> None:
-        """SIGKILL, if it runs."""
         if self.poll() is None:
             os.kill(self.pid, signal.SIGKILL)
 
     def _read(self) -> int:
-        data = os.read(self._news, _NUMBER.size)
+        data = os.read(self._status_fd, _NUMBER.size)
         assert data, "the nursery ended"
         return _NUMBER.unpack(data)[0]
 
 
 def start(arguments: Sequence[str], output: BinaryIO, errors: BinaryIO) -> Forked:
-    """Run `raftkv` with these arguments; what it prints goes to these files."""
-    news, told = os.pipe()
+    """Run `raftkv` with ``arguments``, redirecting its output to the given files."""
+    status_fd, report_fd = os.pipe()
     try:
-        asked = json.dumps([["raftkv", *arguments], dict(os.environ), str(Path.cwd())]).encode()
-        socket.send_fds(_nursery(), [asked], [output.fileno(), errors.fileno(), told])
+        request = json.dumps([["raftkv", *arguments], dict(os.environ), str(Path.cwd())]).encode()
+        socket.send_fds(_nursery(), [request], [output.fileno(), errors.fileno(), report_fd])
     finally:
-        os.close(told)
-    return Forked(news)
+        os.close(report_fd)
+    return Forked(status_fd)
 
 
 @cache
 def _nursery() -> socket.socket:
-    """The line to the process that forks; it ends with this one."""
+    """Start the fork server, which exits with this process, and return its socket."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         number = theirs.fileno()
@@ -94,35 +91,35 @@ def _nursery() -> socket.socket:
 
 
 def _serve(line: socket.socket) -> None:
-    """Returns in the forked node, which has its arguments then; and at the end."""
-    gc.freeze()  # else each collection in a node would copy what it shares
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks for the keepers
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # this ends with the tests
+    """Serve fork requests. Returns in each forked node, and when the socket closes."""
+    gc.freeze()  # otherwise garbage collection in a node would copy the shared pages
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the supervisors automatically
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # exit with the tests, not on Ctrl-C
     while True:
-        asked, fds, _, _ = socket.recv_fds(line, 1 << 20, 3)
-        if not asked:
+        request, fds, _, _ = socket.recv_fds(line, 1 << 20, 3)
+        if not request:
             return
         if os.fork() == 0:
             line.close()
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            _keep(fds[2])
-            _become(*fds[:2], *json.loads(asked))
+            _supervise(fds[2])
+            _become(*fds[:2], *json.loads(request))
             return
         for number in fds:
             os.close(number)
 
 
-def _keep(told: int) -> None:
-    """Fork the node, and tell when it has ended; returns in the node."""
+def _supervise(report_fd: int) -> None:
+    """Fork the node and report its PID and exit code. Returns only in the node."""
     node = os.fork()
     if node == 0:
-        os.close(told)
+        os.close(report_fd)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         return
-    os.write(told, _NUMBER.pack(node))
+    os.write(report_fd, _NUMBER.pack(node))
     _, status = os.waitpid(node, 0)
     try:
-        os.write(told, _NUMBER.pack(os.waitstatus_to_exitcode(status)))
+        os.write(report_fd, _NUMBER.pack(os.waitstatus_to_exitcode(status)))
     finally:
         os._exit(0)
 

@@ -1,10 +1,10 @@
-"""Data directories of earlier versions, kept as text: every later version must read them.
+"""Data directories from earlier versions, stored as text. Every later version must read them.
 
     python -m tests.process.old_data tests/process/testdata/NAME.json
 
-runs a node of this version, lets it store something of every kind, and keeps its identity, log and
-snapshot, with what a client was told. Do that when a format changes, under a new name; the old
-files stay. Trailing zeros are left out, so a segment of 64 MiB takes some hundred characters.
+This runs a node, stores one of each kind of record, and saves its identity, log, snapshot and
+responses. Run it with a new name whenever a format changes, and keep the old files. Trailing zeros
+are omitted, so a 64 MiB segment takes a few hundred characters.
 """
 
 import asyncio
@@ -20,19 +20,19 @@ import msgspec
 
 from tests.process.cluster import Cluster, NodeProcess
 
-# What a node cannot make anew by itself.
+# The files that a node cannot rebuild.
 _KEPT = ("identity", "wal", "snapshots")
 
 
 class KeptFile(msgspec.Struct):
-    """A file without the zeros at its end."""
+    """A file without its trailing zeros."""
 
     size_bytes: int
     content: str  # base 85 of zlib
 
 
 class OldData(msgspec.Struct):
-    """A data directory, and what it holds by the words of the version that wrote it."""
+    """A data directory, and its contents as reported by the version that wrote it."""
 
     version: str
     files: dict[str, KeptFile]
@@ -44,17 +44,17 @@ class OldData(msgspec.Struct):
     lock: str
     lock_token: int
     idempotency_key: str
-    increment_target: str  # under that key it gave
+    increment_target: str  # the request sent with that idempotency key
     increment_value: str
 
 
 def read_old(path: Path) -> OldData:
-    """What one of the kept files holds."""
+    """Load one of the saved files."""
     return msgspec.json.decode(path.read_bytes(), type=OldData)
 
 
 def pack(data: Path) -> dict[str, KeptFile]:
-    """The files of the data directory of a node that is not running."""
+    """Pack the data directory of a stopped node."""
     packed = {}
     for path in sorted(data.rglob("*")):
         name = path.relative_to(data)
@@ -66,7 +66,7 @@ def pack(data: Path) -> dict[str, KeptFile]:
 
 
 def unpack(files: dict[str, KeptFile], data: Path) -> None:
-    """The inverse of `pack`; the zeros are holes."""
+    """Reverse `pack`, writing sparse files."""
     for name, kept in files.items():
         path = data / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -79,14 +79,14 @@ def unpack(files: dict[str, KeptFile], data: Path) -> None:
 async def ask(
     session: aiohttp.ClientSession, node: NodeProcess, method: str, target: str, **more: Any
 ) -> tuple[int, Any]:
-    async with session.request(method, node.url + target, **more) as answer:
-        body = await answer.read()
-        is_json = answer.content_type.endswith("json")
-        return answer.status, msgspec.json.decode(body) if is_json else body.decode()
+    async with session.request(method, node.url + target, **more) as response:
+        body = await response.read()
+        is_json = response.content_type.endswith("json")
+        return response.status, msgspec.json.decode(body) if is_json else body.decode()
 
 
 async def make(directory: Path) -> OldData:
-    """Something of every kind, half of it in a snapshot, half in the log after it."""
+    """Store one of each kind of record, half before a snapshot and half after it."""
     async with (
         Cluster(directory, 1, ("--drain-seconds", "0")) as cluster,
         aiohttp.ClientSession() as session,
@@ -94,9 +94,9 @@ async def make(directory: Path) -> OldData:
         (node,) = cluster.nodes
 
         async def do(method: str, target: str, **more: Any) -> Any:
-            status, answer = await ask(session, node, method, target, **more)
-            assert status in (200, 201), answer
-            return answer
+            status, response = await ask(session, node, method, target, **more)
+            assert status in (200, 201), response
+            return response
 
         for number in range(4):
             await do("PUT", f"/v1/kv/before/{number}", data=b"value %d" % number)

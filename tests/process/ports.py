@@ -1,8 +1,7 @@
-"""Ports for the processes of a test, each given out once.
+"""Unique ports for test processes.
 
-They come from below the range that the kernel gives to outgoing connections: a node that is down
-must find its port free when it comes back. Each worker of a parallel run has its own share, since
-a port that was found free is taken only later, when its process has started.
+They are below the kernel's ephemeral range, so a restarted node finds its port free. Each xdist
+worker has its own share, because a port is bound only some time after it is found free.
 """
 
 import os
@@ -16,14 +15,14 @@ _PORTS = range(15_000, 30_000)
 
 
 def share(worker: int, workers: int) -> range:
-    """The ports of one of ``workers`` workers, counted from 0."""
-    worker %= workers  # one that replaces a crashed worker gets the next number
+    """Return the port range of a worker, numbered from 0."""
+    worker %= workers  # a replacement for a crashed worker gets the next number
     length = len(_PORTS) // workers
     return _PORTS[worker * length : (worker + 1) * length]
 
 
 def cycle(ports: range, start: int) -> Iterator[int]:
-    """Round and round through ``ports`` from place ``start``: none twice within a round."""
+    """Cycle through ``ports``, starting at index ``start``."""
     while True:
         yield from ports[start:]
         yield from ports[:start]
@@ -47,15 +46,15 @@ _next = cycle(_OWN, random.SystemRandom().randrange(len(_OWN)))
 
 
 def free_port() -> int:
-    """A port that nothing listens on and nobody was given."""
+    """Return a free port that has not been handed out before."""
     return free_ports([0])
 
 
 def free_ports(offsets: Sequence[int]) -> int:
-    """A first port that is free like those at all ``offsets`` from it, and given to nobody."""
+    """Reserve free ports at all ``offsets`` from a base port, and return the base."""
     for first in _next:
-        wanted = [first + offset for offset in offsets]
-        if wanted[-1] in _OWN and all(map(_is_free, wanted)):
-            deque(islice(_next, wanted[-1] - first), maxlen=0)
+        candidates = [first + offset for offset in offsets]
+        if candidates[-1] in _OWN and all(map(_is_free, candidates)):
+            deque(islice(_next, candidates[-1] - first), maxlen=0)
             return first
-    raise AssertionError("the ports go round without end")
+    raise AssertionError("unreachable: the port iterator is infinite")

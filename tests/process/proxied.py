@@ -17,7 +17,7 @@ else:
 
 
 class ProxiedCluster(Cluster):
-    """As `Cluster`; ``proxy`` holds the links. ``spares`` are nodes that are not founders."""
+    """A `Cluster` with a fault ``proxy``. ``spares`` are extra nodes that can join later."""
 
     def __init__(
         self,
@@ -70,11 +70,11 @@ class ProxiedCluster(Cluster):
         await self.proxy.forward(node.name, self._advertised[node.name], node.peer_port)
 
     def advertised(self, node: NodeProcess) -> str:
-        """Where peers find the node: at the proxy."""
+        """Return the node's advertised peer address, which is on the proxy."""
         return f"127.0.0.1:{self._advertised[node.name]}"
 
     async def add_spare(self, name: str) -> NodeProcess:
-        """A node that waits to be added; started, and ended with the cluster."""
+        """Start a node that waits to be added. It is stopped with the cluster."""
         ports = free_port(), free_port()
         node = self.new_node(name, ports, self._extra)
         self._advertised[name] = free_port()
@@ -85,15 +85,15 @@ class ProxiedCluster(Cluster):
         return node
 
     async def learn_names(self) -> None:
-        """Tell the proxy which member is which node."""
+        """Map member IDs to node names in the proxy."""
         for node in self.running:
 
-            async def look(node: NodeProcess = node) -> str | None:
+            async def poll(node: NodeProcess = node) -> str | None:
                 status = await self.status(node)
                 return str(status["member_id"]) if status else None
 
-            # A node that was left out for being slow to answer would suffer nothing.
-            member_id = await wait_until(f"the id of {node.name}", look, 60.0)
+            # Wait for slow nodes too: an unidentified node would get no faults.
+            member_id = await wait_until(f"the id of {node.name}", poll, 60.0)
             self.proxy.names[int(member_id, 16)] = node.name
 
     @property

@@ -1,8 +1,7 @@
-"""Clients of everything but plain keys, and what must hold of what they were told.
+"""Chaos workloads for counters, locks, leases and watches, with their invariants.
 
-Counters under retries, words under a lock's fence, keys of leases, and watches: each is a task that
-goes on whatever happens to the nodes, until it is told to stop; `check` then compares what it
-recorded with what the cluster holds. Written with the client library, whose retries are tested too.
+Each is a task that keeps running through node failures until it is stopped. `check` then compares
+its records with the cluster's state. They use the client library, so its retries are tested too.
 """
 
 import asyncio
@@ -17,18 +16,18 @@ from typing import Protocol
 from raftkv.client import Client, ClientError, Event, LeaseLostError
 from tests.linearizability.history import Certainty, Kind, Operation, describe
 
-_LAST_SECONDS = 60.0  # to find out, once all is well, how a request ended
+_LAST_SECONDS = 60.0  # to resolve unknown outcomes once the cluster has healed
 
 
 class Session(Protocol):
-    """One kind of client; `run` ends soon after ``stopping`` is set."""
+    """A workload. `run` returns soon after ``stopping`` is set."""
 
     async def run(self, client: Client, stopping: asyncio.Event) -> None:
-        """Make requests until it is time to stop."""
+        """Send requests until stopped."""
         ...
 
     async def check(self, client: Client) -> str:
-        """Raise AssertionError if a promise was broken; else say how much was done."""
+        """Assert the invariants and return a summary of the work done."""
         ...
 
 
@@ -39,7 +38,7 @@ async def pause(stopping: asyncio.Event, seconds: float) -> None:
 
 @dataclass
 class Counting:
-    """Increments, each sent again under its idempotency key until it is answered for good."""
+    """Increments, each retried with its idempotency key until the outcome is known."""
 
     key: bytes = b"counter"
     clients: int = 2
@@ -75,7 +74,7 @@ class Counting:
 
 @dataclass
 class Locking:
-    """Words appended under a lock: in the order of its tokens, by one holder each."""
+    """Fenced appends, which must appear in token order with one holder per token."""
 
     name: str = "job"
     key: bytes = b"fenced"
@@ -120,7 +119,7 @@ class Locking:
 
 @dataclass
 class Leasing:
-    """Keys of leases that nobody keeps alive: there for the whole ttl, gone some time after it."""
+    """Keys of unrenewed leases, which must exist for the whole TTL and expire after it."""
 
     prefix: bytes = b"leased/"
     clients: int = 2
@@ -137,13 +136,13 @@ class Leasing:
         while not stopping.is_set():
             count += 1
             key = self.prefix + b"%d/%d" % (number, count)
-            # Before it is asked for: it cannot have been granted earlier.
+            # Taken before the request, so it is a lower bound for the grant time.
             granted_at = monotonic()
             try:
                 lease = await client.grant_lease(self.ttl_seconds)
                 await client.put(key, b"here", lease=lease.id)
             except ClientError:
-                continue  # it may have ended before the put arrived
+                continue  # the lease may have expired before the put arrived
             while not stopping.is_set():
                 try:
                     item = await client.get(key)
@@ -168,7 +167,7 @@ class Leasing:
 
 @dataclass
 class Watching:
-    """Followers of every key: each is told the history, in its order, each change once."""
+    """Watches of all keys, each of which must see every change once and in order."""
 
     urls: Sequence[str]
     watchers: int = 3
@@ -186,12 +185,12 @@ class Watching:
             self._begun.set()
             await stopping.wait()
 
-    async def begun(self) -> None:
-        """Wait until all watches are granted."""
+    async def wait_started(self) -> None:
+        """Wait until all watches have started."""
         await self._begun.wait()
 
     async def _follow(self, number: int, seen: list[Event], barrier: asyncio.Barrier) -> None:
-        # Each begins at another node.
+        # Start each on a different node.
         urls = [*self.urls[number:], *self.urls[:number]]
         async with Client(urls) as client, client.watch(prefix=b"") as watch:
             await barrier.wait()
@@ -201,7 +200,7 @@ class Watching:
                     return
 
     async def check(self, client: Client, writes: Sequence[Operation]) -> str:
-        """As of a `Session`; ``writes`` were all made between `begun` and the last key."""
+        """Check the watches; all ``writes`` happened between `wait_started` and the last key."""
         history: list[Event] = []
         async with client.watch(prefix=b"", from_revision=0) as past:
             async for event in past:
@@ -224,11 +223,11 @@ class Watching:
 
 
 def check_told(told: Sequence[Event], history: Sequence[Operation]) -> int:
-    """Compare the events of a watch with what those who wrote meanwhile were answered.
+    """Compare a watch's events with the responses that writers received.
 
-    A watch that is compared with watches alone may leave out what all of them leave out. Here each
-    acknowledged write of ``history`` must be there, once and with its value, and nothing of a
-    write that was said not to have been made. Returns how many were acknowledged and found.
+    Comparing watches with each other would miss an event that all of them lack. Each acknowledged
+    write must appear once with its value, and no rejected write may appear. Returns the number of
+    acknowledged writes found.
     """
     times: Counter[tuple[bytes, int | None]] = Counter(
         (event.key, event.revision) for event in told
@@ -257,7 +256,7 @@ def check_told(told: Sequence[Event], history: Sequence[Operation]) -> int:
 
 
 def _value_after(write: Operation, before: bytes) -> bytes | None:
-    """What a key holds behind ``write``; None: it is gone."""
+    """Return the key's value after ``write``, or None if it was deleted."""
     if write.kind is Kind.DELETE:
         return None
     argument = write.argument.encode("latin-1")
@@ -265,7 +264,7 @@ def _value_after(write: Operation, before: bytes) -> bytes | None:
 
 
 def _check_unacknowledged(told: Sequence[Event], history: Sequence[Operation]) -> None:
-    """Each of these is of a write whose end its client does not know, and of one only."""
+    """Check that each remaining event matches a distinct write with an unknown outcome."""
     keys = {operation.key.encode() for operation in history}
     unknown = [each for each in history if each.certainty is Certainty.UNKNOWN]
     left = Counter(
@@ -276,7 +275,7 @@ def _check_unacknowledged(told: Sequence[Event], history: Sequence[Operation]) -
     for event in told:
         if event.key not in keys:
             continue
-        # Every argument is another word that ends with a semicolon; an append adds it at the end.
+        # Each argument is a unique word ending in a semicolon, and an append adds it at the end.
         word = b"" if event.item is None else event.item.value.split(b";")[-2] + b";"
         left[event.key, word] -= 1
         assert left[event.key, word] >= 0, (

@@ -1,4 +1,4 @@
-"""A node that cannot run as asked says why in one sentence, fails, and changes nothing on disk."""
+"""A misconfigured node exits with a one-sentence error and leaves the disk unchanged."""
 
 import os
 import shutil
@@ -15,8 +15,7 @@ from tests.process.ports import free_port
 
 pytestmark = pytest.mark.process
 
-# Tries to read, and so also to search directories, that the file mode forbids, are always granted
-# to the superuser, unless these are taken away.
+# Root bypasses file permissions unless these capabilities are dropped.
 WITHOUT_PRIVILEGE = ("setpriv", "--bounding-set=-dac_override,-dac_read_search")
 
 
@@ -28,7 +27,7 @@ def node_arguments(data: Path) -> list[str]:
 
 
 def refusal(arguments: Sequence[str], prefix: Sequence[str] = ()) -> str:
-    """What the node says when it ends by itself, with a failure; its last line."""
+    """Run a node that must fail, and return the last line of its output."""
     ended = subprocess.run(
         [*prefix, *COMMAND, "node", *arguments],
         check=False,
@@ -43,7 +42,7 @@ def refusal(arguments: Sequence[str], prefix: Sequence[str] = ()) -> str:
 
 
 def contents(directory: Path) -> dict[str, bytes | None]:
-    """Every path below ``directory`` with its bytes; None for what is no file."""
+    """Map every path below ``directory`` to its contents, or to None if it is not a file."""
     return {
         str(path.relative_to(directory)): path.read_bytes() if path.is_file() else None
         for path in sorted(directory.rglob("*"))
@@ -59,23 +58,23 @@ def occupied_port() -> Iterator[int]:
 
 
 def test_unknown_flag(tmp_path: Path) -> None:
-    said = refusal([*node_arguments(tmp_path / "data"), "--adress", "127.0.0.1:7400"])
-    assert said.startswith("Error: No such option '--adress'")
+    output = refusal([*node_arguments(tmp_path / "data"), "--adress", "127.0.0.1:7400"])
+    assert output.startswith("Error: No such option '--adress'")
     assert contents(tmp_path) == {}
 
 
 def test_peers_without_this_node(tmp_path: Path) -> None:
-    said = refusal([*node_arguments(tmp_path / "data"), "--peers", "n2=127.0.0.1:7401"])
-    assert said.startswith("Error: --peers lists n2, but this node's --id is n1")
+    output = refusal([*node_arguments(tmp_path / "data"), "--peers", "n2=127.0.0.1:7401"])
+    assert output.startswith("Error: --peers lists n2, but this node's --id is n1")
     assert contents(tmp_path) == {}
 
 
 @pytest.mark.parametrize("flag", ["--addr", "--peer-addr"])
 def test_occupied_port(tmp_path: Path, occupied_port: int, flag: str) -> None:
     taken = f"127.0.0.1:{occupied_port}"
-    said = refusal([*node_arguments(tmp_path / "data"), flag, taken])
-    assert said.startswith("Error: cannot listen for ")
-    assert taken in said
+    output = refusal([*node_arguments(tmp_path / "data"), flag, taken])
+    assert output.startswith("Error: cannot listen for ")
+    assert taken in output
     assert contents(tmp_path) == {}
 
 
@@ -86,7 +85,7 @@ def test_data_is_a_file(tmp_path: Path) -> None:
     assert contents(tmp_path) == {"data": b"mine"}
 
 
-def test_data_leads_nowhere(tmp_path: Path) -> None:
+def test_data_is_a_dangling_path(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.symlink_to(data)
     assert refusal(node_arguments(data)).startswith(f"Error: the data directory {data} cannot be")
@@ -99,8 +98,8 @@ def test_unreadable_data_directory(tmp_path: Path) -> None:
         pytest.skip("the superuser may read everything, and setpriv (util-linux) is not there")
     data = tmp_path / "data"
     data.mkdir(mode=0o000)
-    said = refusal(node_arguments(data), WITHOUT_PRIVILEGE if is_privileged else ())
-    assert said.endswith(f"Path '{data}' is not readable.")
+    output = refusal(node_arguments(data), WITHOUT_PRIVILEGE if is_privileged else ())
+    assert output.endswith(f"Path '{data}' is not readable.")
     assert data.stat().st_mode & 0o777 == 0
     data.chmod(0o700)
     assert contents(data) == {}
@@ -110,16 +109,16 @@ def test_foreign_data_directory(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
     (data / "photos.db").write_bytes(b"irreplaceable")
-    said = refusal(node_arguments(data))
-    assert said.startswith("Error: the data directory has no identity file but holds 'photos.db'")
+    output = refusal(node_arguments(data))
+    assert output.startswith("Error: the data directory has no identity file but holds 'photos.db'")
     assert contents(data) == {"photos.db": b"irreplaceable"}
 
 
 async def test_second_process_on_the_same_directory(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
-        said = refusal(node_arguments(node.data))
-        assert said.startswith(f"Error: the data directory {node.data} is in use by another")
+        output = refusal(node_arguments(node.data))
+        assert output.startswith(f"Error: the data directory {node.data} is in use by another")
         assert await put(node, "still", b"served") == 201
 
 
@@ -130,9 +129,9 @@ async def test_damaged_log(tmp_path: Path) -> None:
             assert await put(node, f"key{number}", b"value-%d-of-a-key" % number) == 201
     segment = damage(node.data / "wal", b"value-3-of-a-key")
     before = contents(node.data)
-    said = refusal(node.arguments)
-    assert f"wal/{segment.name} at offset " in said
-    assert "must rejoin as a new one" in said
+    output = refusal(node.arguments)
+    assert f"wal/{segment.name} at offset " in output
+    assert "must rejoin as a new one" in output
     assert contents(node.data) == before
 
 
@@ -145,7 +144,7 @@ async def put(node: NodeProcess, key: str, value: bytes) -> int:
 
 
 def damage(log: Path, needle: bytes) -> Path:
-    """Flip one bit of a record that others follow; the segment it is in."""
+    """Flip a bit in a record that is not the last one, and return its segment."""
     for segment in sorted(log.iterdir()):
         data = bytearray(segment.read_bytes())
         place = data.find(needle)

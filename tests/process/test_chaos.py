@@ -1,6 +1,6 @@
-"""Short slices of `make chaos`: links that lie and are cut in every shape, and a killed leader.
+"""Short runs of `make chaos` with fixed network faults and a leader kill.
 
-Which harms, is said here, and each fails that does not bite (`EFFECTS`).
+A fault that has no observable effect (`EFFECTS`) fails the test.
 """
 
 from pathlib import Path
@@ -31,11 +31,11 @@ SLICES: tuple[tuple[Harm, ...], ...] = (
 @pytest.mark.long
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("harms", SLICES, ids=lambda each: "-".join(harm.__name__ for harm in each))
-async def test_all_promises_hold_while_links_are_cut_and_broken(
+async def test_invariants_hold_under_network_faults(
     tmp_path: Path, harms: tuple[Harm, ...]
 ) -> None:
     print(await chaos(tmp_path, one_after_the_other(*harms), seed=11))  # noqa: T201 pytest shows it with a failure
 
 
-def test_every_harm_has_an_effect_to_be_seen() -> None:
+def test_every_fault_has_an_observable_effect() -> None:
     assert set(HARMS) == set(EFFECTS)

@@ -1,4 +1,4 @@
-"""The client library and the command line against real nodes that are killed meanwhile."""
+"""The client library and the command line against real nodes, including leader kills."""
 
 import asyncio
 import json
@@ -49,7 +49,7 @@ async def write_while_leaders_die(cluster: Cluster, client: Client) -> None:
 
 
 @pytest.mark.long
-async def test_a_watch_loses_nothing_and_repeats_nothing_while_leaders_die(
+async def test_watch_delivers_each_event_once_while_leaders_die(
     tmp_path: Path,
 ) -> None:
     async with (
@@ -71,7 +71,7 @@ async def test_a_watch_loses_nothing_and_repeats_nothing_while_leaders_die(
         revisions = [revision for revision, _ in seen]
         assert revisions == sorted(set(revisions))
         assert values == list(range(WRITES))
-        # The history says the same as what was seen while it happened.
+        # Replaying the history gives the same events as the live watch.
         async with client.watch(prefix=b"w/", from_revision=0) as again:
             history: list[tuple[int, bytes]] = []
             async with asyncio.timeout(20):
@@ -83,7 +83,7 @@ async def test_a_watch_loses_nothing_and_repeats_nothing_while_leaders_die(
 
 
 @pytest.mark.long
-async def test_every_increment_is_done_once_while_leaders_die(tmp_path: Path) -> None:
+async def test_every_increment_is_applied_once_while_leaders_die(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path) as cluster,
         Client(cluster.urls, timeout_seconds=20) as client,
@@ -93,13 +93,13 @@ async def test_every_increment_is_done_once_while_leaders_die(tmp_path: Path) ->
                 leader = await cluster.wait_leader()
                 leader.kill()
                 leader.start()
-            # Four at once, so that a kill finds some on their way.
+            # Four run concurrently, so that a kill hits some in flight.
             if number % 4 == 0:
                 calls = [client.increment(b"n/%d" % each) for each in range(4)]
                 assert await asyncio.gather(*calls) == [number // 4] * 4
 
 
-async def test_everything_else_against_three_nodes(tmp_path: Path) -> None:
+async def test_client_api_against_three_nodes(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, Client(cluster.urls) as client:
         await transactions(client)
         await leases_and_locks(client)
@@ -197,7 +197,7 @@ async def test_the_command_line_against_three_nodes(tmp_path: Path) -> None:
         assert [json.loads(line)["revision"] for line in events.splitlines()] == [1, 2]
         members = json.loads(await run("members", "list", "-o", "json"))["members"]
         assert sorted(member["name"] for member in members) == ["n1", "n2", "n3"]
-        # Whoever was asked first: only the leader knows how far the others are.
+        # Only the leader knows the others' progress, whichever node is contacted first.
         assert all(member["match_index"] is not None for member in members)
         assert len((await run("status")).splitlines()) == 3
         token = (await run("lock", "acquire", "jobs")).decode().strip()
@@ -221,7 +221,7 @@ async def test_the_command_line_against_three_nodes(tmp_path: Path) -> None:
         assert await run("ls", "raftkv-bench/", "--count") == b"0\n"
 
 
-async def test_a_node_joins_leads_and_another_leaves_by_the_command_line(tmp_path: Path) -> None:
+async def test_membership_changes_through_the_command_line(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.wait_leader()
         joining = cluster.new_node("n4", (free_port(), free_port()), ())
@@ -256,7 +256,7 @@ async def join_and_lead(cluster: Cluster, joining: NodeProcess) -> None:
     assert code == 0
 
     async def leads() -> bool | None:
-        # Refused until it has caught up and votes.
+        # Rejected until the node has caught up and become a voter.
         code, _ = await raftkv(cluster, "transfer", "n4")
         return code == 0 or None
 

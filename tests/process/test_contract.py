@@ -46,7 +46,7 @@ class Answer:
 
 @dataclass
 class Nodes:
-    """A cluster, asked at its leader and at a follower in turn."""
+    """Sends requests to the leader and to a follower in turn."""
 
     leader: str
     follower: str
@@ -132,8 +132,8 @@ async def keys(nodes: Nodes, at: str, other: str) -> None:
     for method, status in (("PUT", 201), ("POST", 200), ("GET", 200), ("DELETE", 200)):
         query = "?op=append" if method == "POST" else ""
         body = b"" if method in ("PUT", "POST") else None
-        answer = await nodes.ask(at, method, "/v1/k/Li4" + query, body)
-        assert answer.status == status, answer
+        response = await nodes.ask(at, method, "/v1/k/Li4" + query, body)
+        assert response.status == status, response
     deleted = await nodes.ask(at, "DELETE", key)
     assert (deleted.status, deleted.json["deleted"]) == (200, 1)
     gone = await nodes.ask(other, "GET", key)
@@ -328,9 +328,9 @@ async def operations(nodes: Nodes, at: str) -> None:
 
 
 async def redirects(nodes: Nodes) -> None:
-    answer = await nodes.ask(nodes.follower, "PUT", "/v1/kv/a%2Fb?redirect=true", b"v")
-    assert answer.status == 307
-    assert answer.headers["Location"] == f"{nodes.leader}/v1/kv/a%2Fb?redirect=true"
+    response = await nodes.ask(nodes.follower, "PUT", "/v1/kv/a%2Fb?redirect=true", b"v")
+    assert response.status == 307
+    assert response.headers["Location"] == f"{nodes.leader}/v1/kv/a%2Fb?redirect=true"
     moved = await nodes.ask(nodes.follower, "POST", "/v1/cluster/leader", {})
     assert moved.status == 200
     assert (

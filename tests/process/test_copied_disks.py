@@ -1,4 +1,4 @@
-"""A member's disk that exists twice, or comes up in another place."""
+"""A member's disk that is duplicated or moved to another address."""
 
 import asyncio
 import shutil
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.process
 
 
 def copy_of(cluster: Cluster, node: NodeProcess) -> NodeProcess:
-    """Another node with the disk of this one, as it is now, in a place of its own."""
+    """Create a node at a new address with a copy of this node's disk."""
     data = cluster.directory / "copy"
     shutil.copytree(node.data, data, ignore=shutil.ignore_patterns("lock"))
     peers = node.arguments[node.arguments.index("--peers") + 1]
@@ -40,13 +40,13 @@ async def test_a_copy_of_a_member_neither_leads_nor_follows_nor_writes(
         copy.start()
         try:
             await wait_until("the copy", lambda: cluster.status(copy), 30.0)
-            # To the copy, while the member is away, and when it is back.
+            # Write to the copy while the original is down, and again after it returns.
             for number in range(2):
                 async with session.put(
                     f"{copy.url}/v1/kv/lost/{number}?timeout=2s", data=b"1"
-                ) as answer:
-                    assert answer.status == 503
-                    assert (await answer.json())["outcome"] == "not_committed"
+                ) as response:
+                    assert response.status == 503
+                    assert (await response.json())["outcome"] == "not_committed"
                 status = await cluster.status(copy)
                 assert status is not None
                 assert (status["role"] != "leader", status["leader"]) == (True, None)
@@ -54,18 +54,18 @@ async def test_a_copy_of_a_member_neither_leads_nor_follows_nor_writes(
                     member.start()
                 await cluster.wait_ready()
             for node in cluster.nodes:
-                async with session.get(f"{node.url}/v1/kv?prefix=lost") as answer:
-                    assert (await answer.json())["items"] == []
+                async with session.get(f"{node.url}/v1/kv?prefix=lost") as response:
+                    assert (await response.json())["items"] == []
             assert "expected at" in copy.log.read_text()
         finally:
             copy.kill()
 
 
-async def test_the_only_member_follows_its_disk_and_is_found_by_a_new_one(tmp_path: Path) -> None:
+async def test_single_member_can_move_with_its_disk_and_add_a_member(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster, aiohttp.ClientSession() as session:
         (before,) = cluster.nodes
-        async with session.put(f"{before.url}/v1/kv/a", data=b"1") as answer:
-            assert answer.status == 201
+        async with session.put(f"{before.url}/v1/kv/a", data=b"1") as response:
+            assert response.status == 201
         before.kill()
         moved = cluster.new_node("n1", (free_port(), free_port()), (), before.data)
         second = cluster.new_node("n2", (free_port(), free_port()), ())
@@ -76,10 +76,10 @@ async def test_the_only_member_follows_its_disk_and_is_found_by_a_new_one(tmp_pa
             status = await wait_until("its id", lambda: identified(cluster, second), 20.0)
             await join(session, f"{moved.url}/v1/cluster/members", second, status)
             await cluster.wait_ready([second])
-            async with session.get(f"{second.url}/v1/kv/a") as answer:
-                assert await answer.read() == b"1"
-            async with session.get(f"{second.url}/v1/cluster") as answer:
-                members = {m["name"]: m["peer_url"] for m in (await answer.json())["members"]}
+            async with session.get(f"{second.url}/v1/kv/a") as response:
+                assert await response.read() == b"1"
+            async with session.get(f"{second.url}/v1/cluster") as response:
+                members = {m["name"]: m["peer_url"] for m in (await response.json())["members"]}
             assert members["n1"] == f"127.0.0.1:{moved.peer_port}"
         finally:
             await asyncio.gather(*(asyncio.to_thread(node.kill) for node in (moved, second)))

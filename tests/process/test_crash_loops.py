@@ -1,8 +1,7 @@
-"""SIGKILL again and again at the moments that storage cares about (`make chaos`).
+"""Repeated SIGKILL during critical storage operations (`make chaos`).
 
-A node is killed while snapshots are made and segments dropped,
-while a snapshot is received and installed, and while a node recovers from the kill before. Settings
-are tiny, so that one of these is always under way; the histories are judged.
+Nodes are killed while they write snapshots, drop segments, install a snapshot or recover from the
+previous kill. Tiny thresholds keep one of these always in progress, and the histories are checked.
 """
 
 import asyncio
@@ -25,12 +24,12 @@ TINY = ("--snapshot-min-bytes", "4096", "--history-keep", "1s")
 
 
 def snapshots_of(node: NodeProcess) -> set[str]:
-    """The names of its snapshots at this moment: entry and term."""
+    """Return the names of the node's current snapshots, which contain index and term."""
     return {path.name for path in (node.data / "snapshots").glob("*.snapshot")}
 
 
 async def fill(session: aiohttp.ClientSession, node: NodeProcess, random: Random) -> None:
-    """Ballast, so that a snapshot takes its time."""
+    """Write enough data to make snapshots slow."""
     for number in range(12):
         async with session.put(
             f"{node.url}/v1/kv/ballast/{number}", data=random.randbytes(500_000)
@@ -51,7 +50,8 @@ async def test_kills_while_snapshots_are_made_and_segments_dropped(tmp_path: Pat
             for number in range(KILLS):
                 await wait_for_answers(load, 30)
                 made |= snapshots_of(node)
-                # One is asked for, and the kill comes while it is made, or segments go after it.
+                # Request a snapshot, so the kill hits while it is written or while segments are
+                # dropped.
                 asked = asyncio.create_task(ask_for_snapshot(session, node))
                 if number % 3 == 2:
                     await asked
@@ -61,7 +61,7 @@ async def test_kills_while_snapshots_are_made_and_segments_dropped(tmp_path: Pat
                 node.kill()
                 await asked
                 node.start()
-                # While it recovers from the kill before: every other time, at any moment.
+                # Every other time, kill it again at a random point during recovery.
                 if random.random() < 0.5:
                     await asyncio.sleep(random.uniform(0.0, 1.5))
                     node.kill()
@@ -73,7 +73,7 @@ async def test_kills_while_snapshots_are_made_and_segments_dropped(tmp_path: Pat
 
 
 async def ask_for_snapshot(session: aiohttp.ClientSession, node: NodeProcess) -> None:
-    """Whatever comes of it."""
+    """Request a snapshot and ignore the result."""
     with suppress(aiohttp.ClientError, OSError, TimeoutError):
         async with session.post(f"{node.url}/v1/maintenance/snapshot") as response:
             await response.read()
@@ -82,10 +82,10 @@ async def ask_for_snapshot(session: aiohttp.ClientSession, node: NodeProcess) ->
 async def wait_for_answers(load: Load, count: int) -> None:
     enough = len(load.history) + count
 
-    async def look() -> bool | None:
+    async def poll() -> bool | None:
         return len(load.history) >= enough or None
 
-    await wait_until("the load goes on", look, 120.0)
+    await wait_until("the load goes on", poll, 120.0)
 
 
 async def test_kills_while_a_snapshot_is_received_and_installed(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ async def test_kills_while_a_snapshot_is_received_and_installed(tmp_path: Path) 
         kills = 0
         async with Load(others, clients=4, pause_seconds=0.01) as load:
             while kills < KILLS:
-                # Down for as long as it takes to be behind what the log of the others holds.
+                # Keep it down until the others have compacted the entries it needs.
                 follower.kill()
                 sent = await forget_the_log(session, cluster, follower)
                 follower.start()
@@ -123,7 +123,7 @@ async def test_kills_while_a_snapshot_is_received_and_installed(tmp_path: Path) 
 async def forget_the_log(
     session: aiohttp.ClientSession, cluster: Cluster, missing: NodeProcess
 ) -> set[str]:
-    """Let the others hold nothing before a snapshot, on disk or in memory; their snapshots."""
+    """Make the others discard their logs before a snapshot, and return their snapshots."""
     names: set[str] = set()
     others = [node for node in cluster.nodes if node is not missing]
     for node in others:

@@ -1,7 +1,6 @@
-"""A state machine whose file is damaged is built anew from snapshot and log, without any help.
+"""A corrupt state machine file is rebuilt automatically from the snapshot and log.
 
-As after a disk that was full or failed for a while: pages that it did not take are older ones, or
-zeros, when they are read again.
+This simulates a disk that was full or failing, where unwritten pages read back as stale or zero.
 """
 
 from pathlib import Path
@@ -15,25 +14,25 @@ from tests.process.cluster import Cluster, NodeProcess, wait_until
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
 PAGE_BYTES = 4096
-KEYS = 1000  # so many that most were committed to the file
+KEYS = 1000  # enough that most are committed to the file
 
 
 async def fill(node: NodeProcess) -> None:
     async with aiohttp.ClientSession() as session:
         for number in range(KEYS):
             url = f"{node.url}/v1/kv/key/{number}"
-            async with session.put(url, data=b"%d" % number * 300) as answer:
-                assert answer.status == 201
+            async with session.put(url, data=b"%d" % number * 300) as response:
+                assert response.status == 201
 
 
 async def read_all(node: NodeProcess) -> int:
-    """How many values are there and right; what is there is right."""
+    """Count the values that exist, and assert that each is correct."""
     found = 0
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as session:
         for number in range(KEYS):
-            async with session.get(f"{node.url}/v1/kv/key/{number}") as answer:
-                if answer.status == 200:
-                    assert await answer.read() == b"%d" % number * 300
+            async with session.get(f"{node.url}/v1/kv/key/{number}") as response:
+                if response.status == 200:
+                    assert await response.read() == b"%d" % number * 300
                     found += 1
     return found
 
@@ -50,37 +49,35 @@ def damage(node: NodeProcess, kind: str) -> None:
 
 
 async def starts(cluster: Cluster, node: NodeProcess) -> int:
-    """Start it, as a supervisor does, until it serves; how often that was."""
+    """Restart the node like a supervisor until it serves, and return the number of starts."""
     for attempt in range(1, 4):
         node.start()
 
-        async def look() -> bool | None:
+        async def poll() -> bool | None:
             status = await cluster.status(node) if node.is_running else None
             serves = status is not None and status["state"] == "running"
             return (serves or not node.is_running) or None
 
-        await wait_until("it serves or ends", look, 60.0)
+        await wait_until("it serves or ends", poll, 60.0)
         if node.is_running:
             return attempt
     raise AssertionError(f"it ends again and again: {node.log_tail()}")
 
 
 @pytest.mark.parametrize("kind", ["zeros", "garbage", "all zeros"])
-async def test_a_store_that_was_damaged_while_the_node_was_down_is_built_anew(
-    tmp_path: Path, kind: str
-) -> None:
+async def test_store_corrupted_while_stopped_is_rebuilt(tmp_path: Path, kind: str) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
         await fill(node)
         node.kill()
         damage(node, kind)
-        # One more if what LMDB makes of the damage ends the process.
+        # One extra start is needed if the corruption crashes LMDB.
         assert await starts(cluster, node) <= 2
         assert await read_all(node) == KEYS
 
 
 @pytest.mark.parametrize("kind", ["zeros", "garbage"])
-async def test_a_store_that_is_damaged_while_the_node_serves_is_built_anew_by_the_next_start(
+async def test_store_corrupted_while_running_is_rebuilt_on_the_next_start(
     tmp_path: Path, kind: str
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:

@@ -1,7 +1,7 @@
-"""Disks that are full, hang or fail, on file systems of their own (`make test-disk`).
+"""Full, hung and failing disks (`make test-disk`).
 
-Each node's data lies on a small ext4 in a file. Whatever happens, what was acknowledged is there
-afterwards. A node that cannot go on says why and ends; the others serve.
+Each node has a small loop-mounted ext4. Acknowledged writes must survive every fault. A node that
+cannot continue exits with a reason, and the others keep serving.
 """
 
 import asyncio
@@ -17,12 +17,12 @@ from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.judge import judge
 from tests.process.load import Load
 from tests.process.test_leader_kills import wait_for_failover, wait_for_traffic
-from tests.process.volume import Volume, Volumes, go_on, volumes
+from tests.process.volume import Volume, Volumes, resume, volumes
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 
 MIB = 1 << 20
-ROOMY = 640 * MIB  # sparse: what is not used takes no room on the machine's own disk
+ROOMY = 640 * MIB  # sparse, so unused space costs nothing
 VALUE = b"\x5a" * (256 << 10)
 
 
@@ -35,11 +35,11 @@ async def cluster_on_volumes(
             try:
                 yield cluster, made
             finally:
-                go_on(cluster, made)
+                resume(cluster, made)
 
 
 async def put(node: NodeProcess, key: str, value: bytes) -> tuple[int, str]:
-    """Status and code of the answer; (0, "") if there was none."""
+    """Return the response's status and error code, or (0, "") without a response."""
     try:
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=10)) as session,
@@ -61,7 +61,7 @@ async def get(node: NodeProcess, key: str) -> bytes | None:
 
 
 async def write_until_it_ends(cluster: Cluster, node: NodeProcess) -> dict[str, bytes]:
-    """Values of 256 KiB until the node is gone; those that were acknowledged."""
+    """Write 256 KiB values until the node exits, and return the acknowledged ones."""
     acknowledged: dict[str, bytes] = {}
     for number in range(1000):
         value = VALUE + b"%d" % number
@@ -89,13 +89,13 @@ async def check_all(node: NodeProcess, acknowledged: dict[str, bytes]) -> None:
 @pytest.mark.parametrize(
     ("leave_bytes", "what"),
     [
-        # The log's next segment finds no room; the store still has some.
+        # No space for the next log segment, but some for the store.
         (100 * MIB, "wal"),
-        # The store finds no room in the middle of an apply; the log has its segment.
+        # The store runs out of space during an apply, but the log has its segment.
         (6 * MIB, "store"),
     ],
 )
-async def test_a_full_disk_ends_a_node_loudly_and_loses_nothing(
+async def test_full_disk_stops_the_node_with_an_error_and_loses_nothing(
     tmp_path: Path, leave_bytes: int, what: str
 ) -> None:
     async with cluster_on_volumes(tmp_path, 1) as (cluster, made):
@@ -107,7 +107,7 @@ async def test_a_full_disk_ends_a_node_loudly_and_loses_nothing(
         assert node.process is not None
         assert node.process.returncode == 1
         assert "No space left on device" in last_words(node), what
-        # A start on the full disk: either it says that there is no room, or it serves.
+        # Restarted on the full disk, it must either serve or report the lack of space.
         node.start()
         await refused_or_ready(cluster, node)
         node.kill()
@@ -119,18 +119,18 @@ async def test_a_full_disk_ends_a_node_loudly_and_loses_nothing(
 
 
 async def refused_or_ready(cluster: Cluster, node: NodeProcess) -> None:
-    async def look() -> bool | None:
+    async def poll() -> bool | None:
         if not node.is_running:
             return True
         status = await cluster.status(node)
         return (status is not None and status["state"] == "running") or None
 
-    await wait_until("it serves, or says that the disk is full", look, 60.0)
+    await wait_until("it serves, or says that the disk is full", poll, 60.0)
     if not node.is_running:
         assert "No space left on device" in last_words(node)
 
 
-async def test_a_snapshot_that_finds_no_room_is_refused_and_the_node_serves(
+async def test_snapshot_without_disk_space_fails_and_the_node_keeps_serving(
     tmp_path: Path,
 ) -> None:
     async with cluster_on_volumes(tmp_path, 1) as (cluster, made):
@@ -157,7 +157,7 @@ async def snapshot(node: NodeProcess) -> tuple[int, str]:
         return response.status, answer.get("reason") or answer.get("code", "")
 
 
-async def test_the_leaders_full_disk_costs_its_leadership_only(tmp_path: Path) -> None:
+async def test_full_disk_on_the_leader_only_moves_leadership(tmp_path: Path) -> None:
     async with cluster_on_volumes(tmp_path) as (cluster, made):
         leader = await cluster.wait_leader()
         async with Load(cluster.urls, clients=4, pause_seconds=0.02) as load:
@@ -174,7 +174,7 @@ async def test_the_leaders_full_disk_costs_its_leadership_only(tmp_path: Path) -
     judge(load.history, tmp_path)
 
 
-async def test_a_disk_that_turns_read_only_ends_the_leader_and_the_quorum_lives(
+async def test_read_only_disk_stops_the_leader_and_the_quorum_survives(
     tmp_path: Path,
 ) -> None:
     async with cluster_on_volumes(tmp_path) as (cluster, made):
@@ -186,7 +186,7 @@ async def test_a_disk_that_turns_read_only_ends_the_leader_and_the_quorum_lives(
             words = last_words(leader)
             assert "Read-only file system" in words or "Input/output error" in words
             await wait_for_failover(load)
-            # Started on it again, it says so and ends; nothing is written anywhere else.
+            # Restarted on that disk, it reports the error and exits without writing elsewhere.
             leader.start()
             assert await cluster.wait_exit(leader, 60.0) == 1
             made.of(leader).repair()
@@ -206,13 +206,13 @@ Stop = Callable[[Volume], None]  # `Volume.stall`: the disk hangs; `Volume.freez
 
 
 async def hold(volume: Volume, stop: Stop, seconds: float) -> float:
-    """The volume is stopped for so long; for how long it was."""
+    """Stall the volume for the given time and return the actual duration."""
     began_at = monotonic()
     stop(volume)
     try:
         await asyncio.sleep(seconds)
     finally:
-        volume.go_on()
+        volume.resume()
     return monotonic() - began_at
 
 
@@ -248,7 +248,7 @@ async def test_a_leaders_disk_that_hangs_over_3_s_moves_the_leadership(
             assert not frozen.done(), "it moved only once the disk was back"
             assert moved_seconds >= 2.5, "it did not wait for the disk at all"
             await frozen
-            # It did not end, and follows again.
+            # It is still running, now as a follower.
             await cluster.wait_ready()
             cluster.check_alive(cluster.nodes)
         load.urls = cluster.urls
@@ -269,7 +269,7 @@ async def other_leader(cluster: Cluster, before: NodeProcess) -> NodeProcess | N
     ("role", "stop"),
     [("leader", Volume.stall), ("follower", Volume.freeze), ("leader", Volume.freeze)],
 )
-async def test_a_disk_that_hangs_over_20_s_ends_the_node(
+async def test_disk_that_hangs_over_20_s_stops_the_node(
     tmp_path: Path, role: str, stop: Stop
 ) -> None:
     async with cluster_on_volumes(tmp_path) as (cluster, made):
@@ -293,7 +293,7 @@ async def test_a_disk_that_hangs_over_20_s_ends_the_node(
                     term,
                 )
             await stopped
-            # Linux lets nobody end who hangs in the kernel: now it can.
+            # A process blocked in the kernel can exit only once the disk resumes.
             assert await cluster.wait_exit(node, 60.0) == 1
             assert "20 s" in last_words(node)
             node.start()
@@ -304,6 +304,6 @@ async def test_a_disk_that_hangs_over_20_s_ends_the_node(
 
 
 async def rest_term(cluster: Cluster, without: NodeProcess) -> int:
-    """The highest term that the others know: one that hangs would not answer."""
+    """Return the highest term among the other nodes, since the hung one cannot respond."""
     statuses = [await cluster.status(node) for node in cluster.running if node is not without]
     return max(int(status["term"]) for status in statuses if status is not None)

@@ -1,4 +1,4 @@
-"""SIGTERM to a real node: not ready at once, served until the time is over, then exit code 0."""
+"""On SIGTERM a node becomes unready, serves until the drain ends, and exits with code 0."""
 
 import asyncio
 import signal
@@ -31,7 +31,7 @@ async def test_drain_of_the_leader(tmp_path: Path) -> None:
             await wait_until("not ready", not_ready, 1)
             served = 0
             while True:
-                # New connections all the time: the listener is open until the end.
+                # Keep opening new connections: the listener must stay open until the end.
                 try:
                     async with client.put(f"{leader.url}/v1/kv/a", data=b"2") as response:
                         assert response.status == 200
@@ -52,8 +52,7 @@ async def test_drain_of_the_leader(tmp_path: Path) -> None:
                 assert await response.read() == b"2"
 
 
-async def test_a_drain_ends_under_a_load_that_comes_back(tmp_path: Path) -> None:
-    """Clients that connect anew after each closed answer keep nobody from going home."""
+async def test_drain_finishes_although_clients_reconnect(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "1")) as cluster:
         leader = await cluster.wait_leader()
         connector = aiohttp.TCPConnector(limit=0)
@@ -80,11 +79,11 @@ async def test_a_drain_ends_under_a_load_that_comes_back(tmp_path: Path) -> None
             leader.send_signal(signal.SIGTERM)
             assert await cluster.wait_exit(leader, 6) == 0
             assert 1 <= monotonic() - told_at < 3
-            # Nobody was cut off: every client ended at a closed door, not in an error.
+            # Every client stopped on a refused connection; none had a request interrupted.
             await asyncio.gather(*clients)
 
 
-async def test_a_node_that_never_was_ready_ends_at_once(tmp_path: Path) -> None:
+async def test_node_that_was_never_ready_exits_immediately(tmp_path: Path) -> None:
     async with Cluster(tmp_path, count=1, extra=("--drain-seconds", "30")) as cluster:
         ports = free_port(), free_port()
         lonely = cluster.new_node("lonely", ports, ("--drain-seconds", "30"))
@@ -102,7 +101,7 @@ async def test_a_node_that_never_was_ready_ends_at_once(tmp_path: Path) -> None:
         assert monotonic() - told_at < 2
 
 
-async def test_requests_left_at_the_end_are_answered_not_cut_off(tmp_path: Path) -> None:
+async def test_requests_pending_at_the_end_get_a_response(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "0")) as cluster:
         node, *others = cluster.nodes
         for other in others:
@@ -119,15 +118,15 @@ async def test_requests_left_at_the_end_are_answered_not_cut_off(tmp_path: Path)
             await wait_until("the write is pending", is_pending, 5)
             for number in (signal.SIGTERM, signal.SIGINT):
                 node.send_signal(number)
-            answer = await asked
-            problem = await answer.json(content_type=None)
-            answer.release()
-            assert (answer.status, problem["outcome"]) == (504, "unknown")
+            response = await asked
+            problem = await response.json(content_type=None)
+            response.release()
+            assert (response.status, problem["outcome"]) == (504, "unknown")
         assert await cluster.wait_exit(node, 5) == 0
 
 
 @pytest.mark.long
-async def test_nodes_that_all_drain_do_not_throw_leadership_at_each_other(tmp_path: Path) -> None:
+async def test_leadership_does_not_bounce_between_draining_nodes(tmp_path: Path) -> None:
     # As when a StatefulSet or its cluster is deleted.
     async with Cluster(tmp_path, extra=("--drain-seconds", "2")) as cluster:
         await cluster.wait_leader()
@@ -144,11 +143,11 @@ async def test_nodes_that_all_drain_do_not_throw_leadership_at_each_other(tmp_pa
                     terms.append((await response.json())["term"])
         for node in cluster.nodes:
             assert await cluster.wait_exit(node, 10) == 0
-        # Who was told a moment later may have taken it before.
+        # A node signalled slightly later may have taken over first.
         assert terms[-1] - terms[0] <= 2
 
 
-async def test_two_signals_end_a_node_soon_and_in_order(tmp_path: Path) -> None:
+async def test_second_signal_skips_the_drain(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "30")) as cluster:
         node = cluster.nodes[0]
         told_at = monotonic()

@@ -1,4 +1,4 @@
-"""The proxy of `tests.process.proxied` does what it is told to, and counts what it did."""
+"""The fault proxy injects and counts the configured faults."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -13,11 +13,11 @@ from tests.process.ports import free_port
 NAMES = ("n1", "n2")
 THERE: Link = ("n1", "n2")
 BACK: Link = ("n2", "n1")
-SAID = b"0123456789" * 10
+MESSAGE = b"0123456789" * 10
 
 
 class Ends:
-    """A connection of member 1, which is ``n1``, to ``n2``, through a proxy."""
+    """A proxied connection from member 1 (``n1``) to ``n2``."""
 
     def __init__(self, proxy: FaultProxy) -> None:
         self.proxy = proxy
@@ -25,7 +25,7 @@ class Ends:
         self.node: tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
     async def connect(self) -> None:
-        """Open it, before the proxy can know who member 1 is."""
+        """Connect before the proxy has identified member 1."""
         loop = asyncio.get_running_loop()
         accepted: asyncio.Future[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
         accepted = loop.create_future()
@@ -44,21 +44,21 @@ class Ends:
         self.proxy.names[1] = "n1"
 
     async def say(self, link: Link) -> asyncio.StreamReader:
-        """Send `SAID` in one direction; where it arrives."""
+        """Send `MESSAGE` in one direction and return the receiving end."""
         (reader, _), (_, writer) = (
             (self.node, self.sender) if link == THERE else (self.sender, self.node)
         )
-        writer.write(SAID)
+        writer.write(MESSAGE)
         await writer.drain()
         return reader
 
     async def done(self, kind: str, link: Link) -> None:
-        """Wait until it was done to the link."""
+        """Wait until the fault has been applied to the link."""
 
-        async def look() -> bool | None:
+        async def poll() -> bool | None:
             return self.proxy.done[kind, link] > 0 or None
 
-        await wait_until(f"{kind} of {link}", look, 10.0)
+        await wait_until(f"{kind} of {link}", poll, 10.0)
 
 
 @pytest.fixture
@@ -72,9 +72,7 @@ async def ends() -> AsyncIterator[Ends]:
 
 
 @pytest.mark.parametrize("link", [THERE, BACK])
-async def test_a_link_that_is_older_than_what_is_known_of_its_ends_is_cut(
-    ends: Ends, link: Link
-) -> None:
+async def test_link_opened_before_identification_is_cut(ends: Ends, link: Link) -> None:
     ends.proxy.set_faults(around(["n1"], NAMES))
     reader = await ends.say(link)
     await ends.done("cut", link)
@@ -83,7 +81,7 @@ async def test_a_link_that_is_older_than_what_is_known_of_its_ends_is_cut(
         await asyncio.wait_for(reader.read(1), 0.1)
     ends.proxy.heal()
     async with asyncio.timeout(10):
-        assert await reader.readexactly(len(SAID)) == SAID
+        assert await reader.readexactly(len(MESSAGE)) == MESSAGE
 
 
 @pytest.mark.parametrize("link", [THERE, BACK])
@@ -96,46 +94,46 @@ async def test_a_link_that_is_older_than_what_is_known_of_its_ends_is_cut(
         ("slice", Fault(is_sliced=True)),
     ],
 )
-async def test_what_only_takes_time_changes_no_byte(
+async def test_delays_do_not_change_the_data(
     ends: Ends, kind: str, fault: Fault, link: Link
 ) -> None:
     ends.proxy.set_faults({link: fault})
     reader = await ends.say(link)
     async with asyncio.timeout(10):
-        assert await reader.readexactly(len(SAID)) == SAID
+        assert await reader.readexactly(len(MESSAGE)) == MESSAGE
     assert ends.proxy.effects() == {kind: ends.proxy.done[kind, link]}
 
 
 @pytest.mark.parametrize("link", [THERE, BACK])
-async def test_one_bit_of_a_piece_is_flipped(ends: Ends, link: Link) -> None:
+async def test_one_bit_of_a_chunk_is_flipped(ends: Ends, link: Link) -> None:
     ends.proxy.set_faults(everywhere(Fault(flip_chance=1.0), NAMES))
     reader = await ends.say(link)
     async with asyncio.timeout(10):
-        heard = await reader.readexactly(len(SAID))
-    flipped = int.from_bytes(heard, "big") ^ int.from_bytes(SAID, "big")
-    # A piece is what came at once: all of it, as a rule.
+        heard = await reader.readexactly(len(MESSAGE))
+    flipped = int.from_bytes(heard, "big") ^ int.from_bytes(MESSAGE, "big")
+    # A chunk is the result of one read, usually the whole message.
     assert flipped.bit_count() == ends.proxy.done["flip", link] > 0
 
 
 @pytest.mark.parametrize("link", [THERE, BACK])
-async def test_a_connection_is_reset_amid_a_piece(ends: Ends, link: Link) -> None:
+async def test_connection_is_reset_within_a_chunk(ends: Ends, link: Link) -> None:
     ends.proxy.set_faults({link: Fault(reset_chance=1.0)})
     reader = await ends.say(link)
     await ends.done("reset", link)
     heard = b""
     async with asyncio.timeout(10):
         try:
-            while piece := await reader.read(len(SAID)):
-                heard += piece
+            while chunk := await reader.read(len(MESSAGE)):
+                heard += chunk
         except ConnectionResetError:
             pass
-    assert len(heard) < len(SAID)
-    assert SAID.startswith(heard)
+    assert len(heard) < len(MESSAGE)
+    assert MESSAGE.startswith(heard)
 
 
-async def test_a_direction_without_a_fault_is_left_alone(ends: Ends) -> None:
+async def test_direction_without_faults_is_unaffected(ends: Ends) -> None:
     ends.proxy.set_faults({BACK: Fault(is_cut=True)})
     reader = await ends.say(THERE)
     async with asyncio.timeout(10):
-        assert await reader.readexactly(len(SAID)) == SAID
+        assert await reader.readexactly(len(MESSAGE)) == MESSAGE
     assert not ends.proxy.done

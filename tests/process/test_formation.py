@@ -1,4 +1,4 @@
-"""Real nodes that find each other by `--peers`, and one that must not found twice."""
+"""Bootstrapping a cluster with `--peers`."""
 
 import shutil
 from pathlib import Path
@@ -12,7 +12,7 @@ from tests.process.ports import free_port
 pytestmark = pytest.mark.process
 
 
-async def test_a_wiped_founder_founds_no_second_cluster(tmp_path: Path) -> None:
+async def test_wiped_node_does_not_bootstrap_a_second_cluster(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         founder, *others = cluster.nodes
         before = await status(cluster, founder)
@@ -33,7 +33,7 @@ async def test_a_wiped_founder_founds_no_second_cluster(tmp_path: Path) -> None:
         assert founder.log.read_text().count("which does not list this node") == 1
 
 
-async def test_the_classic_bare_form_without_the_node_itself(tmp_path: Path) -> None:
+async def test_peer_list_without_names_or_the_node_itself(tmp_path: Path) -> None:
     async with Cluster(tmp_path, count=3) as cluster:
         for node in cluster.nodes:
             node.kill()
@@ -60,7 +60,7 @@ def without_id(node: NodeProcess) -> list[str]:
 
 
 async def status(cluster: Cluster, node: NodeProcess) -> dict[str, Any]:
-    async def look() -> dict[str, Any] | None:
+    async def poll() -> dict[str, Any] | None:
         return await cluster.status(node)
 
-    return await wait_until(f"{node.name} answers", look, 10)
+    return await wait_until(f"{node.name} answers", poll, 10)

@@ -1,4 +1,4 @@
-"""Nodes that may open few files or have little memory: clients take no more than can be spared."""
+"""Clients cannot exhaust a node's file descriptors or memory."""
 
 import asyncio
 import resource
@@ -22,7 +22,7 @@ MEBIBYTE = 1 << 20
 
 
 def limited(files: str) -> Sequence[str]:
-    """The command in a shell that has called ``ulimit`` with ``files``."""
+    """Wrap the node command in a shell that sets ``ulimit`` to ``files``."""
     return ("/bin/sh", "-c", f'ulimit {files} && exec "$@"', "sh", *COMMAND)
 
 
@@ -38,7 +38,7 @@ async def limited_cluster(
 
 
 class Client:
-    """One kept connection, as any HTTP client has."""
+    """An HTTP keep-alive connection."""
 
     def __init__(self, node: NodeProcess) -> None:
         self._connection = HTTPConnection("127.0.0.1", node.port, timeout=60)
@@ -48,8 +48,8 @@ class Client:
 
     def _ask(self, method: str, path: str, body: bytes | None) -> tuple[int, bytes]:
         self._connection.request(method, path, body)
-        answer = self._connection.getresponse()
-        return answer.status, answer.read()
+        response = self._connection.getresponse()
+        return response.status, response.read()
 
     def close(self) -> None:
         self._connection.close()
@@ -64,9 +64,9 @@ async def once(node: NodeProcess, method: str, path: str, body: bytes | None = N
 
 
 async def let_in(node: NodeProcess) -> Client:
-    """A client that was answered; those that came just before keep their places for a moment."""
+    """Connect until a request succeeds; very recent connections are not evicted yet."""
 
-    async def look() -> Client | None:
+    async def poll() -> Client | None:
         client = Client(node)
         try:
             status, _ = await client.ask("GET", "/v1/kv/a")
@@ -77,18 +77,18 @@ async def let_in(node: NodeProcess) -> Client:
         client.close()
         return None
 
-    return await wait_until(f"{node.name} takes a client", look, 10)
+    return await wait_until(f"{node.name} takes a client", poll, 10)
 
 
 def more_files(held: ExitStack) -> None:
-    """Let this process hold the other ends."""
+    """Raise this process's file limit, so that it can hold the client ends."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     held.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
 
 
 def idle_clients(nodes: Sequence[NodeProcess], held: ExitStack) -> None:
-    """To each of ``nodes`` twice as many as it may open files."""
+    """Open twice as many connections to each node as its file limit."""
     more_files(held)
     for node in nodes:
         for _ in range(2 * FILES_MAX):
@@ -96,7 +96,7 @@ def idle_clients(nodes: Sequence[NodeProcess], held: ExitStack) -> None:
 
 
 @pytest.mark.long
-async def test_twice_as_many_idle_clients_as_files_are_in_nobodys_way(tmp_path: Path) -> None:
+async def test_idle_clients_beyond_the_file_limit_do_not_block_others(tmp_path: Path) -> None:
     extra = ("--snapshot-min-bytes", str(MEBIBYTE))
     async with limited_cluster(tmp_path, f"-n {FILES_MAX}", extra=extra) as cluster:
         with ExitStack() as held:
@@ -104,7 +104,7 @@ async def test_twice_as_many_idle_clients_as_files_are_in_nobodys_way(tmp_path: 
             leader = await cluster.wait_leader()
             writer = await let_in(leader)
             held.callback(writer.close)
-            # More than a segment of the log holds, with snapshots all the while.
+            # Write more than one log segment, with frequent snapshots.
             for number in range(70):
                 status, _ = await writer.ask("PUT", f"/v1/kv/{number % 3}", bytes(MEBIBYTE))
                 assert status in (200, 201)
@@ -125,8 +125,8 @@ async def test_twice_as_many_idle_clients_as_files_are_in_nobodys_way(tmp_path: 
 
 
 @pytest.mark.long
-async def test_idle_encrypted_clients_get_no_node_killed_for_want_of_memory(tmp_path: Path) -> None:
-    """Each takes 48 KiB: 2,500 of them would be more than the node may have."""
+async def test_idle_tls_clients_do_not_cause_an_oom_kill(tmp_path: Path) -> None:
+    """At 48 KiB each, 2,500 connections would exceed the node's memory limit."""
     authority = Authority(tmp_path / "ca")
     issued = authority.issue("n1")
     tls = authority.client_context()

@@ -1,4 +1,4 @@
-"""The judgement is worth something: reads that may be stale do not pass it on a real cluster."""
+"""The history checks can fail: they detect stale local reads on a real cluster."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -19,12 +19,12 @@ async def test_local_reads_of_a_healthy_cluster_are_found_stale(tmp_path: Path) 
         Cluster(tmp_path) as cluster,
         Load(cluster.urls, pause_seconds=0.0, consistency="local") as load,
     ):
-        # The search sees one key at a time, so it may need more evidence than the witness.
+        # The search checks one key at a time, so it may need a longer history than the witness.
         await wait_until("the witness", lambda: refused(find_revision_violation, load), 30.0)
         await wait_until("the search", lambda: refused(find_violation, load), 30.0)
 
 
 async def refused(find: Callable[[list[Operation]], Violation | None], load: Load) -> bool | None:
-    """Whether a checker refuses what the load has seen so far; None: not yet."""
+    """Return True once a checker rejects the history so far, and None until then."""
     found = len(load.history) > 500 and find(load.history) is not None
     return found or None

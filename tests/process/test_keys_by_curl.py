@@ -1,4 +1,4 @@
-"""Every byte a key may hold goes through curl, on any node, and stays itself."""
+"""Keys with every byte value round-trip through curl on every node."""
 
 import shutil
 import subprocess
@@ -41,12 +41,12 @@ async def test_all_256_bytes_through_curl(tmp_path: Path) -> None:
 
 
 def target(url: str, key: bytes) -> str:
-    """The lines of a curl configuration that address a key, every byte of it escaped."""
+    """Return the curl config lines for a key, with every byte percent-encoded."""
     return f'path-as-is\nurl = "{url}/v1/kv/{"".join(f"%{byte:02X}" for byte in key)}"'
 
 
 def curl(requests: Iterable[str]) -> list[str]:
-    """Make all requests in one process; the status codes."""
+    """Send all requests from one curl process and return the status codes."""
     common = 'silent\nshow-error\nwrite-out = "%{stderr}%{http_code}\\n"\n'
     configuration = "next\n".join(f"{common}{request}\n" for request in requests)
     ended = subprocess.run(

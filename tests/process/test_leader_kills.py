@@ -1,4 +1,4 @@
-"""The leader is killed again and again under load: nothing acknowledged is lost, no read lies."""
+"""Repeated leader kills under load lose no acknowledged write and cause no stale read."""
 
 from pathlib import Path
 from statistics import median
@@ -13,14 +13,14 @@ from tests.process.load import Load
 
 pytestmark = pytest.mark.process
 
-# As many as `make test` has time for, as `make test-long` has, and as `make chaos` has.
+# Kill counts for `make test`, `make test-long` and `make chaos`.
 KILLS = (2, pytest.param(8, marks=pytest.mark.long), pytest.param(20, marks=pytest.mark.slow))
 FAILOVER_SECONDS_MEDIAN_MAX = 1.0
 
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("kills", KILLS)
-async def test_killing_the_leader_again_and_again_loses_nothing(
+async def test_repeated_leader_kills_lose_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], kills: int
 ) -> None:
     gaps_seconds: list[float] = []
@@ -44,7 +44,7 @@ async def test_killing_the_leader_again_and_again_loses_nothing(
 
 
 async def kill_and_time(load: Load, leader: NodeProcess) -> float:
-    """SIGKILL; the seconds until a write called after it was acknowledged."""
+    """Kill the leader and return the seconds until a new write is acknowledged."""
     killed_ns = monotonic_ns()
     leader.kill()
     accepted = await wait_for_failover(load)
@@ -53,20 +53,20 @@ async def kill_and_time(load: Load, leader: NodeProcess) -> float:
 
 
 async def wait_for_failover(load: Load) -> Operation:
-    """The first acknowledged of the writes called from now on."""
+    """Wait for the first acknowledged write that was sent after this call."""
     now_ns = monotonic_ns()
 
-    async def look() -> Operation | None:
+    async def poll() -> Operation | None:
         return load.first_write_called_after(now_ns)
 
-    return await wait_until("a write accepted by a new leader", look, 15.0)
+    return await wait_until("a write accepted by a new leader", poll, 15.0)
 
 
 async def wait_for_traffic(load: Load) -> None:
-    """Until every client made some requests, so that each kill meets a busy cluster."""
+    """Wait until every client has sent some requests, so that each kill hits a busy cluster."""
     enough = len(load.history) + 20 * load.clients
 
-    async def look() -> bool | None:
+    async def poll() -> bool | None:
         return len(load.history) >= enough or None
 
-    await wait_until("the load goes on", look, 15.0)
+    await wait_until("the load goes on", poll, 15.0)

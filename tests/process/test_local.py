@@ -23,7 +23,7 @@ _PIDS = re.compile(r"^n\d .*?(\d+) *$", re.MULTILINE)
 
 
 class Local:
-    """The command, its output in a file."""
+    """A running `raftkv local` whose output goes to a file."""
 
     def __init__(self, directory: Path) -> None:
         self.output = directory / "output"
@@ -42,10 +42,10 @@ class Local:
         return self.output.read_text()
 
     async def wait_for(self, pattern: str, seconds: float = 30) -> re.Match[str]:
-        async def look() -> re.Match[str] | None:
+        async def poll() -> re.Match[str] | None:
             return re.search(pattern, self.text())
 
-        return await wait_until(f"{pattern!r} in the output", look, seconds)
+        return await wait_until(f"{pattern!r} in the output", poll, seconds)
 
     def pids(self) -> list[int]:
         return [int(pid) for pid in _PIDS.findall(self.text())]
@@ -67,7 +67,7 @@ def local(tmp_path: Path) -> Iterator[Local]:
 
 
 def ports_of(nodes: int) -> int:
-    """The first of the ports of ``nodes`` nodes."""
+    """Reserve ports for ``nodes`` nodes and return the first."""
     return free_ports([offset + each for offset in range(0, 10 * nodes, 10) for each in (0, 1)])
 
 
@@ -85,7 +85,7 @@ def pasted(line: str) -> bytes:
     return subprocess.run(arguments, capture_output=True, check=True).stdout
 
 
-async def test_what_it_prints_works_as_pasted(local: Local) -> None:
+async def test_printed_commands_work_when_pasted(local: Local) -> None:
     local.start("--port", str(ports_of(3)))
     await local.wait_for("Ctrl-C stops everything")
     put, get = re.findall(r"^  (curl .*)$", local.text(), re.MULTILINE)
@@ -102,7 +102,7 @@ async def test_what_it_prints_works_as_pasted(local: Local) -> None:
     assert not list(local.directory.glob("raftkv-*")), "the temporary data is still there"
 
 
-async def test_given_data_is_kept_and_found_again(local: Local) -> None:
+async def test_data_directory_is_reused(local: Local) -> None:
     port = str(ports_of(1))
     arguments = ("--nodes", "1", "--port", port, "--data", str(local.directory / "kept"))
     local.start(*arguments)
@@ -123,7 +123,7 @@ async def test_given_data_is_kept_and_found_again(local: Local) -> None:
 
 
 @pytest.mark.parametrize("offset", [0, 11, 20])
-def test_an_occupied_port_is_one_sentence(local: Local, offset: int) -> None:
+def test_occupied_port_gives_a_short_error(local: Local, offset: int) -> None:
     first = ports_of(3)
     with socket.create_server(("127.0.0.1", first + offset)):
         started_at = monotonic()
@@ -138,9 +138,7 @@ def test_an_occupied_port_is_one_sentence(local: Local, offset: int) -> None:
 @pytest.mark.parametrize(
     "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
 )
-async def test_a_killed_node_is_started_again_and_follows(
-    local: Local, number: signal.Signals
-) -> None:
+async def test_killed_node_is_restarted_and_rejoins(local: Local, number: signal.Signals) -> None:
     local.start("--port", str(ports_of(3)), "--restart-after", "2.5")
     await local.wait_for(r"elect a new one; it is started again after 2\.5 s:")
     killing = await local.wait_for(r"  kill -9 (\d+)")
@@ -159,7 +157,7 @@ async def test_a_killed_node_is_started_again_and_follows(
 
 
 @pytest.mark.long
-async def test_a_lost_majority_is_told_and_comes_back(local: Local) -> None:
+async def test_lost_majority_is_reported_and_recovers(local: Local) -> None:
     local.start("--port", str(ports_of(3)), "--restart-after", "3")
     await local.wait_for("Ctrl-C stops everything")
     first, second, _third = local.pids()
@@ -169,7 +167,7 @@ async def test_a_lost_majority_is_told_and_comes_back(local: Local) -> None:
     await local.wait_for(r"n2 is started again(.|\n)*n\d (answers: it )?leads in term")
 
 
-async def test_a_node_can_be_started_by_hand_with_the_line_that_is_printed(local: Local) -> None:
+async def test_printed_command_restarts_a_node(local: Local) -> None:
     local.start("--port", str(ports_of(3)), "--no-restart")
     await local.wait_for("Ctrl-C stops everything")
     os.kill(local.pids()[2], signal.SIGKILL)
@@ -185,7 +183,7 @@ async def test_a_node_can_be_started_by_hand_with_the_line_that_is_printed(local
         await by_hand.wait()
 
 
-async def test_a_node_that_ends_by_itself_stays_down(local: Local) -> None:
+async def test_node_that_exits_by_itself_is_not_restarted(local: Local) -> None:
     data = local.directory / "data"
     arguments = ("--nodes", "1", "--port", str(ports_of(1)), "--data", str(data))
     local.start(*arguments, "--restart-after", "0.5")
@@ -200,7 +198,7 @@ async def test_a_node_that_ends_by_itself_stays_down(local: Local) -> None:
     assert "all nodes have ended" in local.text()
 
 
-async def test_it_ends_when_all_nodes_did(local: Local) -> None:
+async def test_exits_when_all_nodes_have_exited(local: Local) -> None:
     local.start("--nodes", "1", "--port", str(ports_of(1)), "--no-restart")
     await local.wait_for("what is killed stays down")
     await local.wait_for("Ctrl-C stops everything")

@@ -1,4 +1,4 @@
-"""Members lose their disk, or come back with it, while clients write: over a follower's API."""
+"""Replacing and removing members through a follower's API while clients write."""
 
 import asyncio
 import signal
@@ -55,7 +55,7 @@ async def test_a_member_that_lost_its_disk_is_replaced_in_one_step(tmp_path: Pat
                 await cluster.wait_ready([newcomer])
             finally:
                 newcomer.kill()
-        # Without the new one again: two of three votes are left, so it did take the place.
+        # Stop another node: a quorum of two proves that the replacement votes.
         await load.read_back()
         status, problem = await ask(
             session, "POST", members, described(newcomer, before["member_id"])
@@ -73,22 +73,22 @@ async def test_a_removed_member_comes_back_with_its_disk(tmp_path: Path) -> None
         member_id = before["member_id"]
         members = f"{asked.url}/v1/cluster/members"
         async with Load([leader.url, asked.url], pause_seconds=0.005) as load:
-            status, answer = await ask(session, "DELETE", f"{members}/{member_id}")
-            assert status == 200, answer
+            status, response = await ask(session, "DELETE", f"{members}/{member_id}")
+            assert status == 200, response
             leaving.send_signal(signal.SIGKILL)
             await cluster.wait_exit(leaving, 5.0)
             leaving.start()
             body = {**described(leaving, member_id), "rejoin": True}
 
             async def rejoin() -> bool | None:
-                status, answer = await ask(session, "POST", members, body)
-                assert status == 200 or answer["reason"] == "change_in_progress", answer
+                status, response = await ask(session, "POST", members, body)
+                assert status == 200 or response["reason"] == "change_in_progress", response
                 return status == 200 or None
 
             async def promote() -> bool | None:
-                status, answer = await ask(session, "POST", f"{members}/{member_id}/promote")
+                status, response = await ask(session, "POST", f"{members}/{member_id}/promote")
                 known = {"learner_lags", "change_in_progress"}
-                assert status == 200 or answer["reason"] in known, answer
+                assert status == 200 or response["reason"] in known, response
                 return status == 200 or None
 
             await wait_until("it is a learner", rejoin, 20.0)
@@ -117,13 +117,13 @@ async def own_id(cluster: Cluster, node: NodeProcess) -> str | None:
 async def join(
     session: aiohttp.ClientSession, members: str, node: NodeProcess, member_id: str
 ) -> None:
-    """Add it as a learner, as soon as the old holder of its name counts as silent."""
+    """Add the node as a learner, once the previous member of that name counts as unreachable."""
 
     async def call() -> bool | None:
-        status, answer = await ask(session, "POST", members, described(node, member_id))
+        status, response = await ask(session, "POST", members, described(node, member_id))
         if status in (200, 201):
             return True
-        assert answer["reason"] in {"already_member", "change_in_progress"}, answer
+        assert response["reason"] in {"already_member", "change_in_progress"}, response
         await asyncio.sleep(0.1)
         return None
 
@@ -131,8 +131,8 @@ async def join(
 
 
 async def replace(session: aiohttp.ClientSession, members: str, old: str, new: str) -> bool | None:
-    status, answer = await ask(session, "POST", f"{members}/{old}/replace", {"by": new})
+    status, response = await ask(session, "POST", f"{members}/{old}/replace", {"by": new})
     if status == 200:
         return True
-    assert answer["reason"] in {"learner_lags", "change_in_progress"}, answer
+    assert response["reason"] in {"learner_lags", "change_in_progress"}, response
     return None

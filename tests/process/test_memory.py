@@ -1,8 +1,4 @@
-"""The kernel ends a node that wants more memory than it may.
-
-To the node that is a SIGKILL at the moment of the greatest load, amid large writes, at a place
-that nobody chose.
-"""
+"""Recovery from an OOM kill, which is a SIGKILL at an arbitrary point under peak load."""
 
 import asyncio
 from pathlib import Path
@@ -23,8 +19,8 @@ from tests.process.test_leader_kills import wait_for_failover, wait_for_traffic
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
 MIB = 1 << 20
-# Beyond what the node has of its own when the load begins. The end of the log in memory and what
-# waits for the disk need more, but not at once: some large writes are acknowledged before.
+# Headroom above the node's memory at the start of the load. The log tail and pending writes exceed
+# it, but only after some large writes have been acknowledged.
 TIGHT_BYTES = 24 * MIB
 ROOMY_BYTES = 1024 * MIB
 #: What docs/operations.md says that a node needs.
@@ -32,7 +28,7 @@ DOCUMENTED_BYTES = 128 * MIB
 LOG_BYTES = 80 * MIB
 BATCH = 100
 LARGE_WRITERS = 8
-LARGE_WRITES_MAX = 200  # of each
+LARGE_WRITES_MAX = 200  # per writer
 LARGE_VALUE = "x" * (MIB // 8)
 
 
@@ -44,10 +40,10 @@ LARGE_VALUE = "x" * (MIB // 8)
         pytest.param(10, marks=[pytest.mark.slow, pytest.mark.timeout(900)]),
     ],
 )
-async def test_a_node_that_served_within_its_memory_comes_back_within_it(
+async def test_recovery_fits_in_the_memory_that_sufficed_for_serving(
     tmp_path: Path, value_bytes: int, kills: int
 ) -> None:
-    """Killed under load, with a log of 80 MB and more each time: recovery needs no more."""
+    """Kill the node under load, each time with a log of 80 MB or more."""
     with memory_group("restart") as group:
         cluster = Cluster(tmp_path, 1)
         (node,) = cluster.nodes
@@ -63,7 +59,7 @@ async def test_a_node_that_served_within_its_memory_comes_back_within_it(
 
 
 async def kill_amid_writes(node: NodeProcess, value_bytes: int) -> None:
-    """Many clients write. The one that completes `LOG_BYTES` kills the node under the others."""
+    """Write concurrently, and kill the node as soon as `LOG_BYTES` have been written."""
     left = LOG_BYTES // value_bytes
 
     async def write(session: aiohttp.ClientSession, writer: int) -> None:
@@ -90,13 +86,13 @@ async def put(
         request = session.post(f"{node.url}/v1/txn", json={"success": ops})
     else:
         request = session.put(f"{node.url}/v1/kv/{key}", data=value)
-    async with request as answer:
-        assert answer.status in (200, 201), await answer.text()
+    async with request as response:
+        assert response.status in (200, 201), await response.text()
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.long
-async def test_a_node_that_is_ended_for_want_of_memory_loses_nothing_and_comes_back(
+async def test_oom_killed_node_recovers_and_loses_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], role: str
 ) -> None:
     with memory_group(role) as group:
@@ -134,7 +130,7 @@ async def test_a_node_that_is_ended_for_want_of_memory_loses_nothing_and_comes_b
 
 
 async def lead(cluster: Cluster, node: NodeProcess) -> None:
-    """The leadership goes to this node."""
+    """Transfer leadership to this node."""
     if await cluster.wait_leader() is not node:
         status = await cluster.status(node)
         assert status is not None
@@ -144,14 +140,14 @@ async def lead(cluster: Cluster, node: NodeProcess) -> None:
 
 
 async def write_until_it_ends(cluster: Cluster, node: NodeProcess) -> list[Operation]:
-    """Large values through this node, each under a key of its own; what became of each."""
+    """Write large values to unique keys through this node, and return the outcomes."""
     done: list[Operation] = []
 
     async def write(session: aiohttp.ClientSession, writer: int) -> None:
         for count in range(LARGE_WRITES_MAX):
             if not node.is_running:
                 break
-            # Clients that the load does not have. What is acknowledged must be there at the end.
+            # Use client IDs that the load does not. Acknowledged writes are checked at the end.
             key = f"ledger/large/{writer}/{count}"
             asked = Operation(100 + writer, key, Kind.PUT, 0, argument=LARGE_VALUE)
             done.append(await attempt(session, node.url, asked))
@@ -163,12 +159,12 @@ async def write_until_it_ends(cluster: Cluster, node: NodeProcess) -> list[Opera
 
 
 async def wait_until_caught_up(cluster: Cluster, node: NodeProcess, other: NodeProcess) -> None:
-    """Until it has applied what the other had when it was asked."""
+    """Wait until the node has applied everything the other one has now."""
     ahead = await cluster.status(other)
     assert ahead is not None
 
-    async def look() -> bool | None:
+    async def poll() -> bool | None:
         status = await cluster.status(node)
         return (status is not None and status["applied_index"] >= ahead["applied_index"]) or None
 
-    await wait_until(f"{node.name} has caught up", look, 60.0)
+    await wait_until(f"{node.name} has caught up", poll, 60.0)

@@ -1,6 +1,6 @@
-"""A member whose disk was restored from an older copy of it.
+"""A member whose disk was restored from an older copy.
 
-No file can tell. But its leader remembers what it had acknowledged, and says so in every heartbeat.
+The files cannot reveal this, but the leader's heartbeats carry the index it has acknowledged.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from tests.process.test_leader_kills import wait_for_traffic
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
-async def test_an_older_copy_of_a_member_is_told_by_the_leader_and_ends(
+async def test_member_with_an_outdated_disk_is_detected_and_exits(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, ready_seconds=180) as cluster:
@@ -39,7 +39,7 @@ async def test_an_older_copy_of_a_member_is_told_by_the_leader_and_ends(
             member.start()
             assert await cluster.wait_exit(member, 60.0) == 1
             assert "this node acknowledged its log up to" in member.log.read_text()
-            # The others go on without it.
+            # The others continue without it.
             await wait_for_traffic(load)
             cluster.check_alive(others)
         await load.read_back()

@@ -1,4 +1,4 @@
-"""What earlier versions wrote is read: each file of testdata is a whole data directory."""
+"""Data directories written by earlier versions can still be read."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ def test_there_is_old_data() -> None:
 @pytest.mark.parametrize("path", KEPT, ids=lambda path: path.stem)
 async def test_a_data_directory_of_an_earlier_version_is_read(path: Path, tmp_path: Path) -> None:
     old = read_old(path)
-    # Its log and snapshot alone: the store is built from them.
+    # Only the log and snapshot are restored; the store is rebuilt from them.
     unpack(old.files, tmp_path / "n1")
     async with Cluster(tmp_path, 1) as cluster, aiohttp.ClientSession() as session:
         (node,) = cluster.nodes
@@ -33,7 +33,7 @@ async def test_a_data_directory_of_an_earlier_version_is_read(path: Path, tmp_pa
         assert page["revision"] == old.revision
         lock = (await ask(session, node, "GET", f"/v1/locks/{old.lock}"))[1]
         assert lock["token"] == old.lock_token
-        # A retry from then is answered as then, and counts nothing.
+        # Retrying an old request replays its response without applying it again.
         once = {"Idempotency-Key": old.idempotency_key}
         _, counted = await ask(session, node, "POST", old.increment_target, headers=once)
         assert str(counted["value"]) == old.increment_value

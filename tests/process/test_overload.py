@@ -1,7 +1,6 @@
-"""Clients that are too many, too slow or too greedy, against a real node (`make chaos`).
+"""Excessive, slow and greedy clients against a real node (`make chaos`).
 
-The node refuses what it cannot take, in bounded time and memory. It serves others meanwhile, and
-afterwards all is as before.
+The node sheds load in bounded time and memory, keeps serving other clients, and recovers.
 """
 
 import asyncio
@@ -31,11 +30,11 @@ def rss_bytes(node: NodeProcess) -> int:
 
 @dataclass
 class Flood:
-    """Writes sent when it is time to, whatever became of those before: an open loop."""
+    """An open-loop write load."""
 
     node: NodeProcess
     value: bytes
-    answers: Counter[int] = field(default_factory=Counter)
+    responses: Counter[int] = field(default_factory=Counter)
     accepted_seconds: list[float] = field(default_factory=list)
     rss_bytes_max: int = 0
 
@@ -66,23 +65,23 @@ class Flood:
                 finally:
                     writer.close()
         except (OSError, TimeoutError):
-            self.answers[0] += 1
+            self.responses[0] += 1
             return
         status = int(line.split()[1]) if line else 0
-        self.answers[status] += 1
+        self.responses[status] += 1
         if status in (200, 201):
             self.accepted_seconds.append(monotonic() - asked_at)
 
 
 async def closed_loop(node: NodeProcess, value: bytes, seconds: float) -> float:
-    """How many such writes a second sixteen patient clients get."""
+    """Measure the write rate of sixteen closed-loop clients."""
     done, end_at = 0, monotonic() + seconds
 
     async def client(number: int, session: aiohttp.ClientSession) -> None:
         nonlocal done
         while monotonic() < end_at:
-            async with session.put(f"{node.url}/v1/kv/flood/{number}", data=value) as answer:
-                assert answer.status in (200, 201)
+            async with session.put(f"{node.url}/v1/kv/flood/{number}", data=value) as response:
+                assert response.status in (200, 201)
                 done += 1
 
     async with aiohttp.ClientSession() as session:
@@ -90,25 +89,25 @@ async def closed_loop(node: NodeProcess, value: bytes, seconds: float) -> float:
     return done / seconds
 
 
-async def test_ten_times_the_load_is_shed_and_the_node_is_well_in_seconds(
+async def test_tenfold_load_is_shed_and_the_node_recovers_in_seconds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Cluster(tmp_path, 3, ready_seconds=180) as cluster:
         node = await cluster.wait_leader()
-        # Large values: a test is not fast enough to overrun the node by number.
+        # Use large values, because the test cannot overload the node by request count.
         value = Random(1).randbytes(256 << 10)
         rate = await closed_loop(node, value, 4.0)
         before_bytes = rss_bytes(node)
         flood = Flood(node, value)
-        # Three seconds' worth of ten times what it can: far more than may wait.
+        # Ten times its capacity for three seconds, far more than it may queue.
         count = max(1200, min(3000, int(30 * rate)))
         await flood.run(count, 10 * rate)
         ended_at = monotonic()
         async with aiohttp.ClientSession() as session:
             while True:
                 with suppress(aiohttp.ClientError, TimeoutError):
-                    async with session.put(f"{node.url}/v1/kv/after", data=b"1") as answer:
-                        if answer.status in (200, 201):
+                    async with session.put(f"{node.url}/v1/kv/after", data=b"1") as response:
+                        if response.status in (200, 201):
                             break
                 assert monotonic() - ended_at < 10.0, "it does not recover"
                 await asyncio.sleep(0.05)
@@ -117,20 +116,20 @@ async def test_ten_times_the_load_is_shed_and_the_node_is_well_in_seconds(
     p99 = accepted[len(accepted) * 99 // 100]
     with capsys.disabled():
         print(  # noqa: T201 the figures are what the run is for
-            f"\n{rate:.0f} writes/s of 256 KiB alone; at ten times that {dict(flood.answers)}, "
+            f"\n{rate:.0f} writes/s of 256 KiB alone; at ten times that {dict(flood.responses)}, "
             f"p99 of the accepted {p99:.2f} s, {before_bytes / MIB:.0f} MiB before, at most "
             f"{flood.rss_bytes_max / MIB:.0f} MiB, served {monotonic() - ended_at:.2f} s after"
         )
-    assert set(flood.answers) <= {0, 200, 201, 429, 503, 504}, flood.answers
-    assert flood.answers[429] + flood.answers[503] > 0, "nothing was shed"
-    # The deadline of a request is 5 s; the rest is what a busy machine adds.
+    assert set(flood.responses) <= {0, 200, 201, 429, 503, 504}, flood.responses
+    assert flood.responses[429] + flood.responses[503] > 0, "nothing was shed"
+    # The request deadline is 5 s; the margin is for a busy machine.
     assert p99 < 15.0
-    # What may wait (128 MiB of bodies), its copies on the way to disk, peers and store.
+    # The 128 MiB of queued bodies, plus copies for the disk, peers and store.
     assert flood.rss_bytes_max - before_bytes < 1024 * MIB
 
 
 async def drip(port: int, first: bytes, drop: bytes, pause_seconds: float) -> bool:
-    """Send a little now and then until the node has had enough; whether it had."""
+    """Trickle data, and return whether the node closed the connection."""
     with suppress(OSError):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         try:
@@ -145,7 +144,7 @@ async def drip(port: int, first: bytes, drop: bytes, pause_seconds: float) -> bo
 
 
 async def pipeline_unread(port: int) -> None:
-    """Ten thousand requests on one socket, and not a byte of the answers is taken."""
+    """Pipeline ten thousand requests on one socket without reading any response."""
     with suppress(OSError, TimeoutError):
         reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1)
         try:
@@ -158,7 +157,7 @@ async def pipeline_unread(port: int) -> None:
             writer.transport.abort()
 
 
-async def test_rows_1_to_6_slow_and_greedy_clients_cost_no_one_else(
+async def test_slow_and_greedy_clients_do_not_affect_others(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with (
@@ -166,8 +165,8 @@ async def test_rows_1_to_6_slow_and_greedy_clients_cost_no_one_else(
         aiohttp.ClientSession() as session,
     ):
         (node,) = cluster.nodes
-        async with session.put(f"{node.url}/v1/kv/greedy", data=bytes(200_000)) as answer:
-            assert answer.status == 201
+        async with session.put(f"{node.url}/v1/kv/greedy", data=bytes(200_000)) as response:
+            assert response.status == 201
         before_bytes = rss_bytes(node)
         get = f"GET /v1/kv/a HTTP/1.1\r\n{HEAD}X-Slow: ".encode()
         put = f"PUT /v1/kv/a HTTP/1.1\r\n{HEAD}".encode()
@@ -192,8 +191,8 @@ async def test_rows_1_to_6_slow_and_greedy_clients_cost_no_one_else(
         took_seconds, peak_bytes = [], before_bytes
         while not crowd.done():
             asked_at = monotonic()
-            async with session.put(f"{node.url}/v1/kv/other", data=b"1") as answer:
-                assert answer.status in (200, 201)
+            async with session.put(f"{node.url}/v1/kv/other", data=b"1") as response:
+                assert response.status in (200, 201)
             took_seconds.append(monotonic() - asked_at)
             peak_bytes = max(peak_bytes, rss_bytes(node))
             assert monotonic() - began_at < 180.0, "slow clients are never cut off"

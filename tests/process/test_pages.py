@@ -1,8 +1,7 @@
-"""Every example of these pages is run as printed, from top to bottom, and prints what it says.
+"""Runs the shell examples in the documentation and compares their output.
 
-Each page is one story, told to a cluster of `raftkv local` (and, in docs/http-api.md, to two nodes
-that it starts itself). One shell performs it here, with other ports and processes.
-`REWRITE_EXAMPLES=1` writes the outputs of this run into the page; read the difference line by line.
+Each page runs top to bottom in one shell against `raftkv local`, with free ports substituted.
+`REWRITE_EXAMPLES=1` writes the actual output into the page; review the diff afterwards.
 """
 
 import base64
@@ -47,11 +46,11 @@ VOLATILE_FIELDS: Final = frozenset(
     {
         *("uptime_seconds", "seconds_since_leader", "last_contact_seconds", "rtt_seconds"),
         *("remaining", "log_time_ms", "snapshot_age_seconds", "snapshot_duration_seconds"),
-        # How many entries a log has depends on the ticks of its clock and on elections.
+        # The number of log entries depends on clock ticks and elections.
         *("term", "commit_index", "applied_index", "last_log_index", "durable_index"),
         *("match_index", "lag_entries", "config_index", "state_hash_index", "index"),
         *("db_bytes", "size_bytes", "next_cursor"),
-        # What others said depends on when this node asked; elections on chance.
+        # Peer state depends on timing, and elections are random.
         *("report", "role_changes", "unanswered_seconds"),
     }
 )
@@ -81,15 +80,15 @@ _END: Final = "----- end of example -----"
 
 @dataclass
 class Example:
-    """One command of the page, and the lines that it says it prints."""
+    """A command from the page, with its expected output."""
 
-    line: int  # where its output begins, as an index into the page's lines
+    line: int  # index of the first output line in the page
     command: str
     output: list[str]
 
 
 def examples_of(text: str) -> Iterator[Example]:
-    """Of what is indented: a line that begins with ``$``, and what follows it up to the next."""
+    """Parse the indented blocks, where each ``$`` line starts an example."""
     lines = [*text.splitlines(), ""]
     at = 0
     while at < len(lines):
@@ -112,7 +111,7 @@ def examples_of(text: str) -> Iterator[Example]:
 
 
 def is_open(command: str) -> bool:
-    """Whether a quotation, or a line that ends in a backslash, goes on in the next line."""
+    """Return whether an open quote or a trailing backslash continues on the next line."""
     try:
         shlex.split(command, comments=True)
     except ValueError:
@@ -121,7 +120,7 @@ def is_open(command: str) -> bool:
 
 
 def shown(printed: list[str], page: list[str]) -> list[str]:
-    """``printed`` as the page shows it: without `Date`, and without the headers it leaves out."""
+    """Remove `Date`, and any other header that the page omits, from ``printed``."""
     is_head = bool(printed) and printed[0].startswith("HTTP/")
     kept = {line.partition(":")[0] for line in page} if "..." in page else None
     result: list[str] = []
@@ -142,17 +141,17 @@ def is_kept(line: str, names: set[str]) -> bool:
 
 
 def wrapped(line: str) -> list[str]:
-    """A long line of JSON, broken between fields."""
+    """Wrap a long line of JSON between fields."""
     lines = [""]
-    for piece in re.split(r'(?<=,)(?=["{])', line):
-        if lines[-1].strip() and len(lines[-1] + piece) > _COLUMNS:
+    for chunk in re.split(r'(?<=,)(?=["{])', line):
+        if lines[-1].strip() and len(lines[-1] + chunk) > _COLUMNS:
             lines.append(" ")
-        lines[-1] += piece
+        lines[-1] += chunk
     return lines
 
 
 def masked(lines: list[str], command: str) -> list[str]:
-    """What must be equal: JSON on one line again, without what differs from run to run."""
+    """Normalize output by unwrapping JSON and masking values that vary between runs."""
     if "-o table" in command:
         return [steady_row(line) for line in lines]
     joined = re.sub(r"(?m)(?<=,)\n (?=[\"{])", "", "\n".join(lines))
@@ -186,14 +185,14 @@ def steady(value: Any) -> Any:
 
 
 class Shell:
-    """Runs commands of a page: its own directory, the page's ports replaced by free ones."""
+    """Runs a page's commands in a temporary directory, with free ports substituted."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.port = free_ports(_OFFSETS)
         #: The processes of the nodes, by what the page calls them.
         self.processes: dict[str, str] = {}
-        # What a terminal has and a pipe has not: no meter of the progress.
+        # curl shows a progress meter in a pipe, but not on a terminal.
         (directory / ".curlrc").write_text("no-progress-meter\n")
         (directory / "bin").mkdir()
         command = directory / "bin" / "raftkv"
@@ -201,7 +200,7 @@ class Shell:
         command.chmod(0o755)
 
     def run(self, examples: list[Example]) -> list[list[str]]:
-        """The lines that each of them printed. Ends whatever they leave behind."""
+        """Run the examples, return each one's output lines, and kill any leftover processes."""
         script = "trap 'kill -9 $(jobs -p) 2> /dev/null' EXIT\n"
         for example in examples:
             script += f"{self._runnable(example)}\nprintf '\\n%s\\n' '{_END}'\n"
@@ -242,7 +241,7 @@ class Shell:
         )
         command = re.sub(r"\d{4,}", lambda pid: self.processes.get(pid[0], pid[0]), command)
         if command.startswith("curl -N"):
-            # A stream has no end: Ctrl-C, once all lines that the page shows are there.
+            # Streams never end, so interrupt once the expected number of lines has arrived.
             lines = len(example.output) + 1  # `Date`
             return f"exec 3< <(exec {command}\n)\nhead -n {lines} <&3; kill $!; exec 3<&-"
         return command
@@ -251,18 +250,18 @@ class Shell:
         offset = int(found[1]) - self.port
         if offset not in _OFFSETS:
             return found[0]
-        # The page's ports are a digit shorter: the columns of a table stay where they are.
+        # The page's ports are one digit shorter, so keep table columns aligned.
         is_cell = found.string[found.end() : found.end() + 1] == " "
         return f"127.0.0.1:{_PAGE_PORT + offset}{' ' * is_cell}"
 
 
 @pytest.fixture
 def shell(tmp_path: Path) -> Iterator[Shell]:
-    """With `raftkv local` beside it."""
+    """Provide a shell with `raftkv local` running."""
     made = Shell(tmp_path)
     with (tmp_path / "local.log").open("wb") as log:
         local = subprocess.Popen(
-            # Long enough for a slow machine to elect and to be looked at before n1 is back.
+            # Long enough for a slow machine to elect a leader and be inspected before n1 restarts.
             [*COMMAND, "local", "--port", str(made.port), "--restart-after", "4"],
             stdout=log,
             stderr=log,
@@ -277,40 +276,40 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
 
 
 async def until_n1_leads(first_port: int) -> None:
-    """The founder leads a new cluster, unless the machine was too slow for that. Here it must."""
+    """Make the first node the leader, which a slow machine does not guarantee."""
     urls = [f"http://127.0.0.1:{first_port + offset}" for offset in (0, 10, 20)]
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(5)) as session:
 
-        async def look() -> bool | None:
+        async def poll() -> bool | None:
             try:
                 for url in urls:
                     async with session.get(f"{url}/readyz") as ready:
                         if ready.status != 200:
                             return None
-                async with session.get(f"{urls[0]}/v1/status") as answer:
-                    status = await answer.json()
+                async with session.get(f"{urls[0]}/v1/status") as response:
+                    status = await response.json()
                 if status["role"] != "leader":
-                    wanted = {"target": status["member_id"]}
-                    async with session.post(f"{urls[0]}/v1/cluster/leader", json=wanted):
+                    expected = {"target": status["member_id"]}
+                    async with session.post(f"{urls[0]}/v1/cluster/leader", json=expected):
                         return None
             except (aiohttp.ClientError, OSError, TimeoutError):
                 return None
             return True
 
-        await wait_until("all are ready, and n1 leads", look, 30)
+        await wait_until("all are ready, and n1 leads", poll, 30)
 
 
 async def until_it_told(log: Path) -> dict[str, str]:
-    """The processes of the nodes, as soon as `raftkv local` has printed its table."""
+    """Return the node PIDs once `raftkv local` has printed its table."""
 
-    async def look() -> dict[str, str] | None:
+    async def poll() -> dict[str, str] | None:
         return told(log) or None
 
-    return await wait_until("raftkv local prints its table", look, 30)
+    return await wait_until("raftkv local prints its table", poll, 30)
 
 
 @pytest.mark.parametrize(("name", "examples_min"), PAGES)
-async def test_the_examples_of_the_page_print_what_it_says(
+async def test_page_examples_print_the_documented_output(
     shell: Shell, name: str, examples_min: int
 ) -> None:
     await until_n1_leads(shell.port)
@@ -334,7 +333,7 @@ async def test_the_examples_of_the_page_print_what_it_says(
     assert not wrong, "other than the page says:\n\n" + "\n\n".join(wrong)
 
 
-def test_who_wins_an_election_does_not_change_a_table() -> None:
+def test_election_winner_does_not_affect_normalized_tables() -> None:
     page = [
         "127.0.0.1:7400 -    no answer ",
         "127.0.0.1:7410 n2   running   follower 3    n3     5      5 ",
@@ -355,7 +354,7 @@ def told(log: Path) -> dict[str, str]:
 
 
 def processes_in(text: str) -> dict[str, str]:
-    """The process of each node, in the table that `raftkv local` prints."""
+    """Parse the node PIDs from the table that `raftkv local` prints."""
     return dict(re.findall(r"^ *(n\d) .*127\.0\.0\.1:\d+ +(\d+) *$", text, re.MULTILINE))
 
 
@@ -372,7 +371,7 @@ async def test_the_curl_lines_of_the_readme_work(shell: Shell) -> None:
 
 
 def rewritten(page: str, pairs: list[tuple[Example, list[str]]]) -> str:
-    """The page with these outputs."""
+    """Return the page with its outputs replaced."""
     lines = page.splitlines()
     for example, output in reversed(pairs):
         indented = [f"    {line}" if line else "" for line in output]
@@ -389,7 +388,7 @@ AWKWARD: Final = {
 }
 
 
-async def test_the_lines_that_move_data_carry_every_byte(shell: Shell) -> None:
+async def test_migration_commands_preserve_every_byte(shell: Shell) -> None:
     await until_n1_leads(shell.port)
     page = (ROOT / "docs" / "comparison.md").read_text()
     blocks = [
@@ -406,10 +405,10 @@ async def test_the_lines_that_move_data_carry_every_byte(shell: Shell) -> None:
     async with aiohttp.ClientSession(f"http://127.0.0.1:{shell.port}") as session:
         for key, value in AWKWARD.items():
             path = "/v1/k/" + base64.urlsafe_b64encode(key).decode().rstrip("=")
-            async with session.get(path) as answer:
-                assert (answer.status, await answer.read()) == (200, value), key
-            async with session.delete(path) as answer:
-                assert answer.status == 200
+            async with session.get(path) as response:
+                assert (response.status, await response.read()) == (200, value), key
+            async with session.delete(path) as response:
+                assert response.status == 200
 
 
 def consul_export(rows: dict[bytes, bytes]) -> Any:

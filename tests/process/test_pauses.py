@@ -1,7 +1,7 @@
-"""A leader that is stopped and comes back must not answer from the past (SIGSTOP, SIGCONT).
+"""A leader that is paused and resumed (SIGSTOP, SIGCONT) must not serve stale reads.
 
-The requests that clients sent it meanwhile wait in its sockets: it answers them after it woke,
-before it can have heard of its successor.
+Requests queue in its sockets during the pause, so it handles them before it learns of its
+successor.
 """
 
 import signal
@@ -16,7 +16,7 @@ from tests.process.test_leader_kills import wait_for_failover, wait_for_traffic
 
 pytestmark = pytest.mark.process
 
-# As many as `make test` has time for, and as `make test-long` has.
+# Pause counts for `make test` and `make test-long`.
 PAUSES = (1, pytest.param(4, marks=pytest.mark.long))
 
 

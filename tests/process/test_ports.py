@@ -1,4 +1,4 @@
-"""Whoever asks for a port gets one that nobody else was given."""
+"""The port allocator never hands out a port twice."""
 
 from itertools import islice
 
@@ -27,5 +27,5 @@ def test_a_worker_that_replaces_a_crashed_one_has_ports() -> None:
     assert len(share(3, 3)) == len(share(0, 3))
 
 
-def test_a_round_begins_anywhere_and_leaves_nothing_out() -> None:
+def test_cycle_covers_every_port_from_any_start() -> None:
     assert sorted(islice(cycle(range(5), 3), 5)) == [0, 1, 2, 3, 4]

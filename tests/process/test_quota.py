@@ -1,4 +1,4 @@
-"""The quota is for what is stored now: the past gives way before a write is refused."""
+"""The quota limits live data: history is compacted before a write is rejected."""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +14,7 @@ QUOTA_BYTES = 20_000_000
 VALUE = bytes(1_000_000)
 
 
-async def test_a_key_that_is_overwritten_for_ever_fits_and_live_data_does_not(
+async def test_overwrites_fit_the_quota_but_excess_live_data_is_rejected(
     tmp_path: Path,
 ) -> None:
     flags = ("--quota-bytes", str(QUOTA_BYTES), "--history-keep", "1h")
@@ -22,17 +22,20 @@ async def test_a_key_that_is_overwritten_for_ever_fits_and_live_data_does_not(
         (node,) = cluster.nodes
 
         async def put(key: str) -> int:
-            async with session.put(f"{node.url}/v1/kv/{key}", data=VALUE) as answer:
-                body = await answer.json()
-                assert answer.status < 300 or (body["code"], body["retryable"]) == ("quota", False)
-                return answer.status
+            async with session.put(f"{node.url}/v1/kv/{key}", data=VALUE) as response:
+                body = await response.json()
+                assert response.status < 300 or (body["code"], body["retryable"]) == (
+                    "quota",
+                    False,
+                )
+                return response.status
 
         for _ in range(15):
             assert set(await asyncio.gather(*(put("one") for _ in range(4)))) <= {200, 201}
-        # Different keys: at the end there is no past to forget, and it is said so at once.
-        answers = [await put(f"other/{number}") for number in range(25)]
-        assert answers[:15] == [201] * 15
-        assert answers[-1] == 507
-        async with session.delete(f"{node.url}/v1/kv/other/0") as answer:
-            assert answer.status == 200
+        # With distinct keys there is no history to compact, so the rejection is immediate.
+        responses = [await put(f"other/{number}") for number in range(25)]
+        assert responses[:15] == [201] * 15
+        assert responses[-1] == 507
+        async with session.delete(f"{node.url}/v1/kv/other/0") as response:
+            assert response.status == 200
         assert await put("instead") == 201

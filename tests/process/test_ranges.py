@@ -1,4 +1,4 @@
-"""Ranges, counters and the past through leader and follower of real processes."""
+"""Ranges, counters and historical reads through a real leader and follower."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ async def test_ranges_through_leader_and_follower(tmp_path: Path) -> None:
             first = await other.list(b"k", limit=15)
             deleted = await other.delete_prefix(b"k")
             assert deleted.deleted == 20
-            # The rest of the pages, from another node, after everything was deleted.
+            # Fetch the remaining pages from another node, after everything was deleted.
             rest = await one.list(b"k", limit=15, cursor=first.next_cursor)
             keys = [item.key for item in (*first.items, *rest.items)]
             assert keys == [b"k%02d" % number for number in range(20)]

@@ -1,4 +1,4 @@
-"""Restarts that nobody should notice: all nodes at once, and one after the other under load."""
+"""Simultaneous and rolling restarts under load."""
 
 import asyncio
 import signal
@@ -22,7 +22,7 @@ DRAIN_SECONDS = 2.0
 EXIT_SECONDS_MAX = DRAIN_SECONDS + 8.0
 
 
-async def test_kill_of_all_nodes_at_once_under_load_loses_nothing(tmp_path: Path) -> None:
+async def test_killing_all_nodes_under_load_loses_nothing(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         async with Load(cluster.urls, pause_seconds=0.002) as load:
             await wait_until("enough writes", lambda: many(load, 400), 30.0)
@@ -36,7 +36,7 @@ async def test_kill_of_all_nodes_at_once_under_load_loses_nothing(tmp_path: Path
 
 
 @pytest.mark.long
-async def test_sigterm_of_all_nodes_at_once_keeps_everything(tmp_path: Path) -> None:
+async def test_terminating_all_nodes_loses_nothing(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "0")) as cluster:
         async with Load(cluster.urls, pause_seconds=0.002) as load:
             await wait_until("enough writes", lambda: many(load, 400), 30.0)
@@ -60,7 +60,7 @@ async def many(load: Load, count: int) -> bool | None:
 
 
 @pytest.mark.long
-async def test_rolling_sigterm_fails_no_request_that_is_sent_once_more(tmp_path: Path) -> None:
+async def test_rolling_restart_needs_at_most_one_retry(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", str(DRAIN_SECONDS))) as cluster:
         async with patient_clients(cluster.urls) as clients:
             for node in cluster.nodes:
@@ -74,10 +74,9 @@ async def test_rolling_sigterm_fails_no_request_that_is_sent_once_more(tmp_path:
 
 @dataclass
 class PatientClients:
-    """Clients that try a request at most twice, the second time on another node.
+    """Clients that retry a request at most once, on another node.
 
-    They write each key once, always with the same value, so that sending a write whose outcome is
-    unknown again is harmless, and read it back.
+    Each key is written with one fixed value, so a retry is harmless, and is then read back.
     """
 
     urls: Sequence[str]
@@ -86,13 +85,13 @@ class PatientClients:
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def wait_for_more(self, count: int) -> None:
-        """Until ``count`` more requests were answered, or one failed."""
+        """Wait until ``count`` more requests have succeeded, or one has failed."""
         enough = self.done + count
 
-        async def look() -> bool | None:
+        async def poll() -> bool | None:
             return self.done >= enough or bool(self.failed) or None
 
-        await wait_until("requests go on", look, 15.0)
+        await wait_until("requests go on", poll, 15.0)
 
     async def run(self, client: int) -> None:
         async with recording_session(7.0) as session:

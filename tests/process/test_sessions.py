@@ -1,4 +1,4 @@
-"""The judgement of watches is worth something: what a watch may not do, it refuses."""
+"""The watch checker rejects invalid event sequences."""
 
 import re
 from collections.abc import Callable
@@ -55,7 +55,7 @@ def instead(place: int, event: Event) -> tuple[Event, ...]:
     return (*TOLD[:place], event, *TOLD[place + 1 :])
 
 
-def test_what_was_answered_and_what_may_have_been_done_is_accepted() -> None:
+def test_acknowledged_and_unknown_writes_are_accepted() -> None:
     assert check_told(TOLD, HISTORY) == 5
 
 
@@ -76,7 +76,7 @@ def test_what_was_answered_and_what_may_have_been_done_is_accepted() -> None:
         ((*TOLD, Event("delete", b"ledger", None, 9)), "not made by any answer"),
     ],
 )
-def test_a_watch_that_does_not_fit_the_answers_is_refused(
+def test_events_that_contradict_the_responses_are_rejected(
     told: tuple[Event, ...], reason: str
 ) -> None:
     with pytest.raises(AssertionError, match=re.escape(reason)):
@@ -90,7 +90,7 @@ def test_a_watch_that_does_not_fit_the_answers_is_refused(
         lambda write: msgspec.structs.replace(write, succeeded=False),
     ],
 )
-def test_a_write_that_was_said_not_to_be_made_may_not_be_told(
+def test_event_for_a_rejected_write_is_rejected(
     change: Callable[[Operation], Operation],
 ) -> None:
     history = [change(each) if each.kind is Kind.CAS else each for each in HISTORY]

@@ -1,7 +1,7 @@
-"""Nobody is elected while all is well, however busy the machine is (`make test-stable`).
+"""A healthy cluster holds no elections, however busy the machine is (`make test-stable`).
 
-With the default times no leader changes in ten minutes in which every core is busy
-and some node's disk hangs for half a second every ten.
+With default timeouts, the leader must survive ten minutes of full CPU load and a half-second disk
+stall every ten seconds.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ import pytest
 from tests.process.cluster import Cluster
 from tests.process.judge import judge
 from tests.process.load import Load
-from tests.process.volume import go_on, volumes
+from tests.process.volume import resume, volumes
 
 SECONDS = float(os.environ.get("STABLE_SECONDS", "600"))
 STALL_SECONDS = 0.5
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(SECONDS
 
 @contextmanager
 def busy_cores() -> Iterator[None]:
-    """A process for each core that does nothing but compute."""
+    """Run one busy-looping process per core."""
     burners = [
         subprocess.Popen([sys.executable, "-c", "while True: pass"])
         for _ in range(os.cpu_count() or 1)
@@ -65,10 +65,10 @@ async def test_no_leader_changes_at_full_cpu_and_with_stalled_disks(
                             volume = made.of(next(nodes))
                             volume.stall()
                             await asyncio.sleep(STALL_SECONDS)
-                            volume.go_on()
+                            volume.resume()
                             stalls += 1
             finally:
-                go_on(cluster, made)
+                resume(cluster, made)
             after = await cluster.status(await cluster.wait_leader())
             assert after is not None
             await load.read_back()

@@ -1,4 +1,4 @@
-"""A thousand watchers of one node, some of which stand still."""
+"""A thousand watchers on one node, some of which stop reading."""
 
 import asyncio
 import re
@@ -20,16 +20,16 @@ STALLED = 20
 RATE = 50
 SECONDS = 6
 VALUE = b"\x61" * (64 << 10)
-# What the kernel takes for a connection (4 MiB) and the node for it (1 MiB), and as much again.
+# Twice what the kernel (4 MiB) and the node (1 MiB) buffer for a connection.
 WRITES_MAX = 160
-# What a reader that stands still lets the kernel keep on its side.
+# The receive buffer of a stalled reader.
 RECEIVE_BYTES = 4 << 10
 END_SECONDS_MAX = 30.0
 
 _PUT = re.compile(rb"event: put\ndata: [^\n]*\nid: [0-9a-f]{16}:(\d+)\n\n")
 
 
-async def test_who_stands_still_among_a_thousand_watchers_is_cut_and_goes_on_later(
+async def test_stalled_watcher_is_disconnected_and_can_resume(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path) as cluster, AsyncExitStack() as stack:
@@ -44,12 +44,12 @@ async def test_who_stands_still_among_a_thousand_watchers_is_cut_and_goes_on_lat
             )
             await until_all_watch(leader)
             revisions = await write_until_all_are_cut(leader)
-        # The others have noticed nothing.
+        # The other watchers are unaffected.
         result = telling.result()
         print(result.describe())  # noqa: T201 pytest shows it with the failure
         assert result.faults() == []
         assert result.tally.received == (WATCHERS - STALLED) * RATE * SECONDS
-        # Who was cut goes on behind what it has read, and has missed nothing.
+        # A disconnected watcher resumes after its last event and misses nothing.
         for reader in stalled:
             read = await reader.until_cut()
             assert 0 < len(read) < len(revisions)
@@ -57,12 +57,12 @@ async def test_who_stands_still_among_a_thousand_watchers_is_cut_and_goes_on_lat
 
 
 class Stalled:
-    """A watch that reads how it begins, and then nothing."""
+    """A watch that reads its first event and then stalls."""
 
     def __init__(self, node: NodeProcess) -> None:
         self._port = node.port
         self._socket = socket.socket()
-        # Before it is connected: it says so to the other side then.
+        # Set this before connecting, because the window is negotiated in the handshake.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
         self._socket.setblocking(False)
 
@@ -73,47 +73,47 @@ class Stalled:
         await loop.sock_sendall(self._socket, request)
         head = b""
         while b"event: progress" not in head:
-            piece = await loop.sock_recv(self._socket, 1024)
-            assert piece, head
-            head += piece
+            chunk = await loop.sock_recv(self._socket, 1024)
+            assert chunk, head
+            head += chunk
 
     def close(self) -> None:
         self._socket.close()
 
     async def until_cut(self) -> list[int]:
-        """Read what is left; the revisions that were told whole."""
+        """Read the remaining data and return the revisions that arrived completely."""
         loop = asyncio.get_running_loop()
         data = bytearray()
         async with asyncio.timeout(END_SECONDS_MAX):
             with suppress(ConnectionResetError):
-                while piece := await loop.sock_recv(self._socket, 1 << 20):
-                    data += piece
+                while chunk := await loop.sock_recv(self._socket, 1 << 20):
+                    data += chunk
         return [int(revision) for revision in _PUT.findall(data)]
 
 
 async def metric(node: NodeProcess, name: str) -> float:
-    async with aiohttp.ClientSession() as session, session.get(f"{node.url}/metrics") as answer:
-        text = await answer.text()
+    async with aiohttp.ClientSession() as session, session.get(f"{node.url}/metrics") as response:
+        text = await response.text()
     return sum(float(line.split()[1]) for line in text.splitlines() if line.startswith(f"{name} "))
 
 
 async def until_all_watch(node: NodeProcess) -> None:
-    async def look() -> bool | None:
+    async def poll() -> bool | None:
         return await metric(node, "raftkv_watchers") >= WATCHERS or None
 
-    await wait_until("all watch", look, 2 * END_SECONDS_MAX)
+    await wait_until("all watch", poll, 2 * END_SECONDS_MAX)
 
 
 async def write_until_all_are_cut(node: NodeProcess) -> list[int]:
-    """The revisions of the writes that it took, and of one more."""
+    """Write until the watchers are dropped, then once more, and return the revisions."""
     revisions: list[int] = []
     async with aiohttp.ClientSession() as session:
 
         async def put() -> None:
             url = f"{node.url}/v1/kv/stalled/{len(revisions)}"
-            async with session.put(url, data=VALUE) as answer:
-                assert answer.status == 201
-                revisions.append(int(answer.headers["X-RaftKV-Revision"]))
+            async with session.put(url, data=VALUE) as response:
+                assert response.status == 201
+                revisions.append(int(response.headers["X-RaftKV-Revision"]))
 
         while await metric(node, "raftkv_watches_cut_total") < STALLED:
             assert len(revisions) < WRITES_MAX, "who reads nothing is not cut"
@@ -123,7 +123,7 @@ async def write_until_all_are_cut(node: NodeProcess) -> list[int]:
 
 
 async def rest(cluster: Cluster, *, after: int, last: int) -> list[int]:
-    """What a watch is told that goes on behind a revision, up to another one."""
+    """Resume a watch after one revision and return what it receives up to another."""
     revisions: list[int] = []
     async with (
         asyncio.timeout(END_SECONDS_MAX),

@@ -1,4 +1,4 @@
-"""Watches of real nodes: many at once, and through everything that happens to a node."""
+"""Watches on real nodes, with many watchers and through node failures."""
 
 import asyncio
 import json
@@ -32,14 +32,14 @@ async def test_many_watchers_of_one_node_miss_nothing_and_see_nothing_twice(
 
 @pytest.mark.timeout(120)
 @pytest.mark.long
-async def test_watches_are_whole_through_kills_pauses_and_drains(tmp_path: Path) -> None:
-    """Each watcher sees exactly the history, in its order, wherever it had to go on."""
+async def test_watches_are_complete_through_kills_pauses_and_drains(tmp_path: Path) -> None:
+    """Each watcher sees exactly the history, in order, however often it has to resume."""
     async with Cluster(tmp_path, extra=("--drain-seconds", "1")) as cluster:
         is_over = asyncio.Event()
-        begun = asyncio.Barrier(WATCHERS + 1)
+        wait_started = asyncio.Barrier(WATCHERS + 1)
         async with asyncio.TaskGroup() as group:
-            seen = [group.create_task(follow(cluster, begun)) for _ in range(WATCHERS)]
-            await begun.wait()
+            seen = [group.create_task(follow(cluster, wait_started)) for _ in range(WATCHERS)]
+            await wait_started.wait()
             writing = group.create_task(write(cluster, is_over))
             for harm in (kill, drain, pause, kill):
                 await harm(cluster, await cluster.wait_leader())
@@ -58,7 +58,7 @@ async def test_watches_are_whole_through_kills_pauses_and_drains(tmp_path: Path)
             assert task.result() == history
 
 
-async def test_a_watch_of_etcds_api_that_begins_now_tells_nothing_that_was_acknowledged(
+async def test_new_etcd_watch_omits_already_acknowledged_writes(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path) as cluster, aiohttp.ClientSession() as session:
@@ -77,10 +77,10 @@ async def test_a_watch_of_etcds_api_that_begins_now_tells_nothing_that_was_ackno
             assert int(created["header"]["revision"]) >= written
 
 
-async def follow(cluster: Cluster, begun: asyncio.Barrier) -> list[Event]:
-    """All that a watcher is told until the last key is written."""
+async def follow(cluster: Cluster, wait_started: asyncio.Barrier) -> list[Event]:
+    """Collect a watcher's events until the last key is written."""
     async with Client(cluster.urls) as client, client.watch(prefix=b"w/") as watch:
-        await begun.wait()
+        await wait_started.wait()
         return await until_end(watch)
 
 
@@ -94,7 +94,7 @@ async def until_end(watch: Watch) -> list[Event]:
 
 
 async def write(cluster: Cluster, is_over: asyncio.Event) -> int:
-    """Write to all nodes in turn, whatever becomes of it; how many were acknowledged."""
+    """Write to each node in turn, ignoring failures, and count the acknowledged writes."""
     timeout = aiohttp.ClientTimeout(total=0.5)
     acknowledged, number = 0, 0
     async with aiohttp.ClientSession(timeout=timeout) as session:
@@ -103,8 +103,8 @@ async def write(cluster: Cluster, is_over: asyncio.Event) -> int:
             node = cluster.nodes[number % len(cluster.nodes)]
             url = f"{node.url}/v1/kv/{key.decode()}"
             with suppress(aiohttp.ClientError, OSError, TimeoutError):
-                async with session.put(url, data=b"%d" % number) as answer:
-                    return answer.status in (200, 201)
+                async with session.put(url, data=b"%d" % number) as response:
+                    return response.status in (200, 201)
             return False
 
         while not is_over.is_set():

@@ -1,7 +1,6 @@
-"""A small ext4 of its own for each node's data: filled, frozen, failed and repaired by tests.
+"""A small ext4 file system per node, which tests can fill, freeze, fail and repair.
 
-Needs the superuser, loop devices and e2fsprogs; `Volume` is skipped, with the reason, where the
-machine lacks one of them. Everything is undone by `Volume.remove`, whatever happened before.
+Tests are skipped without root, loop devices and e2fsprogs. `Volume.remove` always cleans up.
 """
 
 import contextlib
@@ -34,11 +33,10 @@ def _make_ext4(image: Path, size_bytes: int) -> None:
 
 
 class Volume:
-    """An ext4 in a file in an ext4 in a file, mounted at ``place``.
+    """An ext4 image nested inside another ext4 image, mounted at ``place``.
 
-    The outer one is the disk of the inner one: while it is frozen, the inner one's disk hangs, as
-    a device does. The inner one frozen itself is what backup tools do; then every write hangs at
-    once, also one to the page cache. A file system that meets an error becomes read-only.
+    Freezing the outer one simulates a hung device. Freezing the inner one, as backup tools do,
+    blocks every write, even to the page cache. On an error the file system becomes read-only.
     """
 
     def __init__(self, place: Path, size_bytes: int) -> None:
@@ -51,7 +49,7 @@ class Volume:
         self._outer = place.with_suffix(".disk")
         self._outer_image = place.with_suffix(".disk.ext4")
         self._image = self._outer / "image.ext4"
-        self._filler = place / ".snapshot"  # a name that a node leaves alone
+        self._filler = place / ".snapshot"  # a name that nodes ignore
         _make_ext4(self._outer_image, size_bytes + (64 << 20))
         self._outer.mkdir()
         place.mkdir()
@@ -63,8 +61,8 @@ class Volume:
         self._mount()
 
     def _mount(self) -> None:
-        # The journal is not written for its age: it would hang with the disk, and whoever needs
-        # a block that is being written to it, soon after.
+        # Disable periodic journal commits. They would hang with the disk and block any writer that
+        # needs a block being committed.
         options = "loop,errors=remount-ro,commit=60"
         _run("mount", "-o", options, str(self._image), str(self.place))
 
@@ -73,12 +71,12 @@ class Volume:
         return shutil.disk_usage(self.place).free
 
     def fill(self, leave_bytes: int) -> None:
-        """Somebody else's file takes all the room but ``leave_bytes``."""
+        """Fill the volume with an unrelated file, leaving ``leave_bytes`` free."""
         assert self.free_bytes > leave_bytes + _STEP_BYTES, f"only {self.free_bytes} bytes are free"
         with self._filler.open("wb") as filler:
             taken = self.free_bytes - leave_bytes
             while taken > 0:
-                # The file's own map takes blocks as well.
+                # The file's extent map needs blocks too.
                 with contextlib.suppress(OSError):
                     os.posix_fallocate(filler.fileno(), 0, taken)
                     break
@@ -86,24 +84,24 @@ class Volume:
         assert self.free_bytes <= leave_bytes + 4 * _STEP_BYTES
 
     def free(self) -> None:
-        """The other file goes."""
+        """Delete the filler file."""
         self._filler.unlink()
 
     def stall(self) -> None:
-        """The disk does not answer until `go_on`."""
+        """Make the disk hang until `resume`."""
         _run("fsfreeze", "-f", str(self._outer))
 
     def freeze(self) -> None:
-        """Every write hangs until `go_on`."""
+        """Every write hangs until `resume`."""
         _run("fsfreeze", "-f", str(self.place))
 
-    def go_on(self) -> None:
-        """The end of `stall` and `freeze`."""
+    def resume(self) -> None:
+        """Undo `stall` and `freeze`."""
         _run("fsfreeze", "-u", str(self._outer), may_fail=True)
         _run("fsfreeze", "-u", str(self.place), may_fail=True)
 
     def fail(self) -> None:
-        """The kernel finds the file system broken: reads go on, writes get EROFS or EIO."""
+        """Trigger a file system error: reads still work, and writes fail with EROFS or EIO."""
         device = Path(_run("findmnt", "-n", "-o", "SOURCE", str(self.place))).name
         trigger = Path(f"/sys/fs/ext4/{device}/trigger_fs_error")
         if not trigger.exists():
@@ -111,14 +109,14 @@ class Volume:
         trigger.write_text("raftkv test")
 
     def repair(self) -> None:
-        """Unmount, check, mount again; nobody may be using it."""
+        """Unmount, check and remount the volume, which must not be in use."""
         _run("umount", str(self.place))
         _run("e2fsck", "-f", "-y", str(self._image), may_fail=True)
         self._mount()
 
     def remove(self) -> None:
-        """Whoever uses it must have been killed."""
-        self.go_on()
+        """Remove the volume. Processes that use it must already be dead."""
+        self.resume()
         for place in (self.place, self._outer):
             if place.is_mount():
                 _run("umount", "-l", str(place))
@@ -147,7 +145,7 @@ class Volumes:
 
 @contextlib.contextmanager
 def volumes(directory: Path, count: int, size_bytes: int) -> Iterator[Volumes]:
-    """Made before the nodes start, removed after they ended: enter it around the cluster."""
+    """Create the volumes and remove them on exit. Enter this outside the cluster's context."""
     made = Volumes(directory, count, size_bytes)
     try:
         yield made
@@ -155,7 +153,7 @@ def volumes(directory: Path, count: int, size_bytes: int) -> Iterator[Volumes]:
         made.remove()
 
 
-def go_on(cluster: Cluster, made: Volumes) -> None:
-    """To be called before nodes are killed: who hangs in the kernel does not go."""
+def resume(cluster: Cluster, made: Volumes) -> None:
+    """Resume all volumes. A process that is blocked in the kernel cannot be killed."""
     for node in cluster.nodes:
-        made.of(node).go_on()
+        made.of(node).resume()
