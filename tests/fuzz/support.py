@@ -1,14 +1,10 @@
 """What targets share: the fuzzer's bytes as choices, and a socket that keeps what is written."""
 
 import asyncio
-import sys
 from collections.abc import Callable
 from typing import Any
 
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
+from typing_extensions import override
 
 Target = Callable[[bytes], None]
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typing_extensions import override
 
 from raftkv.server import listening
 from raftkv.server.addresses import Address
@@ -23,11 +24,6 @@ from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_authority, wri
 from raftkv.server.tls.contexts import ServerTls, TlsFiles, TlsMode
 from tests.certificates import Authority
 from tests.server.waiting import until
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 BOTH_LOOPS = True
 

@@ -1,12 +1,8 @@
 """Network addresses as people write them: "HOST:PORT". Pure."""
 
-import sys
 from dataclasses import dataclass
 
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
+from typing_extensions import override
 
 _LOOPBACK_NAMES = frozenset({"localhost", "ip6-localhost"})
 

@@ -1,11 +1,11 @@
 """Ranges over HTTP: parameters, pages of one revision, lines."""
 
 import json
-import sys
 
 import aiohttp
 import pytest
 from multidict import CIMultiDict
+from typing_extensions import override
 
 from raftkv.kv.commands import DeleteRange, Put, encode_command
 from raftkv.kv.ranges import Range
@@ -16,11 +16,6 @@ from raftkv.server.http import ranges
 from raftkv.server.http.ranges import parse_delete, parse_range
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 COUNT = 1203
 

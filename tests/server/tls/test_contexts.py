@@ -5,13 +5,13 @@ import os
 import shutil
 import ssl
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+from typing_extensions import override
 
 from raftkv.server.metrics import Metrics
 from raftkv.server.reload import Reloader, WatchedFiles
@@ -21,11 +21,6 @@ from raftkv.server.tls.contexts import (
     names_host,
 )
 from tests.certificates import Authority, Issued
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 BOTH_LOOPS = True
 

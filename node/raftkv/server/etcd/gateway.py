@@ -6,12 +6,12 @@ base64, 64-bit numbers as text. So a request becomes a call of that method, and 
 
 import asyncio
 import json
-import sys
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, Final
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
+from typing_extensions import override
 
 from raftkv.server.etcd.errors import HTTP_STATUS
 from raftkv.server.etcd.json_requests import parse_requests
@@ -22,11 +22,6 @@ from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Call, Code, Method
 from raftkv.server.grpc.headers import Head
 from raftkv.server.http.calls import JSON, Request, Response
 from raftkv.server.http.routes import check_head
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 # A third more than the bytes that it stands for.
 _BODY_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 4 // 3

@@ -10,12 +10,13 @@ would no longer agree on its state. Sources: RFC 9113 and gRPC's PROTOCOL-HTTP2.
 import asyncio
 import logging
 import struct
-import sys
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from time import perf_counter
 from typing import Final, cast
+
+from typing_extensions import override
 
 from raftkv.server.api.settings import HttpSettings
 from raftkv.server.driver import Turns
@@ -40,11 +41,6 @@ from raftkv.server.grpc.frames import (
 from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedError
 from raftkv.server.grpc.stream import GrpcCall
 from raftkv.server.http.connection import common_name, is_plain, keep_alive, limit_unread
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -1,12 +1,13 @@
 """One HTTP/2 stream: assembles request messages from its frames, and frames the responses."""
 
 import struct
-import sys
 from collections import deque
 from collections.abc import Callable
 from time import perf_counter
 from typing import Final, Protocol
 from urllib.parse import quote
+
+from typing_extensions import override
 
 from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Call, Code, Method
 from raftkv.server.grpc.frames import (
@@ -21,11 +22,6 @@ from raftkv.server.grpc.frames import (
     frame,
 )
 from raftkv.server.grpc.headers import Head, literal
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 # Buffer space per connection for incoming messages that exceed the initial stream window.
 _MESSAGES_BYTES_MAX: Final = 32 << 20

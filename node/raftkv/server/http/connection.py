@@ -10,7 +10,6 @@ closing idle connections.
 import asyncio
 import logging
 import socket
-import sys
 from collections.abc import Awaitable, Callable
 from heapq import nsmallest
 from time import perf_counter
@@ -18,15 +17,11 @@ from typing import Any, Final, Protocol, cast
 
 from aiohttp import web
 from aiohttp.web_protocol import RequestHandler
+from typing_extensions import override
 
 from raftkv.server.api.problems import BODY_TIMEOUT, Problem
 from raftkv.server.api.settings import HttpSettings
 from raftkv.server.metrics import Metrics
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 _LOG: Final = logging.getLogger(__name__)
 

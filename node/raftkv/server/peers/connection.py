@@ -22,23 +22,18 @@ import asyncio
 import socket
 import ssl
 import struct
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Any, Final, cast
 
 import google_crc32c
 import msgspec
+from typing_extensions import override
 
 from raftkv.node.messages import PeerFrame
 from raftkv.raft.messages import NodeId
 from raftkv.server.addresses import parse_address
 from raftkv.server.tls.contexts import PeerTls, describe
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 PROTOCOL_VERSION: Final = 2
 MAGIC: Final = b"RAFTKV"

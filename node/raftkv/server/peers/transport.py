@@ -17,10 +17,11 @@ A dead or half-open connection is found three ways: what was sent stays unacknow
 import asyncio
 import contextlib
 import logging
-import sys
 from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final
+
+from typing_extensions import override
 
 from raftkv.node.events import FrameReceived, PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
@@ -52,11 +53,6 @@ from raftkv.server.peers.connection import (
 )
 from raftkv.server.tls.contexts import PeerTls, names_host
 from raftkv.storage.identity import Identity
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 _LOG: Final = logging.getLogger(__name__)
 

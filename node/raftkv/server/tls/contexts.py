@@ -26,12 +26,9 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv.server.tls.validity import Validity, check_bundle, check_chain, validities
+from typing_extensions import override
 
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
+from raftkv.server.tls.validity import Validity, check_bundle, check_chain, validities
 
 # Timeouts for a client that does not complete the handshake, or the TLS shutdown.
 HANDSHAKE_SECONDS_MAX: Final = 10.0

@@ -1,11 +1,11 @@
 """Connections on the short way: order, bodies in pieces, handing over, deadlines, the end."""
 
 import asyncio
-import sys
 from dataclasses import replace
 from functools import partial
 
 import pytest
+from typing_extensions import override
 
 from raftkv.kv.commands import Put
 from raftkv.node.events import ReadRequest
@@ -16,11 +16,6 @@ from raftkv.server.driver import Done
 from raftkv.server.http.fast.connection import PIPELINED_MAX, FastConnection
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 BOTH_LOOPS = True
 
