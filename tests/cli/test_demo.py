@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 from raftkv.cli import demo
 from raftkv.cli.main import main
 from raftkv.demo import COMMANDS, Interpreter
-from raftkv.demo.tour import TOUR, Step
+from raftkv.demo.tour import TOUR, TourStep
 
 COMMAND = (sys.executable, "-m", "raftkv", "demo")
 DOCS = Path(__file__).parents[2] / "docs"
@@ -130,13 +130,13 @@ def test_every_command_has_help_that_begins_with_its_usage() -> None:
 
 
 @pytest.mark.parametrize("step", TOUR, ids=lambda step: step.title)
-def test_the_tour_shows_what_it_says(step: Step) -> None:
+def test_the_tour_shows_what_it_says(step: TourStep) -> None:
     interpreter = Interpreter()
     for move in step.moves:
         for command in move.commands:
             interpreter.run(command)
         lines = interpreter.take_lines()
-        assert set(move.look_for) <= set(lines), move.why
+        assert set(move.expected) <= set(lines), move.why
     assert interpreter.to_do() == ""
 
 
@@ -146,7 +146,7 @@ def test_the_tour_runs_to_its_end_and_leaves_the_cluster_alone() -> None:
     for number, step in enumerate(TOUR, 1):
         assert f"Step {number} of {len(TOUR)}: {step.title}\n({step.source})\n" in done.stdout
         for move in step.moves:
-            for line in move.look_for:
+            for line in move.expected:
                 assert f"\n{line}\n" in done.stdout
     assert done.stdout.endswith(
         "> status\n"

@@ -136,7 +136,7 @@ def test_a_configuration_is_shown_with_its_members(tmp_path: Path) -> None:
 def test_a_running_nodes_directory_is_read_without_its_lock(tmp_path: Path) -> None:
     disk = OsDisk(str(tmp_path))
     disk.lock()
-    wal = write(disk)
+    write(disk)
     assert dump(tmp_path).exit_code == 0
     # The write under way is half done; that is no damage.
     active = tmp_path / "wal" / "00000003.active"
@@ -150,7 +150,7 @@ def test_a_running_nodes_directory_is_read_without_its_lock(tmp_path: Path) -> N
     assert result.stdout.splitlines()[-1].endswith(
         "4 bytes that are no frame: cut short, or under way"
     )
-    assert wal.segment_count == 2
+    assert len(list((tmp_path / "wal").iterdir())) == 2
     disk.close()
 
 
@@ -186,7 +186,7 @@ def test_damage_is_shown_with_its_place_and_what_lies_behind_it_too(data_dir: Pa
     assert damages == [
         "DAMAGE identity: not an identity file of this version of raftkv",
         f"DAMAGE snapshots/{snapshot.name}: the content's hash does not match",
-        "DAMAGE wal/00000002.sealed at offset 1536 (frame 12): frame 13 behind it is sound",
+        "DAMAGE wal/00000002.sealed at offset 1536 (frame 12): the next valid frame is 13",
     ]
     # All other frames are shown.
     sequences = [each["sequence"] for each in documents(data_dir) if each["kind"] == "frame"]
@@ -214,7 +214,7 @@ def test_missing_files_are_damage_and_unknown_ones_are_not(data_dir: Path) -> No
     result = dump(data_dir)
     name = "snapshots/00000000000000000009-1.snapshot"
     assert result.stdout.splitlines()[-2:] == [
-        f"DAMAGE {name}: the snapshot that the log names is missing",
+        f"DAMAGE {name}: the log refers to a missing snapshot",
         "snapshots/mine: no file that a node would read",
     ]
 
@@ -224,7 +224,7 @@ def test_an_exchanged_segment_is_damage(data_dir: Path) -> None:
     (data_dir / "wal" / "00000005.active").write_bytes(active.read_bytes())
     active.write_bytes(sealed.read_bytes())
     output = dump(data_dir).stdout
-    assert "DAMAGE wal/00000003.active at offset 0 (frame 9): by its content this is segment 2" in (
+    assert "DAMAGE wal/00000003.active at offset 0 (frame 9): the file contains segment 2" in (
         output
     )
     assert "DAMAGE wal/00000005.active: it follows segment 3" in output

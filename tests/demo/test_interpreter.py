@@ -1,10 +1,10 @@
-"""The commands: what they take, what they refuse, and that a refused one changes nothing."""
+"""The demo's commands: their arguments, their errors, and that an error changes nothing."""
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.demo import COMMANDS, CommandError, Interpreter, UsageError
+from raftkv.demo import COMMANDS, DemoError, Interpreter, UsageError
 
 
 def made(*lines: str) -> Interpreter:
@@ -20,57 +20,57 @@ def interpreter() -> Interpreter:
     return made("founded 1,2,3", "settle", "campaign 1", "settle")
 
 
-def said(interpreter: Interpreter, *lines: str) -> list[str]:
+def output(interpreter: Interpreter, *lines: str) -> list[str]:
     for line in lines:
         interpreter.run(line)
     return interpreter.take_lines()
 
 
-def test_nothing_happens_until_it_is_told_to() -> None:
+def test_nothing_happens_without_a_command() -> None:
     interpreter = made("founded 1,2,3", "settle")
-    assert said(interpreter, "timeout 1") == []
+    assert output(interpreter, "timeout 1") == []
     assert interpreter.to_do() == "to do: n1"
-    assert said(interpreter, "ready 1") == [
+    assert output(interpreter, "ready 1") == [
         "n1 pre_candidate in term 1",
         "n1@2 -> n2 PreVote last=1@1",
         "n1@2 -> n3 PreVote last=1@1",
     ]
     assert interpreter.to_do() == "2 in flight"
-    assert "n1 leader in term 2" in said(interpreter, "settle")
+    assert "n1 leader in term 2" in output(interpreter, "settle")
     assert interpreter.to_do() == ""
 
 
 def test_a_node_may_be_called_as_it_is_printed(interpreter: Interpreter) -> None:
-    assert said(interpreter, "status n2,3") == said(interpreter, "status 2,n3") != []
+    assert output(interpreter, "status n2,3") == output(interpreter, "status 2,n3") != []
 
 
 def test_what_is_proposed_is_the_rest_of_the_line(interpreter: Interpreter) -> None:
-    assert said(interpreter, "propose 1 a  b=c  # d") == ["n1 appends 3@2 a  b=c  # d"]
+    assert output(interpreter, "propose 1 a  b=c  # d") == ["n1 appends 3@2 a  b=c  # d"]
 
 
-def test_quiet_prints_nothing_and_keeps_what_was_said(interpreter: Interpreter) -> None:
-    assert said(interpreter, "propose 1 a", "quiet settle") == ["n1 appends 3@2 a"]
+def test_quiet_prints_nothing_and_keeps_earlier_output(interpreter: Interpreter) -> None:
+    assert output(interpreter, "propose 1 a", "quiet settle") == ["n1 appends 3@2 a"]
     assert interpreter.cluster.raft(3).commit_index == 3
 
 
 def test_what_a_core_refuses_is_a_result(interpreter: Interpreter) -> None:
-    assert said(interpreter, "propose 2 x") == [
+    assert output(interpreter, "propose 2 x") == [
         "ProposalDropped: the proposal was dropped: not_leader"
     ]
-    [line] = said(interpreter, "remove 1 1")
+    [line] = output(interpreter, "remove 1 1")
     assert line.startswith("ConfigChangeRefused: leader_itself: ")
 
 
 @pytest.mark.parametrize(
     ("line", "sentence"),
     [
-        ("", "an empty line is no command"),
+        ("", "empty"),
         ("quiet", "usage: quiet COMMAND"),
         ("electoin 1", "there is no command 'electoin'"),
         ("stauts", "did you mean status?"),
         ("timeout", "timeout: missing a required argument: 'node'; usage: timeout N"),
         ("timeout 1 2", "timeout: too many positional arguments; usage: timeout N"),
-        ("timeout x", "timeout: 'x' is not a node: they are called 1 to 9; usage: timeout N"),
+        ("timeout x", "timeout: 'x' is not a node: nodes are numbered 1 to 9; usage: timeout N"),
         ("timeout 10", "'10' is not a node"),
         ("timeout n=1", "usage: timeout N"),
         ("propose 1", "propose: missing a required argument: 'text'; usage: propose N TEXT"),
@@ -82,7 +82,7 @@ def test_what_a_core_refuses_is_a_result(interpreter: Interpreter) -> None:
         ("deliver form=1", "usage: deliver [from=IDS]"),
         ("founded 1,1", "'1,1' names a node twice"),
         ("founded 1,", "'' is not a node"),
-        ("node 1 terms=2,1", "terms never fall along a log, 2,1 do"),
+        ("node 1 terms=2,1", "2,1; usage: node"),
         ("node 1 terms=1,3 term=2", "'2' is not a number from 3"),
         ("node 1 terms=1 commit=2", "'2' is not a number from 0 to 1"),
         ("limits election_ticks=1", "there is no limit 'election_ticks'"),
@@ -94,15 +94,15 @@ def test_what_a_core_refuses_is_a_result(interpreter: Interpreter) -> None:
         ("append sender=1 receiver=2 term=2 base=3", "'3' is not INDEX@TERM, such as 3@2"),
     ],
 )
-def test_wrong_usage_is_a_sentence_and_changes_nothing(
+def test_usage_error_explains_itself_and_changes_nothing(
     interpreter: Interpreter, line: str, sentence: str
 ) -> None:
-    before = said(interpreter, "status")
+    before = output(interpreter, "status")
     with pytest.raises(UsageError) as refused:
         interpreter.run(line)
     assert sentence in str(refused.value)
     assert interpreter.take_lines() == []
-    assert (said(interpreter, "status"), interpreter.to_do()) == (before, "")
+    assert (output(interpreter, "status"), interpreter.to_do()) == (before, "")
 
 
 @pytest.mark.parametrize(
@@ -114,42 +114,42 @@ def test_wrong_usage_is_a_sentence_and_changes_nothing(
         ("settle 9", "there is no node n9"),
         ("propose 3 x", "n3 is down; start it with: restart 3"),
         ("miss 2,3", "n3 is down"),
-        ("deliver", "no such message is in flight; `flight` shows those that are"),
+        ("deliver", "`flight`"),
         ("drop type=Vote", "no such message is in flight"),
-        ("persist 1", "n1 writes nothing; `ready 1` first"),
-        ("half_persist 1", "n1 writes no snapshot"),
-        ("progress 2", "n2 does not lead; `status` says who does"),
-        ("transfer 2 1", "n2 does not lead"),
-        ("send_snapshot 1 2", "n1 has no snapshot; say: snapshot 1"),
-        ("send_snapshots 1", "n1 wants no snapshot to be sent"),
+        ("persist 1", "`ready 1`"),
+        ("half_persist 1", "not writing"),
+        ("progress 2", "n2 is not the leader"),
+        ("transfer 2 1", "n2 is not the leader"),
+        ("send_snapshot 1 2", "run: snapshot 1"),
+        ("send_snapshots 1", "not requested"),
     ],
 )
-def test_what_cannot_be_done_now_is_a_sentence_and_changes_nothing(
+def test_impossible_command_explains_itself_and_changes_nothing(
     interpreter: Interpreter, line: str, sentence: str
 ) -> None:
     interpreter.run("crash 3")
-    before = said(interpreter, "status")
-    with pytest.raises(CommandError) as refused:
+    before = output(interpreter, "status")
+    with pytest.raises(DemoError) as refused:
         interpreter.run(line)
     assert not isinstance(refused.value, UsageError)
     assert sentence in str(refused.value)
     assert interpreter.take_lines() == []
-    assert (said(interpreter, "status"), interpreter.to_do()) == (before, "")
+    assert (output(interpreter, "status"), interpreter.to_do()) == (before, "")
 
 
 def test_a_node_without_a_configuration_is_refused() -> None:
-    with pytest.raises(CommandError, match="1@1 needs a configuration"):
+    with pytest.raises(DemoError, match="1@1 needs a configuration"):
         Interpreter().run("node 1 terms=1")
 
 
 def test_a_restart_is_a_crash_first(interpreter: Interpreter) -> None:
-    assert said(interpreter, "propose 1 x", "quiet ready 1", "restart 1", "log 1") == [
+    assert output(interpreter, "propose 1 x", "quiet ready 1", "restart 1", "log 1") == [
         "n1 appends 3@2 x",
         "1@1 voters=n1,n2,n3",
         "2@2 no-op",
     ]
     interpreter.run("settle")
-    assert "n1 applies 3@2 x" in said(interpreter, "miss 2,3", "campaign 2", "settle")
+    assert "n1 applies 3@2 x" in output(interpreter, "miss 2,3", "campaign 2", "settle")
 
 
 def test_messages_in_flight_are_bounded(interpreter: Interpreter) -> None:
@@ -157,12 +157,12 @@ def test_messages_in_flight_are_bounded(interpreter: Interpreter) -> None:
     interpreter.run("ready 1")
     for _ in range(12):
         interpreter.run("duplicate")
-    with pytest.raises(CommandError, match="no more than 10000 messages"):
+    with pytest.raises(DemoError, match="no more than 10000 messages"):
         interpreter.run("duplicate")
     assert len(interpreter.cluster.in_flight) == 2 << 12
 
 
-def test_every_command_says_what_it_does() -> None:
+def test_every_command_has_help() -> None:
     for name, command in COMMANDS.items():
         assert command.usage.split()[0] == name
         first = command.help.splitlines()[0]
@@ -178,7 +178,7 @@ WITH_A_NODE = """timeout heartbeat campaign ready persist apply snapshot crash r
     promotable leave send_snapshots half_persist"""
 WITH_A_NODE_AND_A_NUMBER = """propose read transfer add promote remove send_snapshot snapshot_failed
     compact cut tick"""
-# What people may type; but no made-up messages and pasts, with which Raft can be broken.
+# Anything a user may type, except injected messages and logs, which can break Raft.
 COMMAND_LINES = st.one_of(
     st.tuples(st.sampled_from(WITH_A_NODE.split()), NODE),
     st.tuples(st.sampled_from(WITH_A_NODE_AND_A_NUMBER.split()), NODE, SMALL),
@@ -200,6 +200,6 @@ def test_no_command_breaks_anything_in_whatever_order(lines: list[str]) -> None:
     for line in lines:
         try:
             interpreter.run(line)
-        except CommandError:
+        except DemoError:
             continue
     interpreter.run("settle")

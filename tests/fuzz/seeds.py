@@ -40,7 +40,7 @@ from raftkv.server.peers.connection import (
     encode,
 )
 from raftkv.storage.identity import Identity, encode_identity
-from raftkv.storage.wal import Append, encode_record
+from raftkv.storage.wal import AppendRecord, encode_record
 from tests.storage.support import frames_of, make_entries, sample_log, segment_path, sent_snapshot
 
 CUT = b"\xfe\xfd"
@@ -98,9 +98,9 @@ def _wal_recovery() -> Iterator[bytes]:
     yield b"\1" + CUT.join(payloads[:6])
     yield b"\2" + CUT.join(payloads[3:6])
     more = [
-        Append(None, make_entries(6, 2, term=2)),
-        Append(HardState(3, 9, 4), make_entries(5, 1, term=3)),
-        Append(HardState(3, 9, 5), []),
+        AppendRecord(None, make_entries(6, 2, term=2)),
+        AppendRecord(HardState(3, 9, 4), make_entries(5, 1, term=3)),
+        AppendRecord(HardState(3, 9, 5), []),
     ]
     yield b"\2" + CUT.join(encode_record(record) for record in more)
 

@@ -30,7 +30,7 @@ from raftkv.client import Client, ClientError, RequestFailedError
 from raftkv.storage.disk import run_task
 from raftkv.storage.dump import Record, SegmentReader, read_listing
 from raftkv.storage.os_disk import OsDisk
-from raftkv.storage.wal import Snapshot
+from raftkv.storage.wal import SnapshotRecord
 from tests.linearizability.history import write_history
 from tests.process.cluster import NodeProcess, wait_until
 from tests.process.fault_proxy import Fault, Link, around, everywhere
@@ -301,7 +301,7 @@ def installs(node: NodeProcess) -> set[str]:
         # None if it has just been removed.
         for item in reader.read(segment, is_last=segment is listing.segments[-1]) or ():
             record = item.record if isinstance(item, Record) else None
-            if isinstance(record, Snapshot) and record.installs:
+            if isinstance(record, SnapshotRecord) and record.installs:
                 names.add(record.snapshot.name)
     return names
 

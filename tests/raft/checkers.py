@@ -1,27 +1,27 @@
-"""What must hold of a whole cluster at every moment (paper fig. 3; reference: thesis fig. 3.2).
+"""Cluster-wide safety properties (paper fig. 3, thesis fig. 3.2).
 
-`ClusterChecker.check` is called after every step of a random schedule. It keeps what the
-invariants are about: who ever led a term, every entry ever seen, all that was ever committed and
-applied. What must hold of one node is checked by `raftkv.raft.invariants` inside RawNode.
+`ClusterChecker.check` runs after every step of a random schedule. It records every term's leader,
+every entry seen, and everything committed and applied. `raftkv.raft.invariants` checks single
+nodes.
 """
 
 from collections.abc import Iterable
 
-from raftkv.demo.cluster import Cluster, Host
+from raftkv.demo.cluster import DemoCluster, Host
 from raftkv.raft import ConfState, Entry, EntryType, NodeId, ReadState, decode_conf_state
 from raftkv.raft.configuration import Quorum
 
 
 class ClusterChecker:
-    """Election safety, log matching, leader completeness, state-machine safety, durability.
+    """Election Safety, Log Matching, Leader Completeness, State Machine Safety and durability.
 
-    All of it whatever the configurations were; and at most one of them is not committed.
+    These hold across configuration changes, of which at most one may be uncommitted.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: DemoCluster) -> None:
         self.cluster = cluster
         self.leaders: dict[int, NodeId] = {}  # by term
-        # (index, term) -> the entry and its predecessor's term: equal names, equal prefixes.
+        # (index, term) -> the entry and its predecessor's term: equal ids imply equal prefixes.
         self.entries: dict[tuple[int, int], tuple[Entry, int]] = {}
         # index -> the entry, and the term of the leader that was first seen to have committed it
         self.committed: dict[int, tuple[Entry, int]] = {}
@@ -36,14 +36,14 @@ class ClusterChecker:
         self._config_index: dict[NodeId, int] = {}
 
     def asked(self, context: int) -> None:
-        """A read began: its index must cover all that is committed by now."""
+        """Record a new read, whose index must cover everything committed so far."""
         self.reads[context] = self.commit_max
 
     def crashed(self, node_id: NodeId) -> None:
-        """Forget what only this node's memory held; its log may be shorter now.
+        """Discard the records of what this node held only in memory, as its log may be shorter now.
 
-        A single voter leads its next term before that term is on disk. Killed then, it leads the
-        same term again with other entries; nobody can have seen the first ones.
+        A single voter leads its next term before that term is on disk. If it crashes then, it leads
+        the same term again with other entries, but no other node can have seen the first ones.
         """
         self._last.pop(node_id, None)
         self._config_index.pop(node_id, None)
@@ -56,7 +56,7 @@ class ClusterChecker:
         }
 
     def check(self, hosts: Iterable[Host]) -> None:
-        """Check everything about the hosts that a step may have changed."""
+        """Check all properties for the hosts that a step may have changed."""
         up = [host for host in hosts if host.is_up]
         for host in up:
             self._check_log(host)
@@ -120,11 +120,11 @@ class ClusterChecker:
     def _entry_of(self, host: Host, index: int) -> Entry:
         if index >= host.raft.first_index:
             return host.raft.log.entries(index, index + 1)[0]
-        # Compacted in the same step: somebody has applied it.
+        # Compacted in the same step, so some node has applied it.
         return next(h.state[index - 1] for h in self.cluster.up() if len(h.state) >= index)
 
     def _configurations_since(self, index: int) -> list[ConfState]:
-        """Those that a leader may have counted with when it committed ``index``."""
+        """Return the configurations that a leader may have used to commit ``index``."""
         confs = []
         for host in self.cluster.up():
             raft = host.raft
@@ -149,7 +149,7 @@ class ClusterChecker:
 
 
 def holds(host: Host, entry: Entry) -> bool:
-    """Whether the disk of ``host`` has ``entry``, by itself or in a snapshot."""
+    """Return whether the disk of ``host`` has ``entry``, in the log or in a snapshot."""
     base = host.disk.base.index
     if entry.index <= base:
         return host.disk.state[entry.index - 1] == entry

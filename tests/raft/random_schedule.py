@@ -13,7 +13,7 @@ from random import Random
 from raftkv.demo.cluster import (
     ELECTION_TICKS,
     HEARTBEAT_TICKS,
-    Cluster,
+    DemoCluster,
     Host,
     make_conf,
     make_member,
@@ -35,7 +35,7 @@ from raftkv.raft import (
 from tests.raft.checkers import ClusterChecker
 
 STEPS = 1500
-NODES_MAX = 9  # that ever live in one schedule
+NODES_MAX = 9  # over the whole schedule
 Action = Callable[[], None]
 
 # Configurations that schedules run on: simple ones of every size, joint ones, with learners.
@@ -57,25 +57,25 @@ class Schedule:
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
-        self.reached: Counter[str] = Counter()  # rare things that happened
+        self.reached: Counter[str] = Counter()  # counts of rare events
         settings = {
             "inflight_appends_max": self.rng.choice([1, 2, 4]),
             "append_bytes_max": self.rng.choice([1, 60, 1 << 20]),
             "apply_bytes_max": self.rng.choice([1, 1 << 20]),
             "promote_lag_entries_max": self.rng.choice([0, 3, 1000]),
         }
-        self.cluster = Cluster(Random(seed + 1), settings)
+        self.cluster = DemoCluster(Random(seed + 1), settings)
         self.conf: ConfState = self.rng.choice(CONFIGURATIONS)
         self.founder: NodeId | None = None
-        self.lost: NodeId | None = None  # a node whose disk is gone; it never comes back
+        self.lost: NodeId | None = None  # a node that has lost its disk and never returns
         self._found()
         self.checker = ClusterChecker(self.cluster)
         self.context = 0
-        self.disk_speed = self.rng.choice([0.2, 0.8])  # how often a write is done in its turn
+        self.disk_speed = self.rng.choice([0.2, 0.8])  # chance that a write completes per turn
         self.weights = self._draw_weights()
 
     def _draw_weights(self) -> dict[Action, int]:
-        """What happens how often. Each seed has its own mix of faults (swarm testing)."""
+        """Weight the actions. Each seed has its own mix of faults (swarm testing)."""
         often = {
             self.tick: self.rng.choice([6, 20]),
             self.deliver: 40,
@@ -109,14 +109,14 @@ class Schedule:
     def _found(self) -> None:
         members = [member for member, _ in self.conf.sessions]
         if self.conf.voters_outgoing or self.rng.random() < 0.5:
-            self.cluster.add_founded(self.conf, members)
+            self.cluster.add_bootstrapped(self.conf, members)
         else:
             self.cluster.add_empty(members)
             self.founder = self.rng.choice(self.conf.voters)
             self._bootstrap_founder()
 
     def _bootstrap_founder(self) -> None:
-        """A host knows that it is to found the cluster, and does so again if that was lost."""
+        """Bootstrap the cluster, again if an earlier attempt was lost in a crash."""
         if self.founder is not None:
             host = self.cluster.hosts[self.founder]
             if host.is_up and host.raft.last_index == 0 and self.lost != host.id:
@@ -129,7 +129,7 @@ class Schedule:
         self._count()
 
     def heal_and_converge(self) -> None:
-        """Liveness: with everybody up and connected, one leader emerges and all agree."""
+        """Check liveness: with all nodes up and connected, one leader emerges and all agree."""
         self.heal()
         for host in self.cluster.hosts.values():
             if not host.is_up and host.id != self.lost:
@@ -189,7 +189,7 @@ class Schedule:
         return self.rng.randrange(len(self.cluster.in_flight))
 
     def serve(self) -> None:
-        """What a busy host does in a turn. With none busy time passes."""
+        """Run one turn of a busy host, or advance time if none is busy."""
         busy = [h for h in self.cluster.up() if h.raft.has_ready() or h.write or h.to_apply]
         if not busy:
             self.tick()
@@ -234,7 +234,7 @@ class Schedule:
             self.cluster.in_flight.append(self.rng.choice(self.cluster.in_flight))
 
     def propose(self) -> None:
-        # To a leader if there is one, else to anybody, who must refuse.
+        # Propose to the leader if there is one, and otherwise to any node, which must refuse.
         leader = self.cluster.leader()
         host = self._pick() if leader is None else self.cluster.hosts[leader]
         if host is not None:
@@ -261,7 +261,7 @@ class Schedule:
             self.checker.check([host])
 
     def contend(self) -> None:
-        """All at once have missed the leader for long, and several campaign."""
+        """Time out all nodes together, so that several campaign."""
         for host in self.cluster.up():
             for _ in range(ELECTION_TICKS):
                 host.raft.tick()
@@ -271,7 +271,7 @@ class Schedule:
         self.checker.check(self.cluster.up())
 
     def crash(self) -> None:
-        # The most can be lost while a write is in flight, and most of all a vote.
+        # A crash loses the most during a write, especially one that holds a vote.
         writing = [host for host in self.cluster.up() if host.write is not None]
         voting = [h for h in writing if h.write and h.write.hard_state and h.write.hard_state.vote]
         installing = [h for h in writing if h.write and h.write.snapshot]
@@ -283,7 +283,7 @@ class Schedule:
                 host.disk.snapshot(write.snapshot, host.files[write.snapshot.last])
                 self.reached["crash_in_install"] += 1
             elif write is not None and self.rng.random() < 0.5:
-                host.write_to_disk(write)  # it became durable, and nobody was told
+                host.write_to_disk(write)  # durable, but the core was never notified
                 self.reached["crash_after_write"] += 1
             host.crash()
             self.checker.crashed(host.id)
@@ -334,7 +334,7 @@ class Schedule:
     def _draw_change(self, host: Host) -> ConfigChange | None:
         conf = host.raft.conf_state
         members = conf.ids or (1,)
-        # While a voter is lost, only it may go: the rest is needed for a majority.
+        # While a voter is lost, only it may be removed: the others are needed for a majority.
         is_lost = self.lost is not None and self.lost in conf.ids
         leaving = self.lost if is_lost else self.rng.choice(members)
         assert leaving is not None
@@ -351,16 +351,16 @@ class Schedule:
                 return self._draw_learner(is_lost=is_lost)
 
     def _draw_learner(self, *, is_lost: bool) -> ConfigChange | None:
-        """A new node, or an old one again: refused if it was a member, unless it rejoins."""
+        """Pick a new node or a former member, which is refused unless it rejoins."""
         strangers = [i for i, h in self.cluster.hosts.items() if h.is_up and not h.raft.last_index]
         if not strangers and len(self.cluster.hosts) < NODES_MAX:
             node = max(self.cluster.hosts) + 1
             self.cluster.add_empty([node])
             strangers = [node]
         node = self.rng.choice(strangers or list(self.cluster.hosts))
-        # A new disk in the place of the lost one has its name.
+        # A node that replaces the lost one takes its name.
         name = f"n{self.lost:x}" if is_lost and self.rng.random() < 0.8 else ""
-        rejoins = self.rng.random() < 0.5  # on its disk: one that lost it never comes back
+        rejoins = self.rng.random() < 0.5  # only possible with its original disk
         return AddLearner(make_member(node, name), self.rng.random() < 0.5, rejoins)
 
     def compact(self) -> None:
@@ -396,16 +396,16 @@ class Schedule:
 
     def send_snapshots(self) -> None:
         for host in self.cluster.up():
-            if host.snapshots_wanted and self.rng.random() < 0.2:
-                for wanted in host.snapshots_wanted:
+            if host.snapshots_needed and self.rng.random() < 0.2:
+                for wanted in host.snapshots_needed:
                     host.raft.snapshot_failed(wanted.peer)
-                host.snapshots_wanted = []
+                host.snapshots_needed = []
                 self.reached["snapshot_failed"] += 1
-            elif self.cluster.send_wanted_snapshots(host):
+            elif self.cluster.send_needed_snapshots(host):
                 self.reached["snapshot_sent"] += 1
 
     def lose_disk(self) -> None:
-        """A node is gone for good, if a majority can do without it in every configuration."""
+        """Lose a node permanently, if every configuration keeps a majority without it."""
         hosts = self.cluster.up()
         confs = [host.raft.conf_state for host in hosts if host.raft.last_index]
         is_small = any(0 < len(half) < 3 for c in confs for half in (c.voters, c.voters_outgoing))

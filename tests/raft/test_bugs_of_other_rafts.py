@@ -1,12 +1,12 @@
-"""Bugs that other implementations of Raft had, on live nodes."""
+"""Regression tests for bugs found in other Raft implementations."""
 
 import pytest
 
 from raftkv.demo.cluster import (
     ELECTION_TICKS,
     HEARTBEAT_TICKS,
-    Cluster,
-    founded_cluster,
+    DemoCluster,
+    bootstrapped_cluster,
     make_conf,
     make_member,
 )
@@ -26,21 +26,21 @@ from raftkv.raft import (
 )
 
 
-def led_cluster(*voters: int, learners: tuple[int, ...] = (), **limits: int) -> Cluster:
-    """A cluster that n1 leads, and whose members it has all heard of."""
-    cluster = Cluster(settings=limits)
-    cluster.add_founded(make_conf(voters, learners), [*voters, *learners])
+def led_cluster(*voters: int, learners: tuple[int, ...] = (), **limits: int) -> DemoCluster:
+    """Return a cluster led by n1, which has heard from every member."""
+    cluster = DemoCluster(settings=limits)
+    cluster.add_bootstrapped(make_conf(voters, learners), [*voters, *learners])
     cluster.elect(1)
     beat(cluster)
     return cluster
 
 
-def beat(cluster: Cluster, node: int = 1, ids: list[int] | None = None) -> None:
+def beat(cluster: DemoCluster, node: int = 1, ids: list[int] | None = None) -> None:
     cluster.tick(node, HEARTBEAT_TICKS)
     cluster.settle(ids)
 
 
-def refused(cluster: Cluster, node: int, change: object) -> RefusalReason:
+def refused(cluster: DemoCluster, node: int, change: object) -> RefusalReason:
     before = cluster.raft(node).last_index
     with pytest.raises(ConfigChangeRefused) as error:
         cluster.raft(node).propose_config(change)  # type: ignore[arg-type]
@@ -48,8 +48,8 @@ def refused(cluster: Cluster, node: int, change: object) -> RefusalReason:
     return error.value.reason
 
 
-def test_no_change_before_a_commit_of_the_own_term() -> None:
-    cluster = founded_cluster(1, 2, 3)
+def test_no_change_before_a_commit_in_the_current_term() -> None:
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.raft(1).campaign()
     while cluster.raft(1).role.kind is not Role.LEADER:
         cluster.take_ready(1)
@@ -58,7 +58,7 @@ def test_no_change_before_a_commit_of_the_own_term() -> None:
         cluster.settle([2, 3])
         for message in [m for m in cluster.in_flight if m.receiver == 1]:
             cluster.deliver(message)
-    # All of the log of earlier leaders is committed; of its own term nothing is.
+    # All entries of earlier leaders are committed, but none of its own term.
     assert cluster.raft(1).commit_index == cluster.raft(1).last_index - 1
     for change in (AddLearner(make_member(4)), RemoveMember(2)):
         assert refused(cluster, 1, change) is RefusalReason.NOT_READY
@@ -66,8 +66,8 @@ def test_no_change_before_a_commit_of_the_own_term() -> None:
     cluster.raft(1).propose_config(AddLearner(make_member(4)))
 
 
-def test_a_founder_changes_nothing_before_it_has_founded() -> None:
-    cluster = Cluster()
+def test_no_change_during_bootstrap() -> None:
+    cluster = DemoCluster()
     cluster.add_empty([1, 2])
     cluster.raft(1).bootstrap(make_conf([1, 2]))
     assert refused(cluster, 1, AddLearner(make_member(3))) is RefusalReason.NOT_READY
@@ -106,7 +106,7 @@ def test_a_snapshot_carries_the_configuration_and_its_index() -> None:
     assert cluster.raft(4).config_index == 3
 
 
-def test_a_rejoined_node_is_not_believed_for_its_former_life() -> None:
+def test_rejoined_node_is_not_credited_with_its_earlier_acknowledgements() -> None:
     cluster = led_cluster(1, 2, 3)
     cluster.raft(1).propose(b"x")
     cluster.settle()
@@ -115,12 +115,12 @@ def test_a_rejoined_node_is_not_believed_for_its_former_life() -> None:
     cluster.settle([1, 2])
     cluster.raft(1).propose_config(AddLearner(make_member(3), rejoins=True))
     progress = cluster.raft(1).progress[3]
-    assert (progress.match, progress.session, progress.has_spoken) == (0, 5, False)
-    # Delayed answers of the first membership.
+    assert (progress.match, progress.session, progress.has_responded) == (0, 5, False)
+    # Delayed responses from the first membership.
     cluster.raft(1).step(AppendResp(3, 1, 2, 1, match=4))
     cluster.raft(1).step(AppendResp(3, 1, 2, 1, match=0, rejected_index=4))
     cluster.raft(1).step(HeartbeatResp(3, 1, 2, 1, round=0))
-    assert (progress.match, progress.has_spoken) == (0, False)
+    assert (progress.match, progress.has_responded) == (0, False)
     assert cluster.raft(1).dropped_messages == 3
 
 
@@ -154,7 +154,7 @@ def test_a_removed_member_may_come_back_with_its_own_disk() -> None:
     for _ in range(3):
         beat(cluster)
         for host in cluster.up():
-            cluster.send_wanted_snapshots(host)
+            cluster.send_needed_snapshots(host)
     assert not cluster.raft(3).is_removed
     assert cluster.raft(3).applied_index == cluster.raft(1).applied_index
     cluster.raft(1).propose_config(PromoteLearner(3))
@@ -167,7 +167,7 @@ def test_a_removed_member_may_come_back_with_its_own_disk() -> None:
     assert cluster.raft(3).role.kind is Role.LEADER
 
 
-def test_an_empty_node_neither_votes_nor_campaigns_under_a_lost_ones_id() -> None:
+def test_empty_node_with_a_lost_nodes_id_neither_votes_nor_campaigns() -> None:
     cluster = led_cluster(1, 2, 3)
     cluster.hosts.pop(3)
     cluster.add_empty([3])
@@ -178,12 +178,12 @@ def test_an_empty_node_neither_votes_nor_campaigns_under_a_lost_ones_id() -> Non
     cluster.settle([3])
     assert cluster.in_flight == []
     assert (wiped.term, wiped.vote) == (0, None)
-    # Its leader notices: what it says it holds is gone, and such a node must stop.
+    # The leader's heartbeat reveals that acknowledged entries are gone, so the node must stop.
     with pytest.raises(AssertionError, match="acknowledged its log up to 2"):
         wiped.step(Heartbeat(1, 3, 2, 1, commit=2, round=0))
 
 
-def test_a_voter_begins_as_learner_and_has_caught_up() -> None:
+def test_voter_starts_as_a_learner_and_must_catch_up() -> None:
     cluster = led_cluster(1, 2, 3, promote_lag_entries_max=2)
     cluster.add_empty([4])
     cluster.raft(1).propose_config(AddLearner(make_member(4), promote_when_caught_up=True))
@@ -206,7 +206,7 @@ def test_a_voter_begins_as_learner_and_has_caught_up() -> None:
     assert cluster.raft(1).learners_to_promote() == []
 
 
-def test_nobody_but_a_ready_leader_is_asked_to_promote() -> None:
+def test_only_a_ready_leader_lists_promotable_learners() -> None:
     cluster = led_cluster(1, 2, 3)
     cluster.add_empty([4])
     cluster.raft(1).propose_config(AddLearner(make_member(4), promote_when_caught_up=True))
@@ -219,7 +219,7 @@ def test_nobody_but_a_ready_leader_is_asked_to_promote() -> None:
     assert cluster.raft(1).learners_to_promote() == []
 
 
-def test_a_removed_node_raises_nobodys_term() -> None:
+def test_removed_node_does_not_raise_any_term() -> None:
     cluster = led_cluster(1, 2, 3)
     cluster.isolate([3], [1, 2])
     cluster.raft(1).propose_config(RemoveMember(3))
@@ -233,7 +233,7 @@ def test_a_removed_node_raises_nobodys_term() -> None:
     assert cluster.raft(1).role.kind is Role.LEADER
 
 
-def test_a_leader_needs_a_quorum_of_the_configuration_in_force() -> None:
+def test_leader_needs_a_quorum_of_the_current_configuration() -> None:
     # Of the four that vote since n4's promotion, two are not enough, though two of three were.
     cluster = led_cluster(1, 2, 3, learners=(4,))
     cluster.raft(1).propose_config(PromoteLearner(4))
@@ -245,13 +245,13 @@ def test_a_leader_needs_a_quorum_of_the_configuration_in_force() -> None:
     assert cluster.raft(1).role.kind is not Role.LEADER
 
 
-def test_a_voter_without_any_data_carries_no_quorum() -> None:
-    """n2 answers, but the founder never reached it: it does not vote yet.
+def test_voter_without_data_does_not_count_towards_a_healthy_quorum() -> None:
+    """n2 responds but never received the first entry, so it does not vote yet.
 
-    Had n3 been removed, and the leader stepped down with that entry alone, nobody could be elected.
+    If n3 were removed and the leader stepped down with the only copy, no node could be elected.
     """
-    cluster = Cluster()
-    cluster.add_founded(make_conf([1, 2, 3]), [1, 3])
+    cluster = DemoCluster()
+    cluster.add_bootstrapped(make_conf([1, 2, 3]), [1, 3])
     cluster.add_empty([2])
     cluster.isolate([2], [1, 3])
     cluster.elect(1)

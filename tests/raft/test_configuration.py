@@ -1,4 +1,4 @@
-"""Changes of the configuration, as pure values: what comes out, and that majorities overlap."""
+"""Configuration changes as pure values: their results, validation and overlapping majorities."""
 
 from itertools import combinations
 from typing import Any
@@ -30,7 +30,7 @@ from raftkv.raft.configuration import (
     LEARNERS_MAX,
     REMOVED_MAX,
     VOTERS_MAX,
-    Outlook,
+    MemberHealth,
     Quorum,
     check_change,
 )
@@ -44,12 +44,12 @@ def outlook(
     healthy: frozenset[int] = ALL,
     silent: frozenset[int] = frozenset(),
     caught_up: frozenset[int] = ALL,
-) -> Outlook:
-    return Outlook(leader, healthy - silent, silent, caught_up - silent)
+) -> MemberHealth:
+    return MemberHealth(leader, healthy - silent, silent, caught_up - silent)
 
 
 def refusal(
-    conf: ConfState, change: ConfigChange, seen: Outlook | None = None
+    conf: ConfState, change: ConfigChange, seen: MemberHealth | None = None
 ) -> RefusalReason | None:
     try:
         check_change(conf, change, seen or outlook())
@@ -69,14 +69,14 @@ def refusal(
     ],
     ids=lambda change: type(change).__name__,
 )
-def test_changes_survive_their_encoding(change: ConfigChange) -> None:
+def test_changes_round_trip_through_their_encoding(change: ConfigChange) -> None:
     assert decode_config_change(encode_config_change(change)) == change
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"\xc1", b"\x91\x09", b"\x91\x02", b"\x92\x02\xa1x", b"\x01"]
 )
-def test_garbage_is_no_change(data: bytes) -> None:
+def test_garbage_does_not_decode_as_a_change(data: bytes) -> None:
     with pytest.raises(msgspec.MsgspecError):
         decode_config_change(data)
 
@@ -86,7 +86,7 @@ def test_a_configuration_of_an_older_version_is_read() -> None:
     assert decode_conf_state(old) == ConfState(voters=(1, 2), sessions=((1, 1), (2, 1)))
 
 
-# ---- what comes out -------------------------------------------------------------------------
+# ---- applying a change ----------------------------------------------------------------------
 
 
 def test_a_learner_is_added_with_the_session_of_its_entry() -> None:
@@ -109,7 +109,7 @@ def test_a_removed_member_leaves_nothing_but_its_id() -> None:
     assert conf == msgspec.structs.replace(make_conf([1, 3]), removed=(4, 2))
 
 
-def test_removed_ids_are_bounded_and_the_oldest_go() -> None:
+def test_removed_ids_are_bounded_and_the_oldest_are_dropped() -> None:
     conf = msgspec.structs.replace(
         make_conf([1, 2], learners=[3]), removed=tuple(range(100, 100 + REMOVED_MAX))
     )
@@ -127,12 +127,12 @@ def test_a_replacement_is_one_joint_change() -> None:
     assert after == msgspec.structs.replace(make_conf([1, 2, 4]), removed=(3,))
 
 
-def test_leaving_turns_voters_into_learners_that_are_to_be() -> None:
+def test_leaving_a_joint_configuration_demotes_learners_next() -> None:
     joint = msgspec.structs.replace(make_conf([1, 2], outgoing=[1, 3]), learners_next=(3,))
     assert next_conf_state(joint, LeaveJoint(), 9) == make_conf([1, 2], learners=[3])
 
 
-def test_changes_that_do_not_fit_are_the_callers_fault() -> None:
+def test_unchecked_invalid_change_fails_an_assertion() -> None:
     conf, joint = make_conf([1, 2], learners=[3]), make_conf([1, 2], outgoing=[1, 3])
     for before, change in (
         (conf, LeaveJoint()),
@@ -176,7 +176,7 @@ ALL_IDS = frozenset(range(200))
 def test_majorities_of_adjacent_configurations_overlap(data: Any, size: int) -> None:
     conf = make_conf(range(1, size + 1))
     for index in range(2, 9):
-        seen = Outlook(0, ALL_IDS, frozenset(), ALL_IDS)
+        seen = MemberHealth(0, ALL_IDS, frozenset(), ALL_IDS)
         change = draw_change(conf, data, index)
         if change is None:
             return
@@ -194,7 +194,7 @@ def test_majorities_of_adjacent_configurations_overlap(data: Any, size: int) -> 
         conf = after
 
 
-# ---- what speaks against it -----------------------------------------------------------------
+# ---- validating a change --------------------------------------------------------------------
 
 CONF = msgspec.structs.replace(make_conf([1, 2, 3], learners=[4]), removed=(9,))
 
@@ -228,7 +228,7 @@ CONF = msgspec.structs.replace(make_conf([1, 2, 3], learners=[4]), removed=(9,))
     ],
     ids=repr,
 )
-def test_what_is_refused_of_a_healthy_cluster(
+def test_invalid_changes_are_refused_in_a_healthy_cluster(
     change: ConfigChange, reason: RefusalReason | None
 ) -> None:
     assert refusal(CONF, change) == reason
@@ -252,7 +252,7 @@ def test_what_is_refused_of_a_healthy_cluster(
     ],
     ids=repr,
 )
-def test_what_is_refused_while_members_are_silent(
+def test_unsafe_changes_are_refused_while_members_are_silent(
     silent: set[int], change: ConfigChange, reason: RefusalReason | None
 ) -> None:
     assert refusal(CONF, change, outlook(silent=frozenset(silent))) == reason
@@ -265,19 +265,19 @@ def test_a_learner_that_lags_is_not_promoted() -> None:
 
 
 def test_a_member_not_heard_of_yet_is_neither_silent_nor_healthy() -> None:
-    # A leader that was just elected: it does not know that n3 lives, nor that it does not.
-    seen = Outlook(1, frozenset({1, 2}), frozenset(), frozenset({2}))
+    # A newly elected leader does not know yet whether n3 is up.
+    seen = MemberHealth(1, frozenset({1, 2}), frozenset(), frozenset({2}))
     assert refusal(CONF, AddLearner(make_member(5, "n3")), seen) is RefusalReason.ALREADY_MEMBER
     assert refusal(CONF, RemoveMember(2), seen) is RefusalReason.WOULD_LOSE_QUORUM
 
 
-def test_the_last_voter_stays() -> None:
+def test_last_voter_cannot_be_removed() -> None:
     conf = make_conf([1], learners=[4])
     assert refusal(conf, RemoveMember(1)) is RefusalReason.WOULD_LOSE_QUORUM
     assert refusal(make_conf([1, 2]), RemoveMember(2)) is None
 
 
-def test_a_learner_in_the_place_of_a_lost_voter_replaces_it_and_does_not_vote_beside_it() -> None:
+def test_learner_with_a_voters_name_must_replace_it() -> None:
     seen = outlook(silent=frozenset({3}))
     conf = next_conf_state(make_conf([1, 2, 3]), AddLearner(make_member(4, "n3"), True), 9)
     assert refusal(conf, PromoteLearner(4), seen) is RefusalReason.ALREADY_MEMBER

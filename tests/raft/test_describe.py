@@ -1,4 +1,4 @@
-"""One line for each value, the same in traces, logs and errors."""
+"""One-line descriptions of Raft values."""
 
 import pytest
 
@@ -72,7 +72,7 @@ def test_long_run_of_entries_is_shortened() -> None:
     assert "[2@4..7@4]" in describe_message(Append(1, 2, 5, 1, 1, 1, 1, entries))
 
 
-def test_entries_say_what_they_hold() -> None:
+def test_entries_show_their_content() -> None:
     assert describe_entry(E2) == "2@1 e2"
     assert describe_entry(Entry(1, 2, EntryType.NORMAL, b"\xff")) == "2@1 \\xff"
     assert describe_entry(Entry(1, 2, EntryType.NOOP, b"")) == "2@1 no-op"

@@ -1,4 +1,4 @@
-"""The queue between what the core decided and what the disk has."""
+"""The queue that holds messages until their promises are durable."""
 
 import pytest
 
@@ -23,15 +23,15 @@ def test_vote_waits_for_the_hard_state_that_has_it() -> None:
     queue, log = DurabilityQueue(HardState(2, None, 0)), make_log(1)
     queue.wait(VOTE)
     assert queue.release(3, 2, log.durable) == []
-    write = queue.begin(HardState(3, 2, 0), log)
+    write = queue.start(HardState(3, 2, 0), log)
     assert write.hard_state == HardState(3, 2, 0)
     assert write.messages == [VOTE]
     queue.done(write.number, log)
     assert queue.has(3, 2)
-    assert not queue.can_begin(3, 2, log)
+    assert not queue.can_start(3, 2, log)
 
 
-def test_what_is_on_disk_already_is_released_at_once() -> None:
+def test_already_durable_message_is_released_immediately() -> None:
     queue, log = DurabilityQueue(HardState(3, None, 0)), make_log(5)
     queue.wait(accept(5), 5)
     assert queue.can_release(3, None, log.durable)
@@ -42,14 +42,14 @@ def test_what_is_on_disk_already_is_released_at_once() -> None:
 def test_acknowledgement_of_the_write_in_flight_is_released_when_it_is_done() -> None:
     queue, log = DurabilityQueue(HardState(3, None, 0)), make_log(1)
     log.append([make_entry(2, 3)])
-    write = queue.begin(HardState(3, None, 0), log)
+    write = queue.start(HardState(3, None, 0), log)
     queue.wait(accept(2), 2)
     assert queue.release(3, None, log.durable) == []
     queue.done(write.number, log)
     assert queue.release(3, None, log.durable) == [accept(2)]
 
 
-def test_of_several_acknowledgements_for_a_leader_the_highest_is_kept() -> None:
+def test_only_the_highest_acknowledgement_per_leader_is_kept() -> None:
     queue, log = DurabilityQueue(HardState(3, None, 0)), make_log(9)
     for match in (4, 7, 5):
         queue.wait(accept(match), match)
@@ -60,27 +60,27 @@ def test_of_several_acknowledgements_for_a_leader_the_highest_is_kept() -> None:
 def test_unchanged_hard_state_is_not_written_again() -> None:
     queue, log = DurabilityQueue(HardState(3, None, 0)), make_log(0)
     log.append([make_entry(1, 3)])
-    write = queue.begin(HardState(3, None, 0), log)
+    write = queue.start(HardState(3, None, 0), log)
     assert write.hard_state is None
     assert [entry.index for entry in write.entries] == [1]
 
 
-def test_commit_index_goes_along_and_causes_no_write() -> None:
+def test_commit_index_is_saved_along_but_triggers_no_write() -> None:
     queue, log = DurabilityQueue(HardState(3, None, 0)), make_log(1)
     log.commit_to(1)
-    assert not queue.can_begin(3, None, log)
+    assert not queue.can_start(3, None, log)
     log.append([make_entry(2, 3)])
-    assert queue.begin(HardState(3, None, 1), log).hard_state == HardState(3, None, 1)
+    assert queue.start(HardState(3, None, 1), log).hard_state == HardState(3, None, 1)
 
 
-def test_no_second_write_begins_while_one_is_in_flight() -> None:
+def test_no_second_write_starts_while_one_is_in_flight() -> None:
     queue, log = DurabilityQueue(HardState(3, None, 0)), make_log(0)
     log.append([make_entry(1, 3)])
-    write = queue.begin(HardState(3, None, 0), log)
+    write = queue.start(HardState(3, None, 0), log)
     log.append([make_entry(2, 3)])
-    assert not queue.can_begin(3, None, log)
+    assert not queue.can_start(3, None, log)
     queue.done(write.number, log)
-    second = queue.begin(HardState(3, None, 0), log)
+    second = queue.start(HardState(3, None, 0), log)
     assert second.number == write.number + 1
     assert [entry.index for entry in second.entries] == [2]
 
@@ -88,13 +88,13 @@ def test_no_second_write_begins_while_one_is_in_flight() -> None:
 def test_completion_of_another_write_is_refused() -> None:
     queue, log = DurabilityQueue(HardState(3, None, 0)), make_log(0)
     log.append([make_entry(1, 3)])
-    write = queue.begin(HardState(3, None, 0), log)
+    write = queue.start(HardState(3, None, 0), log)
     with pytest.raises(AssertionError):
         queue.done(write.number + 1, log)
 
 
-def test_messages_of_a_term_that_is_over_are_forgotten() -> None:
+def test_messages_of_a_past_term_are_discarded() -> None:
     queue, log = DurabilityQueue(HardState(2, None, 0)), make_log(1)
     queue.wait(VOTE)
-    queue.forget()
-    assert queue.begin(HardState(4, None, 0), log).messages == []
+    queue.discard_waiting()
+    assert queue.start(HardState(4, None, 0), log).messages == []

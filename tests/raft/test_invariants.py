@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftkv.demo.cluster import founded_cluster
+from raftkv.demo.cluster import bootstrapped_cluster
 from raftkv.raft import RawNode
 from raftkv.raft.invariants import Observation, check_basic, check_delta, observe
 from raftkv.raft.roles import Follower
@@ -26,12 +26,12 @@ BEFORE = Observation(
 
 
 def leading_raft() -> RawNode:
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     return cluster.raft(1)
 
 
-def test_sound_node_passes() -> None:
+def test_valid_node_passes() -> None:
     raft = leading_raft()
     check_basic(raft)
     check_delta(observe(raft), observe(raft))

@@ -20,7 +20,7 @@ def make_log(*terms: int, commit: int = 0) -> RaftLog:
 
 
 class LogMachine(RuleBasedStateMachine):
-    """Everything a node does with its log, beside a list that is never compacted."""
+    """Every log operation, compared with a model list that is never compacted."""
 
     @initialize(terms=st.lists(st.integers(1, 3), max_size=6))
     def start(self, terms: list[int]) -> None:
@@ -54,8 +54,8 @@ class LogMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.writing is None and self.log.has_unwritten)
     @rule()
-    def begin_write(self) -> None:
-        snapshot, entries = self.log.begin_write()
+    def start_write(self) -> None:
+        snapshot, entries = self.log.start_write()
         assert snapshot == self.installing
         self.installing = None
         assert list(entries) == self.model[max(len(self.written), self.log.base.index) :]
@@ -154,9 +154,9 @@ def test_truncation_below_the_commit_index_is_refused() -> None:
 def test_a_completed_write_counts_only_what_was_not_truncated() -> None:
     log = make_log(1)
     log.append([make_entry(2, 1), make_entry(3, 1)])
-    log.begin_write()
+    log.start_write()
     log.truncate(3)
-    log.append([make_entry(3, 1)])  # the same name again
+    log.append([make_entry(3, 1)])  # the same id again
     log.write_done()
     assert log.durable == 2
 
@@ -166,7 +166,7 @@ def test_commit_index_beyond_the_log_is_refused() -> None:
         make_log(1).commit_to(2)
 
 
-def test_commit_index_never_goes_back() -> None:
+def test_commit_index_never_decreases() -> None:
     log = make_log(1, 1, 1)
     log.commit_to(3)
     log.commit_to(1)
@@ -216,7 +216,7 @@ def test_highest_match_does_not_look_below_the_base() -> None:
     assert log.highest_match(4, 2) == EntryId(0, 0)
 
 
-def test_compaction_keeps_the_configuration_in_force() -> None:
+def test_compaction_keeps_the_current_configuration() -> None:
     old, new = make_conf([1]), make_conf([1, 2])
     entries = [make_config_entry(1, 1, old), make_config_entry(2, 1, new), make_entry(3, 1)]
     log = RaftLog(EntryId(0, 0), ConfState(), entries, 3, 3)
@@ -250,14 +250,14 @@ def test_an_install_replaces_the_log_and_its_configuration() -> None:
 def test_an_install_is_durable_with_its_write_and_no_sooner() -> None:
     log = RaftLog(EntryId(0, 0), make_conf([1]), [make_entry(1, 1)], 1, 1)
     log.append([make_entry(2, 1)])
-    log.begin_write()
+    log.start_write()
     log.install(SnapshotBase(EntryId(2, 7), 6, make_conf([1, 6])))
     log.append([make_entry(8, 2)])
     log.commit_to(8)
     log.write_done()  # of entry 2, which is void now
     assert log.is_installing
     assert not log.has_applicable
-    snapshot, entries = log.begin_write()
+    snapshot, entries = log.start_write()
     assert snapshot is not None
     assert snapshot.last == EntryId(2, 7)
     assert [entry.index for entry in entries] == [8]
@@ -269,18 +269,18 @@ def test_an_install_is_durable_with_its_write_and_no_sooner() -> None:
 
 def test_two_installs_in_quick_succession() -> None:
     log = log_with_an_install()
-    log.begin_write()
+    log.start_write()
     log.install(SnapshotBase(EntryId(3, 9), 8, make_conf([1, 8])))
     log.write_done()  # of the first
     assert log.is_installing
-    snapshot, entries = log.begin_write()
+    snapshot, entries = log.start_write()
     assert snapshot is not None
     assert (snapshot.last, entries) == (EntryId(3, 9), ())
     log.write_done()
     assert (log.durable, log.conf_at(9)) == (9, (8, make_conf([1, 8])))
 
 
-def test_an_install_takes_back_nothing_and_keeps_what_agrees() -> None:
+def test_install_refuses_committed_or_matching_snapshots() -> None:
     log = RaftLog(EntryId(0, 0), make_conf([1]), [make_entry(i, 1) for i in range(1, 5)], 2, 1)
     for last in (EntryId(1, 2), EntryId(2, 1), EntryId(1, 4)):
         snapshot = SnapshotBase(last, 1, make_conf([1]))
@@ -288,7 +288,7 @@ def test_an_install_takes_back_nothing_and_keeps_what_agrees() -> None:
             log.install(snapshot)
 
 
-def test_what_was_handed_out_before_an_install_may_be_reported_late() -> None:
+def test_entries_handed_out_before_an_install_may_be_reported_late() -> None:
     log = RaftLog(EntryId(0, 0), make_conf([1]), [make_entry(i, 1) for i in range(1, 5)], 3, 1)
     assert [entry.index for entry in log.take_applicable(1 << 20)] == [2, 3]
     log.install(SnapshotBase(EntryId(2, 7), 6, make_conf([1, 6])))

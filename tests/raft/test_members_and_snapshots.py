@@ -1,13 +1,13 @@
-"""What a host sees of members that come and go, and of snapshots."""
+"""Membership changes and snapshots, as the host sees them."""
 
 import pytest
 
 from raftkv.demo.cluster import (
     ELECTION_TICKS,
     HEARTBEAT_TICKS,
-    Cluster,
+    DemoCluster,
     ShortestTimeouts,
-    founded_cluster,
+    bootstrapped_cluster,
     make_conf,
     make_entry,
     make_member,
@@ -31,23 +31,23 @@ from raftkv.raft import (
 from raftkv.raft.messages import ENTRY_MEMORY_BYTES
 
 
-def led_cluster(*voters: NodeId) -> Cluster:
-    cluster = founded_cluster(*voters)
+def led_cluster(*voters: NodeId) -> DemoCluster:
+    cluster = bootstrapped_cluster(*voters)
     cluster.elect(1)
     cluster.tick(1, HEARTBEAT_TICKS)
     cluster.settle()
     return cluster
 
 
-def contacts(cluster: Cluster, node: NodeId) -> list[NodeId]:
+def contacts(cluster: DemoCluster, node: NodeId) -> list[NodeId]:
     return [member.id for member in cluster.raft(node).contacts]
 
 
 def behind(term: int = 1) -> RawNode:
-    """n3 with the founding entry alone."""
-    cluster = Cluster()
+    """Return n3 with only the first entry."""
+    cluster = DemoCluster()
     cluster.add_with_log(3, [], term=0)
-    cluster.add_founded(make_conf([1, 2, 3]), [3])
+    cluster.add_bootstrapped(make_conf([1, 2, 3]), [3])
     raft = cluster.raft(3)
     assert raft.term == term
     return raft
@@ -60,7 +60,7 @@ def install(last: EntryId, *, term: int = 2, config_index: int = 1) -> InstallSn
 # ---- members --------------------------------------------------------------------------------
 
 
-def test_everybody_stays_connected_to_all_other_members() -> None:
+def test_every_node_stays_connected_to_all_other_members() -> None:
     cluster = led_cluster(1, 2, 3)
     assert contacts(cluster, 1) == [2, 3]
     cluster.raft(1).propose_config(AddLearner(make_member(4)))
@@ -70,7 +70,7 @@ def test_everybody_stays_connected_to_all_other_members() -> None:
     assert cluster.raft(1).ready().contacts is None
 
 
-def test_a_leader_stays_connected_to_a_removed_member_until_it_was_told() -> None:
+def test_leader_stays_connected_to_a_removed_member_until_it_is_informed() -> None:
     cluster = led_cluster(1, 2, 3)
     cluster.raft(1).propose_config(RemoveMember(3))
     cluster.settle()
@@ -85,7 +85,7 @@ def test_a_leader_stays_connected_to_a_removed_member_until_it_was_told() -> Non
     assert list(cluster.raft(1).progress) == [1, 2]
 
 
-def test_a_leader_that_steps_down_lets_go_of_removed_members() -> None:
+def test_leader_that_steps_down_disconnects_from_removed_members() -> None:
     cluster = led_cluster(1, 2, 3)
     cluster.raft(1).propose_config(RemoveMember(3))
     cluster.settle()
@@ -117,9 +117,9 @@ def test_a_node_that_is_not_a_member_yet_is_not_removed() -> None:
     assert cluster.raft(4).is_learner
 
 
-def test_a_leader_on_its_way_out_takes_no_proposals_and_hands_over() -> None:
-    cluster = Cluster()
-    cluster.add_founded(make_conf([1, 2, 3], learners=[4]), [1, 2, 3, 4])
+def test_departing_leader_refuses_proposals_and_hands_over() -> None:
+    cluster = DemoCluster()
+    cluster.add_bootstrapped(make_conf([1, 2, 3], learners=[4]), [1, 2, 3, 4])
     cluster.elect(1)
     cluster.tick(1, HEARTBEAT_TICKS)
     cluster.settle()
@@ -202,7 +202,7 @@ def test_a_restart_between_snapshot_and_hard_state_takes_the_snapshots_term() ->
 
 
 def test_a_base_that_is_older_than_its_configuration_is_refused() -> None:
-    with pytest.raises(AssertionError, match="younger"):
+    with pytest.raises(AssertionError, match="newer than the base"):
         RawNode(
             Config(3, ELECTION_TICKS, 0, HEARTBEAT_TICKS),
             hard_state=HardState(5, None, 9),
@@ -215,7 +215,7 @@ def test_a_base_that_is_older_than_its_configuration_is_refused() -> None:
         )
 
 
-def test_only_a_leader_speaks_for_a_snapshot() -> None:
+def test_only_a_leader_creates_an_install_message() -> None:
     cluster = led_cluster(1, 2, 3)
     snapshot = cluster.hosts[1].take_snapshot()
     message = cluster.raft(1).install_message(2, snapshot)
@@ -224,7 +224,7 @@ def test_only_a_leader_speaks_for_a_snapshot() -> None:
     assert cluster.raft(2).install_message(1, snapshot) is None
 
 
-def test_reports_about_snapshots_of_nobody_change_nothing() -> None:
+def test_snapshot_reports_for_unknown_peers_change_nothing() -> None:
     cluster = led_cluster(1, 2, 3)
     for node in (1, 2):
         cluster.raft(node).snapshot_sent(7, 1)
@@ -243,7 +243,7 @@ def test_log_bytes_follow_compaction() -> None:
     assert cluster.raft(1).log.data_bytes == 0
 
 
-def test_a_log_is_trimmed_to_what_it_may_take_of_memory_but_not_beyond_what_is_applied() -> None:
+def test_trim_fits_the_memory_limit_but_stops_at_the_applied_index() -> None:
     cluster = led_cluster(1, 2, 3)
     raft = cluster.raft(1)
     for _ in range(40):

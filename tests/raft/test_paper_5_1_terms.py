@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.demo.cluster import founded_cluster
+from raftkv.demo.cluster import bootstrapped_cluster
 from raftkv.raft import Append, Heartbeat, Message, ReadIndex, Role, Vote, VoteResp
 
 
@@ -17,9 +17,9 @@ from raftkv.raft import Append, Heartbeat, Message, ReadIndex, Role, Vote, VoteR
     ids=lambda message: type(message).__name__,
 )
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.PRE_CANDIDATE, Role.LEADER])
-def test_larger_term_makes_anybody_a_follower(role: Role, message: Message) -> None:
+def test_larger_term_makes_any_role_a_follower(role: Role, message: Message) -> None:
     """'If one server's current term is smaller than the other's, then it updates.' (5.1)."""
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     if role is Role.LEADER:
         cluster.elect(1)
     elif role is Role.PRE_CANDIDATE:
@@ -33,7 +33,7 @@ def test_larger_term_makes_anybody_a_follower(role: Role, message: Message) -> N
 
 def test_stale_request_is_rejected() -> None:
     """'If a server receives a request with a stale term number, it rejects the request.'"""
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     cluster.hand_over(Vote(3, 1, 1, 0, 0))
     assert cluster.raft(1).role.kind is Role.LEADER
@@ -41,9 +41,9 @@ def test_stale_request_is_rejected() -> None:
     assert answer == VoteResp(1, 3, 2, granted=False)
 
 
-def test_stale_answer_is_ignored() -> None:
-    """An answer of an earlier term says nothing about this one."""
-    cluster = founded_cluster(1, 2, 3)
+def test_stale_response_is_ignored() -> None:
+    """A response from an earlier term says nothing about this one."""
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.raft(1).campaign()
     cluster.hand_over(VoteResp(2, 1, 0, granted=True))
     assert cluster.raft(1).role.kind is Role.PRE_CANDIDATE

@@ -5,13 +5,13 @@ from random import Random
 
 import pytest
 
-from raftkv.demo.cluster import ELECTION_TICKS, HEARTBEAT_TICKS, founded_cluster
+from raftkv.demo.cluster import ELECTION_TICKS, HEARTBEAT_TICKS, bootstrapped_cluster
 from raftkv.raft import PreVoteResp, Role, Vote, VoteResp
 
 
 def test_follower_stays_one_while_it_hears_a_leader() -> None:
     """'A server remains in follower state as long as it receives valid RPCs.' (5.2)."""
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     for _ in range(10 * ELECTION_TICKS):
         for node in (1, 2, 3):
@@ -23,7 +23,7 @@ def test_follower_stays_one_while_it_hears_a_leader() -> None:
 
 def test_leader_sends_heartbeats_every_interval() -> None:
     """'Leaders send periodic heartbeats to all followers.' (5.2)."""
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     cluster.tick(1, HEARTBEAT_TICKS - 1)
     assert cluster.raft(1).ready().messages == []
@@ -35,7 +35,7 @@ def test_leader_sends_heartbeats_every_interval() -> None:
 def test_candidate_wins_with_a_majority(size: int) -> None:
     """'A candidate wins an election if it receives votes from a majority.' (5.2)."""
     for votes in product([True, False, None], repeat=size - 1):
-        cluster = founded_cluster(*range(1, size + 1))
+        cluster = bootstrapped_cluster(*range(1, size + 1))
         raft = cluster.raft(1)
         raft.campaign()
         for voter in range(2, size + 1):
@@ -56,7 +56,7 @@ def test_candidate_wins_with_a_majority(size: int) -> None:
 
 def test_each_server_votes_for_one_candidate_in_a_term() -> None:
     """'Each server will vote for at most one candidate in a given term, first come.' (5.2)."""
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.hand_over(Vote(2, 1, 5, 1, 1))
     cluster.hand_over(Vote(3, 1, 5, 1, 1))
     write = cluster.raft(1).ready().write
@@ -73,7 +73,7 @@ def test_election_timeouts_are_random_and_spread() -> None:
     """'Election timeouts are chosen randomly from a fixed interval.' (5.2)."""
     timeouts = set()
     for seed in range(40):
-        cluster = founded_cluster(1, 2, 3, rng=Random(seed))
+        cluster = bootstrapped_cluster(1, 2, 3, rng=Random(seed))
         ticks = 0
         while cluster.raft(1).role.kind is Role.FOLLOWER:
             cluster.tick(1)
@@ -85,9 +85,9 @@ def test_election_timeouts_are_random_and_spread() -> None:
     assert len(timeouts) > ELECTION_TICKS / 2
 
 
-def test_timeout_is_drawn_anew_for_every_campaign() -> None:
+def test_timeout_is_redrawn_for_every_campaign() -> None:
     """'Each candidate restarts its randomized election timeout at the start of an election.'"""
-    cluster = founded_cluster(1, 2, 3, rng=Random(1))
+    cluster = bootstrapped_cluster(1, 2, 3, rng=Random(1))
     campaigns = [0]
     for tick in range(1, 20 * ELECTION_TICKS):
         cluster.tick(1)

@@ -1,10 +1,10 @@
-"""Paper 5.3: log replication, among it the six logs of figure 7."""
+"""Paper 5.3: log replication, including the six logs of figure 7."""
 
 import pytest
 
 from raftkv.demo.cluster import (
-    Cluster,
-    founded_cluster,
+    DemoCluster,
+    bootstrapped_cluster,
     make_conf,
     make_config_entry,
     make_entry,
@@ -23,7 +23,7 @@ FIGURE_7 = {
 }
 
 
-def add(cluster: Cluster, node: int, terms: list[int], term: int) -> None:
+def add(cluster: DemoCluster, node: int, terms: list[int], term: int) -> None:
     conf = make_conf([1, 2, 3])
     entries = [make_config_entry(1, 1, conf)]
     entries += [make_entry(index, entry_term) for index, entry_term in enumerate(terms[1:], 2)]
@@ -33,7 +33,7 @@ def add(cluster: Cluster, node: int, terms: list[int], term: int) -> None:
 @pytest.mark.parametrize("terms", FIGURE_7.values(), ids=FIGURE_7)
 def test_leader_brings_every_log_of_figure_7_to_its_own(terms: list[int]) -> None:
     """'The leader forces the followers' logs to duplicate its own.' (5.3, fig. 7)."""
-    cluster = Cluster()
+    cluster = DemoCluster()
     add(cluster, 1, LEADER_TERMS, term=7)
     add(cluster, 2, terms, term=7)
     add(cluster, 3, [1], term=7)  # the third, which lets node 1 win
@@ -54,7 +54,7 @@ def test_leader_brings_every_log_of_figure_7_to_its_own(terms: list[int]) -> Non
 
 def test_committed_entry_is_applied_by_all_in_log_order() -> None:
     """'Once a follower learns that a log entry is committed, it applies it (in log order).'"""
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     for text in (b"a", b"b", b"c"):
         cluster.raft(1).propose(text)
@@ -67,7 +67,7 @@ def test_committed_entry_is_applied_by_all_in_log_order() -> None:
 
 def test_slow_follower_does_not_hold_up_the_rest() -> None:
     """'A minority of slow servers need not impact overall system performance.' (2)."""
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     cluster.isolate([3], [1, 2])
     entry_id = cluster.raft(1).propose(b"x")
@@ -83,7 +83,7 @@ def test_slow_follower_does_not_hold_up_the_rest() -> None:
 
 def test_leader_never_overwrites_its_own_entries() -> None:
     """Leader append-only (fig. 3)."""
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     cluster.raft(1).propose(b"x")
     before = cluster.raft(1).log.entries(1, 4)

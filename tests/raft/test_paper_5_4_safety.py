@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftkv.demo.cluster import Cluster, make_conf, make_config_entry, make_entry
+from raftkv.demo.cluster import DemoCluster, make_conf, make_config_entry, make_entry
 from raftkv.raft import Vote, VoteResp
 
 
-def voter_with(terms: list[int]) -> Cluster:
-    cluster = Cluster()
+def voter_with(terms: list[int]) -> DemoCluster:
+    cluster = DemoCluster()
     entries = [make_config_entry(1, terms[0], make_conf([1, 2, 3]))]
     entries += [make_entry(index, term) for index, term in enumerate(terms[1:], 2)]
     cluster.add_with_log(1, entries)
@@ -38,17 +38,17 @@ def test_voter_refuses_a_log_less_up_to_date_than_its_own(
 
 
 def test_refused_candidate_still_raises_the_term() -> None:
-    """The vote is refused for the log, and the term is taken over all the same (5.1)."""
+    """The vote is refused because of the log, but the term is still adopted (5.1)."""
     cluster = voter_with([2, 2])
     cluster.hand_over(Vote(2, 1, 9, 1, 9))
     assert (cluster.raft(1).term, cluster.raft(1).vote) == (9, None)
 
 
 def test_committed_entries_survive_every_single_crash_and_the_next_election() -> None:
-    """Leader completeness (5.4.3): whoever of the rest wins has all that was committed."""
+    """Leader Completeness (5.4.3): any node that wins has every committed entry."""
     for crashed in (1, 2, 3):
-        cluster = Cluster()
-        cluster.add_founded(make_conf([1, 2, 3]), [1, 2, 3])
+        cluster = DemoCluster()
+        cluster.add_bootstrapped(make_conf([1, 2, 3]), [1, 2, 3])
         cluster.elect(1)
         cluster.isolate([3], [1, 2])
         entry_id = cluster.raft(1).propose(b"x")

@@ -51,14 +51,14 @@ def test_fresh_probe_may_send() -> None:
     assert probing().may_send_entries
 
 
-def test_probe_sends_one_append_until_it_is_answered() -> None:
+def test_probe_sends_one_append_until_it_gets_a_response() -> None:
     progress = probing()
     progress.sent(9, commit=4)
     assert not progress.may_send_entries
-    assert progress.next == 6  # nothing is taken for granted
+    assert progress.next == 6  # not advanced optimistically
 
 
-def test_accepted_probe_begins_to_replicate_after_the_match() -> None:
+def test_accepted_probe_starts_replicating_after_the_match() -> None:
     progress = probing()
     progress.sent(9, commit=4)
     assert progress.accepted(9)
@@ -66,14 +66,14 @@ def test_accepted_probe_begins_to_replicate_after_the_match() -> None:
     assert progress.may_send_entries
 
 
-def test_accepted_probe_at_the_known_match_is_news() -> None:
+def test_accepted_probe_at_the_known_match_is_progress() -> None:
     progress = replicating(5)
     progress.become_probe(6)
     assert progress.accepted(5)
     assert progress.state is ProgressState.REPLICATE
 
 
-def test_old_acceptance_is_no_news() -> None:
+def test_stale_acceptance_is_not_progress() -> None:
     progress = replicating(5)
     assert not progress.accepted(5)
     assert not progress.accepted(3)
@@ -88,7 +88,7 @@ def test_replicating_sends_ahead_up_to_the_window() -> None:
     assert not progress.may_send_entries
 
 
-def test_answer_frees_a_place_in_the_window() -> None:
+def test_response_frees_a_slot_in_the_window() -> None:
     progress = replicating(5)
     progress.sent(7, commit=5)
     progress.sent(8, commit=5)
@@ -97,7 +97,7 @@ def test_answer_frees_a_place_in_the_window() -> None:
     assert progress.next == 9
 
 
-def test_empty_append_takes_no_place_in_the_window() -> None:
+def test_empty_append_takes_no_slot_in_the_window() -> None:
     progress = replicating(5, window=1)
     progress.sent(5, commit=5)
     assert progress.may_send_entries
@@ -120,16 +120,16 @@ def test_rejection_of_an_earlier_probe_is_ignored() -> None:
 def test_rejection_while_replicating_starts_over_at_the_match() -> None:
     progress = replicating(5)
     progress.sent(7, commit=5)
-    assert not progress.rejected(4, hint=0)  # answered before the match was known
+    assert not progress.rejected(4, hint=0)  # sent before the match was known
     assert progress.rejected(7, hint=5)
     assert (progress.state, progress.next) == (ProgressState.PROBE, 6)
     assert progress.may_send_entries
     assert len(progress.inflights) == 0
 
 
-def test_unanswered_probe_is_followed_by_an_empty_append() -> None:
+def test_unacknowledged_probe_is_followed_by_an_empty_append() -> None:
     progress = probing()
-    assert not progress.heartbeat_interval_passed()  # the first one has yet to leave
+    assert not progress.heartbeat_interval_passed()  # the first one has not been sent yet
     progress.sent(9, commit=4)
     assert progress.heartbeat_interval_passed()
     assert progress.is_nudge_due
@@ -164,23 +164,23 @@ def waiting_for_a_snapshot(match: int = 3) -> Progress:
     return progress
 
 
-def test_no_appends_while_a_snapshot_is_on_its_way() -> None:
+def test_no_appends_while_a_snapshot_is_in_flight() -> None:
     progress = waiting_for_a_snapshot()
     assert not progress.may_send_entries
     assert not progress.heartbeat_interval_passed()
-    assert not progress.rejected(3, 0)  # of an Append that left before
+    assert not progress.rejected(3, 0)  # of an earlier Append
     assert not progress.tick_snapshot(1)
     assert progress.state is ProgressState.SNAPSHOT
 
 
 @pytest.mark.parametrize("match", [7, 9])
-def test_an_answer_at_the_base_or_beyond_ends_the_wait(match: int) -> None:
+def test_response_at_or_beyond_the_base_ends_the_snapshot_state(match: int) -> None:
     progress = waiting_for_a_snapshot()
     assert progress.accepted(match, base=7)
     assert (progress.state, progress.match, progress.next) == ("replicate", match, match + 1)
 
 
-def test_an_answer_below_the_base_is_news_and_no_end() -> None:
+def test_response_below_the_base_is_progress_but_keeps_the_snapshot_state() -> None:
     progress = waiting_for_a_snapshot()
     assert progress.accepted(5, base=7)
     assert (progress.state, progress.match, progress.next) == ("snapshot", 5, 6)
@@ -188,7 +188,7 @@ def test_an_answer_below_the_base_is_news_and_no_end() -> None:
     assert progress.match == 5
 
 
-def test_a_snapshot_that_the_log_outran_is_probed_after() -> None:
+def test_snapshot_older_than_the_base_is_followed_by_a_probe() -> None:
     progress = waiting_for_a_snapshot()
     progress.snapshot_sent(6)
     assert progress.accepted(6, base=7)
@@ -196,7 +196,7 @@ def test_a_snapshot_that_the_log_outran_is_probed_after() -> None:
     assert progress.may_send_entries
 
 
-def test_an_overdue_answer_is_asked_for_from_the_snapshot_on() -> None:
+def test_overdue_response_triggers_a_probe_after_the_snapshot() -> None:
     progress = waiting_for_a_snapshot()
     progress.snapshot_sent(8)
     assert [progress.tick_snapshot(3) for _ in range(3)] == [False, False, True]
@@ -221,7 +221,7 @@ def test_reports_of_a_snapshot_that_is_no_longer_awaited_change_nothing() -> Non
     assert str(progress) == before
 
 
-def test_a_peer_is_heard_when_it_spoke_lately() -> None:
+def test_peer_is_heard_if_it_responded_recently() -> None:
     progress = probing(5)
     assert not progress.is_heard(3)
     progress.silent_ticks = 7

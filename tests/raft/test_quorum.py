@@ -1,4 +1,4 @@
-"""Quorum arithmetic against a dumb version that tries every majority."""
+"""Quorum arithmetic, compared with a brute-force version that tries every majority."""
 
 from itertools import combinations
 
@@ -60,7 +60,7 @@ def test_agreed_value_is_the_highest_that_a_quorum_has_reached(
 
 @CHECK
 @given(HALF, HALF, st.dictionaries(IDS, st.booleans()))
-def test_vote_result_is_what_all_ways_to_complete_the_votes_have_in_common(
+def test_vote_result_holds_for_every_outcome_of_the_missing_votes(
     voters: frozenset[int], outgoing: frozenset[int], votes: dict[int, bool]
 ) -> None:
     granted = frozenset(voter for voter, vote in votes.items() if vote)

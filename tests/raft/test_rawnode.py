@@ -6,9 +6,9 @@ import pytest
 
 from raftkv.demo.cluster import (
     ELECTION_TICKS,
-    Cluster,
+    DemoCluster,
     ShortestTimeouts,
-    founded_cluster,
+    bootstrapped_cluster,
     make_conf,
     make_entry,
 )
@@ -30,8 +30,8 @@ from raftkv.raft import (
 CONFIG = Config(id=1, election_ticks=10, election_jitter_ticks=5, heartbeat_ticks=3)
 
 
-def leading_cluster() -> Cluster:
-    cluster = founded_cluster(1, 2, 3)
+def leading_cluster() -> DemoCluster:
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     return cluster
 
@@ -59,7 +59,7 @@ def test_ready_without_a_new_input_is_empty() -> None:
     assert node.ready() == Ready()
 
 
-def test_has_ready_says_what_ready_will_hold() -> None:
+def test_has_ready_predicts_ready() -> None:
     cluster = leading_cluster()
     raft = cluster.raft(1)
     for make_input in (
@@ -88,7 +88,7 @@ def test_properties_of_a_leader() -> None:
     assert raft.config_index == 1
     assert raft.is_voter
     assert not raft.is_learner
-    assert not raft.is_founding
+    assert not raft.is_bootstrapping
     assert raft.transferee is None
     assert [raft.term_of(index) for index in range(4)] == [0, 1, 2, None]
     assert [entry.id for entry in raft.log.entries(1, 3)] == [EntryId(1, 1), EntryId(2, 2)]
@@ -99,9 +99,9 @@ def test_properties_of_a_leader() -> None:
 
 
 def test_properties_of_others() -> None:
-    cluster = Cluster()
+    cluster = DemoCluster()
     conf = make_conf([1, 2], learners=[3])
-    cluster.add_founded(conf, [1, 2, 3])
+    cluster.add_bootstrapped(conf, [1, 2, 3])
     cluster.elect(1)
     learner = cluster.raft(3)
     assert (learner.role.kind, learner.leader_id) == (Role.FOLLOWER, 1)
@@ -111,7 +111,7 @@ def test_properties_of_others() -> None:
     assert cluster.raft(1).progress[3].is_learner
 
 
-def test_soft_state_is_told_when_it_changes() -> None:
+def test_soft_state_is_reported_when_it_changes() -> None:
     node = new_node()
     node.bootstrap(make_conf([1]))
     soft_state = node.ready().soft_state
@@ -120,7 +120,7 @@ def test_soft_state_is_told_when_it_changes() -> None:
     assert node.ready().soft_state is None
 
 
-def test_silent_peer_is_seen_by_its_ticks() -> None:
+def test_silent_peer_accumulates_silent_ticks() -> None:
     cluster = leading_cluster()
     cluster.isolate([3], [1, 2])
     cluster.tick(1, 4)
@@ -129,13 +129,13 @@ def test_silent_peer_is_seen_by_its_ticks() -> None:
     assert cluster.raft(1).progress[3].silent_ticks == 4
 
 
-def test_proposal_names_its_entry() -> None:
+def test_proposal_returns_its_entry_id() -> None:
     cluster = leading_cluster()
     assert cluster.raft(1).propose(b"x") == EntryId(term=2, index=3)
     assert cluster.raft(1).propose(b"y") == EntryId(term=2, index=4)
 
 
-def test_refusals_say_why() -> None:
+def test_refusals_have_a_reason() -> None:
     cluster = leading_cluster()
     with pytest.raises(ProposalDropped) as dropped:
         cluster.raft(2).propose(b"x")
@@ -160,7 +160,7 @@ def test_refusals_say_why() -> None:
     ],
     ids=["not a voter", "joint", "no session", "empty"],
 )
-def test_bootstrap_refuses_a_configuration_that_cannot_found(conf: ConfState) -> None:
+def test_bootstrap_refuses_an_invalid_configuration(conf: ConfState) -> None:
     node = new_node()
     with pytest.raises(BootstrapRefused):
         node.bootstrap(conf)
@@ -177,7 +177,7 @@ def test_transfer_is_for_another_voter_only() -> None:
 
 
 def test_applying_what_was_not_handed_out_is_refused() -> None:
-    node = founded_cluster(1).raft(1)
+    node = bootstrapped_cluster(1).raft(1)
     with pytest.raises(AssertionError):
         node.applied(1)
 
@@ -208,32 +208,32 @@ def test_restart_above_a_compacted_log() -> None:
     ],
     ids=str,
 )
-def test_config_that_cannot_work_is_refused(change: dict[str, int]) -> None:
+def test_invalid_config_is_refused(change: dict[str, int]) -> None:
     with pytest.raises(ValueError, match=r"heartbeats|jitter"):
         replace(CONFIG, **change)  # type: ignore[arg-type]
 
 
-def test_nothing_is_expected_of_a_peer_that_has_the_whole_committed_log() -> None:
+def test_ack_of_a_fully_replicated_and_committed_log_can_be_deferred() -> None:
     cluster = leading_cluster()
     leader = cluster.raft(1)
     cluster.settle()
     last = leader.last_index
-    expected = [not leader.expects_nothing_of(peer, last) for peer in (1, 2, 3, 9)]
+    expected = [not leader.can_defer_ack(peer, last) for peer in (1, 2, 3, 9)]
     assert expected == [True, False, False, True]
-    assert not cluster.raft(2).expects_nothing_of(1, last)
+    assert not cluster.raft(2).can_defer_ack(1, last)
     leader.propose(b"x")
-    assert not leader.expects_nothing_of(2, last)  # it has not even been sent the entry
+    assert not leader.can_defer_ack(2, last)  # it has not even been sent the entry
     cluster.settle()
-    assert leader.expects_nothing_of(2, last + 1)
-    # The window was full when it was committed: the peer is not told yet.
+    assert leader.can_defer_ack(2, last + 1)
+    # The window was full at the commit, so the peer has not been notified yet.
     leader.progress[3].commit_sent -= 1
-    assert not leader.expects_nothing_of(3, leader.last_index)
+    assert not leader.can_defer_ack(3, leader.last_index)
     leader.progress[3].commit_sent += 1
     leader.transfer_leader(2)
-    assert not leader.expects_nothing_of(3, leader.last_index)
+    assert not leader.can_defer_ack(3, leader.last_index)
 
 
-def test_nothing_is_expected_of_one_voter_while_another_is_missing() -> None:
+def test_ack_can_be_deferred_while_the_quorum_is_incomplete() -> None:
     cluster = leading_cluster()
     cluster.settle()
     leader = cluster.raft(1)
@@ -242,18 +242,18 @@ def test_nothing_is_expected_of_one_voter_while_another_is_missing() -> None:
     write = leader.ready().write
     assert write is not None
     # Neither this node's disk nor a follower makes a majority alone.
-    assert leader.expects_nothing_of(2, last)
-    assert leader.expects_nothing_of_disk()
+    assert leader.can_defer_ack(2, last)
+    assert leader.can_defer_write_completion()
     leader.persisted(write.number)
-    assert not leader.expects_nothing_of(2, last)
-    assert leader.expects_nothing_of(2, last - 1)
-    assert not leader.expects_nothing_of_disk()  # nothing is being written
+    assert not leader.can_defer_ack(2, last)
+    assert leader.can_defer_ack(2, last - 1)
+    assert not leader.can_defer_write_completion()  # nothing is being written
 
 
-def test_a_silent_peer_is_expected_to_speak() -> None:
+def test_ack_of_a_silent_peer_cannot_be_deferred() -> None:
     cluster = leading_cluster()
     cluster.settle()
     leader = cluster.raft(1)
     cluster.isolate([1, 2], [3])
     cluster.tick(1, ELECTION_TICKS)
-    assert not leader.expects_nothing_of(3, leader.last_index)
+    assert not leader.can_defer_ack(3, leader.last_index)

@@ -1,28 +1,28 @@
-"""Which reads a round confirms, and when questions to a leader are given up."""
+"""Which reads a round confirms, and when ReadIndex requests time out."""
 
-from raftkv.demo.cluster import ELECTION_TICKS, founded_cluster
+from raftkv.demo.cluster import ELECTION_TICKS, bootstrapped_cluster
 from raftkv.raft import Heartbeat, HeartbeatResp, RawNode, ReadIndexResp
 
 
 def _leader() -> RawNode:
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     return cluster.raft(1)
 
 
 def _follower() -> RawNode:
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     return cluster.raft(2)
 
 
 def _echo(leader: RawNode, number: int) -> list[tuple[int, int]]:
-    """Voter 2 echoes a round: the contexts that are confirmed by it, with their indexes."""
+    """Let voter 2 echo a round, and return the confirmed contexts with their indexes."""
     leader.step(HeartbeatResp(2, 1, leader.term, 1, number))
     return [(read.context, read.index) for read in leader.ready().read_states]
 
 
-def test_a_round_takes_all_that_wait_and_nobody_later() -> None:
+def test_round_covers_the_waiting_reads_but_no_later_ones() -> None:
     leader = _leader()
     leader.read_index(1)
     leader.read_index(2)
@@ -41,7 +41,7 @@ def test_a_later_round_confirms_the_earlier_ones() -> None:
     assert _echo(leader, 2) == []
 
 
-def test_a_leader_that_gives_up_drops_all_its_reads_once() -> None:
+def test_leader_that_steps_down_drops_each_read_once() -> None:
     leader = _leader()
     leader.read_index(1)
     leader.ready()
@@ -51,7 +51,7 @@ def test_a_leader_that_gives_up_drops_all_its_reads_once() -> None:
     assert leader.ready().reads_dropped == []
 
 
-def test_a_question_to_the_leader_is_answered_once() -> None:
+def test_read_index_request_is_confirmed_once() -> None:
     follower = _follower()
     follower.read_index(4)
     for context in (4, 4, 5):
@@ -59,7 +59,7 @@ def test_a_question_to_the_leader_is_answered_once() -> None:
     assert [read.context for read in follower.ready().read_states] == [4]
 
 
-def test_a_question_is_given_up_by_its_own_age() -> None:
+def test_each_read_index_request_times_out_separately() -> None:
     follower = _follower()
     dropped = []
     for tick in range(2 * ELECTION_TICKS):
@@ -71,7 +71,7 @@ def test_a_question_is_given_up_by_its_own_age() -> None:
     assert dropped == [(ELECTION_TICKS, 0), (ELECTION_TICKS + 2, 2)]
 
 
-def test_questions_are_given_up_with_the_leader() -> None:
+def test_read_index_requests_are_dropped_when_the_leader_changes() -> None:
     follower = _follower()
     follower.read_index(1)
     follower.read_index(2)

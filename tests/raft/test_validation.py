@@ -1,4 +1,4 @@
-"""No message of a peer makes a node raise or leave its invariants, however wrong it is."""
+"""No peer message, however wrong, makes a node raise or violate its invariants."""
 
 from collections.abc import Callable
 
@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.demo.cluster import Cluster, founded_cluster, make_conf, make_config_entry
+from raftkv.demo.cluster import DemoCluster, bootstrapped_cluster, make_conf, make_config_entry
 from raftkv.raft import (
     Append,
     AppendResp,
@@ -66,7 +66,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(ReadIndex, **ENDS, context=SMALL),
     st.builds(ReadIndexResp, **ENDS, context=SMALL, index=st.none() | NUMBERS),
 )
-# Only the node's own host steps these, but of what a leader's host said.
+# Only the local host steps these, but their fields come from the leader's host.
 SNAPSHOTS = st.builds(
     InstallSnapshot,
     **ENDS,
@@ -77,24 +77,24 @@ SNAPSHOTS = st.builds(
 )
 
 
-def follower() -> Cluster:
-    return founded_cluster(1, 2, 3)
+def follower() -> DemoCluster:
+    return bootstrapped_cluster(1, 2, 3)
 
 
-def leader() -> Cluster:
-    cluster = founded_cluster(1, 2, 3)
+def leader() -> DemoCluster:
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)
     return cluster
 
 
-def pre_candidate() -> Cluster:
-    cluster = founded_cluster(1, 2, 3)
+def pre_candidate() -> DemoCluster:
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.raft(1).campaign()
     return cluster
 
 
-def empty() -> Cluster:
-    cluster = Cluster()
+def empty() -> DemoCluster:
+    cluster = DemoCluster()
     cluster.add_empty([1])
     return cluster
 
@@ -102,8 +102,8 @@ def empty() -> Cluster:
 @pytest.mark.parametrize("make", [follower, leader, pre_candidate, empty])
 @settings(max_examples=150, deadline=None, derandomize=True, database=None)
 @given(messages=st.lists(MESSAGES, min_size=1, max_size=12))
-def test_any_messages_leave_a_node_sound(
-    make: Callable[[], Cluster], messages: list[Message]
+def test_arbitrary_messages_preserve_the_invariants(
+    make: Callable[[], DemoCluster], messages: list[Message]
 ) -> None:
     cluster = make()
     for message in messages:
@@ -113,7 +113,7 @@ def test_any_messages_leave_a_node_sound(
 
 
 def serve(raft: RawNode) -> None:
-    """What a host does, with a perfect disk and state machine, until nothing is left."""
+    """Run the host loop with a perfect disk and state machine until the node is idle."""
     while raft.has_ready():
         ready = raft.ready()
         if ready.write is not None:
@@ -125,8 +125,8 @@ def serve(raft: RawNode) -> None:
 @pytest.mark.parametrize("make", [follower, leader, pre_candidate, empty])
 @settings(max_examples=150, deadline=None, derandomize=True, database=None)
 @given(messages=st.lists(MESSAGES | SNAPSHOTS, min_size=1, max_size=12))
-def test_any_snapshots_among_messages_leave_a_node_sound(
-    make: Callable[[], Cluster], messages: list[Input]
+def test_arbitrary_snapshots_and_messages_preserve_the_invariants(
+    make: Callable[[], DemoCluster], messages: list[Input]
 ) -> None:
     raft = make().raft(1)
     for message in messages:
@@ -142,16 +142,16 @@ def test_any_snapshots_among_messages_leave_a_node_sound(
     [
         InstallSnapshot(2, 1, 2, 1, EntryId(0, 4), 1, make_conf([1, 2])),  # no term
         InstallSnapshot(2, 1, 2, 1, EntryId(3, 4), 1, make_conf([1, 2])),  # newer than its leader
-        InstallSnapshot(2, 1, 2, 1, EntryId(2, 0), 0, make_conf([1, 2])),  # of nothing
-        InstallSnapshot(2, 1, 2, 1, EntryId(2, 4), 5, make_conf([1, 2])),  # configured later
-        InstallSnapshot(2, 1, 2, 1, EntryId(2, 4), 0, make_conf([1, 2])),  # configured by none
-        InstallSnapshot(2, 1, 2, 1, EntryId(2, 4), 1, make_conf([])),  # of nobody
+        InstallSnapshot(2, 1, 2, 1, EntryId(2, 0), 0, make_conf([1, 2])),  # empty
+        InstallSnapshot(2, 1, 2, 1, EntryId(2, 4), 5, make_conf([1, 2])),  # config_index too high
+        InstallSnapshot(2, 1, 2, 1, EntryId(2, 4), 0, make_conf([1, 2])),  # no config_index
+        InstallSnapshot(2, 1, 2, 1, EntryId(2, 4), 1, make_conf([])),  # no voters
         InstallSnapshot(2, 9, 2, 1, EntryId(2, 4), 1, make_conf([1, 2])),  # for another node
     ],
     ids=repr,
 )
 def test_snapshot_that_no_correct_leader_sends_is_dropped(message: InstallSnapshot) -> None:
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.raft(1).step(message)
     assert cluster.raft(1).dropped_messages == 1
     assert cluster.raft(1).last_index == 1
@@ -165,16 +165,16 @@ def test_snapshot_that_no_correct_leader_sends_is_dropped(message: InstallSnapsh
         Heartbeat(2, 1, -1, 1, 0, 0),
         Heartbeat(2, 1, NUMBER_MAX, 1, 0, 0),
         Heartbeat(2, 1, 1, 1, -1, 0),
-        Heartbeat(2, 1, 0, 1, 0, 0),  # nobody leads term 0
+        Heartbeat(2, 1, 0, 1, 0, 0),  # term 0 has no leader
         Append(2, 1, 0, 1, 0, 0, 0, ()),
         Vote(2, 1, 2, 2, 5),  # a last entry of the term it only now enters
         Append(2, 1, 2, 1, 3, 4, 0, ()),  # a log newer than its term
         Append(2, 1, 2, 1, 0, 4, 0, ()),  # an entry without a term
-        Append(2, 1, 2, 1, 1, 0, 0, ()),  # nothing, with a term
+        Append(2, 1, 2, 1, 1, 0, 0, ()),  # index 0 with a term
         Append(2, 1, 2, 1, 1, 1, 0, (Entry(1, 3, EntryType.NORMAL, b""),)),  # a gap
         Append(2, 1, 2, 1, 2, 1, 0, (Entry(1, 2, EntryType.NORMAL, b""),)),  # descending terms
         Append(2, 1, 2, 1, 1, 1, 0, (Entry(2, 2, EntryType.CONFIG, b"\xc1"),)),  # no configuration
-        Append(2, 1, 2, 1, 1, 1, 0, (make_config_entry(2, 2, make_conf([])),)),  # of nobody
+        Append(2, 1, 2, 1, 1, 1, 0, (make_config_entry(2, 2, make_conf([])),)),  # no voters
         AppendResp(2, 1, 2, 1, -1),
         AppendResp(2, 1, 2, 1, 0, rejected_index=-1),
         ReadIndexResp(2, 1, 2, 7, -3),
@@ -183,14 +183,14 @@ def test_snapshot_that_no_correct_leader_sends_is_dropped(message: InstallSnapsh
 )
 def test_message_that_no_correct_node_sends_is_dropped(message: Message) -> None:
     assert not is_plausible(message, receiver=1)
-    cluster = founded_cluster(1, 2, 3)
+    cluster = bootstrapped_cluster(1, 2, 3)
     cluster.raft(1).step(message)
     assert cluster.raft(1).dropped_messages == 1
     assert cluster.raft(1).term == 1
 
 
 def test_acknowledged_entries_that_are_gone_stop_the_node() -> None:
-    # Its disk lied: with this log it must neither vote nor count.
-    cluster = founded_cluster(1, 2, 3)
+    # Its disk lost acknowledged data, so it must neither vote nor count in a quorum.
+    cluster = bootstrapped_cluster(1, 2, 3)
     with pytest.raises(AssertionError, match="acknowledged its log up to 7 and holds 1"):
         cluster.raft(1).step(Heartbeat(2, 1, 2, 1, commit=7, round=0))

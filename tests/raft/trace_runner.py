@@ -1,4 +1,4 @@
-"""Runs golden traces: text files of commands and of everything that happened because of them.
+"""Runs golden traces: text files of commands and their expected output.
 
 A file proves one fact, which its first line states. Then come blocks, separated by empty lines:
 
@@ -11,7 +11,7 @@ A file proves one fact, which its first line states. Then come blocks, separated
 
 To accept new output, run with the environment variable REWRITE_TRACES=1 and read the diff as
 what it is: a change of behaviour. The commands are those of `raftkv demo`, which explains them
-(``help``); they are performed by `raftkv.demo`.
+(``help``); they are run by `raftkv.demo`.
 """
 
 from collections.abc import Iterator
@@ -25,12 +25,12 @@ from raftkv.demo import Interpreter
 class Block:
     """Comments and commands, and what they are expected to print."""
 
-    head: list[str]
+    script: list[str]
     expected: list[str]
 
     @property
     def commands(self) -> list[str]:
-        return [line for line in self.head if not line.startswith("#")]
+        return [line for line in self.script if not line.startswith("#")]
 
 
 @dataclass
@@ -40,7 +40,7 @@ class Trace:
 
     def text(self) -> str:
         parts = [f"# {self.fact}"]
-        parts += ["\n".join([*block.head, "----", *block.expected]) for block in self.blocks]
+        parts += ["\n".join([*block.script, "----", *block.expected]) for block in self.blocks]
         return "\n\n".join(parts) + "\n"
 
 
@@ -60,7 +60,7 @@ def run_trace(trace: Trace) -> Trace:
     interpreter = Interpreter()
     return Trace(
         trace.fact,
-        [Block(block.head, list(_run(interpreter, block.commands))) for block in trace.blocks],
+        [Block(block.script, list(_run(interpreter, block.commands))) for block in trace.blocks],
     )
 
 

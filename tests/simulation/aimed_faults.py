@@ -79,7 +79,7 @@ class AimedFaults:
 
     def after_turn_of_leader(self, machine: Machine, raft: RawNode) -> None:
         """To be called after every turn of a node that leads."""
-        if self.is_over or raft.is_founding:
+        if self.is_over or raft.is_bootstrapping:
             return
         reign = self._reigns.get(raft.id)
         if reign is None or reign.term != raft.term:

@@ -61,6 +61,6 @@ class Copies:
             # construction, and commits nothing until others have answered it.
             if core is None or core.raft.conf_state.voters == (core.raft.id,):
                 continue
-            if not core.raft.is_founding:
+            if not core.raft.is_bootstrapping:
                 assert core.raft.role.kind is not Role.LEADER, f"a copy of {machine.name} leads"
                 assert core.raft.leader_id is None, f"a copy of {machine.name} follows a leader"

@@ -91,11 +91,11 @@ def commit_of_old_term() -> Iterator[None]:
 
     def advance_commit(self: RaftState, leader: Leader) -> None:
         index = self.quorum.agreed_value(lambda voter: leader.progress[voter].match)
-        if leader.is_founding or index <= self.log.commit:
+        if leader.is_bootstrapping or index <= self.log.commit:
             return original(self, leader)
         committed = self.log.entries(self.log.commit + 1, index + 1)
         leader.uncommitted_bytes -= sum(len(entry.data) for entry in committed)
-        leader.has_news = True
+        leader.needs_flush = True
         self.log.commit_to(index)
         return None
 
@@ -318,7 +318,7 @@ def stale_read() -> Iterator[None]:
         leader.reads.waiting.clear()
         return ()
 
-    with patch.object(reading, "begin_round", answer_at_once):
+    with patch.object(reading, "start_round", answer_at_once):
         yield
 
 

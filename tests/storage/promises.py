@@ -1,4 +1,4 @@
-"""Workloads of one node that count what they were told is durable, for crash tests."""
+"""Single-node workloads that track acknowledged writes, for crash tests."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -33,7 +33,7 @@ BLOB_BYTES: Final = 1500
 
 @dataclass
 class Promised:
-    """What a process was told is durable, and what it had asked for besides."""
+    """The state acknowledged as durable, and the writes still in flight."""
 
     identity: Identity | None = None
     asked_identity: Identity | None = None
@@ -41,14 +41,14 @@ class Promised:
     asked_state: LogState = field(default_factory=LogState)
 
     def check(self, disk: SimDisk) -> None:
-        """Start a process on ``disk``: it must find what was promised."""
+        """Start a process on ``disk`` and check that every acknowledged write is there."""
         recovered = open_on(disk, seed=2)
         if self.identity is not None:
             found = {self.identity, self.asked_identity} - {None}
             assert recovered.identity in found
         assert not [path for path in disk.paths() if path.endswith(".tmp")]
         assert state_of(recovered) in (self.state, self.asked_state)
-        # The snapshot that the log stands on is there and whole, and is the only one.
+        # The snapshot that the log refers to is intact, and is the only one.
         state = state_of(recovered)
         snapshots = [path for path in disk.paths() if path.startswith(SNAPSHOTS)]
         if recovered.snapshot is None:
@@ -57,7 +57,7 @@ class Promised:
             name = snapshot_name(state.base)
             assert snapshots == [f"{SNAPSHOTS}/{name}"]
             assert load_blob(disk, name) == blob_of(state.base, size=BLOB_BYTES).content
-        # The log goes on from there, and is the same when it is read once more.
+        # The log accepts further writes, and reads back the same.
         if recovered.identity.cluster_id is None:
             run_task(disk, adopt_cluster(recovered.identity, "c1", None))
         entries = make_entries(state.last_index + 1, 2, term=9)
@@ -67,7 +67,7 @@ class Promised:
 
 
 def write_log(disk: SimDisk, promised: Promised) -> None:
-    """Two lives of a node: founding, writes over several segments, restart, more writes."""
+    """Run two processes: bootstrap, write several segments, restart, and write more."""
     recovered = open_on(disk)
     promised.identity = recovered.identity
     promised.asked_identity = Identity(recovered.identity.member_id, "c1", CONF)
@@ -79,7 +79,7 @@ def write_log(disk: SimDisk, promised: Promised) -> None:
 
 
 def write(disk: SimDisk, promised: Promised, wal: Wal, count: int) -> None:
-    """Writes of one to some eight sectors; every fourth replaces an uncommitted suffix."""
+    """Write one to about eight sectors at a time; every fourth write replaces a suffix."""
     for number in range(count):
         state = promised.state
         term = max(state.hard_state.term, state.base.term)
@@ -95,7 +95,7 @@ def write(disk: SimDisk, promised: Promised, wal: Wal, count: int) -> None:
 
 
 def take(disk: SimDisk, promised: Promised, wal: Wal, last: EntryId) -> None:
-    """Take a snapshot, name it, and remove what it makes needless."""
+    """Take a snapshot, record it, and remove the files it makes obsolete."""
     info = run_task(disk, make_snapshot(last, size=BLOB_BYTES))
     promised.asked_state = promised.state.stand_on(info.meta, installs=False)
     run_task(disk, wal.append_snapshot(info, installs=False))
@@ -115,7 +115,7 @@ def install(disk: SimDisk, promised: Promised, wal: Wal, last: EntryId) -> None:
 
 
 def found(disk: SimDisk, promised: Promised) -> Wal:
-    """A new node founds a cluster."""
+    """Bootstrap a cluster on a new node."""
     recovered = open_on(disk)
     promised.identity = recovered.identity
     promised.asked_identity = Identity(recovered.identity.member_id, "c1", CONF)
@@ -124,7 +124,7 @@ def found(disk: SimDisk, promised: Promised) -> Wal:
 
 
 def take_snapshots(disk: SimDisk, promised: Promised) -> None:
-    """Three snapshots over two lives, with enough writes between them for segments to go."""
+    """Take three snapshots over two processes, with enough writes to drop segments."""
     wal = found(disk, promised)
     write(disk, promised, wal, count=8)
     take(disk, promised, wal, promised.state.entries[promised.state.hard_state.commit - 1].id)
@@ -139,7 +139,7 @@ def take_snapshots(disk: SimDisk, promised: Promised) -> None:
 
 
 def install_snapshots(disk: SimDisk, promised: Promised) -> None:
-    """A snapshot taken, one installed over it beyond the log, one into a log that diverged."""
+    """Take a snapshot, install one beyond the log, then install one into a diverged log."""
     wal = found(disk, promised)
     write(disk, promised, wal, count=6)
     take(disk, promised, wal, promised.state.entries[promised.state.hard_state.commit - 1].id)
@@ -158,14 +158,14 @@ Workload = Callable[[SimDisk, Promised], None]
 
 @cache
 def op_total(workload: Workload) -> int:
-    """How many disk operations the whole workload takes."""
+    """Count the disk operations of the whole workload."""
     disk = SimDisk()
     workload(disk, Promised())
     return disk.op_count
 
 
 def cut_short(workload: Workload, op_number: int) -> tuple[SimDisk, Promised]:
-    """The workload, ended at this operation."""
+    """Run the workload and stop it at this operation."""
     disk, promised = SimDisk(), Promised()
     disk.crash_at(op_number)
     with pytest.raises(Crash):

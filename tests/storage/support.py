@@ -1,4 +1,4 @@
-"""What the storage tests share: a log in small, and a list model of it."""
+"""Helpers for the storage tests: a log with tiny segments, and a list model of it."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -22,7 +22,7 @@ from raftkv.storage.snapshots import (
 from raftkv.storage.wal import Frame, decode_frame
 from tests.simulation.disk import SimDisk
 
-# Room for seven frames of one sector behind a segment's first.
+# Fits seven one-sector frames after the start frame.
 SEGMENT_BYTES = 4096
 
 
@@ -36,7 +36,7 @@ def make_entries(first_index: int, count: int, *, term: int = 1, size: int = 10)
 
 @dataclass(frozen=True)
 class LogState:
-    """What a log holds: the list model of `Wal`."""
+    """A list model of the content of a `Wal`."""
 
     hard_state: HardState = field(default_factory=HardState)
     entries: tuple[Entry, ...] = ()
@@ -46,7 +46,6 @@ class LogState:
 
     @property
     def last_index(self) -> Index:
-        """Of the log."""
         return self.base.index + len(self.entries)
 
     def append(self, hard_state: HardState | None, entries: list[Entry]) -> "LogState":
@@ -59,7 +58,7 @@ class LogState:
         )
 
     def stand_on(self, meta: SnapshotMeta, *, installs: bool) -> "LogState":
-        """The state after a snapshot was named."""
+        """Return the state after recording a snapshot."""
         kept = () if installs else self.entries[meta.last.index - self.base.index :]
         hard_state = self.hard_state
         commit = max(hard_state.commit, meta.last.index)
@@ -73,7 +72,7 @@ class LogState:
 
 
 def state_of(recovered: Recovered) -> LogState:
-    """What was recovered, as the model sees it."""
+    """Convert a recovery result to the model."""
     return LogState(
         recovered.hard_state,
         tuple(recovered.entries),
@@ -88,12 +87,12 @@ def state_of(recovered: Recovered) -> LogState:
 
 @dataclass(frozen=True)
 class Blob:
-    """An engine's copy of itself."""
+    """A fake engine copy."""
 
     content: bytes
 
     def write_to(self, file: BinaryIO) -> None:
-        """In two parts, as a library may."""
+        """Write in two parts, as a library might."""
         half = len(self.content) // 2
         file.write(self.content[:half])
         file.write(self.content[half:])
@@ -101,22 +100,21 @@ class Blob:
 
 @dataclass
 class BlobReader:
-    """An engine that is built."""
+    """A fake engine being restored."""
 
     content: bytes | None = None
 
     def read_from(self, file: BinaryIO, size: int) -> None:
-        """All at once."""
         self.content = file.read(size)
 
 
 def blob_of(last: EntryId, size: int = 3000) -> Blob:
-    """What the state machine is as of this entry."""
+    """Return the state machine's content as of this entry."""
     return Blob(f"state {last.term}.{last.index};".encode().ljust(size, b"\x5a"))
 
 
 def meta_of(last: EntryId, *, cluster_id: str = "c1", size: int = 3000) -> SnapshotMeta:
-    """A snapshot's description; all of it follows from the entry."""
+    """Return snapshot metadata derived from the entry."""
     conf = ConfState(voters=(5, 1000 + last.index))
     chain_hash = last.index.to_bytes(32, "big")
     return SnapshotMeta(cluster_id, last, last.index // 2, conf, chain_hash, last.index * 3, size)
@@ -137,14 +135,14 @@ def load_blob(disk: Disk, name: str) -> bytes:
 
 @dataclass(frozen=True)
 class Sent:
-    """A snapshot on its way from a leader: what is offered, and the file."""
+    """A snapshot in transit from a leader: the offer and the file."""
 
     info: SnapshotInfo
     content: bytes
 
 
 def sent_snapshot(last: EntryId, *, cluster_id: str = "c1", size: int = 3000) -> Sent:
-    """The snapshot of this entry, as another node made it."""
+    """Return the snapshot of this entry, as created by another node."""
     leader = SimDisk()
     open_on(leader, seed=77)
     meta = meta_of(last, cluster_id=cluster_id, size=size)
@@ -154,9 +152,9 @@ def sent_snapshot(last: EntryId, *, cluster_id: str = "c1", size: int = 3000) ->
 
 
 def receive(sent: Sent, piece_bytes: int = 40_000) -> DiskTask[SnapshotInfo]:
-    """Take a snapshot in."""
+    """Receive a snapshot."""
     receiver = SnapshotReceiver(sent.info)
-    yield from receiver.begin()
+    yield from receiver.start()
     while receiver.received_bytes < sent.info.size_bytes:
         offset = receiver.received_bytes
         yield from receiver.write(offset, sent.content[offset : offset + piece_bytes])
@@ -181,7 +179,7 @@ def open_on(
 
 
 def found_on(disk: SimDisk, *, segment_bytes: int = SEGMENT_BYTES) -> Recovered:
-    """Start a process on an empty ``disk`` and let it found a cluster."""
+    """Start a process on an empty ``disk`` and bootstrap a cluster."""
     recovered = open_on(disk, segment_bytes=segment_bytes)
     recovered.identity = run_task(disk, adopt_cluster(recovered.identity, "c1", None))
     return recovered
@@ -233,3 +231,8 @@ def sample_log() -> SampleLog:
         states.append(states[-1].append(hard_state, entries))
     disk.kill()
     return SampleLog(disk, recovered.identity, states[-2], states[-1])
+
+
+def segments(disk: SimDisk) -> list[str]:
+    """Return the file names of the WAL segments."""
+    return [path.removeprefix("wal/") for path in disk.paths() if path.startswith("wal/")]

@@ -1,4 +1,4 @@
-"""A log of any size is recovered within the memory that the node served with."""
+"""Recovery of a log of any size stays within the node's memory limit."""
 
 import tracemalloc
 from pathlib import Path
@@ -28,7 +28,7 @@ MIB = 1 << 20
 
 
 def entries_on(disk: Disk, recovered: Recovered, after: Index) -> list[Entry]:
-    """Those behind ``after`` that are no longer in memory."""
+    """Read the entries after ``after`` that were evicted from memory."""
     found: list[Entry] = []
     run_task(disk, read_entries(recovered.identity, after, recovered.base.index, found.extend))
     return found
@@ -36,7 +36,7 @@ def entries_on(disk: Disk, recovered: Recovered, after: Index) -> list[Entry]:
 
 @pytest.mark.parametrize("workload", [write_log, take_snapshots, install_snapshots])
 @pytest.mark.parametrize("log_bytes_max", [0, 300, 2000])
-def test_what_is_not_kept_in_memory_can_be_read_again(workload, log_bytes_max: int) -> None:
+def test_evicted_entries_can_be_read_again(workload, log_bytes_max: int) -> None:
     disk = SimDisk()
     workload(disk, Promised())
     disk.kill()
@@ -51,7 +51,7 @@ def test_what_is_not_kept_in_memory_can_be_read_again(workload, log_bytes_max: i
     for after in range(short.snapshot_index, short.base.index + 1):
         before = entries_on(disk, short, after)
         assert before + short.entries == whole.entries[after - whole.base.index :]
-    # And the log goes on.
+    # The log still accepts writes.
     entries = make_entries(short.last_index + 1, 1, term=9)
     run_task(disk, short.wal.append(HardState(9, None, short.last_index), entries))
     disk.kill()

@@ -1,7 +1,7 @@
-"""Kill and power loss at every disk operation: what was acknowledged is always there.
+"""Kill and power loss at every disk operation: acknowledged writes always survive.
 
-The workloads (`tests.storage.promises`) count what they were told is durable. A crash may keep or
-lose what was under way, nothing else.
+The workloads (`tests.storage.promises`) track what was acknowledged. A crash may keep or lose only
+the write in flight.
 """
 
 import errno
@@ -53,18 +53,18 @@ WORKLOADS = [write_log, take_snapshots, install_snapshots]
 
 
 def rename_temporary_identity() -> DiskTask[None]:
-    """What a process does that goes on after a failed sync."""
+    """Ignore a failed sync and continue."""
     yield (Rename("identity.tmp", "identity"),)
 
 
 def kill(disk: SimDisk, seed: int) -> None:
-    """The process ended."""
+    """Simulate the death of the process."""
     del seed
     disk.kill()
 
 
 def power_loss(disk: SimDisk, seed: int) -> None:
-    """The machine ended."""
+    """Simulate a power loss."""
     disk.power_loss(Random(seed))
 
 
@@ -91,7 +91,7 @@ def test_what_was_acknowledged_survives_a_crash_at_every_operation(
     [
         (power_loss, 9),
         pytest.param(power_loss, 1, marks=pytest.mark.long),
-        # It can do little that a second power loss cannot.
+        # A kill finds little that a second power loss does not.
         pytest.param(kill, 4, marks=pytest.mark.long),
     ],
 )
@@ -132,7 +132,7 @@ def test_what_was_acknowledged_survives_a_failure_of_every_operation(
             pass
         except SnapshotRefusedError:
             refused += 1
-            # The process goes on as if nothing had been.
+            # The process continues as if nothing had happened.
             assert not [path for path in disk.paths() if path.endswith(".tmp")]
         else:
             pytest.fail(f"the failure of operation {op_number} went unnoticed")
@@ -142,8 +142,8 @@ def test_what_was_acknowledged_survives_a_failure_of_every_operation(
 
 
 def test_what_recovery_read_is_durable_before_it_is_relied_on() -> None:
-    # The disk refuses to sync a write, the process ends. The next one reads the write from the
-    # page cache, where it will never leave from by itself, and must not lose it again.
+    # A sync fails and the process exits. The next process reads that write from the page cache,
+    # which will never flush it, and must not lose it afterwards.
     disk = SimDisk()
     recovered = found_on(disk)
     disk.fail_at(disk.op_count + 2, errno.EIO)
@@ -163,7 +163,7 @@ def test_the_identity_that_recovery_read_is_durable_too() -> None:
     disk.fail_at(disk.op_count + 5, errno.EIO)
     with pytest.raises(DiskError, match="fdatasync"):
         run_task(disk, adopt_cluster(recovered.identity, "c1", CONF))
-    # Renamed all the same, as a process that ignores errors would have.
+    # Rename it anyway, as a process that ignores errors would.
     run_task(disk, rename_temporary_identity())
     seen = restart(disk).identity
     assert seen.cluster_id == "c1"
@@ -297,7 +297,7 @@ STEPS = st.lists(
 
 
 class Model:
-    """A log with snapshots, its list model, and what was asked of it since."""
+    """A log with snapshots, its list model, and the operations still in flight."""
 
     def __init__(self, disk: SimDisk) -> None:
         self.disk = disk
@@ -305,7 +305,7 @@ class Model:
         self.bulk: DiskTask[int] | None = None  # segments being dropped in the other lane
 
     def open(self) -> None:
-        """Start a process; it must find what was promised."""
+        """Start a process and check that every acknowledged write is there."""
         recovered = restart(self.disk)
         found = state_of(recovered)
         assert found in (self.state, self.asked)
@@ -317,7 +317,7 @@ class Model:
         self.bulk = None
 
     def do(self, step: tuple[object, ...], rng: Random) -> None:
-        """Take a step; what is being dropped goes on in between."""
+        """Take one step, interleaved with the removal of segments."""
         match step:
             case ("write", int(count), int(size), int(replaced)):
                 self.write(count, size, replaced, rng)
@@ -353,7 +353,7 @@ class Model:
         self.run(remove_older_than(info.name), rng)
 
     def run(self, task: DiskTask[T], rng: Random) -> T:
-        """Run ``task``; between its submissions some of the other lane's are performed."""
+        """Run ``task``, interleaving submissions from the other lane."""
         results: list[DiskResult] | None = None
         while True:
             if self.bulk is not None and rng.random() < 0.5:
@@ -368,7 +368,7 @@ class Model:
     def go_on_dropping(self) -> None:
         assert self.bulk is not None
         try:
-            # Both lanes wait for one result at a time; a dropped segment's is not looked at.
+            # Each lane waits for one result at a time, and dropping a segment ignores its result.
             ops = self.bulk.send(None)  # type: ignore[arg-type]
         except StopIteration:
             self.bulk = None
@@ -378,7 +378,7 @@ class Model:
 
 @settings(max_examples=150, deadline=None)
 @example(
-    # Segments that hold no entry, and no snapshot to stand in for them.
+    # Segments without entries, and no snapshot that covers them.
     [
         ([("take", 0)], 1, False),
         ([("write", 3, 1173, 0), ("drop", 0), ("write", 0, 0, 0)], 38, False),

@@ -1,4 +1,4 @@
-"""Files that were changed behind the node's back."""
+"""Recovery from corrupt, missing and swapped files."""
 
 from random import Random
 
@@ -15,10 +15,10 @@ from raftkv.storage.errors import (
 from raftkv.storage.wal import (
     HEADER_BYTES,
     SECTOR_BYTES,
-    Append,
+    AppendRecord,
     Frame,
     SegmentStart,
-    Snapshot,
+    SnapshotRecord,
     SnapshotRef,
     decode_frame,
     encode_frame,
@@ -50,7 +50,7 @@ def sample() -> SampleLog:
 
 
 def refused(disk: SimDisk) -> CorruptionError:
-    """Recovery refuses the disk, says how to go on, and leaves the disk as it was."""
+    """Check that recovery refuses the disk, advises rejoining, and changes nothing."""
     before = {path: disk.read(path) for path in disk.paths()}
     with pytest.raises(CorruptionError, match=REJOIN) as raised:
         open_on(disk)
@@ -62,7 +62,7 @@ def refused(disk: SimDisk) -> CorruptionError:
 
 
 @pytest.mark.parametrize("name", SEGMENTS)
-def test_every_flipped_byte_is_harmless_or_refused_with_its_place(
+def test_every_flipped_byte_is_harmless_or_reported_with_its_location(
     sample: SampleLog, name: str
 ) -> None:
     path = segment_path(name)
@@ -76,8 +76,8 @@ def test_every_flipped_byte_is_harmless_or_refused_with_its_place(
             disk = sample.disk.clone()
             disk.flip_bit(path, offset, bit=rng.randrange(8))
             if frame == last_frame:
-                # The one undecidable case: nothing tells a damaged last write from an
-                # unfinished one, which nobody was told of.
+                # The one undecidable case: a damaged last write looks the same as an incomplete,
+                # unacknowledged one.
                 recovered = open_on(disk)
                 assert state_of(recovered) == sample.before_last
                 assert recovered.torn_bytes_cut > 0
@@ -132,8 +132,8 @@ def test_a_frame_replaced_by_zeros_is_damage(sample: SampleLog) -> None:
         disk.write(LAST, bytes(content))
         error = refused(disk)
         assert (error.offset, error.sequence) == (frame.offset, frame.sequence)
-        assert f"frame {frame.sequence + 1} behind it is not" in error.reason
-        assert f"all up to frame {frame.sequence} were durable" in error.reason
+        assert f"frame {frame.sequence + 1} is valid" in error.reason
+        assert f"frames up to {frame.sequence} were durable" in error.reason
 
 
 def test_an_older_copy_of_a_chunk_is_damage() -> None:
@@ -159,8 +159,9 @@ def test_an_older_copy_of_a_chunk_is_damage() -> None:
 def forge(
     disk: SimDisk, path: str, number: int, payload: bytes | None = None, **header: int
 ) -> Frame:
-    """Put a valid frame in the place of the one with this number in its segment, or behind the
-    last one, with the header that belongs there but for ``header``. Returns the frame.
+    """Replace the frame with this number, or append one, with a valid frame, and return it.
+
+    Its header is correct for that position, except for the fields in ``header``.
     """
     content = bytearray(disk.read(path))
     frames = list(frames_of(bytes(content)))
@@ -185,10 +186,10 @@ def forge(
 
 
 def test_a_frame_of_another_history_breaks_the_chain(sample: SampleLog) -> None:
-    # The right place, the right sequence, sound in itself: what a write looks like that was cut
-    # off, replaced, and comes back from a disk that lost the replacement.
+    # A valid frame with the right position and sequence. This happens if a write was truncated and
+    # replaced, and the disk then lost the replacement.
     disk = sample.disk.clone()
-    forged = forge(disk, LAST, 1, encode_record(Append(HardState(3, 8, 9), [])))
+    forged = forge(disk, LAST, 1, encode_record(AppendRecord(HardState(3, 8, 9), [])))
     error = refused(disk)
     assert (error.offset, error.sequence) == (forged.end, forged.sequence + 1)
     assert error.reason == f"the frame does not continue frame {forged.sequence}"
@@ -204,11 +205,11 @@ def test_a_gap_in_the_sequence_is_damage(sample: SampleLog, step: int) -> None:
     assert error.reason == f"the frame does not continue frame {last.sequence - 1}"
 
 
-def test_a_frame_of_another_segment_is_no_frame_of_this_one(sample: SampleLog) -> None:
+def test_frame_of_another_segment_is_ignored(sample: SampleLog) -> None:
     disk = sample.disk.clone()
     (first, *_) = frames_of(disk.read(LAST))
     number = len(list(frames_of(disk.read(LAST))))
-    payload = encode_record(Append(None, make_entries(19, 1, term=3)))
+    payload = encode_record(AppendRecord(None, make_entries(19, 1, term=3)))
     forged = forge(disk, LAST, number, payload, salt=first.salt + 1)
     recovered = open_on(disk)
     assert state_of(recovered) == sample.state
@@ -220,7 +221,7 @@ def test_a_segment_that_starts_with_another_state_is_refused() -> None:
     member_id = found_on(disk).identity.member_id
     start = SegmentStart(1, SEGMENT_BYTES, member_id, EntryId(0, 0), HardState(5, None, 0))
     forge(disk, segment_path("00000001.active"), 0, encode_record(start))
-    reason = "the segment does not start with the state that the one before it ends with"
+    reason = "the segment's initial state differs from the previous segment's final state"
     assert refused(disk).reason == reason
 
 
@@ -229,7 +230,7 @@ def test_a_gap_in_the_entries_is_refused(first_index: int) -> None:
     disk = SimDisk()
     recovered = found_on(disk)
     run_task(disk, recovered.wal.append(None, make_entries(1, 2)))
-    payload = encode_record(Append(None, make_entries(first_index, 1)))
+    payload = encode_record(AppendRecord(None, make_entries(first_index, 1)))
     forge(disk, segment_path("00000001.active"), 2, payload)
     assert refused(disk).reason == f"entry {first_index} follows entry 2"
 
@@ -239,7 +240,7 @@ def test_a_gap_in_the_entries_of_one_write_is_refused() -> None:
     recovered = found_on(disk)
     run_task(disk, recovered.wal.append(None, make_entries(1, 2)))
     entries = [*make_entries(3, 1), *make_entries(5, 1)]
-    forge(disk, segment_path("00000001.active"), 2, encode_record(Append(None, entries)))
+    forge(disk, segment_path("00000001.active"), 2, encode_record(AppendRecord(None, entries)))
     assert refused(disk).reason == "entry 5 follows entry 3"
 
 
@@ -247,25 +248,27 @@ def test_a_committed_entry_that_is_written_again_is_refused() -> None:
     disk = SimDisk()
     recovered = found_on(disk)
     run_task(disk, recovered.wal.append(HardState(1, None, 2), make_entries(1, 3)))
-    payload = encode_record(Append(None, make_entries(2, 2, term=2)))
+    payload = encode_record(AppendRecord(None, make_entries(2, 2, term=2)))
     forge(disk, segment_path("00000001.active"), 2, payload)
-    assert refused(disk).reason == "entry 2 is written again, though it was committed"
+    assert refused(disk).reason == "entry 2 is overwritten although it was committed"
 
 
 def test_a_second_start_record_is_refused(sample: SampleLog) -> None:
     disk = sample.disk.clone()
     (first, *_) = frames_of(disk.read(LAST))
     forge(disk, LAST, 1, first.payload)
-    assert refused(disk).reason == "a segment has one start record, in its first frame"
+    assert (
+        refused(disk).reason == "a start record must be the first frame of a segment, and only that"
+    )
 
 
 def test_never_cuts_below_a_persisted_commit_index() -> None:
     disk = SimDisk()
     recovered = found_on(disk)
     run_task(disk, recovered.wal.append(None, make_entries(1, 2)))
-    # A writer that knew more than its log holds: `Wal` itself would not write this.
+    # A commit index beyond the log, which `Wal` itself would never write.
     path = segment_path("00000001.active")
-    forge(disk, path, 2, encode_record(Append(HardState(1, None, 3), [])))
+    forge(disk, path, 2, encode_record(AppendRecord(HardState(1, None, 3), [])))
     error = refused(disk)
     assert isinstance(error, CommittedEntriesLostError)
     assert error.reason == "the log ends at index 2, before the committed index 3"
@@ -304,7 +307,7 @@ def test_a_segment_that_exists_twice_is_refused(sample: SampleLog) -> None:
 @pytest.mark.parametrize(
     "name", ["00000001.sealed.bak", "notes.txt", "1.sealed", "000000001.sealed"]
 )
-def test_an_unknown_file_in_the_log_is_refused_without_the_advice_to_start_anew(
+def test_unknown_file_in_the_log_is_refused_without_advising_to_rejoin(
     sample: SampleLog, name: str
 ) -> None:
     disk = sample.disk.clone()
@@ -355,7 +358,7 @@ def test_a_log_of_another_member_is_refused(sample: SampleLog) -> None:
     disk, other = sample.disk.clone(), SimDisk()
     other_member = open_on(other, seed=99).identity.member_id
     disk.write("identity", other.read("identity"))
-    assert f"in the directory of {other_member:016x}" in refused(disk).reason
+    assert f"the directory to member {other_member:016x}" in refused(disk).reason
 
 
 def test_an_unsealed_segment_below_a_used_one_is_refused(sample: SampleLog) -> None:
@@ -373,7 +376,7 @@ def test_records_of_a_newer_version_are_refused() -> None:
     disk = SimDisk()
     found_on(disk)
     forge(disk, segment_path("00000001.active"), 1, b"\x92\x63\x01")  # an array tagged 99
-    assert "no record that this version of raftkv knows" in refused(disk).reason
+    assert "record is unknown" in refused(disk).reason
 
 
 def test_a_record_with_a_text_that_is_not_utf8_is_refused() -> None:
@@ -381,11 +384,11 @@ def test_a_record_with_a_text_that_is_not_utf8_is_refused() -> None:
     found_on(disk)
     ref = SnapshotRef(EntryId(1, 1), 1, ConfState(voters=(5,)), bytes(32), "name-of-a-file")
     record = encode_record(
-        Snapshot(ref, installs=False, hard_state=HardState(1, None, 1), entries=[])
+        SnapshotRecord(ref, installs=False, hard_state=HardState(1, None, 1), entries=[])
     )
     broken = record.replace(b"name-of", b"name\xff\xfe\xfd")
     forge(disk, segment_path("00000001.active"), 1, broken)
-    assert "no record that this version of raftkv knows" in refused(disk).reason
+    assert "record is unknown" in refused(disk).reason
 
 
 def test_a_used_log_under_an_identity_without_cluster_is_refused() -> None:
@@ -399,8 +402,8 @@ def test_a_used_log_under_an_identity_without_cluster_is_refused() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_damage_of_any_kind_never_yields_a_state_that_never_was(seed: int) -> None:
-    # Several faults at once, random places: refused, or a state the log went through at the end.
+def test_damage_never_yields_a_state_that_did_not_exist(seed: int) -> None:
+    # Several random faults together: recovery refuses, or returns one of the log's last states.
     rng = Random(seed)
     sample = sample_log()
     disk = sample.disk

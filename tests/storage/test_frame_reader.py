@@ -34,7 +34,7 @@ class Segment:
 
 @pytest.fixture(params=[SECTOR_BYTES, 8 * SECTOR_BYTES, 1 << 20], autouse=True)
 def piece_bytes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
-    monkeypatch.setattr(frame_reader, "PIECE_BYTES", request.param)
+    monkeypatch.setattr(frame_reader, "CHUNK_BYTES", request.param)
     return int(request.param)
 
 
@@ -51,7 +51,7 @@ def test_frames_of_any_length_are_read_one_after_the_other() -> None:
     assert segment.skip(offset) == (None, 0)
 
 
-def test_a_frame_that_says_it_is_longer_than_the_file_is_none() -> None:
+def test_frame_longer_than_the_file_is_invalid() -> None:
     content = frame_of(bytes(5000))
     assert Segment(content[:-SECTOR_BYTES]).frame(0) is None
     # The file was cut after it was listed.
@@ -74,7 +74,7 @@ def test_a_later_frame_counts_by_sequence_and_salt(
         assert (later.offset, later.sequence) == (at, sequence)
 
 
-def test_a_later_frame_is_found_whatever_the_damaged_length_says() -> None:
+def test_later_frame_is_found_despite_a_damaged_length() -> None:
     for length in (b"\xff\xff\xff\xff", b"\x00\x20\x00\x00"):
         damaged = bytearray(frame_of(bytes(5000)))
         damaged[4:8] = length
@@ -83,7 +83,7 @@ def test_a_later_frame_is_found_whatever_the_damaged_length_says() -> None:
         assert later.payload == b"later"
 
 
-def test_what_looks_like_a_frame_and_starts_within_a_sector_is_passed() -> None:
+def test_frame_that_is_not_sector_aligned_is_skipped() -> None:
     noise = b"x" + frame_of(b"?", sequence=9)[:40] + b"RKW\x01" * 2000
     noise += bytes(-len(noise) % SECTOR_BYTES)
     later, _ = Segment(noise + frame_of(b"later", sequence=6)).skip(0)
@@ -91,7 +91,7 @@ def test_what_looks_like_a_frame_and_starts_within_a_sector_is_passed() -> None:
     assert later.offset == len(noise)
 
 
-def test_bytes_behind_the_last_frame_are_counted_up_to_the_last_that_is_written() -> None:
+def test_trailing_bytes_are_counted_up_to_the_last_non_zero_one() -> None:
     frame = frame_of(b"first")
     segment = Segment(frame + bytes(3000) + b"torn" + bytes(9000))
     assert segment.skip(len(frame)) == (None, 3004)

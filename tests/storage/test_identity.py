@@ -1,4 +1,4 @@
-"""Who a node is, and directories that are not its own."""
+"""The identity file, and the refusal of foreign directories."""
 
 from random import Random
 
@@ -32,7 +32,7 @@ CONF = ConfState(
 
 
 class Bits:
-    """A source of randomness with a script."""
+    """A scripted source of randomness."""
 
     def __init__(self, *values: int) -> None:
         self._values = list(values)
@@ -128,7 +128,7 @@ def test_every_prefix_of_an_identity_is_refused() -> None:
         b"[" * 100000,
     ],
 )
-def test_a_sound_file_with_a_wrong_identity_is_refused(body: bytes) -> None:
+def test_invalid_identity_with_a_correct_checksum_is_refused(body: bytes) -> None:
     content = b"raftkv identity 1 crc32c %08x\n%s" % (google_crc32c.value(body), body)
     with pytest.raises(CorruptionError):
         decode_identity(content)
@@ -166,7 +166,7 @@ def test_a_foreign_directory_is_refused_and_left_as_it_is() -> None:
     assert disk.paths() == ["a", "b", "c", "holiday.jpg"]
 
 
-def test_what_a_fresh_volume_or_a_start_cut_short_left_is_no_obstacle() -> None:
+def test_leftovers_of_a_fresh_volume_or_an_interrupted_start_are_accepted() -> None:
     disk = SimDisk()
     for name in ("lock", "lost+found", ".snapshot", "identity.tmp"):
         disk.write(name, b"")

@@ -1,4 +1,4 @@
-"""The real disk, on a real file system, beside the simulated one."""
+"""The real disk on a real file system, compared with the simulated one."""
 
 import errno
 import fcntl
@@ -85,7 +85,7 @@ OPS = st.one_of(
 
 
 def outcome(disk: Disk, script: list[tuple[Any, ...]]) -> list[object]:
-    """What each operation of ``script`` gives: its result, or the error's number."""
+    """Return the result or errno of each operation in ``script``."""
     handles: list[int] = []
     outcomes: list[object] = []
     for kind, *arguments in script:
@@ -118,7 +118,7 @@ def outcome(disk: Disk, script: list[tuple[Any, ...]]) -> list[object]:
 
 @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(OPS, max_size=25))
-def test_both_disks_answer_alike(
+def test_both_disks_return_the_same_results(
     tmp_path_factory: pytest.TempPathFactory, script: list[tuple[Any, ...]]
 ) -> None:
     root = tmp_path_factory.mktemp("disk")
@@ -169,7 +169,7 @@ def test_files_are_for_the_nodes_user_only(tmp_path: Path) -> None:
         assert path.stat().st_mode & 0o077 == 0, path
 
 
-def test_a_write_cut_short_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partial_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = os.pwritev
     monkeypatch.setattr(
         os, "pwritev", lambda fd, parts, offset: real(fd, [bytes(parts[0][:7])], offset)
@@ -228,7 +228,7 @@ def test_a_library_writes_to_the_descriptor_at_the_disks_pace(
 
 @dataclass(frozen=True)
 class Pieces:
-    """A source that writes as a careless one does: whatever write returns."""
+    """A source that ignores the return value of ``write``."""
 
     content: bytes
 
@@ -236,7 +236,7 @@ class Pieces:
         assert file.write(memoryview(self.content)) == len(self.content)
 
 
-def test_a_source_need_not_care_about_writes_cut_short(
+def test_source_need_not_handle_partial_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class ShortFileIO(io.FileIO):
@@ -276,7 +276,7 @@ class Broken:
         (OSError(errno.ENOSPC, "full"), errno.ENOSPC, "full"),
     ],
 )
-def test_what_a_source_or_sink_raises_is_the_operations_failure(
+def test_exception_in_a_source_or_sink_fails_the_operation(
     tmp_path: Path, error: Exception, number: int | None, reason: str
 ) -> None:
     for disk in (OsDisk(str(tmp_path)), SimDisk()):
@@ -334,7 +334,7 @@ def test_a_failed_sync_is_reported_once_and_not_repeated(
 # ---- the directory -------------------------------------------------------------------------
 
 
-def test_a_missing_directory_is_made_and_locked(tmp_path: Path) -> None:
+def test_missing_directory_is_created_and_locked(tmp_path: Path) -> None:
     root = tmp_path / "new" / "data"
     disk = OsDisk(str(root))
     disk.lock()
@@ -442,7 +442,7 @@ def test_what_needs_a_file_descriptor_waits_for_one(
     assert told[0].startswith("open failed: Too many open files in system (Open(path='a'")
 
 
-def test_who_can_do_without_a_file_is_told_at_once_that_there_is_no_descriptor(
+def test_optional_open_fails_immediately_without_a_file_descriptor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:

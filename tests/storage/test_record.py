@@ -16,9 +16,9 @@ from raftkv.raft.messages import (
 from raftkv.storage.wal import (
     HEADER_BYTES,
     SECTOR_BYTES,
-    Append,
+    AppendRecord,
     SegmentStart,
-    Snapshot,
+    SnapshotRecord,
     SnapshotRef,
     decode_frame,
     decode_record,
@@ -43,7 +43,9 @@ RECORDS = st.one_of(
         last=st.builds(EntryId, term=U63, index=U63),
         hard_state=HARD_STATES,
     ),
-    st.builds(Append, hard_state=st.none() | HARD_STATES, entries=st.lists(ENTRIES, max_size=5)),
+    st.builds(
+        AppendRecord, hard_state=st.none() | HARD_STATES, entries=st.lists(ENTRIES, max_size=5)
+    ),
 )
 
 
@@ -55,17 +57,17 @@ def frame_of(payload: bytes, *, sequence: int = 5, salt: int = 77) -> bytes:
 
 
 @given(RECORDS)
-def test_a_record_survives_encoding(record: Append | SegmentStart) -> None:
+def test_a_record_survives_encoding(record: AppendRecord | SegmentStart) -> None:
     assert decode_record(encode_record(record)) == record
 
 
 @given(st.binary(max_size=200))
-def test_bytes_that_are_no_record_are_refused_in_one_way(data: bytes) -> None:
+def test_malformed_record_raises_value_error(data: bytes) -> None:
     try:
         record = decode_record(data)
     except msgspec.MsgspecError:
         return
-    assert isinstance(record, Append | SegmentStart)
+    assert isinstance(record, AppendRecord | SegmentStart)
 
 
 @given(st.binary(max_size=3000), U64, U64, U64, U32)
@@ -98,7 +100,7 @@ def test_a_payload_of_zeros_is_a_payload(size: int) -> None:
 
 
 def test_an_entry_of_zeros_over_whole_sectors_survives() -> None:
-    record = Append(None, [Entry(1, 1, EntryType.NORMAL, bytes(4096))])
+    record = AppendRecord(None, [Entry(1, 1, EntryType.NORMAL, bytes(4096))])
     frame = decode_frame(frame_of(encode_record(record)), 0)
     assert frame is not None
     assert decode_record(frame.payload) == record
@@ -116,26 +118,28 @@ def test_every_flipped_bit_makes_a_frame_invalid(payload: bytes) -> None:
 
 
 @given(st.binary(min_size=1, max_size=1500), st.data())
-def test_no_prefix_of_a_frame_is_a_frame(payload: bytes, data: st.DataObject) -> None:
+def test_no_prefix_of_a_frame_is_valid(payload: bytes, data: st.DataObject) -> None:
     used = frame_of(payload)[: HEADER_BYTES + len(payload)]
     length = data.draw(st.integers(0, len(used) - 1))
     assert decode_frame(used[:length], 0) is None
-    # Whatever stands for the rest, unless it happens to be the rest.
+    # Whatever follows the prefix, unless it happens to be the original remainder.
     if any(used[length:]):
         assert decode_frame(used[:length].ljust(len(used), b"\0"), 0) is None
 
 
 def test_the_format_is_what_the_documentation_says() -> None:
-    # Written out by hand after docs/file-formats.md: a change here is a change of the format.
-    payload = encode_record(Append(HardState(3, 7, 1), [Entry(3, 2, EntryType.NORMAL, b"hi")]))
+    # Spelled out from docs/file-formats.md: changing this changes the format.
+    payload = encode_record(
+        AppendRecord(HardState(3, 7, 1), [Entry(3, 2, EntryType.NORMAL, b"hi")])
+    )
     assert payload == b"\x93\x02" + b"\x93\x03\x07\x01" + b"\x91\x94\x03\x02\x00\xc4\x02hi"
     start = SegmentStart(2, 4096, 5, EntryId(3, 1), HardState(3, None, 1))
     body = b"\x01\x02\xcd\x10\x00\x05" + b"\x92\x03\x01" + b"\x93\x03\xc0\x01"
     assert encode_record(start) == b"\x97" + body + b"\xc0"
-    # As logs without snapshots were written before there were any.
+    # The format from before snapshots existed.
     assert decode_record(b"\x96" + body) == start
     ref = SnapshotRef(EntryId(3, 1), 1, ConfState((5,)), b"hash", "name")
-    assert encode_record(Snapshot(ref, True, HardState(3, None, 1), [])) == (
+    assert encode_record(SnapshotRecord(ref, True, HardState(3, None, 1), [])) == (
         b"\x95\x03"
         + (b"\x95\x92\x03\x01\x01" + encode_conf_state(ConfState((5,))))
         + b"\xc4\x04hash\xa4name\xc3\x93\x03\xc0\x01\x90"

@@ -1,4 +1,4 @@
-"""Snapshots and the log: what may go, and what the log stands on afterwards."""
+"""Snapshots and the log: which files may be removed, and what recovery then finds."""
 
 from random import Random
 
@@ -24,13 +24,14 @@ from tests.storage.support import (
     receive,
     restart,
     segment_path,
+    segments,
     sent_snapshot,
     state_of,
 )
 
 
 def written(disk: SimDisk, count: int, *, commit: int | None = None) -> tuple[Wal, LogState]:
-    """A log of so many entries, one per write."""
+    """Write a log of this many entries, one per write."""
     wal, state = found_on(disk).wal, LogState()
     for index in range(1, count + 1):
         hard_state = HardState(1, 7, index - 1 if commit is None else min(commit, index - 1))
@@ -40,7 +41,7 @@ def written(disk: SimDisk, count: int, *, commit: int | None = None) -> tuple[Wa
 
 
 def take(disk: SimDisk, wal: Wal, last: EntryId) -> SnapshotInfo:
-    """Take a snapshot of applied entries, and name it."""
+    """Take a snapshot of applied entries, and record it in the log."""
     info = run_task(disk, make_snapshot(last))
     run_task(disk, wal.append_snapshot(info, installs=False))
     return info
@@ -53,11 +54,6 @@ def install(disk: SimDisk, wal: Wal, last: EntryId) -> SnapshotInfo:
     return info
 
 
-def segments(disk: SimDisk) -> list[str]:
-    """The names of the segments."""
-    return [path.removeprefix("wal/") for path in disk.paths() if path.startswith("wal/")]
-
-
 def snapshots(disk: SimDisk) -> list[str]:
     """The names in the directory of the snapshots."""
     prefix = f"{SNAPSHOTS}/"
@@ -67,7 +63,7 @@ def snapshots(disk: SimDisk) -> list[str]:
 # ---- taken here ----------------------------------------------------------------------------
 
 
-def test_the_log_goes_on_after_a_snapshot_and_recovery_starts_from_it() -> None:
+def test_log_continues_after_a_snapshot_and_recovery_starts_from_it() -> None:
     disk = SimDisk()
     wal, state = written(disk, 20)
     info = take(disk, wal, EntryId(1, 12))
@@ -80,7 +76,7 @@ def test_the_log_goes_on_after_a_snapshot_and_recovery_starts_from_it() -> None:
     assert (recovered.base_conf, recovered.base_config_index) == (info.meta.conf, 6)
     assert [entry.index for entry in recovered.entries] == list(range(13, 23))
     assert load_blob(disk, info.name) == blob_of(EntryId(1, 12)).content
-    # The log of the second process goes on the same way.
+    # The second process can continue the log in the same way.
     run_task(disk, recovered.wal.append(None, make_entries(23, 1)))
     assert state_of(restart(disk)) == state.append(None, make_entries(23, 1))
 
@@ -96,22 +92,22 @@ def test_what_a_snapshot_holds_is_committed() -> None:
     assert restart(disk).hard_state == HardState(2, None, 8)
 
 
-def test_segments_go_when_a_snapshot_holds_all_that_counts_in_them() -> None:
+def test_segments_are_dropped_once_a_snapshot_covers_them() -> None:
     disk = SimDisk()
     wal, state = written(disk, 40)
-    assert wal.segment_count == len(segments(disk)) == 6
+    assert len(segments(disk)) == 6
     assert run_task(disk, wal.drop_before(40)) == 0  # no snapshot yet
     info = take(disk, wal, EntryId(1, 20))
     assert run_task(disk, wal.drop_before(6)) == 0
     assert run_task(disk, wal.drop_before(7)) == 1
     assert run_task(disk, wal.drop_before(40)) == 1
     assert segments(disk)[0] == "00000003.sealed"
-    assert wal.segment_count == len(segments(disk)) == 4
+    assert len(segments(disk)) == 4
     state = state.stand_on(info.meta, installs=False)
     recovered = restart(disk)
     assert state_of(recovered) == state
-    assert recovered.wal.segment_count == 4
-    # What the second process knows of the segments lets them go too.
+    assert len(segments(disk)) == 4
+    # The second process recovers enough about the segments to drop them too.
     info = take(disk, recovered.wal, EntryId(1, 39))
     assert run_task(disk, recovered.wal.drop_before(39)) == 3
     assert segments(disk) == ["00000006.active"]
@@ -125,7 +121,7 @@ def test_every_segment_start_repeats_the_newest_snapshot() -> None:
     for index in range(11, 40):
         run_task(disk, wal.append(None, make_entries(index, 1)))
         state = state.append(None, make_entries(index, 1))
-    # The segment with the snapshot's record goes only with a newer one.
+    # The segment with the snapshot's record is dropped only after a newer snapshot.
     assert run_task(disk, wal.drop_before(39)) == 1
     newer = take(disk, wal, EntryId(1, 38))
     assert run_task(disk, wal.drop_before(39)) > 2
@@ -145,9 +141,9 @@ def test_every_segment_start_repeats_the_newest_snapshot() -> None:
     assert state_of(restart(disk)) == expected
 
 
-def test_snapshots_that_end_late_do_not_hold_segments_together() -> None:
-    # The record of a snapshot lies far behind its last entry; a newer one makes the segments
-    # between the two go, so that the older one alone no longer reaches what is left.
+def test_late_snapshot_record_does_not_keep_segments_alive() -> None:
+    # A snapshot's record comes long after its last entry. A newer snapshot drops the segments in
+    # between, so the older one no longer connects to the remaining log.
     disk = SimDisk()
     wal, state = written(disk, 40)
     old = take(disk, wal, EntryId(1, 3))
@@ -159,9 +155,9 @@ def test_snapshots_that_end_late_do_not_hold_segments_together() -> None:
     )
 
 
-def test_what_is_left_of_the_log_may_replace_what_is_gone() -> None:
-    # A segment ends with entries that the next one replaces; the snapshot that makes the first
-    # one needless is of a later entry.
+def test_remaining_log_may_overwrite_entries_of_dropped_segments() -> None:
+    # A segment ends with entries that the next one overwrites, and a snapshot of a later entry
+    # makes the first segment obsolete.
     disk = SimDisk()
     wal, state = written(disk, 8, commit=2)
     assert len(segments(disk)) == 2
@@ -174,8 +170,8 @@ def test_what_is_left_of_the_log_may_replace_what_is_gone() -> None:
     assert state_of(restart(disk)) == state
 
 
-def test_a_log_that_begins_right_after_its_snapshot_knows_the_term_before_it() -> None:
-    """A segment that nothing needs any more is gone, though nobody was to remove it yet."""
+def test_log_that_starts_right_after_its_snapshot_knows_the_previous_term() -> None:
+    """An obsolete segment is missing, although it was not due for removal yet."""
     disk = SimDisk()
     wal, state = written(disk, 6, commit=4)
     take(disk, wal, EntryId(1, 4))
@@ -224,7 +220,7 @@ def test_a_configuration_of_any_size_fits_into_a_segments_start() -> None:
     run_task(disk, wal.append_snapshot(info, installs=False))
     for index in range(4, 30):
         run_task(disk, wal.append(None, make_entries(index, 1)))
-    assert wal.segment_count > 2
+    assert len(segments(disk)) > 2
     recovered = restart(disk)
     assert recovered.base_conf == conf
     assert [entry.index for entry in recovered.entries] == list(range(3, 30))
@@ -234,11 +230,11 @@ def test_a_configuration_of_any_size_fits_into_a_segments_start() -> None:
     ("last", "installs", "message"),
     [
         (EntryId(1, 9), False, "the log does not hold its last entry"),
-        (EntryId(1, 3), False, "snapshots go forward"),
-        (EntryId(1, 6), True, "it holds nothing new"),
+        (EntryId(1, 3), False, "must not be older"),
+        (EntryId(1, 6), True, "must be new"),
     ],
 )
-def test_a_snapshot_that_recovery_would_call_damage_is_a_bug(
+def test_invalid_snapshot_record_fails_an_assertion(
     last: EntryId, installs: bool, message: str
 ) -> None:
     disk = SimDisk()
@@ -266,15 +262,15 @@ def test_an_installed_snapshot_voids_the_log_before_it(last: EntryId) -> None:
     run_task(disk, wal.append(HardState(4, None, last.index), entries))
     state = state.append(HardState(4, None, last.index), entries)
     assert state_of(restart(disk)) == state
-    # All that lies before the segment in use is void, or repeated there, and may go at once.
+    # Everything before the active segment is void or repeated there, and can be dropped now.
     wal = restart(disk).wal
     assert run_task(disk, wal.drop_before(last.index)) == 3
     assert state_of(restart(disk)) == state
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_what_an_installed_snapshot_voids_may_go_at_once(restarted: bool) -> None:
-    # Although its indexes are higher: none of it counts any more.
+def test_segments_voided_by_an_install_can_be_dropped_immediately(restarted: bool) -> None:
+    # Their indexes are higher, but their entries are no longer live.
     disk = SimDisk()
     wal, _ = written(disk, 20, commit=5)
     install(disk, wal, EntryId(4, 10))
@@ -302,8 +298,8 @@ def test_hard_state_and_entries_go_along_with_an_installed_snapshot() -> None:
 
 
 def test_an_interrupted_install_is_finished_from_the_file() -> None:
-    # The record is durable, the state machine was not built: recovery names the file to build it
-    # from, and nothing of the log before it.
+    # The record is durable but the state machine was not restored. Recovery returns the file to
+    # restore it from, and none of the earlier log.
     disk = SimDisk()
     wal, _ = written(disk, 20)
     info = install(disk, wal, EntryId(3, 90))
@@ -325,7 +321,7 @@ def test_a_snapshot_that_the_log_does_not_name_is_removed() -> None:
     assert snapshots(disk) == [current.name]
 
 
-def test_older_snapshots_go_when_a_newer_one_is_named() -> None:
+def test_older_snapshots_are_removed_once_a_newer_one_is_recorded() -> None:
     disk = SimDisk()
     wal, _ = written(disk, 9)
     take(disk, wal, EntryId(1, 2))
@@ -337,8 +333,8 @@ def test_older_snapshots_go_when_a_newer_one_is_named() -> None:
     assert run_task(disk, remove_older_than(newest.name)) == 0
 
 
-def test_two_removals_at_once_do_not_mind_each_other() -> None:
-    """Each has looked before the other removes anything: they are tasks of several steps."""
+def test_concurrent_removals_do_not_conflict() -> None:
+    """Both tasks list the directory before either removes anything."""
     disk = SimDisk()
     wal, _ = written(disk, 9)
     take(disk, wal, EntryId(1, 2))
@@ -356,11 +352,11 @@ def test_two_removals_at_once_do_not_mind_each_other() -> None:
     assert snapshots(disk) == [newest.name]
 
 
-# ---- what the log stands on is not there ---------------------------------------------------
+# ---- missing or mismatched files -----------------------------------------------------------
 
 
 def refused(disk: SimDisk) -> CorruptionError:
-    """Recovery refuses the disk, says how to go on, and leaves the disk as it was."""
+    """Check that recovery refuses the disk, advises rejoining, and changes nothing."""
     disk.kill()
     before = {path: disk.read(path) for path in disk.paths()}
     with pytest.raises(CorruptionError, match="must rejoin as a new one") as raised:
@@ -395,7 +391,7 @@ def test_a_snapshot_of_another_state_is_refused() -> None:
         meta = type(info.meta)(**(fields | changed))
         run_task(other, write_snapshot(meta, blob_of(meta.last)))
         disk.write(path, other.read(path))
-        assert refused(disk).reason == "this is not the snapshot that the log names"
+        assert refused(disk).reason == "this is not the snapshot that the log refers to"
 
 
 def test_a_snapshot_of_another_cluster_is_refused() -> None:
@@ -420,8 +416,8 @@ def test_a_missing_segment_that_no_snapshot_holds_is_refused() -> None:
     assert error.reason.startswith("entries 21 to 21 are missing")
 
 
-def test_the_first_segment_is_missed_even_if_it_held_no_entry() -> None:
-    # It held a vote, and no snapshot says that it may be gone.
+def test_missing_first_segment_is_detected_even_if_it_held_no_entry() -> None:
+    # It held a vote, and no snapshot covers it.
     disk = SimDisk()
     wal = found_on(disk).wal
     for term in range(1, 10):
@@ -430,7 +426,7 @@ def test_the_first_segment_is_missed_even_if_it_held_no_entry() -> None:
     assert refused(disk).reason == "segment 1 is missing"
 
 
-def test_a_directory_from_before_there_were_snapshots_gets_a_durable_place_for_them() -> None:
+def test_snapshot_directory_is_created_durably_in_an_older_data_directory() -> None:
     disk = SimDisk()
     _, state = written(disk, 9)
     for names in (disk._root.names, disk._root.durable):
@@ -466,4 +462,4 @@ def test_sizes_do_not_change_what_is_recovered() -> None:
             recovered = restart(disk)
             assert state_of(recovered) == state
             wal = recovered.wal
-    assert wal.segment_count < 20
+    assert len(segments(disk)) < 20

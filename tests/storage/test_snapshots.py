@@ -1,4 +1,4 @@
-"""Snapshot files: made, received, read and refused."""
+"""Creating, receiving, reading and rejecting snapshot files."""
 
 import errno
 from collections import Counter
@@ -54,7 +54,7 @@ PATH = f"{SNAPSHOTS}/{NAME}"
 
 @pytest.fixture
 def disk() -> SimDisk:
-    """Of a node that belongs to a cluster."""
+    """Return the disk of a node that belongs to a cluster."""
     disk = SimDisk()
     found_on(disk)
     return disk
@@ -66,7 +66,7 @@ def sent() -> Sent:
 
 
 def nothing_changed(disk: SimDisk, task: DiskTask[Any], match: str) -> SnapshotRefusedError:
-    """The task is refused and leaves the disk as it was."""
+    """Check that the task is refused and leaves the disk unchanged."""
     before = {path: disk.read(path) for path in disk.paths()}
     with pytest.raises(SnapshotRefusedError, match=match) as raised:
         run_task(disk, task)
@@ -83,7 +83,7 @@ def open_snapshots(disk: SimDisk) -> int:
 
 
 def test_the_format_is_what_the_documentation_says(disk: SimDisk) -> None:
-    # Written out by hand after docs/file-formats.md: a change here is a change of the format.
+    # Spelled out from docs/file-formats.md: changing this changes the format.
     info = run_task(disk, write_snapshot(meta_of(LAST), Blob(b"blob")))
     content = disk.read(PATH)
     assert (info.name, info.size_bytes) == (NAME, len(content))
@@ -119,7 +119,7 @@ def test_a_snapshot_is_what_was_written(disk: SimDisk, size: int) -> None:
     assert not open_snapshots(disk)
 
 
-def test_names_tell_the_entry_and_sort_by_it() -> None:
+def test_names_identify_the_entry_and_sort_by_it() -> None:
     lasts = [EntryId(9, 5), EntryId(2, 10), EntryId(30, 11), EntryId(1, 10**19)]
     names = [snapshot_name(last) for last in lasts]
     assert sorted(names) == names
@@ -134,18 +134,18 @@ def test_an_unknown_file_among_the_snapshots_is_refused(disk: SimDisk) -> None:
         restart(disk)
 
 
-def test_a_description_too_large_for_the_header_is_refused_before_the_work(disk: SimDisk) -> None:
+def test_oversized_metadata_is_refused_before_writing(disk: SimDisk) -> None:
     members = tuple(Member(n, "n", "p" * 1000, "c" * 1000) for n in range(40))
     meta = msgspec.structs.replace(meta_of(LAST), conf=ConfState(members=members))
-    nothing_changed(disk, write_snapshot(meta, Blob(b"")), "and 65524 are the most")
-    # What a cluster may come to does fit.
+    nothing_changed(disk, write_snapshot(meta, Blob(b"")), "limit is 65524")
+    # The largest possible configuration fits.
     members = tuple(Member(n, f"n{n}", "p" * 300, "c" * 300) for n in range(18))
     ids = tuple((1 << 63) + n for n in range(1024))
     meta = msgspec.structs.replace(meta_of(LAST), conf=ConfState(learners=ids, members=members))
     run_task(disk, write_snapshot(meta, Blob(b"")))
 
 
-def test_who_has_a_snapshot_open_can_read_on_after_its_removal(disk: SimDisk) -> None:
+def test_open_snapshot_stays_readable_after_removal(disk: SimDisk) -> None:
     info = run_task(disk, make_snapshot(LAST))
     content = disk.read(PATH)
     handle = run_task(disk, open_snapshot(NAME))
@@ -173,7 +173,7 @@ def test_every_flipped_byte_of_a_header_is_found() -> None:
 
 
 def damaged_is_refused(disk: SimDisk, changed: bytes, *, loads_only: bool = False) -> str:
-    """Every reader refuses this content of the snapshot; the reason of `load`."""
+    """Check that every reader rejects this content, and return the reason from `load`."""
     disk.write(PATH, changed)
     sink = BlobReader()
     with pytest.raises(CorruptionError, match="must rejoin") as raised:
@@ -205,8 +205,8 @@ def test_every_flipped_byte_of_a_blob_is_found(disk: SimDisk, sent: Sent) -> Non
         assert reason == "the content's hash does not match"
 
 
-def test_every_flipped_byte_is_found_on_its_way(sent: Sent) -> None:
-    # Every byte behind the header, as a backup or a transfer checks it; of the header: above.
+def test_every_flipped_byte_is_found_while_streaming(sent: Sent) -> None:
+    # Every byte after the header, as checked by a backup or a transfer. The header is tested above.
     for offset in range(HEADER_BYTES, len(sent.content)):
         changed = bytearray(sent.content)
         changed[offset] ^= 1 << (offset % 8)
@@ -222,14 +222,14 @@ def test_every_other_length_is_found(disk: SimDisk, sent: Sent) -> None:
         reason = damaged_is_refused(disk, sent.content[:length])
         assert reason in (
             "the file ends within its header",
-            "the file ends before its trailer does",
+            "the file is truncated: its trailer is incomplete",
         )
-    assert "goes on behind its trailer" in damaged_is_refused(disk, sent.content + b"\0")
+    assert "after its trailer" in damaged_is_refused(disk, sent.content + b"\0")
 
 
 @pytest.mark.long
 def test_every_flipped_byte_of_a_file_is_found(disk: SimDisk) -> None:
-    """All of those that the tests above take a sample of, on a disk, by all readers."""
+    """The exhaustive version of the tests above: every byte, on a disk, with every reader."""
     sent = sent_snapshot(LAST, size=100)
     reasons = Counter[str]()
     for offset in range(len(sent.content)):
@@ -257,22 +257,22 @@ def test_every_cut_of_a_file_is_found(disk: SimDisk) -> None:
     )
     assert reasons == {
         "the file ends within its header": HEADER_BYTES,
-        "the file ends before its trailer does": 100 + TRAILER_BYTES,
+        "the file is truncated: its trailer is incomplete": 100 + TRAILER_BYTES,
     }
 
 
-def test_parts_of_two_snapshots_are_no_snapshot(disk: SimDisk, sent: Sent) -> None:
+def test_mix_of_two_snapshots_is_rejected(disk: SimDisk, sent: Sent) -> None:
     other = sent_snapshot(LAST, size=3001).content
     reason = damaged_is_refused(disk, sent.content[:-TRAILER_BYTES] + other[-TRAILER_BYTES:])
     assert reason == "header and trailer belong to different snapshots"
     older = sent_snapshot(EntryId(3, 89))
     reason = damaged_is_refused(disk, older.content)
-    assert reason.startswith("by its content this is 00000000000000000089-3.snapshot")
+    assert reason.startswith("the file contains 00000000000000000089-3.snapshot")
     reason = damaged_is_refused(disk, older.content[:HEADER_BYTES] + sent.content[HEADER_BYTES:])
-    assert reason.startswith("by its content")
+    assert reason.startswith("the file contains")
 
 
-def test_a_sound_header_that_no_writer_makes_is_refused(disk: SimDisk) -> None:
+def test_invalid_header_with_a_correct_checksum_is_rejected(disk: SimDisk) -> None:
     for header in (
         encode_header(meta_of(LAST), -1),
         encode_header(meta_of(LAST), 1 << 61),
@@ -291,7 +291,7 @@ def sealed(payload: bytes) -> bytes:
     return fields + crc.to_bytes(4, "little") + rest
 
 
-def test_damage_where_the_log_stands_on_it_is_refused_at_start(disk: SimDisk, sent: Sent) -> None:
+def test_damaged_current_snapshot_is_refused_at_startup(disk: SimDisk, sent: Sent) -> None:
     wal = restart(disk).wal
     info = run_task(disk, receive(sent))
     run_task(disk, wal.append_snapshot(info, installs=True))
@@ -305,17 +305,15 @@ def test_damage_where_the_log_stands_on_it_is_refused_at_start(disk: SimDisk, se
     assert restart(disk).base == LAST
 
 
-# ---- no room, and sources that fail --------------------------------------------------------
+# ---- full disks and failing sources --------------------------------------------------------
 
 
-def test_a_snapshot_that_does_not_fit_is_refused_before_it_is_begun(
-    disk: SimDisk, sent: Sent
-) -> None:
+def test_snapshot_that_does_not_fit_is_refused_before_writing(disk: SimDisk, sent: Sent) -> None:
     used = sum(len(disk.read(path)) for path in disk.paths())
     disk.capacity_bytes = used + len(sent.content) + 99
     match = "does not fit: .* bytes are free, and 100 must remain"
     nothing_changed(disk, write_snapshot(meta_of(LAST), blob_of(LAST), keep_free_bytes=100), match)
-    nothing_changed(disk, SnapshotReceiver(sent.info, keep_free_bytes=100).begin(), match)
+    nothing_changed(disk, SnapshotReceiver(sent.info, keep_free_bytes=100).start(), match)
     run_task(disk, write_snapshot(meta_of(LAST), blob_of(LAST), keep_free_bytes=99))
 
 
@@ -324,8 +322,8 @@ def test_a_disk_that_fills_up_on_the_way_costs_the_snapshot_only(disk: SimDisk) 
     for room in (HEADER_BYTES + 10, HEADER_BYTES + 3000 + 10):
         disk.capacity_bytes = used + room
         task = write_snapshot(meta_of(LAST, size=0), blob_of(LAST))
-        # The state was said to be smaller than it is, or others took the room meanwhile.
-        nothing_changed(disk, skip_first(task), "was not made: No space left on device")
+        # The state is larger than announced, or other files took the space after the check.
+        nothing_changed(disk, skip_first(task), "was not created: No space left on device")
         assert not open_snapshots(disk)
 
 
@@ -346,7 +344,7 @@ def test_no_file_descriptor_costs_the_snapshot_only(
 
 
 def skip_first(task: DiskTask[SnapshotInfo]) -> DiskTask[SnapshotInfo]:
-    """The task on a disk whose free space was asked for in better times."""
+    """Run the task on a disk that fills up after the free-space check."""
     next(task)
     ops = task.send([1 << 40])
     while True:
@@ -379,7 +377,7 @@ class Failing:
 
 def test_a_source_that_fails_costs_the_snapshot_only(disk: SimDisk) -> None:
     task = write_snapshot(meta_of(LAST), Failing(RuntimeError("a page is gone")))
-    nothing_changed(disk, task, "was not made: RuntimeError: a page is gone")
+    nothing_changed(disk, task, "was not created: RuntimeError: a page is gone")
     task = write_snapshot(meta_of(LAST), Failing(OSError(errno.EIO, "Input/output error")))
     with pytest.raises(DiskError, match="writefrom failed: Input/output error"):
         run_task(disk, task)
@@ -408,11 +406,11 @@ def test_what_was_sent_is_received(disk: SimDisk, sent: Sent, piece_bytes: int) 
         assert after.read(PATH) == sent.content
 
 
-def test_a_long_transfer_is_synced_on_its_way(disk: SimDisk) -> None:
+def test_long_transfer_is_synced_periodically(disk: SimDisk) -> None:
     size = 20 << 20
     info = SnapshotInfo(NAME, size, bytes(32), meta_of(LAST))
     receiver = SnapshotReceiver(info)
-    run_task(disk, receiver.begin())
+    run_task(disk, receiver.start())
     synced = []
     for offset in range(0, 17 << 20, 1 << 20):
         before = disk.op_count
@@ -421,13 +419,13 @@ def test_a_long_transfer_is_synced_on_its_way(disk: SimDisk) -> None:
     assert synced == [*[False] * 7, True] * 2 + [False]
 
 
-def test_a_transfer_goes_on_where_it_stopped(disk: SimDisk, sent: Sent) -> None:
+def test_transfer_resumes_where_it_stopped(disk: SimDisk, sent: Sent) -> None:
     receiver = SnapshotReceiver(sent.info)
-    run_task(disk, receiver.begin())
+    run_task(disk, receiver.start())
     assert run_task(disk, receiver.write(0, sent.content[:30_000])) == 30_000
     assert receiver.accepts(sent.info)
     assert not receiver.accepts(sent_snapshot(LAST, size=3001).info)
-    # The sender repeats what it is not sure of: all, some, or none of it is news.
+    # The sender repeats unconfirmed chunks, of which all, some or none of the bytes are new.
     assert run_task(disk, receiver.write(0, sent.content[:10_000])) == 30_000
     assert run_task(disk, receiver.write(20_000, sent.content[20_000:50_000])) == 50_000
     assert run_task(disk, receiver.write(50_000, b"")) == 50_000
@@ -437,9 +435,9 @@ def test_a_transfer_goes_on_where_it_stopped(disk: SimDisk, sent: Sent) -> None:
 
 
 def begun(sent: Sent, then: Callable[[SnapshotReceiver], DiskTask[Any]]) -> DiskTask[Any]:
-    """Receive the first half of a snapshot, and go on."""
+    """Receive the first half of a snapshot, then continue."""
     receiver = SnapshotReceiver(sent.info)
-    yield from receiver.begin()
+    yield from receiver.start()
     yield from receiver.write(0, sent.content[:1000])
     return (yield from then(receiver))
 
@@ -449,12 +447,12 @@ def test_what_is_not_as_offered_is_refused(disk: SimDisk, sent: Sent) -> None:
     nothing_changed(
         disk,
         begun(sent, lambda receiver: receiver.write(1001, b"x")),
-        "was not taken: bytes 1001 to 1002 came after byte 1000",
+        "was rejected: bytes 1001 to 1002 came after byte 1000",
     )
     nothing_changed(
         disk,
         begun(sent, lambda receiver: receiver.write(500, content[500:] + b"x")),
-        f"was not taken: bytes 500 to {len(content) + 1} came after byte 1000",
+        f"was rejected: bytes 500 to {len(content) + 1} came after byte 1000",
     )
     nothing_changed(
         disk, begun(sent, SnapshotReceiver.finish), f"1000 of {len(content)} bytes were received"
@@ -462,21 +460,21 @@ def test_what_is_not_as_offered_is_refused(disk: SimDisk, sent: Sent) -> None:
     for offset in range(0, len(content), 4001):
         changed = bytearray(content)
         changed[offset] ^= 1
-        nothing_changed(disk, receive(Sent(sent.info, bytes(changed))), "was not taken: ")
+        nothing_changed(disk, receive(Sent(sent.info, bytes(changed))), "was rejected: ")
     assert not open_snapshots(disk)
 
 
 def test_another_snapshot_than_the_one_offered_is_refused(disk: SimDisk, sent: Sent) -> None:
-    # Sound in itself, and of the same length.
+    # A valid file of the same length.
     other = sent_snapshot(LAST, cluster_id="c2")
     assert len(other.content) == len(sent.content)
-    match = "was not taken: it is not the one that was offered"
+    match = "was rejected: it is not the one that was offered"
     nothing_changed(disk, receive(Sent(sent.info, other.content)), match)
     info = msgspec.structs.replace(sent.info, digest=bytes(32))
     nothing_changed(disk, receive(Sent(info, sent.content)), match)
 
 
-def test_an_offer_that_makes_no_sense_is_refused(disk: SimDisk, sent: Sent) -> None:
+def test_invalid_offer_is_refused(disk: SimDisk, sent: Sent) -> None:
     for changed in (
         {"name": "../identity"},
         {"name": snapshot_name(EntryId(3, 91))},
@@ -484,9 +482,9 @@ def test_an_offer_that_makes_no_sense_is_refused(disk: SimDisk, sent: Sent) -> N
         {"size_bytes": -1},
     ):
         offer = msgspec.structs.replace(sent.info, **changed)
-        nothing_changed(disk, SnapshotReceiver(offer).begin(), "no snapshot can be")
+        nothing_changed(disk, SnapshotReceiver(offer).start(), "invalid name or size")
     offer = msgspec.structs.replace(sent.info, size_bytes=1 << 62)
-    nothing_changed(disk, SnapshotReceiver(offer).begin(), "does not fit")
+    nothing_changed(disk, SnapshotReceiver(offer).start(), "does not fit")
 
 
 def test_a_disk_that_fills_up_while_receiving_costs_the_snapshot_only(
@@ -496,7 +494,7 @@ def test_a_disk_that_fills_up_while_receiving_costs_the_snapshot_only(
     for number in range(2, 6):
         disk.fail_at(disk.op_count + number, errno.ENOSPC)
         task = begun(sent, SnapshotReceiver.abandon)
-        nothing_changed(disk, task, "was not taken: No space left on device")
+        nothing_changed(disk, task, "was rejected: No space left on device")
         assert not open_snapshots(disk)
 
 
@@ -512,9 +510,9 @@ def test_an_abandoned_transfer_leaves_nothing(disk: SimDisk, sent: Sent) -> None
     assert disk.paths() == before
 
 
-def test_a_snapshot_is_made_and_received_at_once(disk: SimDisk, sent: Sent) -> None:
+def test_snapshot_can_be_created_and_received_concurrently(disk: SimDisk, sent: Sent) -> None:
     receiver = SnapshotReceiver(sent.info)
-    run_task(disk, receiver.begin())
+    run_task(disk, receiver.start())
     run_task(disk, receiver.write(0, sent.content[:50_000]))
     assert run_task(disk, make_snapshot(LAST)) == sent.info
     run_task(disk, receiver.write(50_000, sent.content[50_000:]))

@@ -1,4 +1,4 @@
-"""The log while it is written to."""
+"""Writing the log."""
 
 import errno
 from random import Random
@@ -20,6 +20,7 @@ from tests.storage.support import (
     restart,
     sample_log,
     segment_path,
+    segments,
     state_of,
 )
 
@@ -30,7 +31,7 @@ def test_an_append_is_one_submission_that_ends_with_its_sync() -> None:
     assert [type(op) for op in ops] == [Pwrite, Fdatasync]
 
 
-def test_no_second_write_while_one_is_under_way() -> None:
+def test_no_second_write_while_one_is_in_flight() -> None:
     wal = found_on(SimDisk()).wal
     next(wal.append(None, make_entries(1, 1)))
     with pytest.raises(AssertionError, match="one WAL write at a time"):
@@ -67,7 +68,7 @@ def test_an_overwritten_suffix_stays_overwritten() -> None:
         (HardState(2, None, 6), 4, "committed beyond the log"),
     ],
 )
-def test_a_write_that_recovery_could_not_believe_is_refused(
+def test_write_that_recovery_would_reject_fails_an_assertion(
     hard_state: HardState | None, first_index: int, message: str
 ) -> None:
     disk = SimDisk()
@@ -98,7 +99,7 @@ def test_full_segments_are_sealed_and_the_next_continues_their_chain() -> None:
             salts.add(frame.salt)
             record = decode_record(frame.payload)
             if isinstance(record, SegmentStart):
-                # What lets older segments go once a snapshot covers them.
+                # This is what allows dropping older segments once a snapshot covers them.
                 assert record == SegmentStart(
                     number=number,
                     size_bytes=SEGMENT_BYTES,
@@ -119,20 +120,20 @@ def test_a_write_larger_than_a_segment_gets_a_segment_of_its_own_size() -> None:
     large = [Entry(1, 1, EntryType.NORMAL, bytes(3 * SEGMENT_BYTES))]
     run_task(disk, wal.append(None, large))
     run_task(disk, wal.append(None, make_entries(2, 1)))
-    assert wal.segment_count == 2
+    assert len(segments(disk)) == 2
     assert len(disk.read(segment_path("00000002.active"))) == 4 * SEGMENT_BYTES
     recovered = restart(disk)
     assert recovered.entries == large + make_entries(2, 1)
-    assert recovered.wal.segment_count == 2
+    assert len(segments(disk)) == 2
 
 
-def test_a_write_of_much_is_cut_into_frames_and_a_crash_leaves_the_first_of_them(
+def test_large_write_is_split_into_frames_and_a_crash_leaves_a_prefix(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """So that a restart need not hold in memory what a slow disk let gather."""
+    """A restart must not need memory for everything that accumulated behind a slow disk."""
     monkeypatch.setattr(wal_module, "_FRAME_DATA_BYTES", 2500)
     entries = make_entries(3, 7, term=2, size=1000)
-    entries[3] = Entry(2, 6, EntryType.NORMAL, bytes(4000))  # more than fits, by itself
+    entries[3] = Entry(2, 6, EntryType.NORMAL, bytes(4000))  # larger than a frame
     hard_state = HardState(2, 9, 8)
     found = set()
     for op_number in range(1, 100):
@@ -148,7 +149,7 @@ def test_a_write_of_much_is_cut_into_frames_and_a_crash_leaves_the_first_of_them
             if recovered.hard_state == HardState(1, None, 1):
                 assert recovered.entries == make_entries(1, 4)
                 continue
-            # Of the new term, and no more committed than there is.
+            # The new term is stored, and the commit index does not exceed the log.
             assert recovered.hard_state == HardState(2, 9, min(8, recovered.last_index))
             assert recovered.entries == [*make_entries(1, 2), *entries][: recovered.last_index]
             continue
@@ -160,16 +161,16 @@ def test_a_write_of_much_is_cut_into_frames_and_a_crash_leaves_the_first_of_them
     assert recovered.entries == [*make_entries(1, 2), *entries]
 
 
-def test_counters_tell_what_was_written() -> None:
+def test_counters_report_what_was_written() -> None:
     disk = SimDisk()
     wal = found_on(disk).wal
-    assert (wal.bytes_written, wal.segment_count) == (0, 1)
+    assert (wal.bytes_written, len(segments(disk))) == (0, 1)
     for index in range(1, 8):
         run_task(disk, wal.append(None, make_entries(index, 1)))
-    assert (wal.bytes_written, wal.segment_count) == (7 * SECTOR_BYTES, 1)
+    assert (wal.bytes_written, len(segments(disk))) == (7 * SECTOR_BYTES, 1)
     run_task(disk, wal.append(None, make_entries(8, 1)))
     # The new segment's first frame counts.
-    assert (wal.bytes_written, wal.segment_count) == (9 * SECTOR_BYTES, 2)
+    assert (wal.bytes_written, len(segments(disk))) == (9 * SECTOR_BYTES, 2)
 
 
 def test_a_full_disk_stops_the_append_and_loses_nothing() -> None:

@@ -422,7 +422,7 @@ def _receive(info: SnapshotInfo, pieces: Iterable[bytes]) -> DiskTask[None]:
         raise NotEmptyError(found)
     yield (Mkdir(SNAPSHOTS), Mkdir(WAL), FsyncDir(ROOT))
     receiver = SnapshotReceiver(info)
-    yield from receiver.begin()
+    yield from receiver.start()
     for piece in pieces:
         yield from receiver.write(receiver.received_bytes, piece)
     yield from receiver.finish()

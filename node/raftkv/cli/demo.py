@@ -17,10 +17,9 @@ from rich.text import Text
 
 from raftkv.cli.common import CommandError
 from raftkv.cli.escaping import escape
-from raftkv.demo import COMMANDS, Interpreter, UsageError, find_command
-from raftkv.demo import CommandError as RefusedError
+from raftkv.demo import COMMANDS, DemoError, Interpreter, UsageError, find_command
 from raftkv.demo.command import parse_number
-from raftkv.demo.tour import TOUR, Step
+from raftkv.demo.tour import TOUR, TourStep
 
 _FOUNDED: Final = "1,2,3"
 _LINE_CHARACTERS_MAX: Final = 4096
@@ -204,7 +203,7 @@ class Demo:
             pass
         self.say("\nYour own cluster is as you left it.")
 
-    def _show(self, step: Step) -> None:
+    def _show(self, step: TourStep) -> None:
         """On a cluster of its own; pauses after each move."""
         interpreter = Interpreter()
         self.say(textwrap.fill(step.intro, _WIDTH))
@@ -260,7 +259,7 @@ def _perform() -> None:
             demo.run(line)
         except UsageError as error:
             raise _ScriptError(number, str(error), exit_code=2) from None
-        except RefusedError as error:
+        except DemoError as error:
             raise _ScriptError(number, str(error), exit_code=1) from None
         except AssertionError as error:
             raise _ScriptError(number, _broken(error), exit_code=1) from None
@@ -276,7 +275,7 @@ def _converse() -> None:
     while True:
         try:
             demo.run(input(demo.prompt()))
-        except RefusedError as error:
+        except DemoError as error:
             demo.say(f"Error: {error}", "red")
         except AssertionError as error:
             demo.say(f"Error: {_broken(error)}", "red")

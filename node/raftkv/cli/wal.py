@@ -29,7 +29,7 @@ from raftkv.storage.identity import Identity
 from raftkv.storage.layout import SegmentFile
 from raftkv.storage.os_disk import OsDisk
 from raftkv.storage.snapshots import SnapshotInfo
-from raftkv.storage.wal import Append, SegmentStart, Snapshot, SnapshotRef, WalRecord
+from raftkv.storage.wal import AppendRecord, SegmentStart, SnapshotRecord, SnapshotRef, WalRecord
 
 Fields = dict[str, object]
 
@@ -196,13 +196,13 @@ def _record(record: WalRecord, *, values: bool) -> Fields:
                 "hard_state": _hard_state(record.hard_state),
                 "snapshot": _ref(record.snapshot),
             }
-        case Append():
+        case AppendRecord():
             return {
                 "type": "append",
                 "hard_state": _hard_state(record.hard_state),
                 "entries": [_entry(entry, values=values) for entry in record.entries],
             }
-        case Snapshot():
+        case SnapshotRecord():
             return {
                 "type": "install" if record.installs else "snapshot",
                 "hard_state": _hard_state(record.hard_state),
@@ -327,7 +327,7 @@ def _record_line(record: WalRecord) -> str:
         ref = record.snapshot
         parts = [f"start of segment {record.number} after entry {_id(record.last)}"]
         parts += [] if ref is None else [f"standing on {ref.name}"]
-    elif isinstance(record, Snapshot):
+    elif isinstance(record, SnapshotRecord):
         parts = [f"{'install' if record.installs else 'snapshot'} {record.snapshot.name}"]
     state = record.hard_state
     if state is not None:

@@ -1,9 +1,8 @@
-"""A cluster of `RawNode`s in one process: each with a disk, a state machine and a network.
+"""An in-process cluster of `RawNode`s with in-memory disks, state machines and network.
 
-`Host` does for one node what the node class does (see `raftkv.raft.rawnode`), step by step and
-only when told, so that a test decides about every order and loss. `Cluster` adds the messages in
-flight. Used by the commands of `raftkv demo` and of the golden traces, by the paper tests and the
-random schedules. An AssertionError means that its caller asked for what cannot be.
+`Host` runs the host loop of `raftkv.raft.rawnode` for one node, one step per call, so that a test
+controls all ordering and loss. `DemoCluster` adds the messages in flight. An AssertionError means
+that the caller requested an impossible step.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -34,25 +33,23 @@ from raftkv.raft import (
     ReadState,
     Rng,
     SnapshotBase,
-    SnapshotWanted,
+    SnapshotNeeded,
     Write,
     encode_conf_state,
 )
 
 ELECTION_TICKS = 10
 HEARTBEAT_TICKS = 3
-FOUNDED_TERM = 1
+BOOTSTRAP_TERM = 1
 
 
 class ShortestTimeouts:
-    """An `Rng` that always draws the lowest number: election timeouts are ELECTION_TICKS."""
+    """An `Rng` that always returns the lowest value, so election timeouts are ELECTION_TICKS."""
 
     def getrandbits(self, _: int, /) -> int:
-        """The lowest there is."""
         return 0
 
     def randrange(self, start: int, stop: int, /) -> int:
-        """The lowest there is."""
         assert start < stop
         return start
 
@@ -62,7 +59,7 @@ def make_conf(
     learners: Sequence[NodeId] = (),
     outgoing: Sequence[NodeId] = (),
 ) -> ConfState:
-    """A configuration whose members all have the session of the founding entry."""
+    """Return a configuration in which every member has the bootstrap session."""
     members = sorted({*voters, *learners, *outgoing})
     return ConfState(
         voters=tuple(sorted(voters)),
@@ -74,35 +71,34 @@ def make_conf(
 
 
 def make_member(node_id: NodeId, name: str = "") -> Member:
-    """A member with the addresses of its name, which by default is ``n1`` for node 1."""
+    """Return a member whose addresses derive from its name, by default ``n1`` for node 1."""
     name = name or f"n{node_id:x}"
     return Member(node_id, name, f"{name}:7401", f"http://{name}:7400")
 
 
 def make_entry(index: int, term: int, data: bytes | None = None) -> Entry:
-    """An entry of ``data``, by default ``e7`` at index 7."""
+    """Return a normal entry. The default data at index 7 is ``e7``."""
     return Entry(term, index, EntryType.NORMAL, f"e{index}".encode() if data is None else data)
 
 
 def make_config_entry(index: int, term: int, conf: ConfState) -> Entry:
-    """An entry that holds a configuration."""
     return Entry(term, index, EntryType.CONFIG, encode_conf_state(conf))
 
 
 @dataclass
-class Disk:
-    """What survives a crash."""
+class DemoDisk:
+    """The state that survives a crash."""
 
     hard_state: HardState = field(default_factory=HardState)
     base: EntryId = field(default_factory=lambda: EntryId(0, 0))
     base_conf: ConfState = field(default_factory=ConfState)
     base_config_index: Index = 0
     entries: list[Entry] = field(default_factory=list)
-    # All that was applied up to ``base``: the state machine in the snapshot.
+    # The snapshot's state machine: all entries applied up to ``base``.
     state: tuple[Entry, ...] = ()
 
     def snapshot(self, base: SnapshotBase, state: tuple[Entry, ...]) -> None:
-        """The log begins after ``base``, whether that is a part of it or replaces it."""
+        """Restart the log after ``base``, keeping later entries only if the log contains it."""
         index = base.last.index
         is_part = any(
             entry_id == base.last for entry_id in (self.base, *(e.id for e in self.entries))
@@ -113,7 +109,7 @@ class Disk:
         self.state = state
 
     def apply(self, write: Write) -> None:
-        """The write, but for its snapshot, is durable."""
+        """Store the hard state and entries of ``write``, but not its snapshot."""
         if write.hard_state is not None:
             self.hard_state = write.hard_state
         if write.entries:
@@ -124,14 +120,14 @@ class Disk:
 
 
 class Host:
-    """One node: a RawNode with its disk and an applied list in place of a state machine."""
+    """One node: a RawNode, its disk, and a list of applied entries as its state machine."""
 
     def __init__(
         self,
         node_id: NodeId,
-        disk: Disk,
+        disk: DemoDisk,
         rng: Rng,
-        say: Callable[[str], None],
+        trace: Callable[[str], None],
         settings: dict[str, int],
     ) -> None:
         self.id = node_id
@@ -141,29 +137,27 @@ class Host:
         self.write: Write | None = None  # started, not durable yet
         self.applied: list[Entry] = []  # by this process; a restart applies from the start
         self.to_apply: list[Entry] = []  # handed out, not applied yet
-        self.state: list[Entry] = []  # all that was ever applied: the state machine
-        # Snapshots that were received, by their last entry.
+        self.state: list[Entry] = []  # the state machine: every entry ever applied
+        # Received snapshots, keyed by their last entry.
         self.files: dict[EntryId, tuple[Entry, ...]] = {}
-        self.snapshots_wanted: list[SnapshotWanted] = []
+        self.snapshots_needed: list[SnapshotNeeded] = []
         self.read_states: list[ReadState] = []
         self.reads_dropped: list[int] = []
-        self._say = say
+        self._trace = trace
         self._raft: RawNode | None = None
         self.start()
 
     @property
     def is_up(self) -> bool:
-        """Whether its process runs."""
         return self._raft is not None
 
     @property
     def raft(self) -> RawNode:
-        """Its core; the node is up."""
         assert self._raft is not None, "the node is down"
         return self._raft
 
     def start(self, applied: int | None = None) -> None:
-        """Start from what the disk holds; ``applied`` if the state machine survived up to there."""
+        """Start from the disk. Pass ``applied`` if the state machine survived up to that index."""
         config = Config(
             id=self.id,
             election_ticks=ELECTION_TICKS,
@@ -186,7 +180,7 @@ class Host:
         self.state = [*self.disk.state, *known]
 
     def crash(self) -> None:
-        """Lose everything but the disk; of a write in flight nothing arrived."""
+        """Lose everything except the disk, including all of the write in flight."""
         self._raft = None
         self.write = None
         self.applied = []
@@ -195,37 +189,37 @@ class Host:
         self.reads_dropped = []
         self.state = []
         self.files = {}
-        self.snapshots_wanted = []
+        self.snapshots_needed = []
 
     def take_ready(self) -> list[Message]:
-        """Carry out one Ready, but neither finish its write nor apply its entries."""
+        """Process one Ready, without completing its write or applying its entries."""
         ready = self.raft.ready()
         name = describe_id(self.id)
         if ready.soft_state is not None:
-            self._say(f"{name} {describe_soft_state(ready.soft_state)}")
+            self._trace(f"{name} {describe_soft_state(ready.soft_state)}")
         if ready.conf_state is not None:
-            self._say(f"{name} configuration {describe_conf_state(ready.conf_state)}")
+            self._trace(f"{name} configuration {describe_conf_state(ready.conf_state)}")
         if ready.write is not None:
             assert self.write is None, "a second write in flight"
             self.write = ready.write
-            self._say(f"{name} {describe_write(ready.write)}")
+            self._trace(f"{name} {describe_write(ready.write)}")
             if ready.write.snapshot is not None:
                 self.to_apply = []
-        for wanted in ready.snapshots_wanted:
-            peer = describe_id(wanted.peer)
-            self._say(f"{name} wants a snapshot of {wanted.min_index} or later for {peer}")
-        self.snapshots_wanted += ready.snapshots_wanted
+        for request in ready.snapshots_needed:
+            peer = describe_id(request.peer)
+            self._trace(f"{name} requests a snapshot of {request.min_index} or later for {peer}")
+        self.snapshots_needed += ready.snapshots_needed
         self.to_apply += ready.committed_entries
         for read in ready.read_states:
-            self._say(f"{name} read {read.context} at index {read.index}")
+            self._trace(f"{name} read {read.context} at index {read.index}")
         for context in ready.reads_dropped:
-            self._say(f"{name} read {context} dropped")
+            self._trace(f"{name} read {context} dropped")
         self.read_states += ready.read_states
         self.reads_dropped += ready.reads_dropped
         return ready.messages
 
     def finish_write(self) -> list[Message]:
-        """The write in flight is durable."""
+        """Complete the write in flight, and return the messages that waited for it."""
         write = self.write
         assert write is not None, "no write in flight"
         self.write = None
@@ -236,13 +230,13 @@ class Host:
         return write.messages
 
     def write_to_disk(self, write: Write) -> None:
-        """All of ``write`` is durable; the core is not told yet."""
+        """Make ``write`` durable without notifying the core."""
         if write.snapshot is not None:
             self.disk.snapshot(write.snapshot, self.files[write.snapshot.last])
         self.disk.apply(write)
 
     def take_snapshot(self) -> SnapshotBase:
-        """Snapshot what is applied; the disk's log begins there now, the core's as before."""
+        """Snapshot the applied state and compact the disk's log, but not the core's."""
         index = len(self.state)
         config_index, conf = self.raft.log.conf_at(index)
         term = self.raft.term_of(index)
@@ -252,13 +246,13 @@ class Host:
         return base
 
     def newest_snapshot(self) -> SnapshotBase:
-        """What the disk's log begins after; EntryId(0, 0) if there never was a snapshot."""
+        """Return the base of the disk's log, which is EntryId(0, 0) without a snapshot."""
         return SnapshotBase(self.disk.base, self.disk.base_config_index, self.disk.base_conf)
 
     def apply(self) -> None:
-        """Apply what was handed out."""
+        """Apply the entries that the core has handed out."""
         for entry in self.to_apply:
-            self._say(f"{describe_id(self.id)} applies {describe_entry(entry)}")
+            self._trace(f"{describe_id(self.id)} applies {describe_entry(entry)}")
         if self.to_apply:
             assert self.to_apply[0].index == len(self.state) + 1, "applied out of order"
             self.applied += self.to_apply
@@ -267,29 +261,29 @@ class Host:
             self.to_apply = []
 
 
-class Cluster:
-    """Hosts and the messages between them. ``lines`` tells what happened, for traces."""
+class DemoCluster:
+    """The hosts and the messages between them. ``lines`` records events for traces."""
 
     def __init__(self, rng: Rng | None = None, settings: dict[str, int] | None = None) -> None:
         self.hosts: dict[NodeId, Host] = {}
         self.in_flight: list[Input] = []  # in the order they were sent
-        self.files: dict[EntryId, tuple[Entry, ...]] = {}  # snapshots that were ever sent
+        self.files: dict[EntryId, tuple[Entry, ...]] = {}  # every snapshot ever sent
         self.lines: list[str] = []
-        self.cut: set[tuple[NodeId, NodeId]] = set()  # one-way links that lose everything
+        self.cut: set[tuple[NodeId, NodeId]] = set()  # one-way links that drop every message
         self._rng = rng or ShortestTimeouts()
         self._settings = {} if settings is None else settings  # the caller may change it
 
     # ---- building ---------------------------------------------------------------------------
 
     def add_empty(self, ids: Iterable[NodeId]) -> None:
-        """Nodes that belong to no cluster yet."""
+        """Add nodes that belong to no cluster yet."""
         for node_id in ids:
-            self._add(node_id, Disk())
+            self._add(node_id, DemoDisk())
 
-    def add_founded(self, conf: ConfState, ids: Iterable[NodeId]) -> None:
-        """Nodes that hold the founding entry, committed and applied by nobody yet."""
+    def add_bootstrapped(self, conf: ConfState, ids: Iterable[NodeId]) -> None:
+        """Add nodes whose log holds only the first entry, committed but not yet applied."""
         for node_id in ids:
-            self.add_with_log(node_id, [make_config_entry(1, FOUNDED_TERM, conf)], commit=1)
+            self.add_with_log(node_id, [make_config_entry(1, BOOTSTRAP_TERM, conf)], commit=1)
 
     def add_with_log(
         self,
@@ -300,27 +294,26 @@ class Cluster:
         vote: NodeId | None = None,
         commit: int = 0,
     ) -> None:
-        """A node that restarts with this log, all of it durable."""
+        """Add a node that restarts with this durable log."""
         last_term = entries[-1].term if entries else 0
         hard_state = HardState(last_term if term is None else term, vote, commit)
-        self._add(node_id, Disk(hard_state, entries=entries))
+        self._add(node_id, DemoDisk(hard_state, entries=entries))
 
-    def _add(self, node_id: NodeId, disk: Disk) -> None:
+    def _add(self, node_id: NodeId, disk: DemoDisk) -> None:
         self.hosts[node_id] = Host(node_id, disk, self._rng, self.lines.append, self._settings)
         self.hosts = dict(sorted(self.hosts.items()))
 
     # ---- single steps -----------------------------------------------------------------------
 
     def raft(self, node_id: NodeId) -> RawNode:
-        """The core of a node that is up."""
         return self.hosts[node_id].raft
 
     def up(self) -> list[Host]:
-        """All nodes that are not crashed."""
+        """Return the nodes that are running."""
         return [host for host in self.hosts.values() if host.is_up]
 
     def send(self, messages: Iterable[Input]) -> None:
-        """Put ``messages`` in flight, but for those that a cut link loses."""
+        """Put ``messages`` in flight, dropping those on a cut link."""
         for message in messages:
             if (message.sender, message.receiver) in self.cut:
                 self.lines.append(f"{describe_message(message)} (lost)")
@@ -330,32 +323,30 @@ class Cluster:
                 self.lines.append(describe_message(message))
 
     def take_ready(self, node_id: NodeId) -> None:
-        """`Host.take_ready`, and send its messages."""
         self.send(self.hosts[node_id].take_ready())
 
     def finish_write(self, node_id: NodeId) -> None:
-        """`Host.finish_write`, and send its messages."""
         self.send(self.hosts[node_id].finish_write())
 
     def deliver(self, message: Input) -> None:
-        """Hand over a message in flight; nodes that are down or unknown get nothing."""
+        """Deliver a message in flight. It is lost if the receiver is down or unknown."""
         self.in_flight.remove(message)
         self.hand_over(message)
 
     def hand_over(self, message: Input) -> None:
-        """Step ``message`` into its receiver, whether or not it was ever sent."""
+        """Step ``message`` into its receiver, even if it was never sent."""
         host = self.hosts.get(message.receiver)
         if host is None or not host.is_up:
             self.lost(message)
         elif isinstance(message, InstallSnapshot):
             host.files[message.last] = self.files[message.last]
             host.raft.step(message)
-            self._tell_that_it_arrived(message)
+            self._confirm_snapshot(message)
         else:
             host.raft.step(message)
 
-    def _tell_that_it_arrived(self, message: InstallSnapshot) -> None:
-        """The hosts' own protocol: the sender learns that the file and its message are there."""
+    def _confirm_snapshot(self, message: InstallSnapshot) -> None:
+        """Report a completed snapshot transfer to its sender."""
         sender = self.hosts.get(message.sender)
         if (message.receiver, message.sender) in self.cut:
             self.lost(message)
@@ -363,13 +354,13 @@ class Cluster:
             sender.raft.snapshot_sent(message.receiver, message.last.index)
 
     def lost(self, message: Input) -> None:
-        """The hosts' own protocol: the sender of a file learns that nobody confirmed it."""
+        """Handle a lost message: if it was a snapshot, report the failure to its sender."""
         sender = self.hosts.get(message.sender)
         if isinstance(message, InstallSnapshot) and sender is not None and sender.is_up:
             sender.raft.snapshot_failed(message.receiver)
 
     def send_snapshot(self, node_id: NodeId, peer: NodeId) -> None:
-        """Send the newest snapshot of ``node_id`` to ``peer``: file and message in one."""
+        """Send the latest snapshot of ``node_id`` to ``peer``, as file and message together."""
         host = self.hosts[node_id]
         snapshot = host.newest_snapshot()
         message = host.raft.install_message(peer, snapshot)
@@ -377,20 +368,20 @@ class Cluster:
             self.files[snapshot.last] = host.disk.state
             self.send([message])
 
-    def send_wanted_snapshots(self, host: Host) -> bool:
-        """Send what the core of ``host`` asked for. Returns whether it asked."""
-        wants, host.snapshots_wanted = host.snapshots_wanted, []
-        for wanted in wants:
+    def send_needed_snapshots(self, host: Host) -> bool:
+        """Send the snapshots that ``host``'s core requested. Return whether there were any."""
+        requests, host.snapshots_needed = host.snapshots_needed, []
+        for request in requests:
             if host.raft.log.is_installing:
-                host.raft.snapshot_failed(wanted.peer)  # it has no state to give
+                host.raft.snapshot_failed(request.peer)  # it has no state to send
                 continue
-            if host.disk.base.index < wanted.min_index:
+            if host.disk.base.index < request.min_index:
                 host.take_snapshot()
-            self.send_snapshot(host.id, wanted.peer)
-        return bool(wants)
+            self.send_snapshot(host.id, request.peer)
+        return bool(requests)
 
     def isolate(self, *sides: Iterable[NodeId]) -> None:
-        """Cut all links between the given sides, both ways."""
+        """Cut all links between the given sides, in both directions."""
         groups = [set(side) for side in sides]
         for group in groups:
             for other in groups:
@@ -400,10 +391,9 @@ class Cluster:
     # ---- many steps -------------------------------------------------------------------------
 
     def settle(self, ids: Iterable[NodeId] | None = None) -> None:
-        """Carry out everything among ``ids`` (default: all) until nothing is left to do.
+        """Run the nodes ``ids`` (default: all) until they are idle.
 
-        Writes are durable at once and entries applied at once. Messages to other nodes stay in
-        flight.
+        Writes complete and entries are applied immediately. Messages to other nodes stay in flight.
         """
         among = [host for host in self.up() if ids is None or host.id in set(ids)]
         members = {host.id for host in among}
@@ -411,7 +401,7 @@ class Cluster:
             is_idle = True
             for host in among:
                 is_idle = not self._run(host) and is_idle
-                is_idle = not self.send_wanted_snapshots(host) and is_idle
+                is_idle = not self.send_needed_snapshots(host) and is_idle
             arriving = [m for m in self.in_flight if m.receiver in members or ids is None]
             for message in arriving:
                 self.deliver(message)
@@ -420,7 +410,7 @@ class Cluster:
                 return
 
     def _run(self, host: Host) -> bool:
-        """Take Readys and finish writes until the host has nothing to do."""
+        """Process Readys and writes until the host is idle. Return whether it did anything."""
         has_run = False
         while host.raft.has_ready() or host.write is not None or host.to_apply:
             has_run = True
@@ -432,24 +422,23 @@ class Cluster:
         return has_run
 
     def tick(self, node_id: NodeId, count: int = 1) -> None:
-        """Let ``count`` ticks pass on a node."""
         for _ in range(count):
             self.raft(node_id).tick()
 
     def leader(self) -> NodeId | None:
-        """The leader of the highest term, if any node leads."""
+        """Return the leader with the highest term, if any."""
         leaders = [host for host in self.up() if host.raft.role.kind == "leader"]
         return max(leaders, key=lambda host: host.raft.term).id if leaders else None
 
     def elect(self, node_id: NodeId) -> None:
-        """Let ``node_id`` win an election, and everything settle."""
+        """Make ``node_id`` win an election, and run until the cluster is idle."""
         self.raft(node_id).campaign()
         self.settle()
         assert self.leader() == node_id
 
 
-def founded_cluster(*voters: NodeId, rng: Rng | None = None, **settings: int) -> Cluster:
-    """A cluster of ``voters`` after founding, without a leader."""
-    cluster = Cluster(rng, settings)
-    cluster.add_founded(make_conf(voters), voters)
+def bootstrapped_cluster(*voters: NodeId, rng: Rng | None = None, **settings: int) -> DemoCluster:
+    """Return a freshly bootstrapped cluster of ``voters``, without a leader."""
+    cluster = DemoCluster(rng, settings)
+    cluster.add_bootstrapped(make_conf(voters), voters)
     return cluster

@@ -1,7 +1,7 @@
-"""How a command is declared, found by name, given its arguments, and refused.
+"""Command declaration, lookup and argument parsing.
 
-A command is a method of a `CommandSet` under the decorator `command`; its docstring is its help.
-It reads all its arguments before it acts, so that a refused one changed nothing.
+A command is a `CommandSet` method decorated with `command`, and its docstring is its help text. It
+parses all arguments before acting, so a rejected command changes nothing.
 """
 
 import difflib
@@ -10,49 +10,45 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from raftkv.demo.cluster import Cluster, Host
+from raftkv.demo.cluster import DemoCluster, Host
 from raftkv.demo.describe import describe_id
 from raftkv.raft import ConfState, RawNode
 
-# Ids are random 64-bit numbers elsewhere; here people type them.
+# Real ids are random 64-bit numbers, but here users type them.
 NODE_ID_MAX: Final = 9
-# Fields of made-up messages; beyond it no node could have sent them.
+# The largest value of a field in an injected message. No real node could send more.
 NUMBER_MAX: Final = (1 << 63) - 1
 TEXT_CHARACTERS_MAX: Final = 1000
 
 
-class CommandError(Exception):
-    """The command did nothing: a sentence says why."""
+class DemoError(Exception):
+    """The command failed and changed nothing."""
 
 
-class UsageError(CommandError):
-    """There is no such command, or these are not its arguments."""
+class UsageError(DemoError):
+    """The command is unknown, or its arguments are invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """What is known of one command."""
-
-    usage: str  # its name, then what it takes
-    group: str  # what it is listed under
+    usage: str  # the name, followed by the arguments
+    group: str  # its heading in the help
     method: Callable[..., None]
-    takes_text: bool  # the last argument is the rest of the line, as it is
+    takes_text: bool  # the last argument is the rest of the line, verbatim
 
     @property
     def name(self) -> str:
-        """The first word of a line that means this command."""
         return self.usage.split()[0]
 
     @property
     def help(self) -> str:
-        """What it does: a sentence first, perhaps more after an empty line."""
+        """A summary sentence, optionally followed by a blank line and details."""
         return inspect.getdoc(self.method) or ""
 
     def arguments(self, line: str) -> tuple[list[str], dict[str, str]]:
-        """The words of ``line`` after the name: those by position, and those of the form a=b.
+        """Split ``line`` into positional and ``name=value`` arguments.
 
-        Raises:
-            UsageError: They are too few, too many, or not known.
+        Raise `UsageError` if they do not fit the command's signature.
         """
         if self.takes_text:
             positional, named = line.split(maxsplit=2)[1:], {}
@@ -64,19 +60,19 @@ class Command:
         try:
             inspect.signature(self.method).bind(None, *positional, **named)
         except TypeError as error:
-            said = str(error).replace("'from_'", "'from'")
-            raise UsageError(f"{self.name}: {said}; usage: {self.usage}") from None
+            reason = str(error).replace("'from_'", "'from'")
+            raise UsageError(f"{self.name}: {reason}; usage: {self.usage}") from None
         return positional, named
 
 
-#: By name, in the order of their declaration.
+#: Keyed by name, in declaration order.
 COMMANDS: Final[dict[str, Command]] = {}
 
 Method = TypeVar("Method", bound=Callable[..., None])
 
 
 def command(group: str, usage: str, *, takes_text: bool = False) -> Callable[[Method], Method]:
-    """Declares the method below it as a command."""
+    """Return a decorator that registers a method as a command."""
 
     def declare(method: Method) -> Method:
         declared = Command(usage, group, method, takes_text)
@@ -88,67 +84,61 @@ def command(group: str, usage: str, *, takes_text: bool = False) -> Callable[[Me
 
 
 def find_command(name: str) -> Command:
-    """The command of this name.
-
-    Raises:
-        UsageError: There is none; names one that is spelled alike, if there is one.
-    """
+    """Look up a command. Raise `UsageError`, with a spelling suggestion, if it is unknown."""
     if name in COMMANDS:
         return COMMANDS[name]
-    alike = difflib.get_close_matches(name[:TEXT_CHARACTERS_MAX], COMMANDS, n=1)
-    hint = f"; did you mean {alike[0]}?" if alike else ""
+    similar = difflib.get_close_matches(name[:TEXT_CHARACTERS_MAX], COMMANDS, n=1)
+    hint = f"; did you mean {similar[0]}?" if similar else ""
     raise UsageError(f"there is no command {name[:40]!r}{hint}")
 
 
 class CommandSet:
-    """What the commands work on, and how they read their arguments."""
+    """The state that commands act on, and helpers for resolving node arguments."""
 
     def __init__(self) -> None:
-        self.settings: dict[str, int] = {}  # Config fields of nodes that are made from now on
-        self.cluster = Cluster(settings=self.settings)
-        self.conf = ConfState()  # what 1@1 holds, for nodes that are made from now on
+        self.settings: dict[str, int] = {}  # Config fields for nodes created from now on
+        self.cluster = DemoCluster(settings=self.settings)
+        self.conf = ConfState()  # the configuration in 1@1 of nodes created from now on
 
     def say(self, line: str) -> None:
-        """Print ``line`` after what the cluster printed."""
+        """Append ``line`` to the output."""
         self.cluster.lines.append(line)
 
     def host(self, node: str) -> Host:
-        """The node that ``node`` names, up or down."""
+        """Return the node named ``node``, whether it is up or down."""
         node_id = parse_id(node)
         if node_id not in self.cluster.hosts:
-            there = ", ".join(map(describe_id, self.cluster.hosts)) or "none"
-            raise CommandError(f"there is no node {describe_id(node_id)}; there are: {there}")
+            existing = ", ".join(map(describe_id, self.cluster.hosts)) or "none"
+            raise DemoError(f"there is no node {describe_id(node_id)}; there are: {existing}")
         return self.cluster.hosts[node_id]
 
-    def host_that_is_up(self, node: str) -> Host:
-        """The node that ``node`` names."""
+    def running_host(self, node: str) -> Host:
         host = self.host(node)
         if not host.is_up:
-            raise CommandError(f"{describe_id(host.id)} is down; start it with: restart {host.id}")
+            raise DemoError(f"{describe_id(host.id)} is down; start it with: restart {host.id}")
         return host
 
     def raft(self, node: str) -> RawNode:
-        """The core of the node that ``node`` names."""
-        return self.host_that_is_up(node).raft
+        return self.running_host(node).raft
 
 
 def parse_number(text: str, low: int = 0, high: int = NUMBER_MAX) -> int:
-    """A decimal number from ``low`` to ``high``."""
+    """Parse a decimal number between ``low`` and ``high``, inclusive."""
     if not (text.isascii() and text.isdigit() and len(text) < 20 and low <= int(text) <= high):
         raise UsageError(f"{text[:40]!r} is not a number from {low} to {high}")
     return int(text)
 
 
 def parse_id(text: str) -> int:
-    """``1`` or ``n1``."""
+    """Parse ``1`` or ``n1``."""
     digits = text.removeprefix("n")
     if not (digits.isascii() and digits.isdigit() and len(digits) == 1 and digits != "0"):
-        raise UsageError(f"{text[:40]!r} is not a node: they are called 1 to {NODE_ID_MAX}")
+        raise UsageError(f"{text[:40]!r} is not a node: nodes are numbered 1 to {NODE_ID_MAX}")
     return int(digits)
 
 
 def parse_ids(text: str) -> list[int]:
-    """``1,2,3``; empty if ``text`` is."""
+    """Parse ``1,2,3``, or an empty string."""
     ids = [parse_id(part) for part in text.split(",")] if text else []
     if len(set(ids)) != len(ids):
         raise UsageError(f"{text!r} names a node twice")
@@ -156,12 +146,12 @@ def parse_ids(text: str) -> list[int]:
 
 
 def parse_terms(text: str) -> list[int]:
-    """Terms of entries one after the other: ``1,1,2``; empty if ``text`` is."""
+    """Parse the terms of consecutive entries, such as ``1,1,2``, or an empty string."""
     return [parse_number(part, 1) for part in text.split(",")] if text else []
 
 
 def parse_position(text: str) -> tuple[int, int]:
-    """Index and term of ``3@2``."""
+    """Parse ``3@2`` into index and term."""
     index, at, term = text.partition("@")
     if not at:
         raise UsageError(f"{text[:40]!r} is not INDEX@TERM, such as 3@2")
@@ -169,7 +159,7 @@ def parse_position(text: str) -> tuple[int, int]:
 
 
 def parse_value(text: str) -> int | bool | None:
-    """A number, true, false or none."""
+    """Parse a number, ``true``, ``false`` or ``none``."""
     if text in {"none", "true", "false"}:
         return None if text == "none" else text == "true"
     return parse_number(text)

@@ -1,7 +1,7 @@
-"""One line of stable text for each value: in traces, logs and error messages alike.
+"""Stable one-line descriptions of Raft values, for traces and error messages.
 
-Called by tests and by the host's debug log. The form is toydb's: ``n1@3`` is node 1 in term 3,
-``7@3`` is the entry at index 7 of term 3. Ids are hexadecimal, as everywhere else.
+The notation is toydb's: ``n1@3`` is node 1 in term 3, and ``7@3`` is the entry at index 7 with term
+3. Ids are hexadecimal.
 """
 
 from typing import assert_never
@@ -35,22 +35,20 @@ from raftkv.raft.roles import Role, SoftState
 
 
 def describe_id(node: NodeId | None) -> str:
-    """``n2a``, or ``none``."""
+    """Return ``n2a``, or ``none``."""
     return "none" if node is None else f"n{node:x}"
 
 
 def describe_position(index: Index, term: Term) -> str:
-    """``index@term``."""
     return f"{index}@{term}"
 
 
 def describe_entry_id(entry_id: EntryId) -> str:
-    """``index@term``."""
     return describe_position(entry_id.index, entry_id.term)
 
 
 def describe_entry(entry: Entry) -> str:
-    """``index@term`` and what the entry holds."""
+    """Return ``index@term`` followed by the entry's content."""
     position = describe_position(entry.index, entry.term)
     match entry.type:
         case EntryType.NORMAL:
@@ -62,7 +60,7 @@ def describe_entry(entry: Entry) -> str:
 
 
 def describe_entry_ids(entries: tuple[Entry, ...]) -> str:
-    """``[2@1 3@1]``; a long run of one term is shortened to ``[2@1..9@1]``."""
+    """Return ``[2@1 3@1]``, shortening a long run of one term to ``[2@1..9@1]``."""
     ids = [describe_entry_id(entry.id) for entry in entries]
     if len(ids) > 4 and entries[0].term == entries[-1].term:
         ids = [f"{ids[0]}..{ids[-1]}"]
@@ -70,7 +68,7 @@ def describe_entry_ids(entries: tuple[Entry, ...]) -> str:
 
 
 def describe_conf_state(conf: ConfState) -> str:
-    """``voters=n1,n2 outgoing=n1 learners=n3``, leaving out what is empty."""
+    """Return ``voters=n1,n2 outgoing=n1 learners=n3``, omitting empty sets."""
     parts = [
         f"{name}={','.join(map(describe_id, ids))}"
         for name, ids in (
@@ -87,19 +85,19 @@ def describe_conf_state(conf: ConfState) -> str:
 
 
 def describe_hard_state(state: HardState) -> str:
-    """``term=3 vote=n1 commit=7``."""
+    """Return ``term=3 vote=n1 commit=7``."""
     return f"term={state.term} vote={describe_id(state.vote)} commit={state.commit}"
 
 
 def describe_soft_state(state: SoftState) -> str:
-    """``leader in term 3``, ``follower in term 3`` or ``follower in term 3 under n1``."""
+    """Return ``leader in term 3``, ``follower in term 3`` or ``follower in term 3 under n1``."""
     if state.leader_id is None or state.role is Role.LEADER:
         return f"{state.role} in term {state.term}"
     return f"{state.role} in term {state.term} under {describe_id(state.leader_id)}"
 
 
 def describe_write(write: Write) -> str:
-    """What goes to disk, and how many messages wait for it."""
+    """Return the write's number, followed by the snapshot, hard state and entries in it."""
     parts = [f"write {write.number}"]
     if write.snapshot is not None:
         parts.append(f"snapshot {describe_entry_id(write.snapshot.last)}")
@@ -111,7 +109,7 @@ def describe_write(write: Write) -> str:
 
 
 def describe_message(message: Input) -> str:
-    """``n1@1 -> n2 Append base=1@1 [2@1] commit=1``."""
+    """Return ``n1@1 -> n2 Append base=1@1 [2@1] commit=1``."""
     ends = f"{describe_id(message.sender)}@{message.term} -> {describe_id(message.receiver)}"
     return f"{ends} {type(message).__name__}{_details(message)}"
 

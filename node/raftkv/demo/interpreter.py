@@ -1,40 +1,40 @@
-"""Performs commands, given as lines of text, on a cluster: `raftkv demo` and the golden traces."""
+"""The command interpreter behind `raftkv demo` and the golden traces."""
 
 from typing import Final
 
 from raftkv.demo.command import UsageError, find_command
 from raftkv.demo.describe import describe_id
 from raftkv.demo.inputs import Inputs
-from raftkv.demo.looking import Looking
-from raftkv.demo.making import Making
+from raftkv.demo.inspection import Inspection
 from raftkv.demo.network import Network
+from raftkv.demo.setup import Setup
 from raftkv.raft import RaftError
 
 QUIET: Final = "quiet"
 
 
-class Interpreter(Making, Inputs, Network, Looking):
-    """A cluster, at first without nodes, and the commands that change it."""
+class Interpreter(Setup, Inputs, Network, Inspection):
+    """An initially empty cluster, and all commands that act on it."""
 
     def run(self, line: str) -> None:
-        """Perform the command in ``line``; `take_lines` then has what happened.
+        """Run the command in ``line``. `take_lines` returns its output.
 
-        What a core refuses is a result, and printed. ``quiet COMMAND`` prints nothing.
+        A refusal by the core is printed like any other result. ``quiet COMMAND`` prints nothing.
 
         Raises:
-            UsageError: There is no such command, or it does not take this. Nothing was done.
-            CommandError: It cannot be done now, such as for a node that is down.
-            AssertionError: Raft's invariants are broken, by messages that were made up.
+            UsageError: The command or its arguments are invalid. Nothing was done.
+            DemoError: The command is not possible now, for example because the node is down.
+            AssertionError: An injected message has broken Raft's invariants.
         """
         words = line.split(maxsplit=1)
         if not words:
-            raise UsageError("an empty line is no command")
+            raise UsageError("the line is empty")
         if words[0] == QUIET:
             if len(words) == 1:
                 raise UsageError("quiet: which command? usage: quiet COMMAND")
-            said = len(self.cluster.lines)
+            line_count = len(self.cluster.lines)
             self.run(words[1])
-            del self.cluster.lines[said:]
+            del self.cluster.lines[line_count:]
             return
         command = find_command(words[0])
         positional, named = command.arguments(line)
@@ -46,13 +46,13 @@ class Interpreter(Making, Inputs, Network, Looking):
             self.say(f"{type(error).__name__}: {error}")
 
     def take_lines(self) -> list[str]:
-        """What happened since the last call, one line each."""
+        """Return and clear the output since the last call."""
         lines = self.cluster.lines[:]
         self.cluster.lines.clear()
         return lines
 
     def to_do(self) -> str:
-        """What `settle` would begin with, in a few words; empty if nothing is left to do."""
+        """Summarize the pending work, or return an empty string if the cluster is idle."""
         parts = []
         busy = [
             describe_id(host.id)

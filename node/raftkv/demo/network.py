@@ -1,4 +1,4 @@
-"""The commands that decide what becomes of messages, and those that crash nodes."""
+"""Commands that deliver, drop and inject messages, cut links and crash nodes."""
 
 from typing import Any, Final, get_args
 
@@ -6,8 +6,8 @@ import msgspec
 
 from raftkv.demo.cluster import make_conf, make_config_entry, make_entry
 from raftkv.demo.command import (
-    CommandError,
     CommandSet,
+    DemoError,
     UsageError,
     command,
     parse_id,
@@ -22,9 +22,9 @@ from raftkv.raft import Append, Input, Message
 
 _NETWORK: Final = "Network"
 _FAULTS: Final = "Crashes"
-_FORGING: Final = "Made-up messages"
+_FORGING: Final = "Injected messages"
 _IN_FLIGHT_MAX: Final = 10_000
-# All but Append, which has commands of its own.
+# Every type except Append, which has its own commands.
 _KINDS: Final[dict[str, type[Message]]] = {
     kind.__name__: kind
     for kind in sorted(get_args(Message), key=lambda kind: kind.__name__)
@@ -33,8 +33,6 @@ _KINDS: Final[dict[str, type[Message]]] = {
 
 
 class Network(CommandSet):
-    """Messages in flight, links, crashes, and messages that nobody sent."""
-
     def _matching(self, from_: str, to: str, type_: str) -> list[Input]:
         senders, receivers, kinds = parse_ids(from_), parse_ids(to), type_.split(",")
         return [
@@ -45,32 +43,32 @@ class Network(CommandSet):
             and (not type_ or message.__class__.__name__ in kinds)
         ]
 
-    def _some(self, from_: str, to: str, type_: str) -> list[Input]:
+    def _require_matching(self, from_: str, to: str, type_: str) -> list[Input]:
         messages = self._matching(from_, to, type_)
         if not messages:
-            raise CommandError("no such message is in flight; `flight` shows those that are")
+            raise DemoError("no such message is in flight; see `flight`")
         return messages
 
     @command(_NETWORK, "deliver [from=IDS] [to=IDS] [type=KINDS]")
     def deliver(self, from_: str = "", to: str = "", type: str = "") -> None:  # noqa: A002
-        """Deliver the messages now in flight, or those that match, such as: deliver to=2,3."""
-        for message in self._some(from_, to, type):
+        """Deliver all messages in flight, or the matching ones, for example: deliver to=2,3."""
+        for message in self._require_matching(from_, to, type):
             self.cluster.deliver(message)
 
     @command(_NETWORK, "drop [from=IDS] [to=IDS] [type=KINDS]")
     def drop(self, from_: str = "", to: str = "", type: str = "") -> None:  # noqa: A002
-        """Lose the messages now in flight, or those that match, such as: drop type=Vote."""
-        for message in self._some(from_, to, type):
+        """Drop all messages in flight, or the matching ones, for example: drop type=Vote."""
+        for message in self._require_matching(from_, to, type):
             self.cluster.in_flight.remove(message)
             self.say(f"dropped {describe_message(message)}")
             self.cluster.lost(message)
 
     @command(_NETWORK, "duplicate [from=IDS] [to=IDS] [type=KINDS]")
     def duplicate(self, from_: str = "", to: str = "", type: str = "") -> None:  # noqa: A002
-        """Let the messages now in flight, or those that match, arrive twice."""
-        messages = self._some(from_, to, type)
+        """Duplicate all messages in flight, or the matching ones."""
+        messages = self._require_matching(from_, to, type)
         if len(self.cluster.in_flight) + len(messages) > _IN_FLIGHT_MAX:
-            raise CommandError(f"no more than {_IN_FLIGHT_MAX} messages can be in flight")
+            raise DemoError(f"no more than {_IN_FLIGHT_MAX} messages can be in flight")
         self.cluster.in_flight += messages
 
     @command(_NETWORK, "flight")
@@ -81,50 +79,50 @@ class Network(CommandSet):
 
     @command(_NETWORK, "cut A B")
     def cut(self, sender: str, receiver: str) -> None:
-        """Lose everything that A sends to B from now on; the way back stays open."""
+        """Drop everything that A sends to B from now on. B can still reach A."""
         self.cluster.cut.add((parse_id(sender), parse_id(receiver)))
 
     @command(_NETWORK, "isolate IDS")
     def isolate(self, nodes: str) -> None:
-        """Cut these nodes off from all others, both ways."""
+        """Partition these nodes from all others, in both directions."""
         inside = [self.host(str(node)).id for node in parse_ids(nodes)]
         self.cluster.isolate(inside, [node for node in self.cluster.hosts if node not in inside])
 
     @command(_NETWORK, "heal")
     def heal(self) -> None:
-        """Let all links work again. What was lost stays lost."""
+        """Restore all links. Dropped messages stay lost."""
         self.cluster.cut.clear()
 
     # ---- crashes ----------------------------------------------------------------------------
 
     @command(_FAULTS, "crash N")
     def crash(self, node: str) -> None:
-        """Crash node N: it keeps what its disk holds, and of a write in flight nothing."""
+        """Crash node N. It keeps its disk, but loses the write in flight."""
         self.host(node).crash()
 
     @command(_FAULTS, "restart N")
     def restart(self, node: str) -> None:
-        """Start node N from what its disk holds; one that is up crashes first."""
+        """Restart node N from its disk, crashing it first if it is running."""
         host = self.host(node)
         host.crash()
         host.start()
 
     @command(_FAULTS, "half_persist N")
     def half_persist(self, node: str) -> None:
-        """Of N's write that holds a snapshot, let only the snapshot be durable. Then crash it."""
-        host = self.host_that_is_up(node)
+        """Persist only the snapshot of N's write in flight. Follow this with `crash`."""
+        host = self.running_host(node)
         if host.write is None or host.write.snapshot is None:
-            raise CommandError(f"{describe_id(host.id)} writes no snapshot")
+            raise DemoError(f"{describe_id(host.id)} is not writing a snapshot")
         host.disk.snapshot(host.write.snapshot, host.files[host.write.snapshot.last])
 
-    # ---- made-up messages -------------------------------------------------------------------
+    # ---- injected messages ------------------------------------------------------------------
 
     @command(_FORGING, "inject KIND sender=ID receiver=ID term=TERM FIELD=VALUE ...")
     def inject(self, kind: str, **fields: str) -> None:
-        """Deliver a message that nobody sent.
+        """Deliver a message that no node sent.
 
-        Such as: inject TimeoutNow sender=1 receiver=2 term=2.
-        Raft trusts its members: with a message that no node would send you can break it.
+        For example: inject TimeoutNow sender=1 receiver=2 term=2.
+        Raft trusts its members, so a message that no correct node would send can break it.
         """
         if kind not in _KINDS:
             raise UsageError(f"there is no kind {kind[:40]!r}; there are: {', '.join(_KINDS)}")
@@ -146,7 +144,7 @@ class Network(CommandSet):
         commit: str = "0",
         session: str = "1",
     ) -> None:
-        """Deliver an Append that nobody sent, with entries of the given terms after base."""
+        """Inject an Append with entries of the given terms after base."""
         prev_index, prev_term = parse_position(base)
         entries = tuple(
             make_entry(index, entry_term)
@@ -172,7 +170,7 @@ class Network(CommandSet):
     def inject_config(
         self, *, sender: str, receiver: str, term: str, base: str, voters: str
     ) -> None:
-        """Deliver an Append that nobody sent, with one entry: the configuration of these voters."""
+        """Inject an Append with one entry: a configuration of these voters."""
         prev_index, prev_term = parse_position(base)
         number = parse_number(term)
         entry = make_config_entry(prev_index + 1, number, make_conf(parse_ids(voters)))
@@ -185,12 +183,12 @@ class Network(CommandSet):
 
 
 def _checked(kind: type[Message], texts: dict[str, str]) -> dict[str, Any]:
-    """The fields of a message, of the right types."""
+    """Parse and type-check the fields of a message."""
     known = {field.name: field for field in msgspec.structs.fields(kind)}
-    wanted = ", ".join(known)
+    expected = ", ".join(known)
     missing = [f.name for f in known.values() if f.required and f.name not in texts]
     if missing or not known.keys() >= texts.keys():
-        raise UsageError(f"the fields of {kind.__name__} are: {wanted}")
+        raise UsageError(f"the fields of {kind.__name__} are: {expected}")
     values = {name: parse_value(text) for name, text in texts.items()}
     for name, value in values.items():
         try:

@@ -258,7 +258,7 @@ class Node:
                 not isinstance(event.results, DiskError)
                 and len(self._disk) == 1  # the write to the log
                 and not self._wal_writes.has_waiting
-                and self.core.raft.expects_nothing_of_disk()
+                and self.core.raft.can_defer_write_completion()
             )
         return type(event) is FrameReceived and _is_idle_answer(self.core, event.frame)
 
@@ -449,7 +449,7 @@ class Node:
         """Apply what is committed, and answer waiting requests. ``ready`` is this turn's."""
         reads, writes = self.reads, self.writes
         # An input since the last `Ready` may have caused another one.
-        core_has_input = self.applying.has_any or bool(ready and ready.snapshots_wanted)
+        core_has_input = self.applying.has_any or bool(ready and ready.snapshots_needed)
         self.applying.slice(core)
         if core.store.revision > self._told_revision:
             self._told_revision = core.store.revision
@@ -484,7 +484,7 @@ class Node:
                 self._send(message.receiver, message)
         if ready.write is not None:
             self._start_write(core, ready.write)
-        for wanted in ready.snapshots_wanted:
+        for wanted in ready.snapshots_needed:
             self.snapshots.wanted(core, wanted)
         self.applying.add(ready.committed_entries)
         for read_state in ready.read_states:
@@ -610,7 +610,7 @@ def _is_idle_answer(core: Core, frame: PeerFrame) -> bool:
         len(messages) == 1
         and isinstance(message := messages[0], AppendResp)
         and message.rejected_index is None
-        and core.raft.expects_nothing_of(message.sender, message.match)
+        and core.raft.can_defer_ack(message.sender, message.match)
     )
 
 

@@ -220,7 +220,7 @@ class Orders:
         return True
 
     def _begin_transfer(self, order: _Order, raft: RawNode) -> bool:
-        if raft.is_founding or not _has_committed_in_term(raft):
+        if raft.is_bootstrapping or not _has_committed_in_term(raft):
             order.refusal = _refusal(RefusalReason.NOT_READY, "the leader has just been elected")
             return False
         target = (

@@ -165,7 +165,7 @@ class Incoming:
 
     def start(self) -> None:
         """Make room, and say where to begin."""
-        self._run(self._receiver.begin(), lambda _: self._say(0))
+        self._run(self._receiver.start(), lambda _: self._say(0))
 
     def renewed(self, leader: NodeId, offer: SnapshotOffer) -> bool:
         """Go on with the same file under a new offer; False if it is another file."""

@@ -1,7 +1,7 @@
 """When a node makes, sends, receives and installs snapshots, and what it may forget then.
 
 Owned by the node class. Files are `raftkv.storage.snapshots`, transfers `snapshot_transfer`; which
-follower needs a snapshot is decided by the consensus core (`Ready.snapshots_wanted`).
+follower needs a snapshot is decided by the consensus core (`Ready.snapshots_needed`).
 
     make      copy of the engine -> file, durable -> record in the log, durable -> older files and
               segments go
@@ -44,7 +44,7 @@ from raftkv.node.messages import (
 from raftkv.node.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshot_transfer import Incoming, Outgoing
-from raftkv.raft import EntryId, InstallSnapshot, NodeId, RawNode, Rng, Role, SnapshotWanted, Write
+from raftkv.raft import EntryId, InstallSnapshot, NodeId, RawNode, Rng, Role, SnapshotNeeded, Write
 from raftkv.storage.disk import Handle, Lane
 from raftkv.storage.errors import CorruptionError
 from raftkv.storage.snapshots import (
@@ -113,7 +113,7 @@ class Snapshots:
         self._not_before = float("-inf")
         # To be answered by the next one that is begun: it has all that was applied before them.
         self._requests: list[SnapshotRequest | BackupRequest] = []
-        self._wanted: dict[NodeId, SnapshotWanted] = {}  # followers that wait for the next
+        self._wanted: dict[NodeId, SnapshotNeeded] = {}  # followers that wait for the next
         self.sending: dict[NodeId, Outgoing] = {}
         self._incoming: Incoming | None = None
         self._next_offer: tuple[NodeId, SnapshotOffer] | None = None  # when `_incoming` is gone
@@ -268,7 +268,7 @@ class Snapshots:
 
     # ---- sending -------------------------------------------------------------------------------
 
-    def wanted(self, core: Core, wanted: SnapshotWanted) -> None:
+    def wanted(self, core: Core, wanted: SnapshotNeeded) -> None:
         """A follower needs a snapshot that reaches at least to ``wanted.min_index``."""
         before = self.sending.pop(wanted.peer, None)
         if before is not None:

@@ -162,7 +162,7 @@ def status_of(node: Node, now: float) -> Status:
         snapshot_duration_seconds=snapshots.duration_seconds,
         snapshot_error=snapshots.last_refusal,
         last_log_term=raft.last_term,
-        known_commit_index=max(raft.commit_index, raft.told_commit),
+        known_commit_index=max(raft.commit_index, raft.leader_commit),
     )
 
 

@@ -1,114 +1,121 @@
-"""Raft: how several nodes keep one log, and lose nothing while a majority of them lives.
+"""Raft: how several nodes maintain one log, and lose nothing while a majority of them is up.
 
-This package is the consensus core: values in, values out; no I/O, clock or randomness of its own.
-The host (`raftkv.node`) calls a `RawNode` and carries out the `Ready` that it hands back. Read
-this essay first, then `rawnode` (what happens) and `state` (what it changes), with `election`,
-`replication` and `reading` beside them. Sources: "In search of an understandable consensus
-algorithm" (the paper) and Diego Ongaro's dissertation (the thesis). The vocabulary is
-etcd-io/raft's, the clarity toydb's.
+This package is the consensus core. It takes values and returns values, and has no I/O, clock or
+randomness of its own. The host (`raftkv.node`) calls a `RawNode` and carries out the `Ready` that
+it returns. Read this essay first, then `rawnode` (the API) and `state` (what it changes), along
+with `election`, `replication` and `reading`. Sources: "In Search of an Understandable Consensus
+Algorithm" (the paper) and Diego Ongaro's dissertation (the thesis). Names follow etcd-io/raft, and
+the structure follows toydb.
 
 THE LOG
 
-Every change of the replicated state is an `Entry`: a term, an index, and bytes that mean nothing
-here. The log (`log.RaftLog`) is the sequence of entries. Nodes agree on the log; a state machine
-that applies the same entries in the same order then is the same everywhere. An entry is named for
-good by its `EntryId` (term, index): whenever two logs have an entry of the same name, they are
-equal up to there (log matching, paper 5.3).
+Every change to the replicated state is an `Entry`: a term, an index, and bytes that are opaque to
+this package. The log (`log.RaftLog`) is the sequence of entries. The nodes agree on the log, so a
+deterministic state machine that applies it in order reaches the same state everywhere. An entry is
+uniquely identified by its `EntryId` (term, index): if two logs contain an entry with the same id,
+they are identical up to that entry (the Log Matching Property, paper 5.3).
 
-An entry is *committed* once a majority of the voters has it on disk and it is of the leader's
-term, or precedes one that is. A committed entry is in the log of every later leader, so it may be
-applied. Until then it may be overwritten.
+An entry is *committed* once a majority of the voters has it on disk and it belongs to the leader's
+term, or precedes such an entry. A committed entry is in the log of every later leader, so it is
+safe to apply. Until then it may be overwritten.
 
-TERMS AND ELECTION
+TERMS AND ELECTIONS
 
-Time is cut into terms, numbered upwards; each has at most one leader, because each node votes once
-in a term and a leader needs a majority. A node hears of a later term by any message, and follows
-it at once (`RawNode.step`). Term and vote are on disk before any message of that term leaves.
+Time is divided into numbered terms. A term has at most one leader, because each node votes once per
+term and a leader needs a majority. A node that sees a higher term in a message adopts it
+immediately (`RawNode.step`). The term and the vote are on disk before any message of that term is
+sent.
 
-A follower that hears no leader for its election timeout (random, so that seldom two campaign at
-once) becomes a `PreCandidate` and asks all voters "would you vote for me?" (`PreVote`). Only with
-a majority of yes does it become a `Candidate`, enter the next term, vote for itself and ask for
-votes (`Vote`). Voters refuse a candidate whose last `EntryId` is below their own: thus every leader
-has every committed entry (paper 5.4). Nodes that heard a leader within the minimum timeout answer
-neither; so a node that is cut off, behind, or no longer a member disturbs nobody (thesis 4.2.3,
-9.6). And a leader that hears no quorum for that long steps down (check-quorum, thesis 6.2). A node
-with a term above the leader's answers with it, the leader steps down, and the next one includes it.
+A follower that does not hear from a leader for its election timeout (randomized, so that two nodes
+rarely campaign together) becomes a `PreCandidate` and asks every voter "would you vote for me?"
+(`PreVote`). Only if a majority agrees does it become a `Candidate`, increment its term, vote for
+itself and request votes (`Vote`). Voters reject a candidate whose last `EntryId` is lower than
+their own, which is why every leader has every committed entry (paper 5.4). A node that has heard
+from a leader within the minimum election timeout ignores both requests, so a node that is
+partitioned, behind, or no longer a member cannot disrupt the cluster (thesis 4.2.3, 9.6).
+Conversely, a leader that does not hear from a quorum for that long steps down (CheckQuorum, thesis
+6.2). A node whose term is higher than the leader's responds with that term; the leader steps down,
+and the next election brings the node back in.
 
 REPLICATION
 
-The `Leader` alone appends: `RawNode.propose`. What one turn of the host's loop brought goes out as
-one `Append` per peer, naming the entry before it, while the leader writes its own disk (thesis
-10.2.1). A follower takes an Append only if it has that previous entry; else it says where its log
-may agree (`AppendResp`, skipping whole terms). It cuts its log only where an entry really differs,
-and never at or below its commit index. Its yes waits until the entries are on its disk. The leader
-keeps a `Progress` for each peer: PROBE, one Append at a time until the logs are known to agree,
-then REPLICATE, a small window of Appends in flight (thesis 10.2.2). Commit is the highest index
-that a majority holds durably, the leader's own disk counting like any other.
+Only the `Leader` appends new entries (`RawNode.propose`). Everything proposed in one iteration of
+the host's loop is sent as one `Append` per peer, while the leader writes to its own disk in
+parallel (thesis 10.2.1). An Append names the entry that precedes it, and a follower accepts it only
+if it has that entry. Otherwise it responds with a hint of where the logs may match (`AppendResp`),
+which lets the leader skip whole terms. A follower truncates its log only at an entry that really
+conflicts, and never at or below its commit index. It acknowledges entries once they are on disk.
 
-A new leader first appends a no-op. With its commit all that earlier leaders left is committed too;
-counting copies of their entries would not do (paper 5.4.2, figure 8).
+The leader tracks each peer in a `Progress`. In PROBE it sends one Append at a time until the logs
+are known to match; in REPLICATE it keeps a small window of Appends in flight (thesis 10.2.2). The
+commit index is the highest index that a majority has on disk. The leader's own disk counts like any
+other.
 
-`Heartbeat` is its own message, unlike in the paper, so that it never waits behind bulk data.
+A new leader first appends a no-op. Committing it also commits whatever earlier leaders left in the
+log; counting the replicas of their entries would be unsafe (paper 5.4.2, figure 8).
+
+Unlike in the paper, `Heartbeat` is a separate message, so that it never queues behind bulk data.
 
 DURABILITY
 
-What asserts that something is on disk waits for the disk, and nothing else does
-(`durability.DurabilityQueue`). `Ready.write` is the one write that may be in flight; its messages
-are sent when it is done. All that gathers meanwhile is the next write: group commit without a
-timer. A completed write counts only for entries that were not overwritten meanwhile.
+A message waits for the disk only if it asserts that something is on disk
+(`durability.DurabilityQueue`). At most one write, `Ready.write`, is in flight, and its messages are
+sent when it completes. Whatever accumulates in the meantime forms the next write: group commit
+without a timer. A completed write counts only for entries that have not been overwritten since.
 
 READS
 
-A linearizable read needs no log entry (thesis 6.4). The leader notes its commit index, proves by a
-round of heartbeats that it was still the leader after the read arrived, and the read is served
-anywhere as soon as that index is applied there: `RawNode.read_index`, `ReadState`. All reads of a
-turn share one round. A follower's question (`ReadIndex`) proves the same of the follower: where
-the two are a quorum, no round is needed. A leader answers none before it committed in its own term.
-Reads that no clock is asked for: leases are not offered.
+A linearizable read needs no log entry (ReadIndex, thesis 6.4). The leader records its commit index,
+then uses a round of heartbeats to prove that it was still the leader after the read arrived. Any
+node can serve the read once it has applied that index (`RawNode.read_index`, `ReadState`). All
+pending reads share one round. A follower's `ReadIndex` request also counts as its acknowledgement,
+so no round is needed if leader and follower form a quorum. A leader confirms no reads until it has
+committed an entry in its own term. Reads never depend on clocks: there are no leader leases.
 
 MEMBERSHIP
 
-A configuration (`ConfState`: voters, learners) is itself an entry, in force from the moment it is
-appended and gone if it is truncated (`log.Configurations`). While two sets of voters are in force
-(joint consensus, paper 6), elections, commit, reads and check-quorum need a majority of each
-(`configuration.Quorum`). Learners receive the log and have no say. A node campaigns only if its
-newest configuration lists it as voter (with two exceptions: `RaftState.may_campaign`), yet grants
-votes by the log rule alone: its own configuration may be the older one.
+A configuration (`ConfState`: voters and learners) is itself a log entry. It takes effect as soon as
+it is appended, and is rolled back if the entry is truncated (`log.Configurations`). While two sets
+of voters are in effect (joint consensus, paper 6), elections, commits, reads and CheckQuorum need a
+majority of each (`configuration.Quorum`). Learners receive the log but do not vote. A node
+campaigns only if its latest configuration lists it as a voter (`RaftState.may_campaign` has two
+exceptions), but it grants votes by comparing logs alone, because its configuration may be stale.
 
-The leader changes it by `RawNode.propose_config` (`membership`, `configuration`): one change at a
-time, the last one committed, and an entry of its own term committed, too. A member is added as
-learner, promoted once it has caught up, or takes the vote of another in one joint change, which the
-leader, or the next one, finishes by itself. What would leave the cluster without a majority that
-answers is refused.
+The leader changes the configuration with `RawNode.propose_config` (`membership`, `configuration`).
+It makes one change at a time, and only after both the previous change and an entry of its own term
+are committed. A member joins as a learner. Once it has caught up it is promoted, or it replaces a
+voter in a joint change, which the leader or its successor completes automatically. A change that
+would leave the cluster without a responsive majority is refused.
 
-Node ids are random and made together with the disk, so a node that lost its disk is another node
-and cannot vote twice. Every Append and Heartbeat carries the session of its receiver's membership,
-every answer echoes it, and the leader drops answers of a session that is over.
+Node ids are random and are generated with the data directory, so a node that has lost its disk is a
+different node and cannot vote twice. Every Append and Heartbeat carries the session of the
+receiver's membership. Every response echoes it, and the leader drops responses from past sessions.
 
 SNAPSHOTS
 
-The host applies entries and drops them from the log when it likes (`RawNode.compact`). A peer that
-needs one of them is sent the whole state instead, as a file and by the hosts; the core only says to
-whom (`progress.SnapshotWanted`). The receiving host tells its core by `InstallSnapshot`, which
-replaces the log unless it is committed as far. The configuration at that point comes with it.
+The host applies entries and decides when to drop them from the log (`RawNode.compact`). A peer that
+needs a compacted entry receives the whole state instead. The hosts transfer it as a file; the core
+only says which peer needs it (`progress.SnapshotNeeded`). The receiving host then steps an
+`InstallSnapshot`, which replaces the log unless the log is already committed that far. A snapshot
+includes the configuration at its last index.
 
-FOUNDING
+BOOTSTRAP
 
-A node with an empty log belongs to no cluster: it neither votes nor campaigns, but takes Appends.
-So how does the first leader come to be? `RawNode.bootstrap` makes one node the leader of term 1
-with a log of one entry, 1@1, the first configuration. Nobody else can lead term 1, since all others
-first hear of the cluster from that node, and it was told so once. It appends nothing more in term
-1; it only replicates 1@1. When a quorum has it, the founder steps down and campaigns for term 2
-like anybody (without pre-vote and marked as a transfer, because all have just heard from it).
-Killed before, it finds 1@1, term 1, its own vote and commit index 0 on its disk, and resumes: it
-cannot have sent anything else. Should it not come back, whoever holds 1@1 can be elected into term
-2, as 1@1 is the same everywhere.
+A node with an empty log belongs to no cluster: it accepts Appends, but neither votes nor campaigns.
+So where does the first leader come from? `RawNode.bootstrap` makes one node the leader of term 1,
+with a log of one entry, 1@1, which holds the initial configuration. No other node can lead term 1,
+because all others first learn of the cluster from this node, and only one node is bootstrapped. It
+appends nothing else in term 1 and only replicates 1@1. Once a quorum has that entry, it steps down
+and campaigns for term 2 like any other node (without pre-vote and marked as a transfer, because the
+others have just heard from it). If it crashes before that, it finds 1@1, term 1, its own vote and
+commit index 0 on disk, and resumes: it cannot have sent anything else. If it never returns, any
+node that holds 1@1 can be elected in term 2, because 1@1 is the same everywhere.
 
 WHAT IS NOT HERE
 
-When to take a snapshot, and its transfer: that is the host's. Client sessions belong to the state
-machine (thesis 6.3). Nodes are trusted to run this code: `messages.is_plausible` keeps garbage out,
-not malice.
+The host decides when to take a snapshot, and transfers it. Client sessions belong to the state
+machine (thesis 6.3). Nodes are trusted to run this code: `messages.is_plausible` guards against
+garbage, not against Byzantine peers.
 """
 
 from raftkv.raft.configuration import (
@@ -160,7 +167,7 @@ from raftkv.raft.messages import (
     decode_conf_state,
     encode_conf_state,
 )
-from raftkv.raft.progress import Progress, ProgressState, SnapshotWanted
+from raftkv.raft.progress import Progress, ProgressState, SnapshotNeeded
 from raftkv.raft.rawnode import Positions, RawNode, Ready
 from raftkv.raft.roles import ReadState, Role, SoftState
 from raftkv.raft.state import Config, Rng
@@ -208,7 +215,7 @@ __all__ = [
     "Rng",
     "Role",
     "SnapshotBase",
-    "SnapshotWanted",
+    "SnapshotNeeded",
     "SoftState",
     "Term",
     "TimeoutNow",

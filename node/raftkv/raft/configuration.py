@@ -1,12 +1,12 @@
-"""Changes of the configuration: what may be asked, what speaks against it, what comes out. Pure.
+"""Configuration changes, their validation, and quorum arithmetic, as pure functions.
 
-Used by `raftkv.raft.membership`, which decides when a leader may begin one, and by the node class,
-which forwards them to the leader. All changes but one concern a single member, so that any majority
-before and any after overlap (thesis 4.1). `ReplaceMember` swaps a voter in one joint change (paper
-6): while it is under way, a majority of the old voters and one of the new must agree.
+`raftkv.raft.membership` decides when a leader may start a change. All changes but one affect a
+single member, so that any old majority overlaps any new one (thesis 4.1). The exception,
+`ReplaceMember`, swaps a voter by joint consensus (paper 6): while it is in progress, decisions need
+a majority of both the old and the new voters.
 
-A node begins as learner. It is promoted, or takes a voter's place, once it has caught up (thesis
-4.2.1). So no quorum ever counts on an empty disk.
+A node joins as a learner, and is promoted or replaces a voter only after it has caught up (thesis
+4.2.1). A quorum therefore never depends on an empty disk.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -25,42 +25,42 @@ REMOVED_MAX = 1024
 
 
 class AddLearner(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A new member without a vote.
+    """Add a non-voting member.
 
-    It may have the name and the address of another member only if that one is silent: an empty
-    node in the place of one that is lost, which it is then to replace.
+    It may share the name and address of another member only if that member is unresponsive. This is
+    how an empty node joins in order to replace a lost one.
     """
 
     member: Member
-    promote_when_caught_up: bool = False  # by the caller, see `RawNode.learners_to_promote`
-    # The id of a removed member, back on the very disk that it was removed with (docs/design.md).
+    promote_when_caught_up: bool = False  # done by the host, see `RawNode.learners_to_promote`
+    # A removed member returns with the same disk that it left with (docs/design.md).
     rejoins: bool = False
-    # Until now the only member, as it is found today: its disk may have been moved, and nobody was
-    # there to mind. The new member hears it only from the address that the configuration has.
+    # The current addresses of a cluster's only member. Its disk may have been moved without any
+    # peer noticing, and the new member accepts connections only from the configured address.
     only_member: Member | None = None
 
 
 class PromoteLearner(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A learner that has caught up votes from now on."""
+    """Make a learner that has caught up a voter."""
 
     id: NodeId
 
 
 class RemoveMember(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A member leaves; its id is not used again, unless its own disk comes back (`rejoins`)."""
+    """Remove a member. Its id is never reused, unless its own disk returns (`rejoins`)."""
 
     id: NodeId
 
 
 class ReplaceMember(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A learner that has caught up takes the vote of ``old``, which leaves for good."""
+    """Promote the learner ``new`` and remove the voter ``old`` in one joint change."""
 
     old: NodeId
     new: NodeId
 
 
 class LeaveJoint(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The second half of a joint change; the leader proposes it by itself."""
+    """Complete a joint change. The leader proposes this automatically."""
 
 
 ConfigChange = AddLearner | PromoteLearner | RemoveMember | ReplaceMember | LeaveJoint
@@ -70,22 +70,21 @@ _decoder: msgspec.msgpack.Decoder[ConfigChange] = msgspec.msgpack.Decoder(Config
 
 
 def encode_config_change(change: ConfigChange) -> bytes:
-    """The change as bytes, to be sent to the leader."""
     return _encoder.encode(change)
 
 
 def decode_config_change(data: bytes) -> ConfigChange:
-    """The change in ``data``. Raises ValueError if it is none."""
+    """Decode a change. Raise ValueError if ``data`` is malformed."""
     return _decoder.decode(data)
 
 
-# ---- what comes out -------------------------------------------------------------------------
+# ---- applying a change ----------------------------------------------------------------------
 
 
 def next_conf_state(conf: ConfState, change: ConfigChange, index: Index) -> ConfState:
-    """The configuration after ``change``, which the entry at ``index`` holds.
+    """Return the configuration that results from ``change``, to be stored at ``index``.
 
-    The caller made sure of `check_change`; AssertionError if the change does not fit at all.
+    The change must have passed `check_change`.
     """
     assert conf.is_joint is isinstance(change, LeaveJoint), "one change at a time"
     match change:
@@ -111,7 +110,7 @@ def next_conf_state(conf: ConfState, change: ConfigChange, index: Index) -> Conf
             )
         case RemoveMember(id=node_id):
             assert node_id in conf.ids
-            return _drop_strangers(
+            return _prune_removed(
                 msgspec.structs.replace(
                     conf,
                     voters=_without(conf.voters, node_id),
@@ -130,7 +129,7 @@ def next_conf_state(conf: ConfState, change: ConfigChange, index: Index) -> Conf
                 auto_promote=_without(conf.auto_promote, new),
             )
         case LeaveJoint():
-            return _drop_strangers(
+            return _prune_removed(
                 msgspec.structs.replace(
                     conf,
                     learners=tuple(sorted({*conf.learners, *conf.learners_next})),
@@ -151,8 +150,8 @@ def _without(ids: Iterable[NodeId], node_id: NodeId) -> tuple[NodeId, ...]:
     return tuple(known for known in ids if known != node_id)
 
 
-def _drop_strangers(conf: ConfState) -> ConfState:
-    """Forget everything about members that are in no set any more, but their ids."""
+def _prune_removed(conf: ConfState) -> ConfState:
+    """Drop the records of members that are no longer in any set, and remember their ids."""
     ids = set(conf.ids)
     known = {member for member, _ in conf.sessions} | {member.id for member in conf.members}
     gone = tuple(sorted(known - ids))
@@ -165,53 +164,53 @@ def _drop_strangers(conf: ConfState) -> ConfState:
     )
 
 
-# ---- what speaks against it -----------------------------------------------------------------
+# ---- validating a change --------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Outlook:
-    """What the leader knows of its members at this moment."""
+class MemberHealth:
+    """The leader's current view of its members."""
 
     leader: NodeId
-    # Heard of within an election timeout, and holding some of this log; the leader itself, too.
+    # Heard from within an election timeout and holding part of this log. Includes the leader.
     healthy: frozenset[NodeId]
-    silent: frozenset[NodeId]  # not heard of for an election timeout of this leader
-    caught_up: frozenset[NodeId]  # healthy, and short of the log's end by little
+    silent: frozenset[NodeId]  # not heard from for an election timeout
+    caught_up: frozenset[NodeId]  # healthy, and close to the end of the log
 
 
-def check_change(conf: ConfState, change: ConfigChange, outlook: Outlook) -> None:
-    """Whether ``change`` may follow ``conf``. Raises `ConfigChangeRefused`.
+def check_change(conf: ConfState, change: ConfigChange, health: MemberHealth) -> None:
+    """Raise `ConfigChangeRefused` unless ``change`` may follow ``conf``.
 
-    About the members only; whether the leader may change anything now is its own question.
+    This checks only the members. `raftkv.raft.membership` checks that the leader is ready.
     """
     match change:
         case LeaveJoint():
             if not conf.is_joint:
-                raise _refused(RefusalReason.NOT_JOINT, "no replacement is under way")
+                raise _refused(RefusalReason.NOT_JOINT, "no replacement is in progress")
             return
         case AddLearner(member=member):
             _check_not_removed(conf, change)
-            _check_new(conf, member, outlook)
+            _check_new(conf, member, health)
         case PromoteLearner(id=node_id):
-            _check_learner(conf, node_id, outlook)
+            _check_learner(conf, node_id, health)
             _check_name_is_free(conf, node_id)
             if len(conf.voters) >= VOTERS_MAX:
                 detail = f"a cluster has at most {VOTERS_MAX} voters"
                 raise _refused(RefusalReason.TOO_MANY_MEMBERS, detail)
-            _check_quorum((_with(conf.voters, node_id),), outlook)
+            _check_quorum((_with(conf.voters, node_id),), health)
         case RemoveMember(id=node_id):
             _check_member(conf, node_id)
             if node_id in conf.voters:
-                _check_quorum((_without(conf.voters, node_id),), outlook)
-            _check_not_leader(conf, node_id, outlook)
+                _check_quorum((_without(conf.voters, node_id),), health)
+            _check_not_leader(conf, node_id, health)
         case ReplaceMember(old=old, new=new):
             _check_member(conf, old)
             if old not in conf.voters:
                 detail = f"{_name(conf, old)} is a learner: remove it and promote the other one"
                 raise _refused(RefusalReason.NOT_A_VOTER, detail)
-            _check_learner(conf, new, outlook)
-            _check_quorum((conf.voters, _with(_without(conf.voters, old), new)), outlook)
-            _check_not_leader(conf, old, outlook)
+            _check_learner(conf, new, health)
+            _check_quorum((conf.voters, _with(_without(conf.voters, old), new)), health)
+            _check_not_leader(conf, old, health)
         case _:
             assert_never(change)
 
@@ -225,16 +224,16 @@ def _name(conf: ConfState, node_id: NodeId) -> str:
     return f"member {name} ({node_id:016x})" if name else f"member {node_id:016x}"
 
 
-def _check_new(conf: ConfState, member: Member, outlook: Outlook) -> None:
+def _check_new(conf: ConfState, member: Member, health: MemberHealth) -> None:
     if not 0 < member.id < 1 << 64 or not member.name or not member.peer_url:
-        detail = "a member needs an id other than 0, a name and an address for its peers"
+        detail = "a member needs a non-zero id, a name and a peer address"
         raise _refused(RefusalReason.INVALID_MEMBER, detail)
     if member.id in conf.ids:
-        detail = f"{_name(conf, member.id)} belongs to the cluster already"
+        detail = f"{_name(conf, member.id)} is already in the cluster"
         raise _refused(RefusalReason.ALREADY_MEMBER, detail)
     for known in conf.members:
         is_same_place = known.name == member.name or known.peer_url == member.peer_url
-        if is_same_place and known.id not in outlook.silent:
+        if is_same_place and known.id not in health.silent:
             detail = f"{_name(conf, known.id)} at {known.peer_url} has this name or address"
             raise _refused(RefusalReason.ALREADY_MEMBER, detail)
     if len(conf.learners) >= LEARNERS_MAX:
@@ -243,12 +242,12 @@ def _check_new(conf: ConfState, member: Member, outlook: Outlook) -> None:
 
 
 def _check_not_removed(conf: ConfState, change: AddLearner) -> None:
-    """Another disk under an old id would be believed for what it lost."""
+    """Refuse a removed id: a different disk would be credited with entries it does not have."""
     if change.member.id in conf.removed and not change.rejoins:
         detail = (
-            f"member {change.member.id:016x} was removed, and an id is never used again: "
-            "start the node with an empty data directory to give it another, "
-            "or say that it rejoins with the data directory that it left with"
+            f"member {change.member.id:016x} was removed, and ids are never reused: "
+            "start the node with an empty data directory to give it a new id, "
+            "or add it as rejoining if it still has its original data directory"
         )
         raise _refused(RefusalReason.ID_REUSED, detail)
 
@@ -258,18 +257,18 @@ def _check_member(conf: ConfState, node_id: NodeId) -> None:
         raise _refused(RefusalReason.UNKNOWN_MEMBER, f"no member has the id {node_id:016x}")
 
 
-def _check_learner(conf: ConfState, node_id: NodeId, outlook: Outlook) -> None:
+def _check_learner(conf: ConfState, node_id: NodeId, health: MemberHealth) -> None:
     _check_member(conf, node_id)
     if node_id not in conf.learners:
-        detail = f"{_name(conf, node_id)} votes already"
+        detail = f"{_name(conf, node_id)} is already a voter"
         raise _refused(RefusalReason.NOT_A_LEARNER, detail)
-    if node_id not in outlook.caught_up:
-        detail = f"{_name(conf, node_id)} has not caught up with the log, or is silent"
+    if node_id not in health.caught_up:
+        detail = f"{_name(conf, node_id)} has not caught up with the log, or is unresponsive"
         raise _refused(RefusalReason.LEARNER_LAGS, detail)
 
 
 def _check_name_is_free(conf: ConfState, node_id: NodeId) -> None:
-    """A learner in the place of a lost voter replaces it; it does not vote beside it."""
+    """Refuse to promote a learner that should replace the voter of the same name instead."""
     own = next((member for member in conf.members if member.id == node_id), None)
     for known in conf.members:
         if own and known.id in conf.voters and own.name == known.name:
@@ -277,51 +276,48 @@ def _check_name_is_free(conf: ConfState, node_id: NodeId) -> None:
             raise _refused(RefusalReason.ALREADY_MEMBER, detail)
 
 
-def _check_quorum(halves: tuple[tuple[NodeId, ...], ...], outlook: Outlook) -> None:
+def _check_quorum(halves: tuple[tuple[NodeId, ...], ...], health: MemberHealth) -> None:
     if not all(halves):
-        detail = "the last voter cannot leave: the cluster would be gone"
+        detail = "the last voter cannot be removed"
         raise _refused(RefusalReason.WOULD_LOSE_QUORUM, detail)
-    if not Quorum(halves).is_reached(lambda voter: voter in outlook.healthy):
-        silent = sorted({v for half in halves for v in half if v not in outlook.healthy})
+    if not Quorum(halves).is_reached(lambda voter: voter in health.healthy):
+        silent = sorted({v for half in halves for v in half if v not in health.healthy})
         detail = (
-            "afterwards the voters that answer would be no majority; silent or without data: "
+            "the healthy voters would no longer be a majority; unresponsive or without data: "
             f"{', '.join(f'{voter:016x}' for voter in silent)}"
         )
         raise _refused(RefusalReason.WOULD_LOSE_QUORUM, detail)
 
 
-def _check_not_leader(conf: ConfState, node_id: NodeId, outlook: Outlook) -> None:
-    if node_id == outlook.leader:
-        detail = f"{_name(conf, node_id)} leads: transfer leadership first"
+def _check_not_leader(conf: ConfState, node_id: NodeId, health: MemberHealth) -> None:
+    if node_id == health.leader:
+        detail = f"{_name(conf, node_id)} is the leader: transfer leadership first"
         raise _refused(RefusalReason.LEADER_ITSELF, detail)
 
 
 class VoteResult(StrEnum):
-    """Where an election stands."""
-
     WON = "won"
     PENDING = "pending"
-    LOST = "lost"  # no outcome of the missing votes can win it any more
+    LOST = "lost"  # the outstanding votes cannot change the result
 
 
 def majority(count: int) -> int:
-    """The smallest number of ``count`` voters that any other majority overlaps."""
     return count // 2 + 1
 
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """Majorities of one or two sets of voters: pure arithmetic.
+    """Majorities of one or two sets of voters.
 
-    A simple configuration has one half, a joint one has two, and every decision needs a majority of
-    each (paper 6, thesis 4.3). No voters, no quorum: an empty configuration can decide nothing.
+    A simple configuration has one half. A joint one has two, and every decision needs a majority of
+    each (paper 6, thesis 4.3). An empty configuration never reaches a quorum.
     """
 
     halves: tuple[tuple[NodeId, ...], ...]
 
     @classmethod
     def of(cls, conf: ConfState) -> Self:
-        """The quorum of a configuration; learners have no say."""
+        """Return the quorum of a configuration. Learners do not count."""
         return cls(tuple(filter(None, (conf.voters, conf.voters_outgoing))))
 
     @property
@@ -330,22 +326,22 @@ class Quorum:
         return tuple(sorted({voter for half in self.halves for voter in half}))
 
     def is_reached(self, agrees: Callable[[NodeId], bool]) -> bool:
-        """Whether the voters for whom ``agrees`` holds are a majority of every half."""
+        """Return whether the voters that satisfy ``agrees`` are a majority of every half."""
         return bool(self.halves) and all(
             sum(map(agrees, half)) >= majority(len(half)) for half in self.halves
         )
 
     def agreed_value(self, value_of: Callable[[NodeId], int]) -> int:
-        """The highest value that a majority of every half has reached; 0 without voters.
+        """Return the highest value that a majority of every half has reached, or 0 without voters.
 
-        With match indexes this is the commit index (paper 5.3), with confirmed rounds the last
+        For match indexes this is the commit index (paper 5.3). For heartbeat rounds it is the last
         round that proves leadership (thesis 6.4).
         """
         values = [sorted(map(value_of, half))[-majority(len(half))] for half in self.halves]
         return min(values, default=0)
 
     def vote_result(self, votes: Mapping[NodeId, bool]) -> VoteResult:
-        """Judge an election by the votes that arrived; missing ones may still go either way."""
+        """Tally the votes received so far. Outstanding votes may still go either way."""
         if self.is_reached(lambda voter: votes.get(voter, False)):
             return VoteResult.WON
         if self.is_reached(lambda voter: votes.get(voter, True)):

@@ -1,16 +1,15 @@
-"""What must be on disk before what: a queue, not a comment.
+"""The queue that holds messages back until the state they promise is on disk.
 
-Owned by `raftkv.raft.state.RaftState`. Holds the messages that assert durability until the disk
-makes them true, and cuts the stream of changes into writes, at most one in flight: what gathers
-meanwhile is the next write, which is group commit without timers.
+It also batches changes into writes. At most one write is in flight, and whatever accumulates in the
+meantime forms the next one: group commit without timers.
 
-    a message ...                                        leaves ...
-    of a term or vote that is not on disk                with the write that has it
-    that acknowledges entries up to an index             once the log is durable up to there
-    any other                                            at once
+    a message that ...                         is sent ...
+    depends on an unpersisted term or vote     with the write that persists them
+    acknowledges entries up to an index        once the log is durable up to that index
+    does neither                               immediately
 
-Invariant: every waiting message is of the node's current term (`forget` is called when it moves),
-so the newest hard state is the one they need.
+Invariant: every waiting message belongs to the current term (`discard_waiting` is called when the
+term changes), so the latest hard state is the one it needs.
 Source: paper fig. 2 ("updated on stable storage before responding"), thesis 3.8 and 10.2.1.
 """
 
@@ -31,15 +30,15 @@ from raftkv.raft.messages import (
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """One write for the host's disk; it may start at once, and no other will be handed out.
+    """One disk write for the host to start. No other is issued until it completes.
 
-    The host writes ``hard_state`` (if not None) and ``entries`` in one atomic unit; an entry at
-    an index that is on disk already replaces that entry and everything after it. When all of it
-    is durable, the host calls ``RawNode.persisted(number)`` and sends ``messages``.
+    The host writes ``hard_state`` (if not None) and ``entries`` atomically. An entry at an index
+    that is already on disk replaces that entry and all later ones. Once everything is durable, the
+    host calls ``RawNode.persisted(number)`` and sends ``messages``.
 
-    ``snapshot`` (if not None) comes first: all of the log before this write is void, and the log
-    goes on after ``snapshot.last`` with ``entries``. The write is done when the state machine is
-    that of the snapshot, too. A crash between the snapshot and the rest is harmless.
+    ``snapshot`` (if not None) is written first. It invalidates the existing log, which restarts
+    after ``snapshot.last`` with ``entries``. The write completes only once the state machine has
+    been restored from the snapshot. A crash between the snapshot and the entries is harmless.
     """
 
     number: int
@@ -51,26 +50,26 @@ class Write:
 
 @dataclass(slots=True)
 class DurabilityQueue:
-    """Waiting messages, and how far the hard state is on disk."""
+    """Messages waiting for the disk, and the hard state that is known to be durable."""
 
-    durable: HardState  # what a restart would surely read back
+    durable: HardState  # what a restart is guaranteed to read back
     _in_flight: Write | None = None
-    _number: int = 0  # of the last write handed out
-    _handed_out: HardState = field(init=False)  # newest that a write carried
-    # Each with the index up to which the log must be durable; 0: only the hard state.
+    _number: int = 0  # of the last write issued
+    _handed_out: HardState = field(init=False)  # the latest hard state included in a write
+    # Pairs of (index that must be durable, message). Index 0 waits only for the hard state.
     _waiting: list[tuple[Index, Message]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self._handed_out = self.durable
 
     def has(self, term: Term, vote: NodeId | None) -> bool:
-        """Whether this term and vote are durable."""
+        """Return whether this term and vote are durable."""
         return self.durable.term == term and self.durable.vote == vote
 
     def wait(self, message: Message, durable_index: Index = 0) -> None:
         """Hold ``message`` until the current hard state and ``durable_index`` are on disk.
 
-        Of several acknowledgements for the same leader only the highest is kept.
+        Only the highest of several acknowledgements to the same leader is kept.
         """
         if isinstance(message, AppendResp) and message.rejected_index is None:
             for position, (index, other) in enumerate(self._waiting):
@@ -84,12 +83,11 @@ class DurabilityQueue:
                     return
         self._waiting.append((durable_index, message))
 
-    def forget(self) -> None:
-        """The term moved on: nobody waits for answers of the old one any more."""
+    def discard_waiting(self) -> None:
+        """Drop the waiting messages, which belong to a term that has ended."""
         self._waiting.clear()
 
     def can_release(self, term: Term, vote: NodeId | None, durable_index: Index) -> bool:
-        """Whether some waiting message may leave."""
         return (
             bool(self._waiting)
             and self.has(term, vote)
@@ -97,7 +95,7 @@ class DurabilityQueue:
         )
 
     def release(self, term: Term, vote: NodeId | None, durable_index: Index) -> list[Message]:
-        """Take out the messages that are true on disk."""
+        """Remove and return the messages whose promises are now durable."""
         if not self.can_release(term, vote, durable_index):
             return []
         released = [message for index, message in self._waiting if index <= durable_index]
@@ -106,23 +104,23 @@ class DurabilityQueue:
 
     @property
     def is_silent(self) -> bool:
-        """Whether a write is in flight, and no message waits for its end."""
+        """Whether a write is in flight that no message is waiting for."""
         return self._in_flight is not None and not (self._in_flight.messages or self._waiting)
 
-    def can_begin(self, term: Term, vote: NodeId | None, log: RaftLog) -> bool:
-        """Whether there is something that must be written, and no write in flight."""
+    def can_start(self, term: Term, vote: NodeId | None, log: RaftLog) -> bool:
+        """Return whether something needs writing and no write is in flight."""
         return self._in_flight is None and (log.has_unwritten or not self.has(term, vote))
 
-    def begin(self, hard_state: HardState, log: RaftLog) -> Write:
-        """The next write, with the messages that it makes true. Only if `can_begin`.
+    def start(self, hard_state: HardState, log: RaftLog) -> Write:
+        """Return the next write, with the messages that depend on it. Requires `can_start`.
 
-        The commit index goes along when something else is written, but never causes a write: it
-        is known to the leader anyway, and a restart only loses a little knowledge.
+        The commit index is saved along with other changes but never triggers a write: the leader
+        knows it, so a restarted node soon learns it again.
         """
         assert self._in_flight is None
         self._number += 1
         changed = hard_state != self._handed_out
-        snapshot, entries = log.begin_write()
+        snapshot, entries = log.start_write()
         write = Write(
             self._number,
             hard_state if changed else None,
@@ -136,10 +134,10 @@ class DurabilityQueue:
         return write
 
     def done(self, number: int, log: RaftLog) -> None:
-        """The write of that number is durable."""
+        """Record that write ``number`` is durable."""
         write = self._in_flight
         assert write is not None
-        assert write.number == number, "completions come one by one, in order"
+        assert write.number == number, "writes must complete in order"
         self._in_flight = None
         if write.hard_state is not None:
             self.durable = write.hard_state

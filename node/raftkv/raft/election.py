@@ -1,11 +1,9 @@
-"""Elections: who may campaign, who gets a vote, who has won (paper 5.2, 5.4.1; thesis 9.6).
+"""Leader election with pre-vote (paper 5.2, 5.4.1; thesis 9.6).
 
-Free functions called by `raftkv.raft.rawnode.RawNode`, which they change through its methods only.
-
-A campaign has two rounds. The pre-vote asks "would you vote for me?" without touching any term,
-so that a node that cannot win (cut off, or behind) disturbs nobody. The vote itself enters a new
-term. Safety rests on the second round alone: one durable vote per term and node, and only for a
-candidate whose log is at least as up to date as the voter's.
+A campaign has two rounds. The pre-vote asks "would you vote for me?" without changing any term, so
+that a node that cannot win (because it is partitioned or behind) does not disrupt the cluster. The
+real vote starts a new term. Safety depends only on the second round: each node casts one durable
+vote per term, and only for a candidate whose log is at least as up to date as its own.
 """
 
 from raftkv.raft.configuration import VoteResult
@@ -22,9 +20,9 @@ from raftkv.raft.state import RaftState
 
 
 def campaign(raft: RaftState, *, transfer: bool = False) -> None:
-    """Begin a campaign; a ``transfer`` was asked for by the leader and skips the pre-vote."""
+    """Start a campaign. A ``transfer`` was requested by the leader, so it skips the pre-vote."""
     if transfer:
-        _ask_for_votes(raft, transfer=True)
+        _request_votes(raft, transfer=True)
         return
     raft.become_pre_candidate()
     last_term, last_index = raft.log.last_term, raft.log.last_index
@@ -34,9 +32,9 @@ def campaign(raft: RaftState, *, transfer: bool = False) -> None:
     _count_votes(raft)
 
 
-def _ask_for_votes(raft: RaftState, *, transfer: bool = False) -> None:
-    # The requests wait for the disk like every message of a term that is not durable: they
-    # stand for the own vote, and a restart must not have forgotten it.
+def _request_votes(raft: RaftState, *, transfer: bool = False) -> None:
+    # Like all messages of a term that is not yet durable, these requests wait for the disk: they
+    # imply this node's vote for itself, which must survive a restart.
     raft.become_candidate()
     last_term, last_index = raft.log.last_term, raft.log.last_index
     for voter in raft.quorum.voters:
@@ -54,14 +52,15 @@ def _count_votes(raft: RaftState) -> None:
         case VoteResult.LOST:
             raft.become_follower(raft.term, None)
         case VoteResult.WON if isinstance(role, PreCandidate):
-            _ask_for_votes(raft)
+            _request_votes(raft)
         case VoteResult.WON:
             raft.become_leader()
 
 
 def _may_vote_for(raft: RaftState, request: Vote | PreVote) -> bool:
-    # This is a repeat of the vote cast, or none is cast and nobody won this term yet, or it is
-    # about a later term. The own configuration is not asked: it may be older than the sender's.
+    # A vote may be granted if it repeats the one already cast, if this term has neither a vote nor
+    # a leader, or if it is for a later term. The local configuration is not consulted, because it
+    # may be older than the candidate's.
     is_free = raft.vote is None and raft.leader_id is None
     may_vote = raft.vote == request.sender or is_free or request.term > raft.term
     return may_vote and _is_log_up_to_date(raft, request)
@@ -72,43 +71,43 @@ def _is_log_up_to_date(raft: RaftState, request: Vote | PreVote) -> bool:
 
 
 def on_pre_vote(raft: RaftState, request: PreVote) -> None:
-    """Answer without any change of state; ignore it while a leader is active."""
+    """Respond without changing term or vote. Ignore the request while a leader is active."""
     if raft.hears_leader:
         return
     granted = _may_vote_for(raft, request)
     if not _is_log_up_to_date(raft, request):
-        raft.refuse_older_log()
-    # The term asked about if granted, as the own one may be far behind it; else the own one.
+        raft.note_outdated_candidate()
+    # A grant echoes the requested term, because the local term may be far behind it.
     term = request.term if granted else raft.term
     raft.send(PreVoteResp(raft.id, request.sender, term, granted))
 
 
-def on_pre_vote_resp(raft: RaftState, answer: PreVoteResp) -> None:
-    """Count it, if it is about the campaign under way."""
+def on_pre_vote_resp(raft: RaftState, response: PreVoteResp) -> None:
+    """Count a pre-vote if it belongs to the current campaign."""
     role = raft.role
-    about_term = raft.term + 1 if answer.granted else raft.term
-    if isinstance(role, PreCandidate) and answer.term == about_term:
-        role.votes.setdefault(answer.sender, answer.granted)
+    expected_term = raft.term + 1 if response.granted else raft.term
+    if isinstance(role, PreCandidate) and response.term == expected_term:
+        role.votes.setdefault(response.sender, response.granted)
         _count_votes(raft)
 
 
 def on_vote(raft: RaftState, request: Vote) -> None:
-    """Vote at most once in a term; the granting answer waits until the vote is on disk."""
+    """Vote at most once per term. The response waits until the vote is on disk."""
     granted = _may_vote_for(raft, request)
     if granted:
         raft.cast_vote(request.sender)
     raft.send(VoteResp(raft.id, request.sender, raft.term, granted))
 
 
-def on_vote_resp(raft: RaftState, answer: VoteResp) -> None:
-    """Count it; the term is the present one, else the funnel had dropped it."""
+def on_vote_resp(raft: RaftState, response: VoteResp) -> None:
+    """Count a vote. `RawNode.step` has already dropped responses from earlier terms."""
     role = raft.role
     if isinstance(role, Candidate):
-        role.votes.setdefault(answer.sender, answer.granted)
+        role.votes.setdefault(response.sender, response.granted)
         _count_votes(raft)
 
 
-def on_timeout_now(raft: RaftState, order: TimeoutNow) -> None:
-    """The leader hands over: campaign at once, without pre-vote (thesis 3.10)."""
-    if raft.may_campaign and raft.leader_id == order.sender:
+def on_timeout_now(raft: RaftState, message: TimeoutNow) -> None:
+    """Campaign immediately, without pre-vote, to complete a leadership transfer (thesis 3.10)."""
+    if raft.may_campaign and raft.leader_id == message.sender:
         campaign(raft, transfer=True)

@@ -1,14 +1,14 @@
-"""What the consensus core refuses, as an exception tree.
+"""Exceptions raised by the consensus core.
 
     RaftError
     ├── ProposalDropped      nothing was appended: retry, here or at the leader
-    ├── ReadDropped          nothing was asked: retry when there is a leader
-    ├── BootstrapRefused     the node or the configuration is not fit to found a cluster
-    └── ConfigChangeRefused  nothing was changed: ``reason`` says why, ``detail`` to a person
+    ├── ReadDropped          nothing was sent: retry once there is a leader
+    ├── BootstrapRefused     this node or configuration cannot start a cluster
+    └── ConfigChangeRefused  nothing was changed: see ``reason`` and ``detail``
 
-Raised to the host only, synchronously, and only for the host's own calls. What a peer sends never
-raises: it is dropped and counted. An AssertionError is a bug of ours (or a disk that lost what it
-had acknowledged): the process must end, because going on could break a promise.
+Only the host's own calls raise these. A bad message from a peer never raises: it is dropped and
+counted. An AssertionError means a bug, or a disk that lost acknowledged data. The process must then
+exit, because continuing could violate safety.
 """
 
 from enum import StrEnum
@@ -18,16 +18,16 @@ class DropReason(StrEnum):
     """Why a proposal was not appended."""
 
     NOT_LEADER = "not_leader"
-    TRANSFERRING = "transferring"  # leadership is being handed over (thesis 3.10)
-    FOUNDING = "founding"  # the first configuration is not committed yet
-    OVERLOADED = "overloaded"  # too many bytes are appended and not committed
+    TRANSFERRING = "transferring"  # a leadership transfer is in progress (thesis 3.10)
+    BOOTSTRAPPING = "founding"  # the initial configuration is not committed yet
+    OVERLOADED = "overloaded"  # too many uncommitted bytes
 
 
 class RaftError(Exception):
-    """Base of everything the core raises on purpose."""
+    """Base class of the errors that the core raises deliberately."""
 
 
-class ProposalDropped(RaftError):  # noqa: N818 - says what happened, as in etcd
+class ProposalDropped(RaftError):  # noqa: N818 - named as in etcd
     """The proposal was not appended and never will be."""
 
     def __init__(self, reason: DropReason) -> None:
@@ -35,35 +35,35 @@ class ProposalDropped(RaftError):  # noqa: N818 - says what happened, as in etcd
         self.reason = reason
 
 
-class ReadDropped(RaftError):  # noqa: N818 - says what happened, as in etcd
+class ReadDropped(RaftError):  # noqa: N818 - named as in etcd
     """There is no known leader to ask for a read index."""
 
 
-class BootstrapRefused(RaftError):  # noqa: N818 - says what happened, as in etcd
-    """Founding needs an empty node and a simple configuration that lists it as voter."""
+class BootstrapRefused(RaftError):  # noqa: N818 - named as in etcd
+    """Bootstrap requires an empty node and a non-joint configuration in which it is a voter."""
 
 
 class RefusalReason(StrEnum):
-    """Why a change of the configuration was not begun."""
+    """Why a configuration change was refused."""
 
     NOT_LEADER = "not_leader"
-    NOT_READY = "not_ready"  # the leader is new, founding, or handing over: retry
+    NOT_READY = "not_ready"  # the leader is new, bootstrapping or transferring: retry
     CHANGE_IN_PROGRESS = "change_in_progress"  # one at a time: retry
     UNKNOWN_MEMBER = "unknown_member"
-    ALREADY_MEMBER = "already_member"  # the id, or the name or address of a living member
+    ALREADY_MEMBER = "already_member"  # the id, or the name or address of a live member
     ID_REUSED = "id_reused"  # the id of a removed member
-    INVALID_MEMBER = "invalid_member"  # no id, name or address at all
+    INVALID_MEMBER = "invalid_member"  # the id, name or address is missing
     NOT_A_LEARNER = "not_a_learner"
     NOT_A_VOTER = "not_a_voter"
-    NOT_JOINT = "not_joint"  # there is nothing to leave
-    LEARNER_LAGS = "learner_lags"  # it has not caught up, or is silent: retry
+    NOT_JOINT = "not_joint"  # there is no joint configuration to leave
+    LEARNER_LAGS = "learner_lags"  # it has not caught up, or is unresponsive: retry
     WOULD_LOSE_QUORUM = "would_lose_quorum"
     LEADER_ITSELF = "leader_itself"  # transfer leadership first
     TOO_MANY_MEMBERS = "too_many_members"
 
 
-class ConfigChangeRefused(RaftError):  # noqa: N818 - says what happened, as in etcd
-    """The configuration is as it was; ``detail`` is a sentence for people."""
+class ConfigChangeRefused(RaftError):  # noqa: N818 - named as in etcd
+    """The configuration is unchanged. ``detail`` is a human-readable explanation."""
 
     def __init__(self, reason: RefusalReason, detail: str) -> None:
         super().__init__(f"{reason}: {detail}")

@@ -1,10 +1,10 @@
-"""What must hold of one node at any time, and between any two moments of its life.
+"""Invariants of a single node: of each state, and between two consecutive states.
 
-Called by `raftkv.raft.rawnode.RawNode` after every call when ``Config.check_invariants`` is set,
-as it is in the tests and in the simulation. A failure is a bug: AssertionError. What only
-shows in a whole cluster (election safety, log matching, ...) is checked by the tests.
+`raftkv.raft.rawnode.RawNode` checks them after every call if ``Config.check_invariants`` is set, as
+it is in the tests and the simulation. Cluster-wide properties, such as Election Safety and Log
+Matching, are checked by the tests.
 
-Source: LogCabin's ``RaftConsensusInvariants.cc`` with its checkBasic and checkDelta.
+Source: checkBasic and checkDelta in LogCabin's ``RaftConsensusInvariants.cc``.
 """
 
 import msgspec
@@ -17,7 +17,7 @@ from raftkv.raft.state import RaftState
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """What `check_delta` compares: a node's state at one moment, by value."""
+    """A copy of the state that `check_delta` compares."""
 
     term: Term
     vote: NodeId | None
@@ -32,9 +32,8 @@ class Observation(msgspec.Struct, frozen=True):
 
 
 def observe(raft: RaftState) -> Observation:
-    """Take down the present state."""
     log = raft.log
-    # By position: this is done after every call to the core.
+    # Positional arguments are faster, and this runs after every call to the core.
     return Observation(
         raft.term,
         raft.vote,
@@ -50,7 +49,7 @@ def observe(raft: RaftState) -> Observation:
 
 
 def check_basic(raft: RaftState) -> None:
-    """Check one state. Costs a walk over the peers, not over the log."""
+    """Check one state. The cost grows with the number of peers, not with the log."""
     log, role = raft.log, raft.role
     last_index = log.last_index
     assert log.base.index + log.entry_count == last_index
@@ -79,7 +78,7 @@ def _check_leader(raft: RaftState, leader: Leader) -> None:
     log, ids = raft.log, raft.log.conf_state.ids
     last_index, inflights_max = log.last_index, raft.config.inflight_appends_max
     assert leader.progress[raft.id].match == log.durable, "a leader counts what is on its disk"
-    assert leader.is_founding or log.last_term == raft.term, "a leader begins with a no-op"
+    assert leader.is_bootstrapping or log.last_term == raft.term, "a term starts with a no-op"
     uncommitted = log.entries(log.commit + 1, last_index + 1) if leader.uncommitted_bytes else ()
     assert leader.uncommitted_bytes == sum(len(entry.data) for entry in uncommitted)
     for peer in leader.peers:
@@ -90,11 +89,11 @@ def _check_leader(raft: RaftState, leader: Leader) -> None:
         assert in_flight <= inflights_max
         assert progress.state is ProgressState.REPLICATE or in_flight == 0
         assert (progress.leaves_at is None) is (peer in ids)
-    assert leader.progress.keys() >= set(ids), "a member is not served"
+    assert leader.progress.keys() >= set(ids), "a member has no progress"
 
 
 def check_delta(before: Observation, now: Observation) -> None:
-    """Check that ``now`` may follow ``before`` in one process's life."""
+    """Check that ``now`` may follow ``before`` within one run of the process."""
     assert now.term >= before.term
     assert now.commit >= before.commit
     assert now.applied >= before.applied

@@ -1,8 +1,7 @@
-"""The replicated log as one node has it: one index space, from a compacted prefix to the newest.
+"""One node's copy of the replicated log, from the compacted prefix to the latest entry.
 
-Owned by `raftkv.raft.state.RaftState`. Whoever changes the log decides when; the log asserts that
-the call is legal. It does no I/O: the host is handed what must be written (`begin_write`) and says
-when it is durable (`write_done`).
+Callers decide when to change the log, and the log asserts that each change is legal. It does no
+I/O: `start_write` returns what the host must write, and `write_done` records that it is durable.
 
       base        applied  applying     commit     last
     ───┼─────────────┼────────┼───────────┼──────────┼
@@ -10,15 +9,14 @@ when it is durable (`write_done`).
                                  durable: anywhere from applying to last
 
 Invariants:
-  1. base.index <= applied <= applying <= min(commit, durable) and max(commit, durable) <= last;
-     but while an installed snapshot is not on disk (`is_installing`) ``durable`` is 0
-  2. entry ``i`` is ``_entries[i - base.index - 1]``, up to ``last_index``; terms never descend
-  3. an entry at or below ``commit`` is never removed but by `compact`, or by `install`, whose
-     snapshot holds it in applied form
-  4. ``durable`` covers only entries that are on disk as they are here. A write in flight stops
-     counting for every entry that is truncated meanwhile, also if an equal one is appended
-     again: the completion is for what was written, not for the name.
-  5. ``conf_state`` is the newest CONFIG entry of the log, else the one at its base
+  1. base.index <= applied <= applying <= min(commit, durable) and max(commit, durable) <= last,
+     except that ``durable`` is 0 until an installed snapshot is on disk (`is_installing`).
+  2. Entry ``i`` is ``_entries[i - base.index - 1]``, and terms never decrease.
+  3. An entry at or below ``commit`` is removed only by `compact`, or by `install`, whose
+     snapshot includes its effect.
+  4. ``durable`` covers only entries that are on disk exactly as they are here. A write in flight
+     stops counting for any entry that is truncated, even if an equal one is appended again.
+  5. ``conf_state`` is the latest CONFIG entry in the log, or else the configuration at its base.
 """
 
 from collections.abc import Iterable, Sequence
@@ -35,7 +33,7 @@ from raftkv.raft.messages import (
     decode_conf_state,
 )
 
-# What an entry costs in a message beside its data: a bound for the limits, not an exact count.
+# Upper bound on an entry's encoding overhead in a message, for size limits.
 ENTRY_OVERHEAD_BYTES = 24
 
 
@@ -44,65 +42,64 @@ def _data_bytes(entries: Sequence[Entry]) -> int:
 
 
 class Configurations:
-    """The history of configurations within one log, so that the latest one is always at hand.
+    """The configurations in one log, for quick access to the latest.
 
-    A configuration is in force from the moment it is appended, committed or not, and goes when its
+    A configuration takes effect when it is appended, committed or not, and is rolled back when its
     entry is truncated (paper 6: "a server always uses the latest configuration in its log").
 
-    Invariant: ``_history`` is never empty and ascends by index; its first element is the
-    configuration at or below the log's base.
+    Invariant: ``_history`` is non-empty and sorted by index. Its first element is the configuration
+    in effect at the log's base.
     """
 
     __slots__ = ("_history",)
 
     def __init__(self, index: Index, conf: ConfState) -> None:
-        """``conf`` is in force at the log's base, ``index`` that of the entry that held it."""
+        """Start with ``conf``, which came from entry ``index`` and is in effect at the base."""
         self._history: list[tuple[Index, ConfState]] = [(index, conf)]
 
     @property
     def latest(self) -> ConfState:
-        """The configuration in force."""
         return self._history[-1][1]
 
     @property
     def latest_index(self) -> Index:
-        """The index of the entry that holds it, in the log or compacted."""
+        """The index of the entry that holds `latest`, which may have been compacted."""
         return self._history[-1][0]
 
     def at(self, index: Index) -> tuple[Index, ConfState]:
-        """The configuration in force at ``index``, not below the base, and its entry's index."""
+        """Return (entry index, configuration) in effect at ``index``, at or above the base."""
         return next(
             (known for known in reversed(self._history) if known[0] <= index), self._history[0]
         )
 
     def up_to(self, index: Index) -> list[ConfState]:
-        """Those in force at or before ``index``, as far as the log remembers, oldest first."""
+        """Return the known configurations at or before ``index``, oldest first."""
         return [conf for known, conf in self._history if known <= index]
 
     def since(self, index: Index) -> list[ConfState]:
-        """The one in force at ``index``, not below the base, and all after it, oldest first."""
+        """Return the configuration in effect at ``index`` and all later ones, oldest first."""
         first, _ = self.at(index)
         return [conf for known, conf in self._history if known >= first]
 
     def append(self, entries: Iterable[Entry]) -> None:
-        """Take note of the configurations among newly appended entries."""
+        """Record the configurations among newly appended entries."""
         for entry in entries:
             if entry.type is EntryType.CONFIG:
                 self._history.append((entry.index, decode_conf_state(entry.data)))
 
     def truncate(self, first: Index) -> None:
-        """Forget what entries from ``first`` on brought; never the one at the base."""
+        """Drop the configurations from index ``first`` on, but never the one at the base."""
         while len(self._history) > 1 and self._history[-1][0] >= first:
             self._history.pop()
 
     def compact(self, base: Index) -> None:
-        """The log begins after ``base`` now: keep the configuration in force there."""
+        """Drop the configurations that precede the one in effect at ``base``."""
         kept = sum(index <= base for index, _ in self._history)
         self._history = self._history[kept - 1 :]
 
 
 class RaftLog:
-    """See the module docstring for the picture and the invariants."""
+    """The in-memory log. The module docstring has a diagram and the invariants."""
 
     __slots__ = (
         "_configurations",
@@ -118,7 +115,7 @@ class RaftLog:
         "last_index",
     )
 
-    def __init__(  # noqa: PLR0917 - a log is what recovery found
+    def __init__(  # noqa: PLR0917 - all of these come from recovery
         self,
         base: EntryId,
         base_conf: ConfState,
@@ -127,23 +124,23 @@ class RaftLog:
         applied: Index,
         base_config_index: Index | None = None,
     ) -> None:
-        """A log as recovery found it: all ``entries`` are durable and follow ``base``."""
+        """Build the log from recovered ``entries``, which are durable and follow ``base``."""
         config_index = base.index if base_config_index is None else base_config_index
-        assert 0 <= config_index <= base.index, "the configuration is younger than the log's base"
+        assert 0 <= config_index <= base.index, "the base configuration is newer than the base"
         self.base = base
         self._entries: list[Entry] = list(entries)
-        # The newest entry's index, the base's if there is none. Asked for all the time.
+        # Equals the base's index if there are no entries. Stored because it is read constantly.
         self.last_index: Index = base.index + len(entries)
         self.data_bytes = _data_bytes(entries)  # of all entries in memory
         self._configurations = Configurations(config_index, base_conf)
         self._configurations.append(entries)
         self.durable: Index = self.last_index  # on disk up to here
-        self.commit: Index = max(commit, applied, base.index)  # highest known committed
-        self.applied: Index = applied  # the host's state machine is here
-        self.applying: Index = applied  # handed to the host, maybe not applied yet
-        # The last index that the write in flight makes durable; None when there is none.
+        self.commit: Index = max(commit, applied, base.index)  # highest index known committed
+        self.applied: Index = applied  # applied to the host's state machine
+        self.applying: Index = applied  # handed to the host, perhaps not yet applied
+        # The last index that the write in flight makes durable, or None without such a write.
         self._writing: Index | None = None
-        # A snapshot that replaced the log and that no write has carried yet.
+        # A snapshot that replaced the log but is not part of any write yet.
         self._uninstalled: SnapshotBase | None = None
         assert all(
             entry.index == index for index, entry in enumerate(self._entries, base.index + 1)
@@ -155,45 +152,44 @@ class RaftLog:
 
     @property
     def first_index(self) -> Index:
-        """The lowest index whose entry is here; ``last_index + 1`` if none is."""
+        """The index of the oldest entry, or ``last_index + 1`` if there are none."""
         return self.base.index + 1
 
     @property
     def entry_count(self) -> int:
-        """How many entries are here: those after the base."""
         return len(self._entries)
 
     @property
     def last_term(self) -> Term:
-        """The newest entry's term, the base's if there is none."""
+        """The term of the last entry, or of the base if there are none."""
         return self._entries[-1].term if self._entries else self.base.term
 
     @property
     def last_id(self) -> EntryId:
-        """What elections compare (paper 5.4.1)."""
+        """The id that elections compare (paper 5.4.1)."""
         return EntryId(self.last_term, self.last_index)
 
     @property
     def conf_state(self) -> ConfState:
-        """The configuration in force."""
+        """The configuration in effect."""
         return self._configurations.latest
 
     @property
     def config_index(self) -> Index:
-        """Where the configuration in force came from."""
+        """The index of the entry that holds `conf_state`."""
         return self._configurations.latest_index
 
     def conf_at(self, index: Index) -> tuple[Index, ConfState]:
-        """The index of the entry and the configuration that were in force at ``index``."""
+        """Return (entry index, configuration) in effect at ``index``."""
         assert self.base.index <= index <= self.last_index
         return self._configurations.at(index)
 
     def configurations_to(self, index: Index) -> list[ConfState]:
-        """The configurations at or before ``index`` that the log remembers, oldest first."""
+        """Return the known configurations at or before ``index``, oldest first."""
         return self._configurations.up_to(index)
 
     def configurations_from(self, index: Index) -> list[ConfState]:
-        """The configuration in force at ``index``, and all after it, oldest first."""
+        """Return the configuration in effect at ``index`` and all later ones, oldest first."""
         return self._configurations.since(index)
 
     @property
@@ -203,24 +199,24 @@ class RaftLog:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing was ever appended: the node belongs to no cluster yet."""
+        """Whether nothing was ever appended, meaning that the node belongs to no cluster yet."""
         return self.last_index == 0
 
     def term_of(self, index: Index) -> Term | None:
-        """The term of the entry at ``index``; None if it is compacted or not there (yet)."""
+        """Return the term of the entry at ``index``, or None if it is compacted or missing."""
         offset = index - self.base.index - 1
         if 0 <= offset < len(self._entries):
             return self._entries[offset].term
         return self.base.term if index == self.base.index else None
 
     def entries(self, first: Index, end: Index) -> tuple[Entry, ...]:
-        """Entries from ``first`` up to, not including, ``end``; the caller checked the bounds."""
+        """Return the entries in the half-open range [``first``, ``end``)."""
         assert self.first_index <= first <= end <= self.last_index + 1
         offset = self.base.index + 1
         return tuple(self._entries[first - offset : end - offset])
 
     def entries_within(self, first: Index, last: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from ``first`` to ``last`` as far as they fit, but at least one if any."""
+        """Return as many entries from ``first`` to ``last`` as fit, but always at least one."""
         offset = self.base.index + 1
         end = first
         size = 0
@@ -232,15 +228,15 @@ class RaftLog:
         return tuple(self._entries[first - offset : end - offset])
 
     def is_up_to_date(self, candidate_last: EntryId) -> bool:
-        """Whether a candidate with this last entry may get the vote (paper 5.4.1)."""
+        """Return whether a candidate's log is at least as up to date as this one (paper 5.4.1)."""
         return candidate_last >= self.last_id
 
     def highest_match(self, index: Index, term: Term) -> EntryId:
-        """The highest entry that may agree with a log that has ``term`` at ``index``.
+        """Return the highest entry that may match a log that has ``term`` at ``index``.
 
-        That is the highest one at or below ``index`` whose term is not above ``term``: terms
-        never descend, so nothing between can agree. Both sides use it to skip whole terms in
-        one round trip instead of one entry (paper 5.3, last paragraphs). Never below the base.
+        This is the highest entry at or below ``index`` whose term is at most ``term``: terms never
+        decrease, so no entry in between can match. Both sides use it to skip a whole term per round
+        trip instead of one entry (end of paper 5.3). The result is never below the base.
         """
         index = min(index, self.last_index)
         own_term = self.term_of(index)
@@ -250,7 +246,7 @@ class RaftLog:
         return EntryId(0, 0) if own_term is None else EntryId(own_term, index)
 
     def count_present(self, entries: Sequence[Entry]) -> int:
-        """How many of ``entries`` are here already; their predecessor is known to match."""
+        """Return how many leading ``entries`` are already in the log. Their predecessor matches."""
         if entries and entries[0].index > self.last_index:
             return 0
         for position, entry in enumerate(entries):
@@ -261,7 +257,6 @@ class RaftLog:
     # ---- growing and shrinking --------------------------------------------------------------
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries that follow the last one."""
         assert not entries or entries[0].index == self.last_index + 1
         self._entries.extend(entries)
         self.last_index += len(entries)
@@ -269,7 +264,7 @@ class RaftLog:
         self._configurations.append(entries)
 
     def truncate(self, first: Index) -> None:
-        """Remove the entries from ``first`` on: they conflict with the leader's (paper 5.3)."""
+        """Remove the entries from ``first`` on, which conflict with the leader's (paper 5.3)."""
         assert first > self.commit, "a committed entry would be truncated"
         offset = first - self.base.index - 1
         self.data_bytes -= _data_bytes(self._entries[offset:])
@@ -281,7 +276,7 @@ class RaftLog:
             self._writing = min(self._writing, first - 1)
 
     def compact(self, index: Index) -> None:
-        """Forget the entries up to ``index``, which the host holds in applied form."""
+        """Discard the entries up to ``index``, which the host has applied."""
         assert self.base.index <= index <= min(self.applied, self.durable)
         term = self.term_of(index)
         assert term is not None
@@ -292,9 +287,9 @@ class RaftLog:
         self._configurations.compact(index)
 
     def trim(self, bytes_max: int) -> Index:
-        """Up to where to `compact` for the log to take ``bytes_max`` of memory, if it can.
+        """Return the index to `compact` to so that the log fits in ``bytes_max``, if possible.
 
-        The base's index as long as there is little to gain: all that is left is moved each time.
+        Return the base's index while the gain is small, because compacting copies the remainder.
         """
         excess = self.data_bytes + len(self._entries) * ENTRY_MEMORY_BYTES - bytes_max
         index = self.base.index
@@ -308,13 +303,13 @@ class RaftLog:
         return index
 
     def install(self, snapshot: SnapshotBase) -> None:
-        """Begin after ``snapshot`` instead: it holds more than is committed here (paper 7).
+        """Replace the log with ``snapshot``, which is ahead of the commit index (paper 7).
 
-        Nothing of the new log is durable until the next write is done, nor is what the write in
-        flight makes durable any part of it.
+        Nothing in the new log is durable until the next write completes. The write currently in
+        flight belongs to the old log and does not count.
         """
         last = snapshot.last
-        assert last.index > self.commit, "a snapshot never takes back what is committed"
+        assert last.index > self.commit, "a snapshot must not roll back committed entries"
         assert self.term_of(last.index) != last.term, "a prefix of the log needs no install"
         self.base = last
         self.last_index = last.index
@@ -331,19 +326,16 @@ class RaftLog:
 
     @property
     def handed_out(self) -> Index:
-        """Up to here the log is durable, or will be by the write in flight."""
+        """The index up to which the log is durable, or will be after the write in flight."""
         return self.durable if self._writing is None else max(self.durable, self._writing)
 
     @property
     def has_unwritten(self) -> bool:
-        """Whether there are entries that no write covers."""
+        """Whether some entries are not durable yet."""
         return self.last_index > self.durable
 
-    def begin_write(self) -> tuple[SnapshotBase | None, tuple[Entry, ...]]:
-        """What is not durable: a snapshot that replaces the log, and the entries after it.
-
-        No other write may be in flight.
-        """
+    def start_write(self) -> tuple[SnapshotBase | None, tuple[Entry, ...]]:
+        """Return what is not durable: a snapshot that replaces the log, if any, and the entries."""
         assert self._writing is None
         self._writing = self.last_index
         snapshot, self._uninstalled = self._uninstalled, None
@@ -351,7 +343,7 @@ class RaftLog:
         return snapshot, self.entries(first, self.last_index + 1)
 
     def write_done(self) -> None:
-        """The write in flight is durable: so is what it wrote, as far as it is still here."""
+        """Mark the written entries as durable, except those that have since been truncated."""
         assert self._writing is not None
         self.durable = max(self.durable, self._writing)
         self._writing = None
@@ -359,17 +351,16 @@ class RaftLog:
     # ---- commit and apply -------------------------------------------------------------------
 
     def commit_to(self, index: Index) -> None:
-        """Raise the commit index, never lower it."""
+        """Advance the commit index. It never decreases."""
         assert index <= self.last_index, "a commit index beyond the log"
         self.commit = max(self.commit, index)
 
     @property
     def has_applicable(self) -> bool:
-        """Whether `take_applicable` has something to give."""
         return self.applying < self.commit and self.applying < self.durable
 
     def take_applicable(self, bytes_max: int) -> tuple[Entry, ...]:
-        """The next committed and durable entries."""
+        """Return the next entries that are both committed and durable."""
         if not self.has_applicable:
             return ()
         last = min(self.commit, self.durable)
@@ -378,7 +369,7 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: Index) -> None:
-        """The host applied the entries up to ``index``."""
+        """Record that the host has applied the entries up to ``index``."""
         if index < self.base.index:
             return  # it was handed out before a snapshot replaced the log
         assert self.applied <= index <= self.applying, "applied what was not handed out"

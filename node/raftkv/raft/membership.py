@@ -1,26 +1,23 @@
-"""A leader changes the configuration, and looks after members that come and go (paper 6, thesis 4).
+"""The leader's side of membership changes (paper 6, thesis 4).
 
-Free functions called by `raftkv.raft.rawnode`; they change the state through its methods only. What
-a change does is `raftkv.raft.configuration`; when it may begin is decided here:
+`raftkv.raft.configuration` defines what a change does. This module decides when it may start:
 
-    the leader has committed an entry of its own term    or it might build on a configuration that
-                                                         another leader's is about to replace: two
-                                                         majorities that do not overlap (the bug
-                                                         of 2015)
-    the configuration in force is committed, not joint   so that adjacent ones overlap
+- The leader must have committed an entry of its own term. Otherwise it could build on a
+  configuration that another leader's uncommitted one is about to replace, which yields two disjoint
+  majorities (the single-server change bug of 2015).
+- The current configuration must be committed and not joint, so that consecutive ones overlap.
 
-A configuration is in force as soon as it is appended (`raftkv.raft.log`), on the leader as
-everywhere.
+A configuration takes effect on every node as soon as it is appended (`raftkv.raft.log`).
 
-A member that was removed is sent its removal once that is committed, and is served for an election
-timeout more: so it usually learns that it is out, and stays quiet. Should it not learn it, pre-vote
-and the lease of the leader keep it from disturbing (thesis 4.2.3).
+A removed member is sent its removal once that is committed, and the leader replicates to it for one
+more election timeout. It therefore usually learns that it was removed and stays quiet. If it does
+not, pre-vote and leader stickiness keep it from disrupting the cluster (thesis 4.2.3).
 """
 
 from raftkv.raft.configuration import (
     ConfigChange,
     LeaveJoint,
-    Outlook,
+    MemberHealth,
     PromoteLearner,
     check_change,
     next_conf_state,
@@ -41,26 +38,26 @@ from raftkv.raft.state import RaftState
 
 
 def propose(raft: RaftState, change: ConfigChange) -> EntryId:
-    """Append the configuration after ``change``. Raises `ConfigChangeRefused`."""
+    """Append the configuration that results from ``change``, or raise `ConfigChangeRefused`."""
     leader = raft.role
     if not isinstance(leader, Leader):
-        raise ConfigChangeRefused(RefusalReason.NOT_LEADER, "this node does not lead")
+        raise ConfigChangeRefused(RefusalReason.NOT_LEADER, "this node is not the leader")
     _check_ready(raft, leader, change)
-    check_change(raft.log.conf_state, change, outlook(raft, leader))
+    check_change(raft.log.conf_state, change, member_health(raft, leader))
     return _append(raft, leader, change)
 
 
 def _check_ready(raft: RaftState, leader: Leader, change: ConfigChange) -> None:
     if leader.transfer is not None or not raft.is_voter:
-        raise ConfigChangeRefused(RefusalReason.NOT_READY, "leadership is being handed over")
-    if leader.is_founding or not raft.has_committed_in_term:
+        raise ConfigChangeRefused(RefusalReason.NOT_READY, "leadership is being transferred")
+    if leader.is_bootstrapping or not raft.has_committed_in_term:
         detail = "the leader has not committed anything in its term yet"
         raise ConfigChangeRefused(RefusalReason.NOT_READY, detail)
     if raft.log.config_index > raft.log.commit:
         detail = f"the configuration of index {raft.log.config_index} is not committed yet"
         raise ConfigChangeRefused(RefusalReason.CHANGE_IN_PROGRESS, detail)
     if raft.log.conf_state.is_joint and not isinstance(change, LeaveJoint):
-        detail = "a replacement is under way"
+        detail = "a replacement is in progress"
         raise ConfigChangeRefused(RefusalReason.CHANGE_IN_PROGRESS, detail)
 
 
@@ -70,7 +67,7 @@ def _append(raft: RaftState, leader: Leader, change: ConfigChange) -> EntryId:
 
 
 def leave_joint(raft: RaftState, leader: Leader) -> None:
-    """Leave a joint configuration as soon as it is committed, whoever's change it was."""
+    """Leave a joint configuration once it is committed, whichever leader proposed it."""
     log = raft.log
     if (
         log.conf_state.is_joint
@@ -78,18 +75,18 @@ def leave_joint(raft: RaftState, leader: Leader) -> None:
         and log.config_index <= log.commit
         and raft.has_committed_in_term
         and leader.transfer is None
-        and not leader.is_founding
+        and not leader.is_bootstrapping
     ):
         _append(raft, leader, LeaveJoint())
 
 
-def outlook(raft: RaftState, leader: Leader) -> Outlook:
-    """Who answers, and who has caught up."""
+def member_health(raft: RaftState, leader: Leader) -> MemberHealth:
+    """Classify the peers as healthy, silent and caught up."""
     ticks_max = raft.config.election_ticks
     match_min = raft.log.last_index - raft.config.promote_lag_entries_max
     members = [(peer, leader.progress[peer]) for peer in leader.peers]
-    # A peer that answers and is not known to hold anything may be a founding member that the
-    # founder never reached: it does not vote yet, and no quorum may rest on it.
+    # A peer that responds but has no known entries may be an initial member that never received the
+    # first entry. It does not vote yet, so no quorum may depend on it.
     healthy = frozenset(
         peer for peer, progress in members if progress.is_heard(ticks_max) and progress.match
     )
@@ -101,11 +98,11 @@ def outlook(raft: RaftState, leader: Leader) -> Outlook:
         and progress.state is ProgressState.REPLICATE
         and progress.match >= match_min
     )
-    return Outlook(raft.id, healthy | {raft.id}, silent, caught_up)
+    return MemberHealth(raft.id, healthy | {raft.id}, silent, caught_up)
 
 
 def learners_to_promote(raft: RaftState) -> list[NodeId]:
-    """Those learners that asked for it and may be promoted now, ascending; only on a leader."""
+    """Return the auto-promote learners that can be promoted now, in ascending order."""
     promotable = []
     leader, conf = raft.role, raft.log.conf_state
     if not isinstance(leader, Leader) or not conf.auto_promote:
@@ -114,18 +111,18 @@ def learners_to_promote(raft: RaftState) -> list[NodeId]:
         change = PromoteLearner(learner)
         try:
             _check_ready(raft, leader, change)
-            check_change(conf, change, outlook(raft, leader))
+            check_change(conf, change, member_health(raft, leader))
         except ConfigChangeRefused:
             continue
         promotable.append(learner)
     return promotable
 
 
-# ---- who comes and goes ---------------------------------------------------------------------
+# ---- departing members ----------------------------------------------------------------------
 
 
 def tick_leaving(raft: RaftState, leader: Leader) -> None:
-    """Stop serving those whose removal has been committed for an election timeout."""
+    """Stop replicating to members whose removal has been committed for an election timeout."""
     gone = []
     for peer in leader.peers:
         progress = leader.progress[peer]
@@ -140,12 +137,11 @@ def tick_leaving(raft: RaftState, leader: Leader) -> None:
 
 
 def step_down(raft: RaftState, leader: Leader) -> None:
-    """A leader that is no voter by its own committed configuration hands over (thesis 4.2.2).
+    """Hand over leadership if the committed configuration excludes this voter (thesis 4.2.2).
 
-    That happens to a voter that leaves, if it was elected while the change was under way, and to
-    a learner that was elected as nobody else could be (`RaftState.may_campaign`). What they were
-    elected for is done when an entry of their term is committed. Called when all peers were just
-    sent the commit index.
+    This happens to a departing voter that was elected during the change, and to a learner that was
+    elected because no other node could be (`RaftState.may_campaign`). Their job is done once an
+    entry of their term is committed. Call this just after sending the commit index to all peers.
     """
     if raft.log.config_index > raft.log.commit or not raft.has_committed_in_term:
         return
@@ -159,7 +155,7 @@ def step_down(raft: RaftState, leader: Leader) -> None:
 
 
 def is_removed(raft: RaftState) -> bool:
-    """Whether a committed configuration says that this node is out."""
+    """Return whether a committed configuration has removed this node."""
     confs = raft.log.configurations_to(raft.log.commit)
     if not confs or raft.id in confs[-1].ids:
         return False

@@ -1,13 +1,13 @@
-"""The values of the consensus core: what is in the log, and what peers say to each other.
+"""Log entries, configurations and the messages that peers exchange.
 
-Owns the shapes only; the rules that act on them live in `raftkv.raft.rawnode`. Every value is an
-immutable msgspec Struct, because the same definition is then the wire and the disk encoding
-(one C call per batch; docs/design.md says why). One class per message
-kind, after toydb: a message has no field that its kind does not need.
+This module defines only the data; the rules are in `raftkv.raft.rawnode`. Every value is an
+immutable msgspec Struct, so one definition also serves as the wire and disk encoding (one C call
+per batch, see docs/design.md). As in toydb, each message type is a class with only the fields it
+needs.
 
-Conventions: an index is 1-based and 0 means "before the first entry"; a term of 0 means "none
-yet"; ``None`` means "nobody". Ids are random 64-bit numbers made together with the disk, never
-positions and never reused (reference: Raft thesis 3.8 and the amnesia bugs it warns of).
+Indexes start at 1, and 0 means "before the first entry". Term 0 means "no term yet", and ``None``
+means "no node". Node ids are random 64-bit numbers generated with the data directory and never
+reused (see thesis 3.8 on nodes that lose their state).
 """
 
 from enum import IntEnum
@@ -22,7 +22,7 @@ NodeId = int
 
 
 class EntryId(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
-    """Names one entry for good (paper 5.3). Ordered as the up-to-date rule compares (5.4.1)."""
+    """The unique id of an entry (paper 5.3), ordered as elections compare logs (5.4.1)."""
 
     term: Term
     index: Index
@@ -36,7 +36,7 @@ class EntryType(IntEnum):
     NOOP = 2  # empty: a new leader's first entry (paper 8)
 
 
-#: What an entry takes in memory beside its data, measured with CPython 3.11 to 3.13.
+#: Memory used by an entry in addition to its data, measured on CPython 3.11 to 3.13.
 ENTRY_MEMORY_BYTES = 128
 
 
@@ -50,12 +50,11 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def id(self) -> EntryId:
-        """The (term, index) pair that names this entry."""
         return EntryId(self.term, self.index)
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """One node of a configuration: who it is, and where it is found by name, never by IP."""
+    """A node's identity and addresses. Addresses use host names rather than IPs."""
 
     id: NodeId
     name: str
@@ -64,51 +63,49 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ConfState(msgspec.Struct, frozen=True, array_like=True):
-    """A configuration: who votes, who learns, and the two halves of a joint change.
+    """A cluster configuration: voters, learners, and the outgoing voters of a joint change.
 
-    Simple when ``voters_outgoing`` is empty; else joint: elections, commit and reads need a
-    majority of ``voters`` and one of ``voters_outgoing`` (paper 6, thesis 4.3). All id tuples
-    are sorted. ``members`` describes every id that any of the tuples names.
+    It is joint if ``voters_outgoing`` is not empty. Elections, commits and reads then need a
+    majority of both ``voters`` and ``voters_outgoing`` (paper 6, thesis 4.3). All id tuples are
+    sorted, and ``members`` describes every id in any of them.
     """
 
     voters: tuple[NodeId, ...] = ()
     learners: tuple[NodeId, ...] = ()
     voters_outgoing: tuple[NodeId, ...] = ()
     learners_next: tuple[NodeId, ...] = ()  # voters_outgoing that become learners on leaving
-    auto_leave: bool = False  # the leader leaves the joint configuration by itself
+    auto_leave: bool = False  # the leader leaves the joint configuration automatically
     members: tuple[Member, ...] = ()
-    # For each member the index of the entry that added it: the id of its replication session.
-    # Messages of a session that is over are dropped (a node removed and added again must not
-    # be believed for what it acknowledged before).
+    # Each member's replication session: the index of the entry that added it. Messages from past
+    # sessions are dropped, so that a node that was removed and added again is not credited with its
+    # earlier acknowledgements.
     sessions: tuple[tuple[NodeId, Index], ...] = ()
-    # Learners that the caller is to promote as soon as they have caught up.
+    # Learners that the host should promote as soon as they have caught up.
     auto_promote: tuple[NodeId, ...] = ()
-    # The ids that left last, oldest first: no other disk may use one, as it would be
-    # believed for what it never had. Bounded; ids are random, so one beyond the bound does not come
-    # back by chance.
+    # Recently removed ids, oldest first. A different disk must not reuse one, or it would be
+    # credited with entries it never had. The list is bounded, which is safe because ids are random.
     removed: tuple[NodeId, ...] = ()
 
     @property
     def ids(self) -> tuple[NodeId, ...]:
-        """Every member, ascending."""
+        """The ids of all members, in ascending order."""
         return tuple(sorted({*self.voters, *self.voters_outgoing, *self.learners}))
 
     @property
     def is_joint(self) -> bool:
-        """Whether two sets of voters must agree."""
         return bool(self.voters_outgoing)
 
     def has_voter(self, node_id: NodeId) -> bool:
-        """Whether ``node_id`` votes, in either half."""
+        """Return whether ``node_id`` is a voter in either half."""
         return node_id in self.voters or node_id in self.voters_outgoing
 
 
 class SnapshotBase(msgspec.Struct, frozen=True, array_like=True):
-    """Where a snapshot stands: it replaces the log up to ``last``."""
+    """The log position of a snapshot, which replaces all entries up to ``last``."""
 
-    last: EntryId  # the last entry that went into it
+    last: EntryId  # the last entry included
     config_index: Index  # of the entry that holds ``conf``, at or below ``last``
-    conf: ConfState  # in force at ``last``
+    conf: ConfState  # in effect at ``last``
 
 
 _conf_state_encoder = msgspec.msgpack.Encoder()
@@ -116,46 +113,44 @@ _conf_state_decoder = msgspec.msgpack.Decoder(ConfState)
 
 
 def encode_conf_state(conf: ConfState) -> bytes:
-    """The ``data`` of a CONFIG entry."""
+    """Encode the ``data`` of a CONFIG entry."""
     return _conf_state_encoder.encode(conf)
 
 
 def decode_conf_state(data: bytes) -> ConfState:
-    """The configuration in a CONFIG entry. Raises ValueError if it is none."""
+    """Decode the ``data`` of a CONFIG entry. Raise ValueError if it is malformed."""
     return _conf_state_decoder.decode(data)
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What must be on disk before any answer that rests on it (paper fig. 2, persistent)."""
+    """State that must be on disk before any response that depends on it (paper fig. 2)."""
 
     term: Term = 0
     vote: NodeId | None = None
-    commit: Index = 0  # a lower bound: saved along, never synced for its own sake
+    commit: Index = 0  # a lower bound: saved with other changes, never synced alone
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True):
-    """What every peer message names: who speaks, to whom, in which term."""
-
     sender: NodeId
     receiver: NodeId
     term: Term
 
 
 class PreVote(_Message, frozen=True, tag=1):
-    """'Would you vote for me?' ``term`` is the one the sender would campaign in (thesis 9.6)."""
+    """A check for whether a vote would be granted in ``term``, the sender's next (thesis 9.6)."""
 
     last_term: Term
     last_index: Index
 
 
 class PreVoteResp(_Message, frozen=True, tag=2):
-    """``term`` echoes the request's when granted, else it is the answerer's own."""
+    """``term`` echoes the request if granted, and is the responder's own term otherwise."""
 
     granted: bool
 
 
 class Vote(_Message, frozen=True, tag=3):
-    """RequestVote (paper 5.2). ``transfer`` skips the leader-lease check (thesis 3.10, 4.2.3)."""
+    """RequestVote (paper 5.2). ``transfer`` overrides leader stickiness (thesis 3.10, 4.2.3)."""
 
     last_term: Term
     last_index: Index
@@ -179,11 +174,11 @@ class Append(_Message, frozen=True, tag=5):
 
 
 class AppendResp(_Message, frozen=True, tag=6):
-    """Answer to Append; the positive one is sent only after the entries are on disk.
+    """The response to an Append. An acceptance is sent only after the entries are on disk.
 
-    Accepted (``rejected_index`` is None): the sender's log matches the leader's up to ``match``.
-    Rejected: ``rejected_index`` is the Append's prev_index; (``hint_term``, ``hint_index``) is
-    the sender's highest entry that may still match, so that the leader skips whole terms.
+    If ``rejected_index`` is None, the sender's log matches the leader's up to ``match``. Otherwise
+    it is the ``prev_index`` of the rejected Append, and (``hint_term``, ``hint_index``) is the
+    sender's highest entry that may still match, which lets the leader skip whole terms.
     """
 
     session: Index
@@ -194,11 +189,11 @@ class AppendResp(_Message, frozen=True, tag=6):
 
 
 class Heartbeat(_Message, frozen=True, tag=7):
-    """'I lead.' Separate from Append so that it never waits behind bulk data.
+    """The leader's heartbeat, separate from Append so that it never queues behind bulk data.
 
-    ``commit`` never exceeds what the receiver is known to hold. ``round`` numbers the leader's
-    quorum rounds within its term: echoing it confirms leadership for the reads that began
-    before the round was sent (thesis 6.4).
+    ``commit`` never exceeds what the receiver is known to hold. ``round`` numbers the leader's read
+    rounds within its term. Echoing it confirms leadership for the reads that arrived before the
+    round started (thesis 6.4).
     """
 
     session: Index
@@ -207,35 +202,35 @@ class Heartbeat(_Message, frozen=True, tag=7):
 
 
 class HeartbeatResp(_Message, frozen=True, tag=8):
-    """Echo of Heartbeat. Asserts nothing about the log, hence never waits for the disk."""
+    """The echo of a Heartbeat. It asserts nothing about the log, so it never waits for the disk."""
 
     session: Index
     round: int
 
 
 class TimeoutNow(_Message, frozen=True, tag=9):
-    """Leadership transfer: 'campaign at once' (thesis 3.10)."""
+    """The leader's request to campaign immediately, to transfer leadership (thesis 3.10)."""
 
 
 class ReadIndex(_Message, frozen=True, tag=10):
-    """A follower asks for a read index; ``context`` is never used twice, also not by a retry."""
+    """A follower's request for a read index. ``context`` is never reused, even for a retry."""
 
     context: int
 
 
 class ReadIndexResp(_Message, frozen=True, tag=11):
-    """``index`` to wait for before reading; None: 'I cannot say', ask again with a new context."""
+    """The ``index`` to apply before reading, or None if the follower must retry."""
 
     context: int
     index: Index | None
 
 
 class InstallSnapshot(_Message, frozen=True, tag=12):
-    """'Your log begins after ``last`` now' (paper 7). It carries no data.
+    """A notice that the log now starts after ``last`` (paper 7). It carries no data.
 
-    Not a message of the wire: the state travels as a file of the hosts. The receiver's host steps
-    this, with the leader's id and term from the stream, once the file is verified and durable.
-    Answered by AppendResp.
+    This message is never sent over the wire; the hosts transfer the state as a file. Once that file
+    is verified and durable, the receiving host steps this message with the leader's id and term
+    from the stream. The response is an AppendResp.
     """
 
     session: Index
@@ -244,7 +239,7 @@ class InstallSnapshot(_Message, frozen=True, tag=12):
     conf: ConfState
 
 
-# What peers send each other.
+# Messages exchanged between peers.
 Message = (
     PreVote
     | PreVoteResp
@@ -259,23 +254,23 @@ Message = (
     | ReadIndexResp
 )
 
-# What a core is given: messages of peers, and what a host says in a leader's name.
+# Inputs to `RawNode.step`: peer messages, and the one that a host creates on the leader's behalf.
 Input = Message | InstallSnapshot
 
 
-# ---- whether a correct node can have sent it ------------------------------------------------
+# ---- sanity checks --------------------------------------------------------------------------
 #
-# Raft trusts its members, so this is no defence against a malicious one; it keeps a damaged or
-# misdirected message from being adopted blindly or from ending the process. Dropping a message is
-# always safe in Raft.
+# Raft trusts its members, so these checks are no defence against a malicious one. They keep a
+# corrupt or misdirected message from being accepted or from crashing the process. Dropping a
+# message is always safe in Raft.
 
-# No cluster gets there, even with an election a microsecond; a term beyond is garbage that would
-# exhaust the encoding, and all nodes would follow it.
+# Unreachable even at one election per microsecond. A higher term is garbage that every node would
+# adopt, and that would soon overflow the encoding.
 NUMBER_MAX = 1 << 62
 
 
 def is_plausible(message: Input, receiver: NodeId) -> bool:
-    """Whether ``message`` is meant for ``receiver`` and does not contradict itself."""
+    """Return whether ``message`` is addressed to ``receiver`` and is internally consistent."""
     if message.receiver != receiver or message.sender == receiver:
         return False
     if not 0 <= message.term < NUMBER_MAX:

@@ -1,38 +1,35 @@
-"""The consensus core as its host sees it: inputs as method calls, outputs as one `Ready`.
+"""The API of the consensus core: inputs are method calls, and outputs arrive as one `Ready`.
 
-Owned and called by the node class (`raftkv.node.node`), by the simulation and by the tests, from
-one thread. It has no clock, disk, socket or randomness of its own. The host's loop:
+The host (`raftkv.node.node`, the demo or a test) calls it from one thread, in this loop:
 
-    1. Call inputs in any number and order: `tick`, `step`, `propose`, `read_index`, `persisted`,
-       `applied`, ...
-       `InstallSnapshot` is stepped by this node's own host, once the file is durable.
-    2. Take `ready()` and
-       a. send ``messages``, in any order; losing, doubling or delaying some is harmless;
-       b. start the ``write``, if there is one. When it is durable: `persisted(write.number)`,
-          and send ``write.messages``. Never before: they promise what the write makes true. If
-          the write fails, the process must end. A write with a ``snapshot`` replaces log and
-          state machine; what was handed out and is not applied yet is void.
-       c. apply ``committed_entries`` in order, then call `applied`;
-       d. serve each read of ``read_states`` once everything up to its index is applied; ask
-          again, with a new context, for those in ``reads_dropped``;
-       e. send a snapshot to each of ``snapshots_wanted``, and report `snapshot_sent` or
-          `snapshot_failed`;
-       f. propose what `learners_to_promote` lists, on a leader, now and then;
-       g. `compact` the log, when it grows too long.
-    3. Repeat when there is a new input; inputs need not wait for the write or for apply.
+    1. Call any inputs, in any order: `tick`, `step`, `propose`, `read_index`, `persisted`,
+       `applied` and so on. The host steps `InstallSnapshot` itself, once the file is durable.
+    2. Take `ready()`, and
+       a. send ``messages`` in any order. Loss, duplication and delay are harmless.
+       b. start the ``write``, if any. Once it is durable, call `persisted(write.number)` and send
+          ``write.messages``. Never send them earlier: they promise that the write is on disk. If
+          the write fails, the process must exit. A write with a ``snapshot`` replaces the log and
+          the state machine, and voids entries that were handed out but not yet applied.
+       c. apply ``committed_entries`` in order, then call `applied`.
+       d. serve each of ``read_states`` once its index is applied, and retry each of
+          ``reads_dropped`` with a new context.
+       e. send a snapshot for each of ``snapshots_needed``, then call `snapshot_sent` or
+          `snapshot_failed`.
+       f. on a leader, periodically propose the promotion of `learners_to_promote`.
+       g. `compact` the log when it grows too long.
+    3. Repeat on the next input. Inputs need not wait for the write or for entries to be applied.
 
-After a crash the host makes a new RawNode of what its disk holds.
+After a crash, the host builds a new RawNode from its disk.
 
-Inside, every message passes one funnel (`RawNode.step`): is it plausible, what does its term mean,
-then the handler in one of
+Every message passes through `RawNode.step`, which validates it, compares terms, and dispatches to:
 
-    election       pre-vote and votes
-    replication    appends, heartbeats and snapshots, both ends
-    reading        read indexes, both ends
-    membership     changes of the configuration
+    election       pre-votes and votes
+    replication    appends, heartbeats and snapshots
+    reading        read indexes
+    membership     configuration changes
 
-They are free functions that see the whole state (`raftkv.raft.state`) and change it by its methods.
-Source: the shape is that of etcd-io/raft's ``rawnode.go``.
+These modules are free functions that read the state (`raftkv.raft.state`) and call its methods.
+Source: the structure follows ``rawnode.go`` in etcd-io/raft.
 """
 
 from collections.abc import Mapping, Sequence
@@ -74,7 +71,7 @@ from raftkv.raft.messages import (
     encode_conf_state,
     is_plausible,
 )
-from raftkv.raft.progress import Progress, ProgressState, SnapshotWanted
+from raftkv.raft.progress import Progress, ProgressState, SnapshotNeeded
 from raftkv.raft.roles import (
     Candidate,
     Follower,
@@ -87,15 +84,15 @@ from raftkv.raft.roles import (
 )
 from raftkv.raft.state import Config, RaftState, Rng
 
-# The first entry of every cluster: the configuration it was founded with.
-FOUNDING_ENTRY: Final = EntryId(term=1, index=1)
+# The first entry of every cluster, which holds its initial configuration.
+BOOTSTRAP_ENTRY: Final = EntryId(term=1, index=1)
 
 _NO_PROGRESS: Mapping[NodeId, Progress] = MappingProxyType({})
 
 
 @dataclass(slots=True)
 class Ready:
-    """Everything the host has to do now; taking it takes it out of the core."""
+    """The work that the host must do now. The core issues each item only once."""
 
     soft_state: SoftState | None = None  # when changed since the last Ready
     messages: list[Message] = field(default_factory=list)  # may be sent now
@@ -103,15 +100,15 @@ class Ready:
     # To be applied in order.
     committed_entries: list[Entry] = field(default_factory=list)
     read_states: list[ReadState] = field(default_factory=list)
-    reads_dropped: list[int] = field(default_factory=list)  # contexts never to be answered
-    conf_state: ConfState | None = None  # when the configuration in force changed
-    # Whom to stay connected to, when that changed: the other members, and those just removed.
+    reads_dropped: list[int] = field(default_factory=list)  # contexts that will never be confirmed
+    conf_state: ConfState | None = None  # when the current configuration changed
+    # When the peers to stay connected to changed: the other members, and those just removed.
     contacts: tuple[Member, ...] | None = None
-    snapshots_wanted: list[SnapshotWanted] = field(default_factory=list)  # each said once
+    snapshots_needed: list[SnapshotNeeded] = field(default_factory=list)
 
 
 class Positions(NamedTuple):
-    """How far the log of this node is."""
+    """The current indexes of this node's log."""
 
     is_leader: bool
     last_index: Index
@@ -120,7 +117,7 @@ class Positions(NamedTuple):
 
 
 class RawNode(RaftState):
-    """One node's consensus core; see the module docstring for the host's duties."""
+    """One node's consensus core. The module docstring lists the host's duties."""
 
     def __init__(
         self,
@@ -134,37 +131,37 @@ class RawNode(RaftState):
         rng: Rng,
         base_config_index: Index | None = None,
     ) -> None:
-        """Start from what the disk holds.
+        """Initialize the node from the state recovered from disk.
 
         Args:
-            config: The settings.
-            hard_state: The newest that is durable; all zero for a new node.
-            base: The last entry that the log dropped; EntryId(0, 0) if it is complete.
-            base_conf: The configuration in force at ``base``.
-            entries: The log after ``base``, without gap, all durable.
-            applied: How far the state machine is; entries up to it are not handed out again.
-            rng: For election timeouts.
-            base_config_index: The index of the entry that held ``base_conf``; None: as ``base``.
+            config: Fixed settings.
+            hard_state: The latest durable hard state; all zero for a new node.
+            base: The last compacted entry; EntryId(0, 0) if the log is complete.
+            base_conf: The configuration in effect at ``base``.
+            entries: The durable entries after ``base``, without gaps.
+            applied: The state machine's applied index. Entries up to it are not handed out again.
+            rng: The source of election timeouts.
+            base_config_index: The index of the entry that held ``base_conf``; default ``base``.
         """
         if hard_state.term < base.term:
-            # Killed between the snapshot and the hard state of one write. No vote of that term
-            # was sent, as it was never durable.
+            # The node crashed between the snapshot and the hard state of one write. It sent no vote
+            # in that term, because the term was never durable.
             hard_state = HardState(base.term, None, hard_state.commit)
         log = RaftLog(base, base_conf, entries, hard_state.commit, applied, base_config_index)
         super().__init__(config, hard_state, log, rng)
-        if self._was_founding():
-            self._found()
-        # What the host was told last; a new node is expected to be a follower.
-        self._told_soft_state = SoftState(Role.FOLLOWER, None, hard_state.term)
-        self._told_conf_state = log.conf_state
-        self._told_contacts: tuple[Member, ...] = self.contacts
+        if self._was_bootstrapping():
+            self._lead_first_term()
+        # The values last reported to the host, which assumes that a new node is a follower.
+        self._prev_soft_state = SoftState(Role.FOLLOWER, None, hard_state.term)
+        self._prev_conf_state = log.conf_state
+        self._prev_contacts: tuple[Member, ...] = self.contacts
         self._observation: Observation | None = None
         self._check()
 
     # ---- time -------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """One tick interval passed."""
+        """Advance the logical clock by one tick."""
         match self.role:
             case Leader():
                 self._tick_leader(self.role)
@@ -191,11 +188,11 @@ class RawNode(RaftState):
             progress = leader.progress[peer]
             progress.silent_ticks += 1
             if progress.tick_snapshot(self.config.election_ticks):
-                leader.has_news = True
+                leader.needs_flush = True
         membership.tick_leaving(self, leader)
-        if not leader.is_founding and not self._hears_quorum(leader):
-            # Check-quorum (thesis 6.2): a leader cut off must not keep clients waiting, nor
-            # keep those who hear it from electing another.
+        if not leader.is_bootstrapping and not self._hears_quorum(leader):
+            # CheckQuorum (thesis 6.2): a partitioned leader must not keep clients waiting, or keep
+            # the followers that still hear it from electing another.
             self.become_follower(self.term, None)
             return
         if leader.transfer is not None:
@@ -209,9 +206,9 @@ class RawNode(RaftState):
             leader.is_heartbeat_due = True
             for peer in leader.peers:
                 if leader.progress[peer].heartbeat_interval_passed():
-                    leader.has_news = True
-        if leader.reads.under_way:
-            leader.is_heartbeat_due = True  # whoever was asked may be gone: ask all
+                    leader.needs_flush = True
+        if leader.reads.in_flight:
+            leader.is_heartbeat_due = True  # the contacted peers may be down: try all of them
 
     def _hears_quorum(self, leader: Leader) -> bool:
         ticks_max = self.config.election_ticks
@@ -222,21 +219,21 @@ class RawNode(RaftState):
     # ---- messages ---------------------------------------------------------------------------
 
     def step(self, message: Input) -> None:
-        """Take a message from a peer. What cannot be right is dropped and counted.
+        """Process a message from a peer. Invalid messages are dropped and counted.
 
-        An `InstallSnapshot` must only come from this node's own host, never off the wire.
+        An `InstallSnapshot` must come from the local host, never from the network.
         """
         if not is_plausible(message, self.id):
             self.dropped_messages += 1
         elif self.log.is_empty and isinstance(message, PreVote | Vote):
-            pass  # of no cluster yet: a vote of a node without memory could be its second one
+            pass  # an empty node may have lost its disk, so a vote could be its second in this term
         elif message.term == self.term or self._compare_terms(message):
             commit = self.log.commit
             self._dispatch(message)
             self._after_commit(commit)
         self._check()
 
-    def _dispatch(self, message: Input) -> None:  # noqa: C901 - one case for each kind
+    def _dispatch(self, message: Input) -> None:  # noqa: C901 - one case per message type
         match message:
             case Append():
                 replication.on_append(self, message)
@@ -266,26 +263,27 @@ class RawNode(RaftState):
                 assert_never(message)
 
     def _compare_terms(self, message: Input) -> bool:
-        """Bring both ends to one term (paper 5.1). Returns whether to handle the message."""
+        """Handle a message from another term (paper 5.1), and return whether to dispatch it."""
         if message.term < self.term:
-            self._answer_outdated(message)
+            self._reply_to_stale(message)
             return False
         match message:
             case PreVote() | PreVoteResp(granted=True):
-                pass  # speaks of a term that nobody has entered yet
+                pass  # refers to a term that no node has entered yet
             case Vote(transfer=False) if self.hears_leader:
-                return False  # thesis 4.2.3: do not even take over the term
+                return False  # thesis 4.2.3: do not even adopt the term
             case Append() | Heartbeat() | InstallSnapshot():
                 self.become_follower(message.term, message.sender)
             case _:
                 self.become_follower(message.term, None)
         return True
 
-    def _answer_outdated(self, message: Input) -> None:
-        """Tell a peer that its term is over; without it a node with a higher term stays stuck.
+    def _reply_to_stale(self, message: Input) -> None:
+        """Send the current term to a peer whose term is stale.
 
-        Such a node ignores its leader's lower term, and its pre-votes are ignored by those who
-        hear that leader. The answer deposes the leader, and the next one includes the node.
+        Without this, a node with a higher term would be stuck: it ignores the leader's lower term,
+        and the leader's followers ignore its pre-votes. The response makes the leader step down,
+        and the next election includes this node.
         """
         peer = message.sender
         match message:
@@ -302,28 +300,28 @@ class RawNode(RaftState):
             case ReadIndex(context=context):
                 self.send(ReadIndexResp(self.id, peer, self.term, context, None))
             case _:
-                pass  # an answer to, or an order from, a term that is over
+                pass  # a stale response or TimeoutNow needs no reply
 
     def _after_commit(self, before: Index) -> None:
-        """Do what waited for a commit, if this leader just made one."""
+        """On a leader, finish a bootstrap or joint change if the commit index has just advanced."""
         leader = self.role
         if self.log.commit == before or not isinstance(leader, Leader):
             return
-        if leader.is_founding:
-            # Founded: from here on a cluster like any other. The campaign counts as a transfer
-            # because all others have just heard from this leader.
+        if leader.is_bootstrapping:
+            # Bootstrap is complete, so hold a normal election. It is marked as a transfer because
+            # the other nodes have just heard from this leader and would ignore it otherwise.
             self.become_follower(self.term, None)
             election.campaign(self, transfer=True)
         elif self.log.conf_state.is_joint:
             membership.leave_joint(self, leader)
 
-    # ---- what the host asks for -------------------------------------------------------------
+    # ---- requests from the host -------------------------------------------------------------
 
     def propose(self, data: bytes) -> EntryId:
-        """Append ``data`` to the log, and return the name of its entry.
+        """Append ``data`` to the log and return the id of its entry.
 
-        It is committed if and only if an entry of this name is among the committed ones; if
-        another term's entry comes to be committed at its index, it never will be.
+        The proposal succeeds if and only if an entry with this id is committed. It has failed
+        permanently once an entry of another term is committed at its index.
 
         Raises:
             ProposalDropped: Nothing was appended; ``reason`` says why.
@@ -331,8 +329,8 @@ class RawNode(RaftState):
         leader = self.role
         if not isinstance(leader, Leader):
             raise ProposalDropped(DropReason.NOT_LEADER)
-        if leader.is_founding:
-            raise ProposalDropped(DropReason.FOUNDING)
+        if leader.is_bootstrapping:
+            raise ProposalDropped(DropReason.BOOTSTRAPPING)
         if leader.transfer is not None or not self.is_voter:
             raise ProposalDropped(DropReason.TRANSFERRING)
         held = leader.uncommitted_bytes
@@ -343,30 +341,30 @@ class RawNode(RaftState):
         return entry_id
 
     def propose_config(self, change: ConfigChange) -> EntryId:
-        """Append the configuration after ``change``, and return the name of its entry.
+        """Append the configuration that results from ``change`` and return the id of its entry.
 
-        It is in force at once, and may still be lost with its entry, as with `propose`.
+        It takes effect immediately but, as with `propose`, the entry may still be overwritten.
 
         Raises:
-            ConfigChangeRefused: Nothing was changed; the reason and a sentence say why.
+            ConfigChangeRefused: Nothing was changed; ``reason`` and ``detail`` say why.
         """
         entry_id = membership.propose(self, change)
         self._check()
         return entry_id
 
     def learners_to_promote(self) -> list[NodeId]:
-        """Learners added with ``promote_when_caught_up`` that `propose_config` would promote now.
+        """Return the ``promote_when_caught_up`` learners that `propose_config` would accept now.
 
-        Empty but on a leader. One at a time: the next is listed when the first is committed.
+        The list is empty on a non-leader, and while another change is uncommitted.
         """
         return membership.learners_to_promote(self)
 
     def read_index(self, context: int) -> None:
-        """Ask from which index on a read that arrived before this call is linearizable.
+        """Request the index at which a read that arrived before this call is linearizable.
 
-        The answer is a ReadState in some later Ready, or ``context`` in ``reads_dropped``; on a
-        follower neither may come for an election timeout. ``context`` must never be used twice
-        in the cluster, also not to retry: an old answer must not pass for a new one.
+        A later Ready has either a ReadState or ``context`` in ``reads_dropped``. On a follower this
+        can take an election timeout. ``context`` must be unique in the cluster, even across
+        retries, so that an old response cannot be mistaken for a new one.
 
         Raises:
             ReadDropped: No leader is known.
@@ -375,71 +373,73 @@ class RawNode(RaftState):
         self._check()
 
     def bootstrap(self, conf: ConfState) -> None:
-        """Found a cluster (see the package docstring). Once per cluster, on one node.
+        """Start a new cluster (see the package docstring). Call this once, on one node only.
 
-        ``conf`` is simple, lists this node as voter and gives every voter the session 1.
+        ``conf`` must not be joint, must list this node as a voter, and must give every voter
+        session 1.
 
         Raises:
-            BootstrapRefused: The node is not empty, or ``conf`` is not as it must be.
+            BootstrapRefused: The node is not empty, or ``conf`` is invalid.
         """
         if not self.log.is_empty or self.term != 0:
             raise BootstrapRefused("the node is not empty")
         if self.id not in conf.voters or conf.voters_outgoing:
             raise BootstrapRefused("the configuration is joint or does not list this node as voter")
-        if any(dict(conf.sessions).get(voter) != FOUNDING_ENTRY.index for voter in conf.voters):
-            raise BootstrapRefused("a voter's session is not that of the founding entry")
-        self.term = FOUNDING_ENTRY.term
+        if any(dict(conf.sessions).get(voter) != BOOTSTRAP_ENTRY.index for voter in conf.voters):
+            raise BootstrapRefused("a voter's session is not the index of the first entry")
+        self.term = BOOTSTRAP_ENTRY.term
         self.vote = self.id
-        term, index = FOUNDING_ENTRY.term, FOUNDING_ENTRY.index
+        term, index = BOOTSTRAP_ENTRY.term, BOOTSTRAP_ENTRY.index
         self.log.append([Entry(term, index, EntryType.CONFIG, encode_conf_state(conf))])
         self.configuration_may_have_changed()
-        self._found()
+        self._lead_first_term()
         self._check()
 
-    def _found(self) -> None:
-        """Lead term 1 until 1@1 is committed: at once, if it is durable and this voter alone."""
-        leader = self.become_leader(is_founding=True)
+    def _lead_first_term(self) -> None:
+        """Lead term 1 until 1@1 is committed. A sole voter needs only its own disk."""
+        leader = self.become_leader(is_bootstrapping=True)
         self.advance_commit(leader)
         self._after_commit(0)
 
-    def _was_founding(self) -> bool:
-        """Whether this node was killed while founding: nothing but 1@1 was ever sent by it."""
+    def _was_bootstrapping(self) -> bool:
+        """Return whether this node crashed during bootstrap, having sent nothing but 1@1."""
         log = self.log
         return (
-            log.last_id == FOUNDING_ENTRY
+            log.last_id == BOOTSTRAP_ENTRY
             and log.commit == 0
-            and (self.term, self.vote) == (FOUNDING_ENTRY.term, self.id)
+            and (self.term, self.vote) == (BOOTSTRAP_ENTRY.term, self.id)
         )
 
     def transfer_leader(self, target: NodeId) -> None:
-        """Hand leadership to ``target``, another voter, once it holds the whole log (thesis 3.10).
+        """Transfer leadership to the voter ``target`` once it has the whole log (thesis 3.10).
 
-        Only to be called on the leader. Proposals are dropped until the transfer is done or, after
-        an election timeout, given up. Ignored while founding, as that leadership ends by itself.
+        Call this only on the leader. Proposals are dropped until the transfer completes, or is
+        aborted after an election timeout. It is ignored during bootstrap, when the leader steps
+        down anyway.
         """
         leader = self.role
         assert isinstance(leader, Leader), "only a leader transfers leadership"
         assert target != self.id, "leadership is transferred to another node"
         assert any(target in half for half in self.quorum.halves), "only a voter can lead"
-        if leader.is_founding or (leader.transfer and leader.transfer.target == target):
+        if leader.is_bootstrapping or (leader.transfer and leader.transfer.target == target):
             return
         leader.transfer = Transfer(target)
         replication.continue_transfer(self, leader)
         self._check()
 
     def campaign(self) -> None:
-        """Campaign now, as if the election timeout had passed. Ignored by who cannot or leads."""
+        """Campaign as if the election timeout had expired, unless leading or ineligible."""
         if self.may_campaign and not isinstance(self.role, Leader):
             election.campaign(self)
             self._check()
 
-    # ---- what the host has done -------------------------------------------------------------
+    # ---- completions from the host ----------------------------------------------------------
 
     def persisted(self, write_number: int) -> None:
-        """The write of this number is durable. The caller now sends that write's messages."""
+        """Record that this write is durable. The caller then sends the write's messages."""
         self.durability.done(write_number, self.log)
         leader = self.role
-        # Only now a leader counts itself (thesis 10.2.1).
+        # Only now does the leader count its own copy (thesis 10.2.1).
         if isinstance(leader, Leader) and leader.progress[self.id].accepted(self.log.durable):
             commit = self.log.commit
             self.advance_commit(leader)
@@ -447,67 +447,67 @@ class RawNode(RaftState):
         self._check()
 
     def applied(self, index: Index) -> None:
-        """The state machine is at ``index``, which was handed out."""
+        """Record that the state machine has applied the entries up to ``index``."""
         self.log.applied_to(index)
         self._check()
 
     def compact(self, index: Index) -> None:
         """Drop the entries up to ``index`` from memory, as far as they are applied and durable.
 
-        A peer that needs one of them gets a snapshot instead, so the host should keep some for
-        those that are a little behind; and, while a snapshot is on its way to a peer, those after
-        it, or the peer will need another.
+        A peer that needs a dropped entry gets a snapshot instead. The host should therefore keep
+        some entries for slightly lagging peers, and all entries after a snapshot that is being
+        transferred, or its receiver will need another.
         """
         log = self.log
         index = min(index, log.applied, log.durable)
-        if index > log.base.index:  # never so while a snapshot is being installed
+        if index > log.base.index:  # never true while a snapshot is being installed
             log.compact(index)
         self._check()
 
     def trim(self, bytes_max: int) -> None:
-        """`compact` as far as the log takes more than ``bytes_max`` of memory."""
+        """Compact the log until it uses about ``bytes_max`` of memory."""
         self.compact(self.log.trim(bytes_max))
 
     def snapshot_sent(self, peer: NodeId, index: Index) -> None:
-        """``peer``'s host has a snapshot up to ``index``, verified and durable.
+        """Record that ``peer``'s host has a verified, durable snapshot up to ``index``.
 
-        Its core will answer; if nothing comes for an election timeout, it is asked.
+        The peer is probed if it does not respond within an election timeout.
         """
         replication.snapshot_sent(self, peer, index)
         self._check()
 
     def snapshot_failed(self, peer: NodeId) -> None:
-        """The snapshot for ``peer`` did not arrive. It is wanted again, if it still is needed."""
+        """Record a failed transfer. The snapshot is requested again if ``peer`` still needs it."""
         replication.snapshot_failed(self, peer)
         self._check()
 
     # ---- outputs ----------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Whether `ready` would hold anything."""
+        """Return whether `ready` would return any work."""
         log, role = self.log, self.role
         return bool(
             self.messages
             or self.read_states
             or self.reads_dropped
             or log.has_applicable
-            or self.durability.can_begin(self.term, self.vote, log)
+            or self.durability.can_start(self.term, self.vote, log)
             or self.durability.can_release(self.term, self.vote, log.durable)
-            or log.conf_state is not self._told_conf_state
-            or self.contacts is not self._told_contacts
-            or self._is_role_news()
+            or log.conf_state is not self._prev_conf_state
+            or self.contacts is not self._prev_contacts
+            or self._soft_state_changed()
             or (
                 isinstance(role, Leader)
                 and (
                     role.is_heartbeat_due
-                    or role.has_news
+                    or role.needs_flush
                     or (role.reads.waiting and self.has_committed_in_term)
                 )
             )
         )
 
     def ready(self) -> Ready:
-        """Take out the work. Called again without a new input, it is empty."""
+        """Take the pending work. A second call without new input returns an empty Ready."""
         log, durability = self.log, self.durability
         if isinstance(self.role, Leader):
             replication.flush(self, self.role)
@@ -518,28 +518,27 @@ class RawNode(RaftState):
             committed_entries=list(log.take_applicable(self.config.apply_bytes_max)),
         )
         self.messages, self.read_states, self.reads_dropped = [], [], []
-        ready.snapshots_wanted, self.snapshots_wanted = self.snapshots_wanted, []
-        # What is true on disk already does not wait for the next write.
+        ready.snapshots_needed, self.snapshots_needed = self.snapshots_needed, []
+        # Messages whose promises are already durable do not wait for the next write.
         ready.messages += durability.release(self.term, self.vote, log.durable)
-        if durability.can_begin(self.term, self.vote, log):
-            ready.write = durability.begin(self.hard_state, log)
-        if self._is_role_news():
+        if durability.can_start(self.term, self.vote, log):
+            ready.write = durability.start(self.hard_state, log)
+        if self._soft_state_changed():
             soft_state = SoftState(self.role.kind, self.leader_id, self.term)
-            ready.soft_state = self._told_soft_state = soft_state
-        if log.conf_state is not self._told_conf_state:
-            ready.conf_state = self._told_conf_state = log.conf_state
-        if self.contacts is not self._told_contacts:
-            ready.contacts = self._told_contacts = self.contacts
+            ready.soft_state = self._prev_soft_state = soft_state
+        if log.conf_state is not self._prev_conf_state:
+            ready.conf_state = self._prev_conf_state = log.conf_state
+        if self.contacts is not self._prev_contacts:
+            ready.contacts = self._prev_contacts = self.contacts
         self._check()
         return ready
 
-    def _is_role_news(self) -> bool:
-        """Whether the soft state is another than the one that was told last."""
-        told = self._told_soft_state
+    def _soft_state_changed(self) -> bool:
+        prev = self._prev_soft_state
         return (
-            self.term != told.term
-            or self.role.kind is not told.role
-            or self.leader_id != told.leader_id
+            self.term != prev.term
+            or self.role.kind is not prev.role
+            or self.leader_id != prev.leader_id
         )
 
     def _check(self) -> None:
@@ -551,56 +550,53 @@ class RawNode(RaftState):
             check_delta(self._observation, now)
         self._observation = now
 
-    # ---- what it is, for the host -----------------------------------------------------------
+    # ---- status for the host ----------------------------------------------------------------
 
     def positions(self) -> Positions:
-        """How far the log is, for measuring; cheap, to be called every turn."""
+        """Return the log's indexes for metrics. This is cheap enough to call on every turn."""
         log = self.log
         return Positions(isinstance(self.role, Leader), log.last_index, log.handed_out, log.commit)
 
     @property
-    def is_founding(self) -> bool:
-        """Whether this node leads term 1 until the first configuration is committed."""
-        return isinstance(self.role, Leader) and self.role.is_founding
+    def is_bootstrapping(self) -> bool:
+        """Whether this node is leading term 1 until the initial configuration is committed."""
+        return isinstance(self.role, Leader) and self.role.is_bootstrapping
 
     @property
     def commit_index(self) -> Index:
-        """The highest index known to be committed."""
         return self.log.commit
 
     @property
     def applied_index(self) -> Index:
-        """What the host reported last as applied."""
         return self.log.applied
 
     @property
     def durable_index(self) -> Index:
-        """The log is on this node's disk up to here."""
+        """The index up to which the log is on this node's disk."""
         return self.log.durable
 
     @property
     def first_index(self) -> Index:
-        """The lowest index in the log; ``last_index + 1`` if there is none."""
+        """The lowest index in the log, or ``last_index + 1`` if it has no entries."""
         return self.log.first_index
 
     @property
     def last_index(self) -> Index:
-        """The highest index in the log, 0 if nothing was ever appended."""
+        """The highest index in the log, or 0 if nothing was ever appended."""
         return self.log.last_index
 
     @property
     def last_term(self) -> Term:
-        """The term of the entry at ``last_index``."""
         return self.log.last_term
 
     @property
     def installing(self) -> EntryId | None:
-        """The last entry of the snapshot that replaces the log, until it is durable; else None."""
+        """The last entry of the snapshot being installed, until that snapshot is durable."""
         return self.log.base if self.log.is_installing else None
 
     @property
     def conf_state(self) -> ConfState:
-        """The configuration in force: the newest in the log, committed or not."""
+        """The latest configuration in the log, committed or not."""
         return self.log.conf_state
 
     @property
@@ -610,28 +606,27 @@ class RawNode(RaftState):
 
     @property
     def is_removed(self) -> bool:
-        """Whether this node was a member, and a committed configuration says that it left."""
+        """Whether this node was a member and a committed configuration has removed it."""
         return membership.is_removed(self)
 
     @property
     def is_learner(self) -> bool:
-        """Whether ``conf_state`` lists this node as learner only."""
         return self.id in self.conf_state.learners and not self.is_voter
 
     @property
     def transferee(self) -> NodeId | None:
-        """Who leadership is being handed to."""
+        """The target of the leadership transfer in progress, if any."""
         role = self.role
         return role.transfer.target if isinstance(role, Leader) and role.transfer else None
 
     @property
     def progress(self) -> Mapping[NodeId, Progress]:
-        """On a leader each member's progress, its own included; empty elsewhere. Read only."""
+        """A read-only view of every member's progress on a leader, and empty elsewhere."""
         role = self.role
         return MappingProxyType(role.progress) if isinstance(role, Leader) else _NO_PROGRESS
 
     def install_message(self, peer: NodeId, snapshot: SnapshotBase) -> InstallSnapshot | None:
-        """What to tell the core of ``peer`` along with the file; None: not this node's business."""
+        """Return the message that accompanies a snapshot, or None unless leading ``peer``."""
         role = self.role
         if not isinstance(role, Leader) or peer not in role.progress:
             return None
@@ -645,11 +640,11 @@ class RawNode(RaftState):
             snapshot.conf,
         )
 
-    def expects_nothing_of(self, peer: NodeId, match: Index) -> bool:
-        """Whether it would change nothing that is to be done if ``peer`` held the log to ``match``.
+    def can_defer_ack(self, peer: NodeId, match: Index) -> bool:
+        """Return whether an acknowledgement of ``match`` from ``peer`` would cause no new work.
 
-        So on a leader that has sent ``peer`` all it has, when the entries are committed already, or
-        still lack a voter: the answer is to be stepped, but may come with whatever is next.
+        This holds on a leader that has sent ``peer`` everything, if the entries are either already
+        committed or still short of a quorum. The host may then step the response with a later turn.
         """
         role, log = self.role, self.log
         if not isinstance(role, Leader) or role.transfer is not None:
@@ -665,10 +660,10 @@ class RawNode(RaftState):
             and not self._commits_with(role, peer, match)
         )
 
-    def expects_nothing_of_disk(self) -> bool:
-        """Whether the end of the write under way would change nothing that is to be done.
+    def can_defer_write_completion(self) -> bool:
+        """Return whether the completion of the write in flight would cause no new work.
 
-        So on a leader that waits for others to hold what it writes.
+        This holds on a leader that still needs its followers in order to commit those entries.
         """
         role, log = self.role, self.log
         return (
@@ -680,12 +675,12 @@ class RawNode(RaftState):
         )
 
     def _commits_with(self, leader: Leader, voter: NodeId, match: Index) -> bool:
-        """Whether more is committed once ``voter`` holds the log up to ``match``."""
+        """Return whether the commit index would advance if ``voter`` reached ``match``."""
         log, progress = self.log, leader.progress
         return log.commit < log.last_index and log.commit < self.quorum.agreed_value(
             lambda each: match if each == voter else progress[each].match
         )
 
     def term_of(self, index: Index) -> Term | None:
-        """The term of the entry at ``index``; None if it is compacted or not there (yet)."""
+        """Return the term of the entry at ``index``, or None if it is compacted or missing."""
         return self.log.term_of(index)

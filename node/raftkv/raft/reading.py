@@ -1,18 +1,16 @@
-"""Linearizable reads by ReadIndex, the leader's and the follower's end (thesis 6.4).
+"""Linearizable reads with ReadIndex, on both leader and follower (thesis 6.4).
 
-A leader may answer a read at its commit index if it was still the leader at some moment after the
-read arrived. It proves that by a round: heartbeats that carry a round number, echoed by a quorum.
-All reads that arrived before a round began share it, so the cost of a read under load is a fraction
-of a heartbeat. No read is confirmed by a round that began before the read arrived.
+A leader may serve a read at its commit index if it was still the leader at some point after the
+read arrived. It proves this with a round: numbered heartbeats that a quorum echoes. All reads that
+arrived before a round started share that round, so under load a read costs a fraction of a
+heartbeat. A round never confirms a read that arrived after it started.
 
-A round asks no more peers than it takes: those that completed the last quorum. The others are asked
-with the next tick, if it is not over by then, so the quickest are found anew all the time.
+A round contacts only the peers that formed the last quorum. If it is still incomplete at the next
+tick, all peers are contacted, so the set keeps adapting to the fastest ones.
 
-A follower's question is an echo, too: it was sent after the read arrived, to whom the follower
-takes for the leader. Where both are a quorum, as in a cluster of three, no round is needed.
-
-Free functions called by `raftkv.raft.rawnode.RawNode` and `raftkv.raft.replication`. What waits is
-kept in the roles.
+A follower's ReadIndex request also counts as an echo: it was sent after the read arrived, to the
+node that the follower considers leader. If those two form a quorum, as in a cluster of three, no
+round is needed.
 """
 
 from typing import assert_never
@@ -32,9 +30,9 @@ from raftkv.raft.state import RaftState
 
 
 def read_index(raft: RaftState, context: int) -> None:
-    """The host asks. On a leader the round begins with the next `Ready` (`replication.flush`).
+    """Request a read index for the host. On a leader the round starts with the next `Ready`.
 
-    Raises `ReadDropped` when no leader is known.
+    Raise `ReadDropped` if no leader is known.
     """
     match raft.role:
         case Leader():
@@ -49,7 +47,7 @@ def read_index(raft: RaftState, context: int) -> None:
 
 
 def tick(raft: RaftState, follower: Follower) -> None:
-    """A tick passed: give up on questions that the leader has not answered in time."""
+    """Drop the requests that the leader has not responded to within an election timeout."""
     waited = follower.reads
     for context in list(waited):
         waited[context] += 1
@@ -58,68 +56,67 @@ def tick(raft: RaftState, follower: Follower) -> None:
             raft.reads_dropped.append(context)
 
 
-def on_read_index(raft: RaftState, question: ReadIndex) -> None:
-    """A follower asks."""
-    leader, requester = raft.role, question.sender
+def on_read_index(raft: RaftState, request: ReadIndex) -> None:
+    """Respond to a follower's request, or queue it for the next round."""
+    leader, requester = raft.role, request.sender
     if isinstance(leader, Leader) and not _are_quorum(raft, requester):
-        leader.reads.waiting.append(WaitingRead(question.context, requester))
+        leader.reads.waiting.append(WaitingRead(request.context, requester))
         return
     index = raft.log.commit if isinstance(leader, Leader) else None
-    raft.send(ReadIndexResp(raft.id, requester, raft.term, question.context, index))
+    raft.send(ReadIndexResp(raft.id, requester, raft.term, request.context, index))
 
 
 def _are_quorum(raft: RaftState, requester: NodeId) -> bool:
-    """Whether this leader and who asks it suffice to answer."""
+    """Return whether this leader and the requester alone can confirm a read."""
     pair = {raft.id, requester}
     return raft.has_committed_in_term and raft.quorum.is_reached(pair.__contains__)
 
 
-def on_read_index_resp(raft: RaftState, answer: ReadIndexResp) -> None:
-    """The leader answered, or could not."""
+def on_read_index_resp(raft: RaftState, response: ReadIndexResp) -> None:
     follower = raft.role
-    if not isinstance(follower, Follower) or follower.leader_id != answer.sender:
+    if not isinstance(follower, Follower) or follower.leader_id != response.sender:
         return
-    if follower.reads.pop(answer.context, None) is None:
-        return  # given up
-    if answer.index is None:
-        raft.reads_dropped.append(answer.context)
+    if follower.reads.pop(response.context, None) is None:
+        return  # already timed out
+    if response.index is None:
+        raft.reads_dropped.append(response.context)
     else:
-        raft.read_states.append(ReadState(answer.context, answer.index))
+        raft.read_states.append(ReadState(response.context, response.index))
 
 
-def begin_round(raft: RaftState, leader: Leader) -> tuple[NodeId, ...]:
-    """Begin one round for all reads that wait; returns the peers that need a heartbeat.
+def start_round(raft: RaftState, leader: Leader) -> tuple[NodeId, ...]:
+    """Start one round for all waiting reads, and return the peers that need a heartbeat.
 
-    Only once the leader has committed in its own term: its commit index may be behind what earlier
-    leaders acknowledged.
+    Do nothing until the leader has committed in its own term, because its commit index may still be
+    behind what earlier leaders acknowledged.
     """
     if not raft.has_committed_in_term:
         return ()
     reads = leader.reads
     reads.number += 1
-    reads.under_way.append(ReadRound(reads.number, raft.log.commit, tuple(reads.waiting)))
+    reads.in_flight.append(ReadRound(reads.number, raft.log.commit, tuple(reads.waiting)))
     reads.waiting.clear()
-    answer_confirmed(raft, leader)  # a single voter is its own quorum
-    return (reads.quick or leader.peers) if reads.under_way else ()
+    release_confirmed(raft, leader)  # a single voter is its own quorum
+    return (reads.quick or leader.peers) if reads.in_flight else ()
 
 
-def answer_confirmed(raft: RaftState, leader: Leader) -> None:
-    """Answer the reads of every round that a quorum echoed."""
+def release_confirmed(raft: RaftState, leader: Leader) -> None:
+    """Release the reads of every round that a quorum has echoed."""
     reads, progress = leader.reads, leader.progress
-    if not reads.under_way:
+    if not reads.in_flight:
         return
     confirmed = raft.quorum.agreed_value(
         lambda voter: reads.number if voter == raft.id else progress[voter].confirmed_round
     )
-    if reads.under_way[0].number > confirmed:
+    if reads.in_flight[0].number > confirmed:
         return
     reads.quick = tuple(
         peer
         for peer in leader.peers
         if progress[peer].confirmed_round >= confirmed and not progress[peer].is_learner
     )
-    while reads.under_way and reads.under_way[0].number <= confirmed:
-        read_round = reads.under_way.popleft()
+    while reads.in_flight and reads.in_flight[0].number <= confirmed:
+        read_round = reads.in_flight.popleft()
         for read in read_round.requests:
             if read.requester is None:
                 raft.read_states.append(ReadState(read.context, read_round.index))

@@ -1,19 +1,17 @@
-"""Log replication, heartbeats and snapshots, the leader's and the follower's end (paper 5.3).
+"""Log replication, heartbeats and snapshots, on both leader and follower (paper 5.3).
 
-Free functions called by `raftkv.raft.rawnode.RawNode`, which they change through its methods only.
+The leader sends when the host takes a `Ready` (`flush`), not when an entry is appended. Everything
+from one loop iteration therefore travels in one Append per peer, in parallel with the leader's own
+disk write (thesis 10.2.1). `Progress` decides how far ahead to send.
 
-The leader does not send when something is appended but when the host takes its `Ready`
-(`flush`): all that one loop turn brought travels in one Append per peer, and in parallel with
-the leader's own disk write (thesis 10.2.1). How far ahead it sends is `Progress`'s business.
+A peer that needs compacted entries gets a snapshot (paper 7). The hosts transfer the file; the core
+only requests the transfer and tracks its result:
 
-A peer that needs entries which the log dropped gets a snapshot (paper 7). That is a file which the
-hosts transfer; the core says who needs one, and takes note when one has arrived:
+    leader    SnapshotNeeded ─ host sends a file ─ snapshot_sent ── AppendResp ─ Appends resume
+    follower  host verifies the file, syncs it ─── InstallSnapshot ─ Write.snapshot ─┘
 
-    leader    SnapshotWanted ─ host sends a file ─ snapshot_sent ── AppendResp ─ Appends go on
-    follower  host verifies the file, syncs it ── InstallSnapshot ─ Write.snapshot ─┘
-
-What is committed is never taken back: a snapshot at or below the commit index changes nothing, also
-when it comes late, twice or from a leader whose snapshot is older.
+Committed entries are never rolled back. A snapshot at or below the commit index changes nothing, so
+it is harmless if it arrives late, twice, or from a leader whose snapshot is older.
 """
 
 from raftkv.raft import membership, reading
@@ -29,23 +27,23 @@ from raftkv.raft.messages import (
     SnapshotBase,
     TimeoutNow,
 )
-from raftkv.raft.progress import Progress, ProgressState, SnapshotWanted
+from raftkv.raft.progress import Progress, ProgressState, SnapshotNeeded
 from raftkv.raft.roles import Leader
 from raftkv.raft.state import RaftState
 
-# ---- the leader's end -----------------------------------------------------------------------
+# ---- leader ---------------------------------------------------------------------------------
 
 
 def flush(raft: RaftState, leader: Leader) -> None:
-    """Send what the calls since the last flush made due: heartbeats, then Appends."""
-    asked = reading.begin_round(raft, leader) if leader.reads.waiting else ()
+    """Send the heartbeats and Appends that have become due since the last flush."""
+    targets = reading.start_round(raft, leader) if leader.reads.waiting else ()
     if leader.is_heartbeat_due:
         leader.is_heartbeat_due = False
-        asked = leader.peers
-    for peer in asked:
+        targets = leader.peers
+    for peer in targets:
         _send_heartbeat(raft, leader, peer)
-    if leader.has_news:
-        leader.has_news = False
+    if leader.needs_flush:
+        leader.needs_flush = False
         for peer in leader.peers:
             _replicate(raft, peer, leader.progress[peer])
         if not raft.is_voter:
@@ -54,7 +52,7 @@ def flush(raft: RaftState, leader: Leader) -> None:
 
 def _send_heartbeat(raft: RaftState, leader: Leader, peer: NodeId) -> None:
     progress = leader.progress[peer]
-    # Not beyond what the peer is known to hold: beyond, its log may still be another one.
+    # Cap the commit index at ``match``: beyond it, the peer's log may still differ from this one.
     commit = min(progress.match, raft.log.commit)
     raft.send(Heartbeat(raft.id, peer, raft.term, progress.session, commit, leader.reads.number))
 
@@ -64,19 +62,20 @@ def _replicate(raft: RaftState, peer: NodeId, progress: Progress) -> None:
     if progress.state is ProgressState.SNAPSHOT:
         return
     if log.term_of(progress.next - 1) is None:
-        _replicate_what_is_gone(raft, peer, progress)
+        _replicate_compacted(raft, peer, progress)
         return
     last_index = log.last_index
     if progress.leaves_at is not None and progress.leaves_at > log.commit:
-        # A member gets the entry that removes it only after the commit. Else it might be the only
-        # one alive that holds it: the others could not win against its log, and it could not win.
+        # Withhold the entry that removes a member until it is committed. Otherwise that member
+        # might become the only live node that has it: the others could not win an election against
+        # its log, and it could not win either.
         last_index = progress.leaves_at - 1
     while (
         progress.next <= last_index or progress.state is ProgressState.PROBE
     ) and progress.may_send_entries:
         entries = log.entries_within(progress.next, last_index, raft.config.append_bytes_max)
         _send_append(raft, peer, progress, entries)
-    # A commit index is news too: a reader on that peer may wait for it.
+    # Send a new commit index even without entries: a read on that peer may be waiting for it.
     is_commit_due = (
         progress.commit_sent < log.commit
         and progress.commit_sent < progress.next - 1
@@ -87,17 +86,17 @@ def _replicate(raft: RaftState, peer: NodeId, progress: Progress) -> None:
         _send_append(raft, peer, progress, ())
 
 
-def _replicate_what_is_gone(raft: RaftState, peer: NodeId, progress: Progress) -> None:
-    """The entries that the peer needs are compacted: no Append can help it."""
+def _replicate_compacted(raft: RaftState, peer: NodeId, progress: Progress) -> None:
+    """Handle a peer whose next entry has been compacted."""
     if progress.leaves_at is not None:
         return
     if not progress.may_send_entries and not progress.is_nudge_due:
         return
     if progress.is_heard(raft.config.election_ticks):
-        _want_snapshot(raft, peer, progress)
+        _request_snapshot(raft, peer, progress)
         return
-    # Silent, perhaps as it has nothing yet: such a node takes no notice of heartbeats, but of an
-    # Append. Where the log begins is as good as anywhere.
+    # The peer may be silent because it is empty. An empty node ignores heartbeats but responds to
+    # an Append, so probe at the start of the log.
     progress.become_probe(raft.log.first_index)
     _send_append(raft, peer, progress, ())
 
@@ -118,54 +117,54 @@ def _send_append(
 
 
 def _sender_progress(
-    raft: RaftState, leader: Leader, answer: AppendResp | HeartbeatResp
+    raft: RaftState, leader: Leader, response: AppendResp | HeartbeatResp
 ) -> Progress | None:
-    """The sender's progress, if it is a member and speaks of its present membership."""
-    progress = leader.progress.get(answer.sender)
-    if progress is None or progress.session != answer.session:
+    """Return the sender's progress, or None if it is not a member in this session."""
+    progress = leader.progress.get(response.sender)
+    if progress is None or progress.session != response.session:
         raft.dropped_messages += 1
         return None
     if not progress.is_heard(raft.config.election_ticks):
-        leader.has_news = True  # a silent peer is not sent a snapshot: it may need one
+        leader.needs_flush = True  # snapshots are not sent to silent peers, so it may need one now
     progress.heard()
     return progress
 
 
-def on_append_resp(raft: RaftState, answer: AppendResp) -> None:
-    """The peer's log agrees up to some index, or parts from this one before another."""
+def on_append_resp(raft: RaftState, response: AppendResp) -> None:
+    """Advance the peer's progress and the commit index, or back up after a rejection."""
     leader, log = raft.role, raft.log
     if not isinstance(leader, Leader):
         return
-    progress = _sender_progress(raft, leader, answer)
+    progress = _sender_progress(raft, leader, response)
     if progress is None:
         return
-    if answer.rejected_index is not None:
-        hint = log.highest_match(answer.hint_index, answer.hint_term)
-        if progress.rejected(answer.rejected_index, hint.index):
-            leader.has_news = True
-    elif answer.match > log.last_index:
+    if response.rejected_index is not None:
+        hint = log.highest_match(response.hint_index, response.hint_term)
+        if progress.rejected(response.rejected_index, hint.index):
+            leader.needs_flush = True
+    elif response.match > log.last_index:
         raft.dropped_messages += 1  # acknowledges what was never sent
-    elif progress.accepted(answer.match, log.base.index):
-        leader.has_news = True
-        if answer.match > log.commit:
+    elif progress.accepted(response.match, log.base.index):
+        leader.needs_flush = True
+        if response.match > log.commit:
             raft.advance_commit(leader)
         if raft.role is leader:
             continue_transfer(raft, leader)
 
 
-def on_heartbeat_resp(raft: RaftState, answer: HeartbeatResp) -> None:
-    """The peer still takes this node for the leader of the term, as of a round."""
+def on_heartbeat_resp(raft: RaftState, response: HeartbeatResp) -> None:
+    """Record that the peer still recognized this leader in the given round."""
     leader = raft.role
     if not isinstance(leader, Leader):
         return
-    progress = _sender_progress(raft, leader, answer)
-    if progress is not None and progress.confirmed_round < answer.round <= leader.reads.number:
-        progress.confirmed_round = answer.round
-        reading.answer_confirmed(raft, leader)
+    progress = _sender_progress(raft, leader, response)
+    if progress is not None and progress.confirmed_round < response.round <= leader.reads.number:
+        progress.confirmed_round = response.round
+        reading.release_confirmed(raft, leader)
 
 
 def continue_transfer(raft: RaftState, leader: Leader) -> None:
-    """Tell the target of a transfer to campaign, once it holds the whole log."""
+    """Send TimeoutNow to the target of a leadership transfer once it has the whole log."""
     if leader.transfer is None:
         return
     target = leader.transfer.target
@@ -173,39 +172,36 @@ def continue_transfer(raft: RaftState, leader: Leader) -> None:
         raft.send(TimeoutNow(raft.id, target, raft.term))
 
 
-def _want_snapshot(raft: RaftState, peer: NodeId, progress: Progress) -> None:
-    """The entry before the next one for ``peer``, which speaks, is compacted: have one sent."""
+def _request_snapshot(raft: RaftState, peer: NodeId, progress: Progress) -> None:
     if progress.state is ProgressState.REPLICATE:
         progress.become_probe(progress.next)
     progress.become_snapshot()
-    raft.snapshots_wanted.append(SnapshotWanted(peer, progress.session, raft.log.base.index))
+    raft.snapshots_needed.append(SnapshotNeeded(peer, progress.session, raft.log.base.index))
 
 
 def snapshot_sent(raft: RaftState, peer: NodeId, index: Index) -> None:
-    """The peer's host took over a snapshot up to ``index``."""
     assert index <= raft.log.applied, "a snapshot of what is not applied"
     if isinstance(raft.role, Leader) and peer in raft.role.progress:
         raft.role.progress[peer].snapshot_sent(index)
 
 
 def snapshot_failed(raft: RaftState, peer: NodeId) -> None:
-    """The peer's host took over nothing."""
     if isinstance(raft.role, Leader) and peer in raft.role.progress:
         raft.role.progress[peer].snapshot_failed()
 
 
-# ---- the follower's end ---------------------------------------------------------------------
+# ---- follower -------------------------------------------------------------------------------
 
 
 def on_append(raft: RaftState, message: Append) -> None:
-    """What a receiver does by paper fig. 2. The accepting answer waits for the disk."""
+    """Implement the AppendEntries receiver of paper fig. 2. Acceptance waits for the disk."""
     if not raft.follow(message.sender):
         return
     log = raft.log
-    raft.told_commit = max(raft.told_commit, message.commit)
+    raft.leader_commit = max(raft.leader_commit, message.commit)
     if message.prev_index < log.commit:
-        # Late or from a leader that lost the answers: what is committed agrees with every
-        # leader's log, so say where to go on, and let nothing old touch the log.
+        # The message is delayed, or the leader missed our responses. Committed entries match every
+        # leader's log, so report the commit index and leave the log untouched.
         raft.accept(message, log.commit)
         return
     if log.term_of(message.prev_index) != message.prev_term:
@@ -219,7 +215,7 @@ def on_append(raft: RaftState, message: Append) -> None:
         log.append(missing)
         raft.configuration_may_have_changed()
     match = message.prev_index + len(message.entries)
-    # What follows ``match`` here may be another leader's leftover: not covered by ``commit``.
+    # Entries after ``match`` may be left over from another leader, so ``commit`` excludes them.
     raft.commit_to(min(message.commit, match))
     raft.accept(message, match)
 
@@ -241,11 +237,11 @@ def _reject(raft: RaftState, message: Append) -> None:
 
 
 def on_heartbeat(raft: RaftState, message: Heartbeat) -> None:
-    """Recognise the leader and echo the round; says nothing of the log, so waits for nothing."""
+    """Recognize the leader and echo the round, without waiting for the log to be durable."""
     if not raft.follow(message.sender):
         return
-    # The leader's ``commit`` is bounded by what this node acknowledged as durable. A shorter log
-    # means that the disk lost acknowledged entries: such a node may not vote nor count.
+    # The leader caps ``commit`` at what this node acknowledged as durable. A shorter log means that
+    # the disk lost acknowledged entries, and such a node must not vote or count in a quorum.
     assert message.commit <= raft.log.last_index, (
         f"this node acknowledged its log up to {message.commit} and holds {raft.log.last_index}"
     )
@@ -254,14 +250,14 @@ def on_heartbeat(raft: RaftState, message: Heartbeat) -> None:
 
 
 def on_install_snapshot(raft: RaftState, message: InstallSnapshot) -> None:
-    """The host has the file of a leader's snapshot. The accepting answer waits for the disk."""
+    """Install a snapshot that the host has received. Acceptance waits for the disk."""
     if not raft.follow(message.sender):
         return
     log, last = raft.log, message.last
     if last.index <= log.commit:
         raft.accept(message, log.commit)
     elif log.term_of(last.index) == last.term:
-        # The own log is equal up to there (log matching): nothing is missing but the news.
+        # By log matching, this log already has everything in the snapshot: just commit it.
         raft.commit_to(last.index)
         raft.accept(message, last.index)
     else:

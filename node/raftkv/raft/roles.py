@@ -1,8 +1,7 @@
-"""The four roles of a node, each with the data that only it has (after toydb).
+"""The four roles of a node, each holding only the data that it needs (as in toydb).
 
-A follower cannot own a progress map, and a leader has no election to win: what a role does not
-need does not exist. Roles are made and replaced only by the ``become_*`` methods of
-`raftkv.raft.state.RaftState`.
+A follower has no progress map, and a leader has no votes to count. Only the ``become_*`` methods of
+`raftkv.raft.state.RaftState` create and replace roles.
 """
 
 from collections import deque
@@ -15,7 +14,7 @@ from raftkv.raft.progress import Progress
 
 
 class Role(StrEnum):
-    """The name of a role, for the host."""
+    """The name of a role, as reported to the host."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre_candidate"
@@ -25,7 +24,7 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SoftState:
-    """What a restart need not know."""
+    """Volatile state that is reported to the host and need not survive a restart."""
 
     role: Role
     leader_id: NodeId | None
@@ -42,7 +41,7 @@ class ReadState:
 
 @dataclass(frozen=True, slots=True)
 class WaitingRead:
-    """Somebody waits for a read index; ``requester`` is None for the host of this node."""
+    """A pending request for a read index. ``requester`` is None for the local host."""
 
     context: int
     requester: NodeId | None
@@ -50,7 +49,7 @@ class WaitingRead:
 
 @dataclass(frozen=True, slots=True)
 class ReadRound:
-    """Requests that one quorum round answers, all with the commit index at its beginning."""
+    """The requests that one heartbeat round confirms, and the commit index at its start."""
 
     number: int
     index: Index
@@ -59,28 +58,28 @@ class ReadRound:
 
 @dataclass(slots=True)
 class LeaderReads:
-    """What waits for a round, and rounds that wait for their quorum: see `raftkv.raft.reading`."""
+    """Reads waiting for a round, and rounds waiting for a quorum (`raftkv.raft.reading`)."""
 
-    number: int = 0  # of the last round begun; every heartbeat carries it
+    number: int = 0  # of the latest round; every heartbeat carries it
     waiting: list[WaitingRead] = field(default_factory=list)
-    under_way: deque[ReadRound] = field(default_factory=deque)
-    # Peers that completed the last quorum, and are asked alone in the next round; (): ask all.
+    in_flight: deque[ReadRound] = field(default_factory=deque)
+    # The peers that formed the last quorum. The next round contacts only these, or all if empty.
     quick: tuple[NodeId, ...] = ()
 
 
 @dataclass(slots=True)
 class Follower:
-    """Replicates and votes. Also learners and nodes of no cluster are followers."""
+    """Accepts entries and votes. Learners and nodes without a cluster are followers too."""
 
     kind: ClassVar[Role] = Role.FOLLOWER
-    leader_id: NodeId | None = None  # of the current term; None: not heard of
-    # Questions to the leader (`raftkv.raft.reading`), by context: for how many ticks each waits.
+    leader_id: NodeId | None = None  # of the current term, if known
+    # Outstanding ReadIndex requests: context -> ticks waited.
     reads: dict[int, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class PreCandidate:
-    """Asks whether it could win, without disturbing anybody's term (thesis 9.6)."""
+    """Checks whether it could win an election, without changing any term (thesis 9.6)."""
 
     kind: ClassVar[Role] = Role.PRE_CANDIDATE
     votes: dict[NodeId, bool] = field(default_factory=dict)
@@ -88,7 +87,7 @@ class PreCandidate:
 
 @dataclass(slots=True)
 class Candidate:
-    """Asks for votes (paper 5.2)."""
+    """Requests votes (paper 5.2)."""
 
     kind: ClassVar[Role] = Role.CANDIDATE
     votes: dict[NodeId, bool] = field(default_factory=dict)
@@ -96,7 +95,7 @@ class Candidate:
 
 @dataclass(slots=True)
 class Transfer:
-    """A leadership transfer under way (thesis 3.10)."""
+    """A leadership transfer in progress (thesis 3.10)."""
 
     target: NodeId
     elapsed_ticks: int = 0
@@ -107,16 +106,16 @@ class Leader:
     """Replicates its log to all others."""
 
     kind: ClassVar[Role] = Role.LEADER
-    # Of every member, also of this node, and of those that are leaving; ascending by id.
+    # Sorted by id. Includes this node and departing members.
     progress: dict[NodeId, Progress]
     peers: tuple[NodeId, ...]  # the others, ascending
-    # Founding: entry 1@1 is the whole log and not committed yet (see the package docstring).
-    is_founding: bool = False
+    # Entry 1@1 is the whole log and is not committed yet (see BOOTSTRAP in the package docstring).
+    is_bootstrapping: bool = False
     reads: LeaderReads = field(default_factory=LeaderReads)
     transfer: Transfer | None = None
     heartbeat_elapsed_ticks: int = 0
     is_heartbeat_due: bool = False  # sent by the next `Ready`, with its newest read round
-    has_news: bool = False  # some peer may be sent an Append by the next `Ready`
+    needs_flush: bool = False  # the next `Ready` must check each peer for an Append to send
     uncommitted_bytes: int = 0  # data of the entries above the commit index
 
 

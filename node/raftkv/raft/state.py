@@ -1,11 +1,12 @@
-"""What one node knows of the consensus, and the only place that changes its term, vote and role.
+"""One node's Raft state, and the only code that changes its term, vote and role.
 
-The rules of each sub-problem are free functions in the modules beside this one, which see the whole
-state but change it through methods here; `raftkv.raft.rawnode` calls them. They leave what is to be
-done in ``messages``, ``durability``, ``read_states``, ``reads_dropped`` and ``snapshots_wanted``,
-where the host API collects it. Every role change goes through a ``become_*`` method.
+The rules are free functions in the sibling modules, called by `raftkv.raft.rawnode`. They read the
+whole state but change it through these methods. Their output collects in ``messages``,
+``durability``, ``read_states``, ``reads_dropped`` and ``snapshots_needed`` until the host takes
+it.
 
-Invariants: `raftkv.raft.invariants`. Source: paper fig. 2; the shape is etcd's ``raft.go``.
+Invariants: `raftkv.raft.invariants`. Source: paper fig. 2. The structure follows etcd's
+``raft.go``.
 """
 
 from dataclasses import dataclass
@@ -30,41 +31,37 @@ from raftkv.raft.messages import (
     NodeId,
     Term,
 )
-from raftkv.raft.progress import Inflights, Progress, SnapshotWanted
+from raftkv.raft.progress import Inflights, Progress, SnapshotNeeded
 from raftkv.raft.roles import Candidate, Follower, Leader, PreCandidate, ReadState, RoleState
 
 
 class Rng(Protocol):
-    """A source of randomness, owned by the host; ``random.Random`` is one."""
+    """The host's source of randomness, such as ``random.Random``."""
 
-    def getrandbits(self, k: int, /) -> int:
-        """An integer of ``k`` random bits."""
-        ...
+    def getrandbits(self, k: int, /) -> int: ...
 
-    def randrange(self, start: int, stop: int, /) -> int:
-        """An integer from ``start`` up to, not including, ``stop``."""
-        ...
+    def randrange(self, start: int, stop: int, /) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """Set once; times in calls of ``tick``, sizes in bytes of entry data."""
+    """Fixed settings. Times are in ticks, and sizes in bytes of entry data."""
 
     id: NodeId
-    # A follower campaigns after election_ticks .. election_ticks + election_jitter_ticks without
-    # a leader, drawn anew for each term and campaign. election_ticks alone is also how long a
-    # leader may go without hearing a quorum, and how long a follower stands by a silent leader.
+    # A follower campaigns after election_ticks plus up to election_jitter_ticks without a leader.
+    # The jitter is redrawn for each term and campaign. election_ticks alone is the CheckQuorum
+    # timeout, and how long a follower ignores candidates after hearing from its leader.
     election_ticks: int
     election_jitter_ticks: int
     heartbeat_ticks: int
-    append_bytes_max: int = 1 << 20  # of one Append; a single larger entry goes alone
-    # Unanswered Appends to one peer (thesis 10.2.2). Shallow on purpose: what gathers behind a
-    # full window travels in one larger Append.
+    append_bytes_max: int = 1 << 20  # per Append; a larger entry is sent alone
+    # Unacknowledged Appends per peer (thesis 10.2.2). Deliberately small: entries that queue behind
+    # a full window travel in one larger Append.
     inflight_appends_max: int = 4
-    uncommitted_bytes_max: int = 64 << 20  # beyond it proposals are dropped
+    uncommitted_bytes_max: int = 64 << 20  # proposals beyond this are dropped
     apply_bytes_max: int = 4 << 20  # of one Ready.committed_entries
-    # A learner that lacks more entries than these is not promoted: until it has them, a quorum
-    # that counts on it could not commit (thesis 4.2.1).
+    # A learner that lags by more entries is not promoted, because a quorum that depends on it could
+    # not commit until it has caught up (thesis 4.2.1).
     promote_lag_entries_max: int = 1000
     check_invariants: bool = False  # after every call (raftkv.raft.invariants)
 
@@ -72,55 +69,54 @@ class Config:
         if not 0 < self.heartbeat_ticks < self.election_ticks:
             raise ValueError("heartbeats must be more frequent than elections")
         if self.election_jitter_ticks < 0 or self.inflight_appends_max < 1:
-            raise ValueError("a negative jitter or an empty window of appends")
+            raise ValueError("the jitter must not be negative, nor the Append window empty")
 
 
 class RaftState:
-    """See the module docstring. Attributes may be read by all, assigned by nobody else."""
+    """The state of one node. Other modules read its attributes but do not change term or role."""
 
     def __init__(self, config: Config, hard_state: HardState, log: RaftLog, rng: Rng) -> None:
         self.config = config
         self.id: NodeId = config.id
         self.log = log
         self.term: Term = hard_state.term
-        self.vote: NodeId | None = hard_state.vote  # in ``term``; None: not cast
+        self.vote: NodeId | None = hard_state.vote  # cast in ``term``, if any
         self.role: RoleState = Follower()
-        # Of the configuration in force; kept here because every decision asks it.
+        # Cached from the current configuration, because every decision needs it.
         self.quorum = Quorum.of(log.conf_state)
-        # Ticks since a leader was heard, a vote was granted or a campaign began.
+        # Ticks since this node heard from a leader, granted a vote or started a campaign.
         self.election_elapsed_ticks = 0
-        # A candidate with an older log has asked for this node's vote since a leader was heard.
-        self.is_counted_on = False
-        # Drawn anew whenever a role begins.
+        # Whether a candidate with an older log has requested a vote since the last leader contact.
+        self.may_be_needed = False
+        # Redrawn at every role change.
         self.election_timeout_ticks = 0
-        # The highest index that a leader called committed since this node started; the log may end
-        # before it. Heartbeats do not say it: they name no more than the log holds.
-        self.told_commit: Index = 0
+        # The highest commit index seen in an Append since startup. It may be beyond the local log,
+        # unlike the commit index in a heartbeat.
+        self.leader_commit: Index = 0
         self.durability = DurabilityQueue(hard_state)
-        self.messages: list[Message] = []  # that may leave at once
-        self.read_states: list[ReadState] = []  # answered reads of this host
-        self.reads_dropped: list[int] = []  # contexts that will not be answered
-        self.snapshots_wanted: list[SnapshotWanted] = []
-        # Whom this node may have to speak with: the other members, and on a leader those that
-        # are leaving. The same object until it changes.
+        self.messages: list[Message] = []  # ready to send
+        self.read_states: list[ReadState] = []  # confirmed reads of this host
+        self.reads_dropped: list[int] = []  # contexts that will never be confirmed
+        self.snapshots_needed: list[SnapshotNeeded] = []
+        # The peers to stay connected to: the other members and, on a leader, departing ones. The
+        # tuple is replaced only when its contents change.
         self.contacts: tuple[Member, ...] = ()
-        self.dropped_messages = 0  # implausible, misdirected or of an ended session
+        self.dropped_messages = 0  # implausible, misdirected or from a past session
         self._rng = rng
-        self._conf_state = log.conf_state  # that ``quorum`` was made of
+        self._conf_state = log.conf_state  # from which ``quorum`` was built
         self._restart_election_timer()
         self.contacts_may_have_changed()
         assert log.last_term <= self.term, "the recovered term is older than the log"
 
-    # ---- what others ask about it -----------------------------------------------------------
+    # ---- queries ----------------------------------------------------------------------------
 
     @property
     def hard_state(self) -> HardState:
-        """What a restart needs."""
         return HardState(self.term, self.vote, self.log.commit)
 
     @property
     def leader_id(self) -> NodeId | None:
-        """The leader of the current term, as far as this node knows."""
+        """The leader of the current term, if known."""
         match self.role:
             case Leader():
                 return self.id
@@ -133,7 +129,7 @@ class RaftState:
 
     @property
     def is_voter(self) -> bool:
-        """Whether the configuration in force lists this node as voter."""
+        """Whether the current configuration lists this node as a voter."""
         for half in self.quorum.halves:  # noqa: SIM110 - a generator costs more than this
             if self.id in half:
                 return True
@@ -141,16 +137,16 @@ class RaftState:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this node is a voter, or perhaps one that nobody can be elected without.
+        """Whether this node is a voter, or a non-voter without which no election may succeed.
 
-        A configuration that removes this node may not be committed yet, and this node the only
-        one left that holds it: nobody without it can win against this log, and only this node
-        can bring it to the others (thesis 4.2.2, figure 4.6). Or a learner is a voter by the
-        configuration of a candidate, which cannot win against its log. Elected, such a node leads
-        without a vote of its own and hands over as soon as it has committed an entry.
+        There are two such cases. First, this node may be the only live one that holds an
+        uncommitted configuration that removes it. No other node can win against its log, and only
+        it can replicate that entry (thesis 4.2.2, figure 4.6). Second, a learner may be a voter in
+        the configuration of a candidate that cannot win against its log. If elected, such a node
+        leads without counting itself, and steps down as soon as it has committed an entry.
         """
         log = self.log
-        if self.is_voter or (self.is_counted_on and self.id in log.conf_state.learners):
+        if self.is_voter or (self.may_be_needed and self.id in log.conf_state.learners):
             return True
         return log.config_index > log.commit and any(
             conf.has_voter(self.id) for conf in log.configurations_from(log.commit)
@@ -160,12 +156,12 @@ class RaftState:
     def hears_leader(self) -> bool:
         """Whether a leader was active within the minimum election timeout.
 
-        Such a node ignores candidates: they can only disturb (thesis 4.2.3, 9.6). A leader
-        hears itself, because check-quorum deposes it when that is not worth anything.
+        If so, candidates are ignored as disruptive (thesis 4.2.3, 9.6). A leader always counts as
+        active, because CheckQuorum makes it step down once it has lost its quorum.
         """
         match self.role:
             case Leader():
-                return not self.role.is_founding
+                return not self.role.is_bootstrapping
             case Follower(leader_id=leader_id):
                 is_recent = self.election_elapsed_ticks < self.config.election_ticks
                 return leader_id is not None and is_recent
@@ -178,7 +174,8 @@ class RaftState:
     def has_committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed.
 
-        Only then a leader's commit index covers all that earlier leaders committed (thesis 6.4).
+        Only then does a leader's commit index cover all that earlier leaders committed (thesis
+        6.4).
         """
         return self.log.term_of(self.log.commit) == self.term
 
@@ -191,76 +188,76 @@ class RaftState:
         self.election_timeout_ticks = self._rng.randrange(shortest, longest + 1)
 
     def become_follower(self, term: Term, leader_id: NodeId | None) -> None:
-        """Follow ``leader_id``, or nobody yet, in ``term``."""
+        """Become a follower in ``term``. ``leader_id`` is None if no leader is known yet."""
         self._leave_role()
         if term != self.term:
             self._enter_term(term, vote=None)
         self.role = Follower(leader_id)
         if leader_id is not None:
-            self.is_counted_on = False
+            self.may_be_needed = False
         self._restart_election_timer()
         self.contacts_may_have_changed()
 
     def become_pre_candidate(self) -> None:
-        """Ask for pre-votes, in the present term and without binding anybody."""
+        """Become a pre-candidate, leaving the term and vote unchanged."""
         assert self.may_campaign
         self._leave_role()
         self.role = PreCandidate({self.id: True})
         self._restart_election_timer()
 
     def become_candidate(self) -> None:
-        """Enter the next term with the own vote."""
+        """Increment the term and vote for this node."""
         assert self.may_campaign
         self._leave_role()
         self._enter_term(self.term + 1, vote=self.id)
         self.role = Candidate({self.id: True})
         self._restart_election_timer()
 
-    def become_leader(self, *, is_founding: bool = False) -> Leader:
-        """Lead the present term, which was won (or, founding, is this node's by construction)."""
-        assert is_founding or isinstance(self.role, Candidate)
+    def become_leader(self, *, is_bootstrapping: bool = False) -> Leader:
+        """Become the leader of the current term, after winning it or at bootstrap."""
+        assert is_bootstrapping or isinstance(self.role, Candidate)
         assert self.vote == self.id
         self._leave_role()
         log, conf = self.log, self.log.conf_state
-        members = sorted({*conf.ids, self.id})  # this node may be on its way out
+        members = sorted({*conf.ids, self.id})  # this node may be departing
         progress = {member: self._new_progress(conf, member) for member in members}
         peers = tuple(member for member in progress if member != self.id)
-        if is_founding:
-            for member in peers:  # they have nothing yet: offer 1@1 at once
+        if is_bootstrapping:
+            for member in peers:  # their logs are empty: send 1@1 immediately
                 progress[member].become_probe(log.first_index)
-        leader = Leader(progress, peers, is_founding, has_news=True)
+        leader = Leader(progress, peers, is_bootstrapping, needs_flush=True)
         uncommitted = log.entries(log.commit + 1, log.last_index + 1)
         leader.uncommitted_bytes = sum(len(entry.data) for entry in uncommitted)
         self.role = leader
         progress[self.id].accepted(log.durable)
-        if not is_founding:
-            # Commits, with itself, what earlier leaders left (paper 5.4.2 and 8).
+        if not is_bootstrapping:
+            # Committing this no-op also commits the entries of earlier terms (paper 5.4.2 and 8).
             self.append_own(leader, EntryType.NOOP, b"")
         return leader
 
-    def refuse_older_log(self) -> None:
-        """A candidate with an older log than this one asks for this node's vote.
+    def note_outdated_candidate(self) -> None:
+        """Record that a candidate with an older log has requested this node's vote.
 
-        Candidates ask the voters of their configurations only, which may be newer than this
-        node's, so it might be that they need this vote (see `may_campaign`).
+        Candidates ask only the voters of their own configuration, which may differ from this
+        node's. They may therefore be unable to win without it (see `may_campaign`).
         """
-        self.is_counted_on = True
+        self.may_be_needed = True
 
     def cast_vote(self, candidate: NodeId) -> None:
-        """Vote for ``candidate`` in the present term; the answer must wait for the disk."""
+        """Vote for ``candidate`` in the current term. The response must wait for the disk."""
         assert self.vote in (None, candidate), "a second vote in one term"
         self.vote = candidate
         self.election_elapsed_ticks = 0
 
     def follow(self, leader_id: NodeId) -> bool:
-        """The present term's Append or Heartbeat came from ``leader_id``.
+        """Accept ``leader_id`` as leader after an Append or Heartbeat of the current term.
 
-        False if another node is known to lead this term: somebody is wrong, and not listening
-        is safe.
+        Return False if a different node is known to lead this term. That should be impossible, and
+        ignoring the message is safe.
         """
         if self.leader_id == leader_id:
             self.election_elapsed_ticks = 0
-            self.is_counted_on = False
+            self.may_be_needed = False
             return True
         if self.leader_id is not None:
             self.dropped_messages += 1
@@ -269,14 +266,14 @@ class RaftState:
         return True
 
     def commit_to(self, index: Index) -> None:
-        """Followers: the leader says that ``index`` is committed."""
+        """Advance a follower's commit index to what the leader reports."""
         self.log.commit_to(index)
 
     def advance_commit(self, leader: Leader) -> None:
-        """Leaders: commit what a quorum holds durably, if it is of the present term.
+        """Advance a leader's commit index to what a quorum has on disk, if of the current term.
 
-        An entry of an older term is committed only along with one of the own term: held by a
-        majority is not enough for it (paper 5.4.2, fig. 8).
+        An entry from an earlier term is committed only together with one of the current term. Being
+        stored on a majority is not enough for it (paper 5.4.2, fig. 8).
         """
         log, progress = self.log, leader.progress
         index = self.quorum.agreed_value(lambda voter: progress[voter].match)
@@ -284,21 +281,21 @@ class RaftState:
             return
         committed = log.entries(log.commit + 1, index + 1)
         leader.uncommitted_bytes -= sum(len(entry.data) for entry in committed)
-        leader.has_news = True
+        leader.needs_flush = True
         log.commit_to(index)
 
     def configuration_may_have_changed(self) -> None:
-        """The log grew or shrank: take over the configuration now in force."""
+        """Adopt the log's latest configuration after an append or truncation."""
         if self.log.conf_state is self._conf_state:
             return
         self._conf_state = self.log.conf_state
         self.quorum = Quorum.of(self._conf_state)
         if isinstance(self.role, Leader):
-            self._serve_members(self.role)
+            self._track_members(self.role)
         self.contacts_may_have_changed()
 
     def contacts_may_have_changed(self) -> None:
-        """The configuration, or who is leaving, is another: list anew whom to speak with."""
+        """Recompute ``contacts`` after the configuration or the departing members have changed."""
         conf = self._conf_state
         known = {member.id: member for member in (*self.contacts, *conf.members)}
         ids = {member.id for member in conf.members}
@@ -309,11 +306,11 @@ class RaftState:
             self.contacts = contacts
 
     def append_own(self, leader: Leader, kind: EntryType, data: bytes) -> EntryId:
-        """Leaders: append an entry of the present term."""
+        """Append an entry of the current term to the leader's log."""
         entry = Entry(self.term, self.log.last_index + 1, kind, data)
         self.log.append((entry,))
         leader.uncommitted_bytes += len(data)
-        leader.has_news = True
+        leader.needs_flush = True
         self.configuration_may_have_changed()
         return entry.id
 
@@ -321,17 +318,17 @@ class RaftState:
         assert term > self.term, "terms never go back"
         self.term = term
         self.vote = vote
-        self.durability.forget()
+        self.durability.discard_waiting()
 
     def _leave_role(self) -> None:
-        """Give up the reads that only the present role could have answered."""
+        """Drop the reads that only the current role could have confirmed."""
         match self.role:
             case Follower():
                 self.reads_dropped += self.role.reads
             case Leader():
-                # Other nodes' reads are dropped by themselves when they hear of the next term.
+                # Followers drop their own reads when they learn of the next term.
                 reads = self.role.reads
-                for request in chain(*(each.requests for each in reads.under_way), reads.waiting):
+                for request in chain(*(each.requests for each in reads.in_flight), reads.waiting):
                     if request.requester is None:
                         self.reads_dropped.append(request.context)
             case PreCandidate() | Candidate():
@@ -339,10 +336,9 @@ class RaftState:
             case _:
                 assert_never(self.role)
 
-    # ---- the leader's books -----------------------------------------------------------------
+    # ---- the leader's progress tracking -----------------------------------------------------
 
     def _new_progress(self, conf: ConfState, member: NodeId) -> Progress:
-        """What a leader knows of a member that it begins to serve: nothing."""
         return Progress(
             next=self.log.last_index + 1,
             inflights=Inflights(self.config.inflight_appends_max),
@@ -350,17 +346,17 @@ class RaftState:
             is_learner=not conf.has_voter(member),
         )
 
-    def _serve_members(self, leader: Leader) -> None:
-        """The configuration in force is another one: serve its members, let the others go."""
+    def _track_members(self, leader: Leader) -> None:
+        """Track the members of a new configuration, and mark the others as departing."""
         conf = self.log.conf_state
         sessions = dict(conf.sessions)
         for member in conf.ids:
             known = leader.progress.get(member)
-            # Of another session: it was removed and added again, and what it said before is void.
+            # A new session means it was removed and added again, which voids its old progress.
             is_rejoining = known is not None and known.session != sessions.get(member, 0)
             if known is None or (is_rejoining and member != self.id):
                 leader.progress[member] = self._new_progress(conf, member)
-                leader.has_news = True
+                leader.needs_flush = True
             else:
                 known.is_learner = not conf.has_voter(member)
                 known.leaves_at = None
@@ -370,7 +366,7 @@ class RaftState:
         self.list_peers(leader)
 
     def list_peers(self, leader: Leader) -> None:
-        """Members came to the leader's books, or went from them."""
+        """Rebuild the leader's peer list after ``progress`` gained or lost members."""
         leader.progress = dict(sorted(leader.progress.items()))
         leader.peers = tuple(member for member in leader.progress if member != self.id)
         leader.reads.quick = ()
@@ -379,17 +375,17 @@ class RaftState:
     # ---- outputs ----------------------------------------------------------------------------
 
     def send(self, message: Message) -> None:
-        """Send as soon as the present term and vote are on disk: usually now."""
+        """Send ``message`` once the current term and vote are on disk, which is usually now."""
         if self.durability.has(self.term, self.vote):
             self.messages.append(message)
         else:
             self.durability.wait(message)
 
     def send_when_durable(self, message: Message, index: Index) -> None:
-        """Send as soon as also the log up to ``index`` is on disk."""
+        """Send ``message`` once the term, the vote and the log up to ``index`` are on disk."""
         self.durability.wait(message, index)
 
     def accept(self, message: Append | InstallSnapshot, match: Index) -> None:
-        """Answer that the own log is the leader's up to ``match``, once it is so on disk."""
-        answer = AppendResp(self.id, message.sender, self.term, message.session, match)
-        self.send_when_durable(answer, match)
+        """Acknowledge the leader's log up to ``match``, once it is on disk."""
+        response = AppendResp(self.id, message.sender, self.term, message.session, match)
+        self.send_when_durable(response, match)

@@ -1,1 +1,1 @@
-"""What must survive: write-ahead log, snapshots, identity; over a disk spoken to in values."""
+"""Durable state: the write-ahead log, snapshots and the node's identity."""

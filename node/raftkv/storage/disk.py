@@ -1,13 +1,13 @@
-"""The disk as plain values: what may be asked of it, and how a caller waits for the answer.
+"""Disk operations as plain values, and the generator protocol for running them.
 
-All code that persists anything (WAL, identity, recovery, later snapshots) is written as a *disk
-task*: a generator that yields operations and is resumed with their results. It never touches a
-file itself, so that the same code runs on a real disk (`os_disk`), and on the simulated one that
-loses power between any two operations; import-linter forbids `os` elsewhere.
+All code that persists anything (WAL, identity, recovery, snapshots) is written as a *disk task*: a
+generator that yields operations and is resumed with their results. A task never touches a file
+itself, so the same code runs on a real disk (`os_disk`) and on a simulated one that can lose power
+between any two operations. import-linter forbids `os` in the other modules.
 
-A task yields a tuple of operations: they are performed in order, as one submission (one hand-off
-to a disk thread). It is resumed with the list of their results; if one fails, the rest is not
-performed and the task is resumed by throwing `DiskError` into it.
+A task yields a tuple of operations, which run in order as one submission (one hand-off to a disk
+thread), and receives the list of their results. If an operation fails, the remaining ones are
+skipped and `DiskError` is thrown into the task.
 """
 
 import errno
@@ -17,52 +17,49 @@ from typing import BinaryIO, Final, Protocol, TypeVar
 
 import msgspec
 
-Handle = int  # an open file, as `Open` returned it; dies with the process
+Handle = int  # an open file, valid only within this process
 
-#: Neither the process, nor the system, can open another file now.
+#: The process or the system has run out of file descriptors.
 NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 class Lane(IntEnum):
-    """Which queue a submission waits in; the lanes go on beside each other.
+    """The queue for a submission. Lanes run concurrently; each runs its submissions in order."""
 
-    Within a lane submissions are performed one at a time, in order.
-    """
-
-    WAL = 0  # what a request waits for: log, identity, recovery
-    BULK = 1  # long: snapshots, and files that are no longer needed
+    WAL = 0  # latency-critical: log, identity, recovery
+    BULK = 1  # slow: snapshots, and removal of obsolete files
 
 
 class BlobSource(Protocol):
-    """Something that writes its content itself: the copy of an engine."""
+    """An object that writes its own content to a file, such as a copy of the storage engine."""
 
     def write_to(self, file: BinaryIO) -> None:
-        """Write everything at the position of ``file`` and leave it behind the last byte.
+        """Write the content at the current position of ``file``, leaving it after the last byte.
 
-        Called in a disk thread. On the real disk ``file`` is unbuffered, ``write`` always takes
-        all, and ``fileno`` is real, so that a library may write to it; the simulated one's
-        raises `io.UnsupportedOperation`. Each write waits for the disk: some hundred KiB to a
-        MiB at once are best. Whatever is raised becomes a `DiskError`.
+        This runs in a disk thread. On the real disk, ``file`` is unbuffered, ``write`` is never
+        partial, and ``fileno`` works so that a library can write directly. On the simulated disk,
+        ``fileno`` raises `io.UnsupportedOperation`. Each write waits for the disk, so a few hundred
+        KiB to 1 MiB per call is best. Any exception becomes a `DiskError`.
         """
         ...
 
 
 class BlobSink(Protocol):
-    """Something that reads its content itself: an engine that is built from a copy."""
+    """An object that reads its own content from a file, such as an engine being restored."""
 
     def read_from(self, file: BinaryIO, size: int) -> None:
-        """Read ``size`` bytes from the position of ``file``; see `BlobSource.write_to`.
+        """Read ``size`` bytes from the current position of ``file``, which may be shorter.
 
-        The file may be shorter: ``read`` then returns less.
+        The notes on `BlobSource.write_to` apply.
         """
         ...
 
 
 class Open(msgspec.Struct, frozen=True):
-    """-> Handle. ``create`` makes a missing file, ``exclusive`` insists on it.
+    """Open a file and return its `Handle`. ``create`` and ``exclusive`` are O_CREAT and O_EXCL.
 
-    For reading and writing, unless ``read_only``: a reader needs no right to write. Where no
-    file descriptor is left the operation waits for one, unless ``is_optional``: then it fails.
+    ``read_only`` needs no write permission. If file descriptors have run out, the operation waits
+    for one, or fails if ``is_optional``.
     """
 
     path: str
@@ -73,13 +70,13 @@ class Open(msgspec.Struct, frozen=True):
 
 
 class Close(msgspec.Struct, frozen=True):
-    """-> None."""
+    """Close a file."""
 
     handle: Handle
 
 
 class Pread(msgspec.Struct, frozen=True):
-    """-> bytes, shorter than ``size`` only at the end of the file."""
+    """Read ``size`` bytes. The result is shorter only at the end of the file."""
 
     handle: Handle
     offset: int
@@ -87,7 +84,7 @@ class Pread(msgspec.Struct, frozen=True):
 
 
 class Pwrite(msgspec.Struct, frozen=True):
-    """-> None, when all of ``chunks`` is written at ``offset`` (not yet durable)."""
+    """Write all of ``chunks`` at ``offset``, without syncing."""
 
     handle: Handle
     offset: int
@@ -95,7 +92,7 @@ class Pwrite(msgspec.Struct, frozen=True):
 
 
 class WriteFrom(msgspec.Struct, frozen=True):
-    """-> int: bytes that ``source`` wrote from ``offset`` on (not yet durable)."""
+    """Let ``source`` write at ``offset``, without syncing, and return the number of bytes."""
 
     handle: Handle
     offset: int
@@ -103,7 +100,7 @@ class WriteFrom(msgspec.Struct, frozen=True):
 
 
 class ReadInto(msgspec.Struct, frozen=True):
-    """-> None, when ``sink`` has taken ``size`` bytes from ``offset`` on."""
+    """Let ``sink`` read ``size`` bytes at ``offset``."""
 
     handle: Handle
     offset: int
@@ -112,58 +109,58 @@ class ReadInto(msgspec.Struct, frozen=True):
 
 
 class Allocate(msgspec.Struct, frozen=True):
-    """-> None. Extend the file with zeros to ``size`` bytes, space reserved. Never shrinks."""
+    """Extend a file with zeros to ``size`` bytes and reserve the space. It never shrinks."""
 
     handle: Handle
     size: int
 
 
 class Truncate(msgspec.Struct, frozen=True):
-    """-> None. Cut the file to ``size`` bytes."""
+    """Truncate a file to ``size`` bytes."""
 
     handle: Handle
     size: int
 
 
 class Fdatasync(msgspec.Struct, frozen=True):
-    """-> None, once all that was written to this file before is durable."""
+    """Make all earlier writes to a file durable."""
 
     handle: Handle
 
 
 class Rename(msgspec.Struct, frozen=True):
-    """-> None. Atomic for readers; durable after `FsyncDir`."""
+    """Rename a file atomically. The new name is durable after `FsyncDir`."""
 
     source: str
     target: str
 
 
 class Unlink(msgspec.Struct, frozen=True):
-    """-> None; a missing file is an error."""
+    """Remove a file, which must exist."""
 
     path: str
 
 
 class Mkdir(msgspec.Struct, frozen=True):
-    """-> None; an existing directory is fine."""
+    """Create a directory unless it exists."""
 
     path: str
 
 
 class Listdir(msgspec.Struct, frozen=True):
-    """-> list[tuple[str, int]]: (name, size in bytes; -1 for a directory), sorted by name."""
+    """Return sorted (name, size in bytes) pairs. Directories have size -1."""
 
     path: str
 
 
 class FsyncDir(msgspec.Struct, frozen=True):
-    """-> None, once creations, renames and removals in ``path`` are durable."""
+    """Make creations, renames and removals in a directory durable."""
 
     path: str
 
 
 class FreeBytes(msgspec.Struct, frozen=True):
-    """-> int: bytes that may still be written on the file system of ``path``."""
+    """Return the free space, in bytes, on the file system of ``path``."""
 
     path: str
 
@@ -193,10 +190,7 @@ DiskTask = Generator[DiskOps, list[DiskResult], T]
 
 
 class DiskError(Exception):
-    """An operation failed: which one, and what the system said of it.
-
-    ``errno`` is None if it was not the system but a `BlobSource` or `BlobSink` that failed.
-    """
+    """A failed disk operation. ``errno`` is None if a `BlobSource` or `BlobSink` raised."""
 
     def __init__(self, op: DiskOp, errno: int | None, reason: str) -> None:
         super().__init__(f"{type(op).__name__.lower()} failed: {reason} ({op!r:.200})")
@@ -206,15 +200,15 @@ class DiskError(Exception):
 
 
 class Disk(Protocol):
-    """What performs operations: `os_disk.OsDisk`, or the simulation's."""
+    """An executor of operations: `os_disk.OsDisk` or the simulated disk."""
 
     def perform(self, ops: DiskOps) -> list[DiskResult]:
-        """Perform ``ops`` in order, blocking; raises `DiskError` for the first that fails."""
+        """Run ``ops`` in order, blocking. Raise `DiskError` at the first failure."""
         ...
 
 
 def run_task(disk: Disk, task: DiskTask[T]) -> T:
-    """Run a whole task on ``disk``, blocking, and return what it returns."""
+    """Run a task to completion on ``disk``, blocking, and return its result."""
     try:
         ops = next(task)
         while True:

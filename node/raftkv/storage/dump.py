@@ -1,11 +1,11 @@
-"""What lies in a data directory, as it is: for a person who wants to know, damaged or not.
+"""Read-only inspection of a data directory, damaged or not, for `raftkv wal dump`.
 
-Only reads, takes no lock, and may look at the directory of a running node, whose files come and
-go meanwhile and whose last write may be half done. It goes on behind damage where recovery would
-refuse, and says all it finds; whether a node may start here is recovery's decision alone.
+It takes no lock, so it also works on a running node, whose files may come and go and whose last
+write may be incomplete. Unlike recovery, it continues past damage and reports everything it finds.
+Only recovery decides whether a node may start.
 
-Used by `raftkv wal dump`, which may run within the memory of a pod: no file is read at once. The
-formats are in docs/file-formats.md.
+Files are read in chunks, because the command may run within a pod's memory limit. The formats are
+in docs/file-formats.md.
 """
 
 import errno
@@ -31,7 +31,7 @@ from raftkv.storage.snapshots import SnapshotInfo, verify_snapshot
 from raftkv.storage.wal import (
     Frame,
     SegmentStart,
-    Snapshot,
+    SnapshotRecord,
     SnapshotRef,
     WalRecord,
     decode_record,
@@ -39,16 +39,16 @@ from raftkv.storage.wal import (
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """Something is not as it was written, and where."""
+    """The location and description of corrupt or missing data."""
 
     path: str
     reason: str
     offset: int | None = None
-    sequence: int | None = None  # of the frame that should be there
+    sequence: int | None = None  # of the expected frame
 
 
 class Tail(msgspec.Struct, frozen=True):
-    """Bytes behind the last frame that are no frame: a write cut short, or under way."""
+    """Non-frame bytes after the last frame: a torn write, or one in progress."""
 
     path: str
     offset: int
@@ -56,7 +56,7 @@ class Tail(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct, frozen=True):
-    """A frame of the log, sound in itself, and what is in it."""
+    """A frame with a valid checksum, and its decoded record."""
 
     path: str
     frame: Frame
@@ -67,16 +67,16 @@ Finding = Record | Damage | Tail
 
 
 class Listing(msgspec.Struct, frozen=True):
-    """The files of a data directory, in the order they are to be looked at."""
+    """The files of a data directory, in reading order."""
 
     identity: Identity | Damage | None
     segments: tuple[SegmentFile, ...]
     snapshots: tuple[str, ...]  # names
-    others: tuple[str, ...]  # paths of temporary and unknown files among them
+    others: tuple[str, ...]  # paths of temporary and unknown files
 
 
 def read_listing() -> DiskTask[Listing]:
-    """What there is. Raises `DiskError` if it cannot be read at all."""
+    """List the data directory. Raise `DiskError` if it is unreadable."""
     names = [name for name, _ in (yield from _list(ROOT))]
     identity: Identity | Damage | None = None
     if IDENTITY in names:
@@ -109,7 +109,7 @@ def _list(path: str) -> DiskTask[list[tuple[str, int]]]:
 
 
 def open_segment(segment: SegmentFile) -> DiskTask[FrameReader | None]:
-    """The file, open; None if it is gone. One that was sealed meanwhile is found."""
+    """Open a segment, even if it was sealed after the listing. Return None if it was removed."""
     sealed = msgspec.structs.replace(segment, state=SegmentState.SEALED)
     for path in (segment.path, sealed.path):
         try:
@@ -121,7 +121,7 @@ def open_segment(segment: SegmentFile) -> DiskTask[FrameReader | None]:
 
 
 def read_snapshot(name: str) -> DiskTask[SnapshotInfo | Damage | None]:
-    """What the file is, all of it verified; None if it is gone."""
+    """Verify a whole snapshot file. Return None if it was removed."""
     try:
         return (yield from verify_snapshot(name))
     except SnapshotMissingError:
@@ -131,31 +131,31 @@ def read_snapshot(name: str) -> DiskTask[SnapshotInfo | Damage | None]:
 
 
 def find_missing(listing: Listing, newest: SnapshotRef | None) -> DiskTask[list[Damage]]:
-    """Files that should be there; ``newest`` is the snapshot that the log stands on."""
+    """Report missing files. ``newest`` is the latest snapshot that the log refers to."""
     missing: list[Damage] = []
     if listing.segments and listing.segments[-1].state is SegmentState.SEALED:
         missing.append(Damage(WAL, f"the segment after {listing.segments[-1].path} is missing"))
     if newest is not None and newest.name not in listing.snapshots:
-        # A running node may have made it since the directory was listed.
+        # A running node may have created it after the directory was listed.
         found = yield from read_snapshot(newest.name)
         if found is None:
             missing.append(
-                Damage(f"{SNAPSHOTS}/{newest.name}", "the snapshot that the log names is missing")
+                Damage(f"{SNAPSHOTS}/{newest.name}", "the log refers to a missing snapshot")
             )
     return missing
 
 
 class SegmentReader:
-    """Reads segments in order and remembers what the next frame must continue."""
+    """Reads segments in order and checks that each frame continues the previous one."""
 
     def __init__(self, disk: Disk) -> None:
-        self.newest: SnapshotRef | None = None  # what the log stands on
+        self.newest: SnapshotRef | None = None  # the latest snapshot that the log refers to
         self._disk = disk
-        self._before: Frame | None = None  # the last sound frame of the log
+        self._previous: Frame | None = None  # the last valid frame
         self._number: int | None = None  # of the segment read last
 
     def read(self, segment: SegmentFile, *, is_last: bool) -> Iterator[Finding] | None:
-        """All that is in the segment, in order; None if the file is gone."""
+        """Return the findings in a segment, in order, or None if the file was removed."""
         frames = run_task(self._disk, open_segment(segment))
         return None if frames is None else self._read(segment, frames, is_last=is_last)
 
@@ -165,44 +165,48 @@ class SegmentReader:
         disk, path = self._disk, segment.path
         if self._number is not None and segment.number != self._number + 1:
             yield Damage(path, f"it follows segment {self._number}")
-            self._before = None
+            self._previous = None
         self._number = segment.number
-        frame, end, rest_bytes = run_task(disk, frames.frame(0)), 0, 0
+        frame, end, trailing_bytes = run_task(disk, frames.frame(0)), 0, 0
         if frame is None:
             yield Damage(path, "the first frame is damaged", 0)
-            # Without it the segment's salt is not known: believe the next frame that is sound.
-            frame, rest_bytes = run_task(disk, frames.skip(0))
+            # The salt is unknown without the first frame, so take it from the next valid one.
+            frame, trailing_bytes = run_task(disk, frames.skip(0))
         salt = 0 if frame is None else frame.salt
         while frame is not None:
-            yield from self._one(segment, frame)
+            yield from self._check_frame(segment, frame)
             end = frame.end
             frame = run_task(disk, frames.frame(end))
             if frame is None or frame.salt != salt:
-                sequence = self._before.sequence + 1 if self._before else 1
-                frame, rest_bytes = run_task(disk, frames.skip(end, sequence=sequence, salt=salt))
+                sequence = self._previous.sequence + 1 if self._previous else 1
+                frame, trailing_bytes = run_task(
+                    disk, frames.skip(end, sequence=sequence, salt=salt)
+                )
                 if frame is not None:
-                    yield Damage(path, f"frame {frame.sequence} behind it is sound", end, sequence)
-                    self._before = None
+                    yield Damage(path, f"the next valid frame is {frame.sequence}", end, sequence)
+                    self._previous = None
         run_task(disk, frames.close())
-        if rest_bytes and is_last:
-            yield Tail(path, end, rest_bytes)
+        if trailing_bytes and is_last:
+            yield Tail(path, end, trailing_bytes)
 
-    def _one(self, segment: SegmentFile, frame: Frame) -> Iterator[Finding]:
-        before, self._before = self._before, frame
+    def _check_frame(self, segment: SegmentFile, frame: Frame) -> Iterator[Finding]:
+        previous, self._previous = self._previous, frame
         path, offset, sequence = segment.path, frame.offset, frame.sequence
-        if before is not None and (
-            (sequence, frame.previous_crc) != (before.sequence + 1, before.crc)
+        if previous is not None and (
+            (sequence, frame.previous_crc) != (previous.sequence + 1, previous.crc)
         ):
-            reason = f"the frame does not continue frame {before.sequence}"
+            reason = f"the frame does not continue frame {previous.sequence}"
             yield Damage(path, reason, offset, sequence)
         try:
             record = decode_record(frame.payload)
         except ValueError as error:
-            reason = f"no record that this version of raftkv knows: {error}"
+            reason = f"the record is unknown to this version of raftkv: {error}"
             yield Damage(path, reason, offset, sequence)
             return
         if isinstance(record, SegmentStart) and record.number != segment.number:
-            yield Damage(path, f"by its content this is segment {record.number}", offset, sequence)
-        if isinstance(record, Snapshot) or (isinstance(record, SegmentStart) and record.snapshot):
+            yield Damage(path, f"the file contains segment {record.number}", offset, sequence)
+        if isinstance(record, SnapshotRecord) or (
+            isinstance(record, SegmentStart) and record.snapshot
+        ):
             self.newest = record.snapshot
         yield Record(path, frame, record)

@@ -1,23 +1,22 @@
-"""Why a data directory cannot be used: each error is one clear sentence for a person.
+"""Errors that make a data directory unusable, with messages for the administrator.
 
     StorageError
-    ├── CorruptionError          what was written is not what is read
+    ├── CorruptionError          the data read differs from the data written
     │   ├── CommittedEntriesLostError
     │   └── SnapshotMissingError
-    ├── ForeignDirectoryError    files, but no identity: not ours; nothing was touched
-    ├── UnexpectedFileError      something among our files that is not ours; nothing was touched
-    ├── DirectoryLockedError     another process works in the directory
-    └── DirectoryUnusableError   not a directory, not readable, not writable
+    ├── ForeignDirectoryError    the directory has files but no identity; nothing was changed
+    ├── UnexpectedFileError      an unknown file is among ours; nothing was changed
+    ├── DirectoryLockedError     another process is using the directory
+    └── DirectoryUnusableError   not a directory, or not readable or writable
 
-All of them end the process with a non-zero exit before it answers anybody. `DiskError` (an
-operation the system refused) is not among them: it lives in `raftkv.storage.disk`. Nor is
-`SnapshotRefusedError`: the node goes on without that snapshot.
+Each makes the process exit with an error before it serves anything. Failed system calls raise
+`raftkv.storage.disk.DiskError` instead. `SnapshotRefusedError` is not fatal.
 """
 
 from raftkv.raft.messages import Index
 
-# A member that lost part of its log must not vote with the rest of it (Raft thesis 3.8); the
-# cluster repairs it by taking it for a new member.
+# A member that has lost part of its log must not vote (Raft thesis 3.8). It is repaired by joining
+# the cluster as a new member.
 REJOIN_ADVICE = (
     "This member can no longer trust its disk and must rejoin as a new one: "
     "empty its data directory, start it again, remove the old member from the cluster "
@@ -30,10 +29,10 @@ class StorageError(Exception):
 
 
 class CorruptionError(StorageError):
-    """A file is damaged, missing or not the one that belongs there.
+    """A file is damaged, missing or misplaced.
 
-    ``path`` is relative to the data directory; ``offset`` and ``sequence`` tell the place inside
-    a WAL segment, where there is one.
+    ``path`` is relative to the data directory. ``offset`` and ``sequence`` locate damage within a
+    WAL segment.
     """
 
     def __init__(
@@ -52,7 +51,7 @@ class CorruptionError(StorageError):
 
 
 class CommittedEntriesLostError(CorruptionError):
-    """The log that is left ends before an index that this member knew to be committed."""
+    """The remaining log ends before an index that this member knew to be committed."""
 
     def __init__(self, path: str, *, last_index: Index, commit_index: Index) -> None:
         super().__init__(
@@ -61,37 +60,33 @@ class CommittedEntriesLostError(CorruptionError):
 
 
 class SnapshotMissingError(CorruptionError):
-    """A snapshot file that should be there is not."""
-
     def __init__(self, path: str) -> None:
         super().__init__(path, "the snapshot is missing")
 
 
 class ForeignDirectoryError(StorageError):
-    """The directory holds files but no identity: it is not (or no longer) a data directory."""
+    """The directory has files but no identity, so it is not a RaftKV data directory."""
 
     def __init__(self, names: list[str]) -> None:
         shown = ", ".join(repr(name) for name in names[:3])
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
         super().__init__(
-            f"the data directory has no identity file but holds {shown}{more}: it was not made "
+            f"the data directory has no identity file but holds {shown}{more}: it was not created "
             "by raftkv, or lost its identity. Nothing in it was changed; use an empty directory"
         )
 
 
 class UnexpectedFileError(StorageError):
-    """Something lies among log or snapshots that no raftkv puts there."""
+    """The log or snapshot directory contains a file that RaftKV did not create."""
 
     def __init__(self, path: str) -> None:
         super().__init__(
-            f"{path} in the data directory is not a file of raftkv. "
+            f"{path} in the data directory was not created by raftkv. "
             "Nothing was changed; move it away and start again"
         )
 
 
 class DirectoryLockedError(StorageError):
-    """Another process has locked the data directory."""
-
     def __init__(self, root: str) -> None:
         super().__init__(
             f"the data directory {root} is in use by another process: "
@@ -107,7 +102,7 @@ class DirectoryUnusableError(StorageError):
 
 
 class SnapshotRefusedError(Exception):
-    """A snapshot was not made or not taken in: no room, or not what was announced.
+    """A snapshot was not created or received: the disk is full, or the file is not as offered.
 
-    Nothing has changed and nothing is left behind; the node goes on.
+    Nothing has changed and no files are left behind, so the node continues.
     """

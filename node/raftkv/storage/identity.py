@@ -1,10 +1,9 @@
-"""Who this node is: a random id made together with the disk, and the cluster it belongs to.
+"""The identity file: a random member id generated with the data directory, and the cluster id.
 
-Written once on an empty volume and once more when the node founds or joins a cluster. A node
-whose volume is lost gets a new id with the new one, so that it can never vote twice in one term
-(thesis 3.8).
+It is written on an empty volume, and again when the node bootstraps or joins a cluster. A node that
+loses its volume gets a new id, so it can never vote twice in one term (thesis 3.8).
 
-The file: one line with format version and CRC32C, then the values as JSON, for a person to read.
+The file has one header line with the format version and a CRC32C, followed by JSON.
 """
 
 import google_crc32c
@@ -18,22 +17,22 @@ from raftkv.storage.errors import CorruptionError
 from raftkv.storage.layout import IDENTITY, ROOT
 
 _HEADER = b"raftkv identity 1 crc32c "
-# Far above what a configuration takes; a larger file is not an identity.
+# Far larger than any configuration.
 _SIZE_BYTES_MAX = 16 << 20
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """This node, for as long as its disk lives."""
+    """A node's identity, which lasts as long as its disk."""
 
-    member_id: NodeId  # random, never 0, never anybody else's
-    cluster_id: str | None = None  # None: belongs to no cluster yet, and never votes
-    # The configuration this node founded its cluster with; None if it did not found it. Kept so
-    # that a founder killed before its first entry goes on with the same list.
+    member_id: NodeId  # random, unique, never 0
+    cluster_id: str | None = None  # None until it joins a cluster; it does not vote until then
+    # The initial configuration, if this node bootstrapped its cluster. A node that crashes before
+    # writing its first entry resumes with the same members.
     founding: ConfState | None = None
 
 
 def random_nonzero(rng: Rng) -> int:
-    """64 random bits, at least one of them set: 0 stands for 'nobody' in many places."""
+    """Return a random non-zero 64-bit number. Zero means "none" in many places."""
     while True:
         value = rng.getrandbits(64)
         if value:
@@ -41,16 +40,16 @@ def random_nonzero(rng: Rng) -> int:
 
 
 def create_identity(rng: Rng) -> Identity:
-    """A new identity, for an empty volume; the caller writes it before anybody hears of it."""
+    """Return a new identity. The caller must write it to disk before using it."""
     return Identity(member_id=random_nonzero(rng))
 
 
 def adopt_cluster(
     identity: Identity, cluster_id: str, founding: ConfState | None
 ) -> DiskTask[Identity]:
-    """Bind the node to a cluster, once and for good; durable when the task ends.
+    """Permanently and durably bind the node to a cluster.
 
-    ``founding``: see `Identity`. The caller answers nobody in the cluster's name before.
+    The caller must not act as a member until the task has finished.
     """
     assert identity.cluster_id is None, "a member never changes its cluster"
     assert cluster_id, "a cluster has an id"
@@ -60,24 +59,23 @@ def adopt_cluster(
 
 
 def write_identity(identity: Identity) -> DiskTask[None]:
-    """Replace the identity file; durable when the task ends."""
+    """Durably replace the identity file."""
     handle = yield from replace_file(ROOT, IDENTITY, [encode_identity(identity)])
     yield (Close(handle),)
 
 
 def read_identity() -> DiskTask[Identity]:
-    """Read the identity file. Raises `CorruptionError`; the caller made sure that it exists."""
+    """Read the identity file, which must exist. Raise `CorruptionError` if it is damaged."""
     return decode_identity((yield from read_file(f"{ROOT}/{IDENTITY}", _SIZE_BYTES_MAX)))
 
 
 def encode_identity(identity: Identity) -> bytes:
-    """The content of the identity file."""
     body = msgspec.json.encode(identity) + b"\n"
     return b"%s%08x\n%s" % (_HEADER, google_crc32c.value(body), body)
 
 
 def decode_identity(content: bytes) -> Identity:
-    """The identity in the content of its file. Raises `CorruptionError`."""
+    """Parse an identity file. Raise `CorruptionError` if it is damaged."""
     header, _, body = content.partition(b"\n")
     if not header.startswith(_HEADER):
         raise CorruptionError(IDENTITY, "not an identity file of this version of raftkv")

@@ -1,14 +1,14 @@
-"""Names in the data directory, and when a directory is not ours. Pure.
+"""File names in the data directory.
 
-    identity              who this node is (`raftkv.storage.identity`)
-    lock                  held with flock while a process works here (`raftkv.storage.os_disk`)
+    identity              member and cluster id (`raftkv.storage.identity`)
+    lock                  held with flock by the running process (`raftkv.storage.os_disk`)
     wal/NNNNNNNN.sealed   a full segment of the write-ahead log
-    wal/NNNNNNNN.active   the last one, which is written to; there is always exactly one
+    wal/NNNNNNNN.active   the segment being written; there is always exactly one
     snapshots/<index>-<term>.snapshot   the state machine as of that entry (`.snapshots`)
-    *.tmp                 a file being made; worthless after a crash
+    *.tmp                 an incomplete file, removed after a crash
 
-What else lies beside them (the state machine's environment, the file system's `lost+found`) is
-not storage's business, once the identity shows that the directory is ours.
+Once the identity file shows that the directory is ours, this package ignores anything else in it,
+such as the state machine's LMDB environment or `lost+found`.
 """
 
 import re
@@ -27,13 +27,13 @@ WAL = "wal"
 SNAPSHOTS = "snapshots"
 TEMPORARY_SUFFIX = ".tmp"
 
-# What a directory may hold before the node first starts in it: our own leftovers of a start
-# that was cut short, and what file systems and storage drivers put into a fresh volume.
+# Files allowed in an otherwise empty directory: leftovers of an interrupted first start, and what
+# file systems and storage drivers put on a fresh volume.
 _HARMLESS = frozenset({LOCK, IDENTITY + TEMPORARY_SUFFIX, "lost+found", ".snapshot"})
 
 
 class SegmentState(StrEnum):
-    """The last part of a segment's file name."""
+    """The suffix of a segment's file name."""
 
     SEALED = "sealed"
     ACTIVE = "active"
@@ -43,12 +43,12 @@ _SEGMENT_NAME = re.compile(r"([0-9]{8,})\.(sealed|active)")
 
 
 def segment_name(number: int, state: SegmentState) -> str:
-    """The file name, inside `WAL`, of the segment with this number; the first one is 1."""
+    """Return the file name of a segment within `WAL`. Numbers start at 1."""
     return f"{number:08d}.{state}"
 
 
 def parse_segment_name(name: str) -> tuple[int, SegmentState] | None:
-    """Number and state of a segment file; None if ``name`` is not one."""
+    """Return a segment's number and state, or None if ``name`` is not a segment name."""
     match = _SEGMENT_NAME.fullmatch(name)
     if match is None:
         return None
@@ -57,7 +57,7 @@ def parse_segment_name(name: str) -> tuple[int, SegmentState] | None:
 
 
 class SegmentFile(msgspec.Struct, frozen=True):
-    """A segment, as the directory lists it."""
+    """A segment in a directory listing."""
 
     number: int
     state: SegmentState
@@ -65,7 +65,7 @@ class SegmentFile(msgspec.Struct, frozen=True):
 
     @property
     def path(self) -> str:
-        """Below the data directory."""
+        """The path relative to the data directory."""
         return f"{WAL}/{segment_name(self.number, self.state)}"
 
 
@@ -73,12 +73,12 @@ _SNAPSHOT_NAME = re.compile(r"([0-9]{20,})-([0-9]+)\.snapshot")
 
 
 def snapshot_name(last: EntryId) -> str:
-    """The file name, inside `SNAPSHOTS`, of the snapshot that ends with this entry."""
+    """Return the file name, within `SNAPSHOTS`, of the snapshot that ends at ``last``."""
     return f"{last.index:020d}-{last.term}.snapshot"
 
 
 def parse_snapshot_name(name: str) -> EntryId | None:
-    """The entry that a snapshot file ends with; None if ``name`` is not one's."""
+    """Return a snapshot's last entry, or None if ``name`` is not a snapshot name."""
     match = _SNAPSHOT_NAME.fullmatch(name)
     if match is None:
         return None
@@ -87,9 +87,9 @@ def parse_snapshot_name(name: str) -> EntryId | None:
 
 
 def refuse_foreign(names: Iterable[str]) -> None:
-    """Raise `ForeignDirectoryError` if a directory with these names is neither ours nor empty.
+    """Raise `ForeignDirectoryError` unless the directory is empty or has an identity file.
 
-    To be called before anything is changed in it.
+    Call this before changing anything in the directory.
     """
     found = set(names)
     if IDENTITY in found:

@@ -1,12 +1,12 @@
-"""The real disk: performs operations on files below one data directory.
+"""The real disk: runs operations on the files of one data directory.
 
-The only module of the storage layer that touches the system. Called from
-`raftkv.server.disk_lanes`, one submission at a time; knows nothing of what the files mean. Blocking
-system calls release the interpreter lock, so the event loop goes on meanwhile.
+This is the only storage module that makes system calls. `raftkv.server.disk_lanes` calls it from
+threads, one submission at a time. Blocking system calls release the GIL, so the event loop keeps
+running.
 
-A failed operation is reported, never repeated: after a failed fsync the kernel may have dropped
-what it could not write, and a second one would succeed without having written it (Rebello et
-al., 'Can Applications Recover from fsync Failures?', ATC 2020).
+A failed operation is reported and never retried. After a failed fsync the kernel may have dropped
+the dirty pages, so a second fsync would succeed without writing them (Rebello et al., 'Can
+Applications Recover from fsync Failures?', ATC 2020).
 """
 
 import contextlib
@@ -52,124 +52,118 @@ if sys.version_info >= (3, 12):
 else:
     from typing_extensions import Buffer, override
 
-# Data is for the node's own user only.
+# Only the node's own user may access the data.
 _FILE_MODE = 0o600
 _DIRECTORY_MODE = 0o700
-# Linux' IOV_MAX: buffers in one system call.
+# IOV_MAX on Linux: the number of buffers per system call.
 _BUFFERS_MAX = 1024
 
 
-# ---- the kernel's own fdatasync ---------------------------------------------------------------
+# ---- asynchronous fdatasync (Linux AIO) -------------------------------------------------------
 
 Done = Callable[[DiskError | None], None]
 
-# For the first one, which shows whether the kernel does it at all. The loop stands still meanwhile.
+# Timeout for the probe that tests for kernel support. It blocks the event loop.
 _PROBE_SECONDS_MAX: Final = 5
 
 
 class KernelSync(Protocol):
-    """One fdatasync at a time, under way in the kernel. All calls from one thread."""
+    """Asynchronous fdatasync in the kernel, one at a time. Not thread-safe."""
 
     @property
     def fileno(self) -> int:
-        """To be watched: readable when the one under way has ended, and `collect` is due."""
+        """A descriptor that becomes readable when the sync has finished and `collect` is due."""
         ...
 
     def start(self, op: Fdatasync, done: Done) -> bool:
-        """Begin ``op``; False if the kernel did not take it, which leaves everything as it was."""
+        """Start ``op``. Return False, with no effect, if the kernel rejects it."""
         ...
 
     def collect(self) -> None:
-        """If the one under way has ended, call its ``done``; may be called in vain."""
+        """Call ``done`` if the sync has finished. Otherwise do nothing."""
         ...
 
 
 def open_kernel_sync(handle: Handle) -> KernelSync | None:
-    """What the kernel offers for files like ``handle``, shown by one fdatasync of it.
-
-    Blocks until that one has ended. None if it is not offered.
-    """
-    # caio has no such module where its first call of the kernel was refused.
+    """Return a `KernelSync` if a blocking test sync of ``handle`` succeeds, else None."""
+    # caio sets this module to None if its first system call was rejected.
     if sys.platform != "linux" or linux_aio is None:
         return None
     try:
         sync = LinuxKernelSync()
     except SystemError:  # io_setup was refused, or there are no contexts left
         return None
-    return sync if sync.is_offered_for(handle) else None
+    return sync if sync.is_supported_for(handle) else None
 
 
 if sys.platform == "linux":
     from caio import linux_aio
 
     class LinuxKernelSync:
-        """See `KernelSync`."""
+        """`KernelSync` on Linux AIO."""
 
         def __init__(self) -> None:
-            """Raises SystemError if the system does not offer it."""
+            """Raise SystemError if AIO is unavailable."""
             self._context = linux_aio.Context(1)
-            self._under_way: tuple[Fdatasync, Done] | None = None
+            self._in_flight: tuple[Fdatasync, Done] | None = None
             self._result: int | None = None
 
         @property
         def fileno(self) -> int:
-            """See `KernelSync`."""
             return self._context.fileno
 
-        def is_offered_for(self, handle: Handle) -> bool:
-            """Whether an fdatasync of ``handle`` succeeds this way."""
-            answers: list[DiskError | None] = []
-            if not self.start(Fdatasync(handle), answers.append):
+        def is_supported_for(self, handle: Handle) -> bool:
+            """Return whether an asynchronous fdatasync of ``handle`` succeeds."""
+            results: list[DiskError | None] = []
+            if not self.start(Fdatasync(handle), results.append):
                 return False
-            self._take(1, _PROBE_SECONDS_MAX)
+            self._process_events(1, _PROBE_SECONDS_MAX)
             self.collect()
-            return answers == [None]
+            return results == [None]
 
         def start(self, op: Fdatasync, done: Done) -> bool:
-            """See `KernelSync`."""
-            assert self._under_way is None, "one at a time"
+            assert self._in_flight is None, "one at a time"
             operation = linux_aio.Operation.fdsync(op.handle)
-            operation.set_callback(self._ended)
+            operation.set_callback(self._on_complete)
             try:
                 accepted = self._context.submit(operation)
             except (SystemError, ValueError, OverflowError):
                 accepted = 0
             if accepted != 1:
                 return False
-            self._under_way = op, done
+            self._in_flight = op, done
             return True
 
         def collect(self) -> None:
-            """See `KernelSync`."""
             with contextlib.suppress(BlockingIOError):
                 self._context.poll()
             if self._result is None:
-                self._take(0, 0)
-            result, under_way = self._result, self._under_way
-            if result is None or under_way is None:
+                self._process_events(0, 0)
+            result, in_flight = self._result, self._in_flight
+            if result is None or in_flight is None:
                 return
-            self._result = self._under_way = None
-            op, done = under_way
+            self._result = self._in_flight = None
+            op, done = in_flight
             done(_error(op, result))
 
-        def _take(self, count_min: int, seconds: int) -> None:
-            """Let `_ended` hear of what has ended, of ``count_min`` at least within ``seconds``."""
+        def _process_events(self, count_min: int, seconds: int) -> None:
+            """Process completions, waiting up to ``seconds`` for at least ``count_min``."""
             while True:
                 try:
                     self._context.process_events(1, count_min, seconds)
                 except SystemError as error:
-                    if error.args[0] != errno.EINTR:  # a signal came first
+                    if error.args[0] != errno.EINTR:  # retry after a signal
                         raise
                 else:
                     return
 
-        def _ended(self, result: int) -> None:
-            # What is raised in here would be lost.
+        def _on_complete(self, result: int) -> None:
+            # Only store the result: an exception raised in this callback would be lost.
             self._result = result
 
 
 def _error(op: Fdatasync, result: int) -> DiskError | None:
-    """``result`` as the kernel says it: 0, or the error's number, negated, in 64 bits."""
+    """Convert a kernel result, which is 0 or the negated errno as an unsigned 64-bit number."""
     if result == 0:
         return None
     number = -result % (1 << 64)
@@ -183,19 +177,19 @@ class OsDisk:
     """The files below ``root``. Handles are file descriptors."""
 
     def __init__(self, root: str, pause: Callable[[DiskError], None] | None = None) -> None:
-        """``pause`` lets time pass while an operation waits for a file descriptor.
+        """Use ``pause`` to wait between attempts when file descriptors have run out.
 
-        It is told how the last attempt failed. Without it nothing waits, and the operation fails.
+        It receives the last error. Without it, the operation fails immediately.
         """
         self._root = Path(root)
         self._pause = pause
         self._lock_fd: int | None = None
 
     def lock(self) -> None:
-        """Make the directory if it is missing, and take it for this process until `close`.
+        """Create the directory if necessary, and lock it until `close`.
 
-        Raises a `StorageError` if it is another's, in use, or cannot be used. A directory that
-        is not ours is left as it is.
+        Raise a `StorageError` if it is foreign, locked or unusable. A foreign directory is not
+        modified.
         """
         root = str(self._root)
         try:
@@ -216,20 +210,17 @@ class OsDisk:
         self._lock_fd = fd
 
     def close(self) -> None:
-        """Give the directory free. Open handles stay open: they die with the process."""
+        """Release the lock. Open handles stay open until the process exits."""
         if self._lock_fd is not None:
             os.close(self._lock_fd)
             self._lock_fd = None
 
     def kernel_sync(self) -> KernelSync | None:
-        """What makes files here durable without a thread that waits; None: nothing does.
-
-        To be called with the directory locked.
-        """
+        """Return an asynchronous fdatasync for the locked directory, or None if unsupported."""
         return None if self._lock_fd is None else open_kernel_sync(self._lock_fd)
 
     def perform(self, ops: DiskOps) -> list[DiskResult]:
-        """Perform ``ops`` in order, blocking; raises `DiskError` for the first that fails."""
+        """Run ``ops`` in order, blocking. Raise `DiskError` at the first failure."""
         results: list[DiskResult] = []
         for op in ops:
             while True:
@@ -239,9 +230,9 @@ class OsDisk:
                     failure = DiskError(op, error.errno, error.strerror or str(error))
                     if self._pause is None or not _waits_for_descriptor(failure):
                         raise failure from error
-                    self._pause(failure)  # nothing was done: to try again does no harm
+                    self._pause(failure)  # the operation had no effect, so a retry is safe
                 except Exception as error:
-                    # Foreign code in a thread where nobody would see it. The rest are bugs.
+                    # Report failures of a blob source or sink. Any other exception is a bug.
                     if not isinstance(op, WriteFrom | ReadInto):
                         raise
                     raise DiskError(op, None, f"{type(error).__name__}: {error}") from error
@@ -273,8 +264,8 @@ class OsDisk:
             case Close(handle):
                 os.close(handle)
             case Allocate(handle, size):
-                # Reserves the blocks (a full disk is found out now, not in a later write), and
-                # leaves them marked as never written; see `wal.ZERO_AHEAD_BYTES`.
+                # Reserve the blocks, so that a full disk fails here and not in a later write. They
+                # remain marked as unwritten; see `wal.ZERO_AHEAD_BYTES`.
                 if size > os.fstat(handle).st_size:
                     os.posix_fallocate(handle, 0, size)
             case Truncate(handle, size):
@@ -303,42 +294,42 @@ def _waits_for_descriptor(failure: DiskError) -> bool:
 
 
 class _WholeFile(io.FileIO):
-    """A file whose ``write`` never stops half way."""
+    """A file whose ``write`` is never partial."""
 
     @override
     def write(self, data: Buffer, /) -> int:
-        rest = memoryview(data).cast("B")
-        size = len(rest)
-        while rest:
-            rest = rest[super().write(rest) :]
+        remaining = memoryview(data).cast("B")
+        size = len(remaining)
+        while remaining:
+            remaining = remaining[super().write(remaining) :]
         return size
 
 
 def _paced_file(handle: Handle) -> _WholeFile:
-    """The open file once more, as one whose every write waits for the disk.
+    """Reopen a file with O_DSYNC, so that every write waits for the disk.
 
-    A blob is as large as the state, and a library would fill the page cache with it at once:
-    the log's fdatasync then waits behind all of it. Measured on ext4 while 512 MiB are copied,
-    the longest one takes 20 to 60 ms with this, and 110 to 230 ms without.
+    A blob is as large as the state. Written unpaced, it fills the page cache, and the log's
+    fdatasync waits behind all of it. On ext4, while 512 MiB are copied, the slowest fdatasync takes
+    20 to 60 ms with pacing and 110 to 230 ms without.
     """
     return _WholeFile(os.open(f"/proc/self/fd/{handle}", os.O_WRONLY | os.O_DSYNC), "wb")
 
 
 def _write_all(handle: Handle, offset: int, chunks: Sequence[bytes]) -> None:
-    """A write may be cut short by the system (a signal, a full disk): go on where it stopped."""
+    """Write all chunks, continuing after partial writes (caused by a signal or a full disk)."""
     if len(chunks) <= _BUFFERS_MAX and os.pwritev(handle, chunks, offset) == sum(map(len, chunks)):
         return
-    # Once more, from the start: to write the same twice does no harm.
-    rest = [memoryview(chunk) for chunk in chunks if chunk]
-    while rest:
-        written = os.pwritev(handle, list(islice(rest, _BUFFERS_MAX)), offset)
+    # Slow path: start over, because writing the same bytes twice is harmless.
+    remaining = [memoryview(chunk) for chunk in chunks if chunk]
+    while remaining:
+        written = os.pwritev(handle, list(islice(remaining, _BUFFERS_MAX)), offset)
         offset += written
         while written:
-            part = min(written, len(rest[0]))
+            part = min(written, len(remaining[0]))
             written -= part
-            rest[0] = rest[0][part:]
-            if not rest[0]:
-                del rest[0]
+            remaining[0] = remaining[0][part:]
+            if not remaining[0]:
+                del remaining[0]
 
 
 def _read_all(handle: Handle, offset: int, size: int) -> bytes:

@@ -1,16 +1,16 @@
-"""From a data directory to a node's state: verify everything, believe nothing twice.
+"""Recovery: verify a data directory and rebuild the node's durable state from it.
 
-Called once, before the node votes, acknowledges or counts its own log. It refuses rather than
-guesses: only the end of the last segment may be cut, and only if nothing shows that it was ever
-durable. What it read may be page cache that never reached the disk, so it writes identity and last
-segment anew and syncs them before anybody relies on them.
+This runs once, before the node votes, acknowledges entries or counts its own log. It fails rather
+than guesses: only the end of the last segment may be truncated, and only if there is no evidence
+that it was ever durable. What it reads may come from a page cache that never reached the disk, so
+it rewrites and syncs the identity and the last segment before anything relies on them.
 
-A node must come back within the memory that it served with. So segments are read in pieces, and of
-the entries only the newest are kept, as they are while the node serves. If the state machine is
-farther behind, `read_entries` reads the others once more, for it to apply them.
+A node must be able to restart within the memory limit it ran with. Segments are therefore read in
+chunks, and only the newest entries are kept, as in a running node. If the state machine is further
+behind, `read_entries` streams the older ones to it in a second pass.
 
-docs/file-formats.md describes the algorithm. Every disk operation is a crash point in tests:
-running it again gives the same result.
+docs/file-formats.md describes the algorithm. Recovery is idempotent, and the tests crash it at
+every disk operation.
 """
 
 from bisect import bisect_right
@@ -65,53 +65,52 @@ from raftkv.storage.wal import (
     LogTail,
     SealedSegment,
     SegmentStart,
-    Snapshot,
+    SnapshotRecord,
     SnapshotRef,
     Wal,
     create_segment,
     decode_record,
+    mark_obsolete,
     seal,
-    void,
 )
 
-# Of an entry that lay in a segment that is gone. No entry has it.
+# Stands for the term of an entry whose segment was removed. No real entry has term 0.
 _UNKNOWN_TERM: Final = 0
-# Of entries that `read_entries` holds; an eighth of it is what it hands out at once.
-_TAKEN_BYTES: Final = 2 << 20
+# Entry memory that `read_entries` holds. It delivers about an eighth of this per batch.
+_STREAMED_BYTES: Final = 2 << 20
 
 
 @dataclass(slots=True)
 class Recovered:
-    """What the disk holds, and the log open for writing."""
+    """The recovered state, and the log opened for writing."""
 
     identity: Identity
     hard_state: HardState
     base: EntryId  # the entries in memory follow this one
     base_conf: ConfState  # the configuration as of ``base``
     base_config_index: Index  # of the entry that holds it
-    # The file that holds the state that the log on disk goes on from; None if that is the empty
-    # state. Header and trailer are verified; `raftkv.storage.snapshots.load` verifies the rest.
+    # The snapshot that the log continues from, or None for the empty state. Its header and trailer
+    # are verified; `raftkv.storage.snapshots.load` verifies the blob.
     snapshot: SnapshotInfo | None
     entries: list[Entry]  # from base.index + 1 on, without gaps
     wal: Wal
-    torn_bytes_cut: int  # size of the unfinished write at the log's end; 0 after a clean stop
+    torn_bytes_cut: int  # size of the torn write at the end of the log; 0 after a clean stop
 
     @property
     def snapshot_index(self) -> Index:
-        """The last entry that is in ``snapshot``; 0 if there is none."""
+        """The index of the last entry in ``snapshot``, or 0 without a snapshot."""
         return 0 if self.snapshot is None else self.snapshot.meta.last.index
 
     @property
     def last_index(self) -> Index:
-        """The last entry of the log."""
         return self.base.index + len(self.entries)
 
 
 def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTask[Recovered]:
-    """Recover the data directory, or set up an empty one.
+    """Recover the data directory, or initialize an empty one.
 
-    Of the entries that are committed, the newest are kept: what fits into ``log_bytes_max`` of
-    memory. Raises a `StorageError` if the directory must not be used, and has changed nothing then.
+    Keep the newest committed entries that fit in ``log_bytes_max`` of memory, and all uncommitted
+    ones. If the directory is unusable, raise a `StorageError` without changing it.
     """
     names = [name for name, _ in (yield from _list(ROOT))]
     refuse_foreign(names)
@@ -133,7 +132,7 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
         yield from replay.close()
         raise
 
-    # The directory is sound: from here on it is changed.
+    # Verification has passed. Everything above only reads, and everything below may write.
     yield from write_identity(identity)
     if SNAPSHOTS not in names:
         yield (Mkdir(SNAPSHOTS), FsyncDir(ROOT))
@@ -150,7 +149,7 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
             next_frame_bytes=0,
             tail=replay.tail,
         )
-    # Only now: the record that names another one may not have been durable either.
+    # Remove other snapshots only now that the record that names the current one is durable.
     current = None if snapshot is None else snapshot.name
     yield from _remove(SNAPSHOTS, [name for name, _ in snapshot_names if name != current])
     base_config_index, base_conf = replay.base_configuration()
@@ -178,21 +177,21 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
 def read_entries(
     identity: Identity, after: Index, last: Index, take: Callable[[list[Entry]], None]
 ) -> DiskTask[None]:
-    """Hand the log's entries behind ``after`` up to ``last`` to ``take``, a few at a time.
+    """Pass the entries in (``after``, ``last``] to ``take``, in batches.
 
-    They are committed, and the log was recovered and not written to since.
+    They must be committed, and the log must not have been written to since recovery.
     """
 
-    def settled(entries: list[Entry]) -> None:
-        wanted = [entry for entry in entries if after < entry.index <= last]
-        if wanted:
-            take(wanted)
+    def deliver(entries: list[Entry]) -> None:
+        in_range = [entry for entry in entries if after < entry.index <= last]
+        if in_range:
+            take(in_range)
 
-    replay = _Replay(identity, _TAKEN_BYTES, settled)
+    replay = _Replay(identity, _STREAMED_BYTES, deliver)
     for segment in _order_segments((yield from _list(WAL))):
         if replay.base.index < last:
             yield from replay.read(segment)
-    settled(replay.entries)
+    deliver(replay.entries)
     yield from replay.close()
 
 
@@ -203,7 +202,7 @@ def _list(path: str) -> DiskTask[list[tuple[str, int]]]:
 
 
 def _order_segments(names: list[tuple[str, int]]) -> list[SegmentFile]:
-    """The segments by number, without gaps, all sealed but the last."""
+    """Sort the segments, and check that there are no gaps and only the last is active."""
     segments: dict[int, SegmentFile] = {}
     for name, size_bytes in names:
         if name.endswith(TEMPORARY_SUFFIX):
@@ -223,7 +222,7 @@ def _order_segments(names: list[tuple[str, int]]) -> list[SegmentFile]:
         raise CorruptionError(
             WAL, f"segment {ordered[-1].number} is sealed, and the one after it is missing"
         )
-    # The last but one may still be active: a crash interrupted the roll. `finish` looks closer.
+    # The second to last may be active after a crash during a roll. `finish` checks that case.
     for segment in ordered[:-2]:
         if segment.state is SegmentState.ACTIVE:
             raise CorruptionError(segment.path, "the segment is not sealed, but later ones exist")
@@ -240,7 +239,7 @@ def _check_snapshot_names(names: list[tuple[str, int]]) -> None:
 def _find_snapshot(
     ref: SnapshotRef | None, names: list[tuple[str, int]], identity: Identity
 ) -> DiskTask[SnapshotInfo | None]:
-    """The file that the log stands on; it must be there and be what the log says."""
+    """Check that the snapshot that the log refers to exists and matches the reference."""
     if ref is None:
         return None
     path = f"{SNAPSHOTS}/{ref.name}"
@@ -252,22 +251,22 @@ def _find_snapshot(
     meta = info.meta
     found = SnapshotRef(meta.last, meta.config_index, meta.conf, meta.chain_hash, info.name)
     if found != ref:
-        raise CorruptionError(path, "this is not the snapshot that the log names")
+        raise CorruptionError(path, "this is not the snapshot that the log refers to")
     if meta.cluster_id != identity.cluster_id:
         raise CorruptionError(path, f"this is a snapshot of cluster {meta.cluster_id!r:.100}")
     return info
 
 
 class _Replay:
-    """What the frames read so far add up to; segments are to be read in order."""
+    """The state accumulated from the frames read so far. Segments must be read in order."""
 
     def __init__(
         self,
         identity: Identity,
         kept_bytes: int,
-        settled: Callable[[list[Entry]], None] = lambda _: None,
+        on_evicted: Callable[[list[Entry]], None] = lambda _: None,
     ) -> None:
-        """Keep ``kept_bytes`` of committed entries; ``settled`` is given the others."""
+        """Keep ``kept_bytes`` of committed entries, and pass older ones to ``on_evicted``."""
         self.base = EntryId(0, 0)  # the entry before the first one that is kept
         self.entries: list[Entry] = []
         self.tail = LogTail(sequence=0, crc=0, last=EntryId(0, 0), hard_state=HardState())
@@ -277,20 +276,21 @@ class _Replay:
         self.salt = 0  # of the segment read last
         self.end = 0  # where its valid frames end
         self.frames: FrameReader | None = None  # of that segment
-        self._frame_count = 0  # how many they are
-        self._number = 0  # of the segment read last; 0: none was
+        self._frame_count = 0  # valid frames in that segment
+        self._number = 0  # of the segment read last, or 0
         self._path = ""
         self._identity = identity
         self._kept_bytes = kept_bytes
-        self._settled = settled
-        self._entry_bytes = 0  # of memory that ``entries`` take
-        # The entry that the log begins after, then the first of each later term, up to the base.
+        self._on_evicted = on_evicted
+        self._entry_bytes = 0  # memory used by ``entries``
+        # The entry before the log's start, then the first entry of each later term up to the base.
+        # This is enough to look up the term of any evicted entry.
         self._terms = [self.base]
-        # Those in the entries that are not kept, and their indexes.
+        # The configurations among the evicted entries, with their indexes.
         self._configurations: list[tuple[Index, ConfState]] = []
 
     def read(self, segment: SegmentFile) -> DiskTask[None]:
-        """Verify and apply the frames of a segment, up to the first place without one."""
+        """Verify and apply a segment's frames, up to the first position without a valid one."""
         yield from self.close()
         frames = self.frames = yield from open_frames(segment.path, segment.size_bytes)
         frame = yield from frames.frame(0)
@@ -298,7 +298,7 @@ class _Replay:
             reason = "the first frame is damaged, or a newer version of raftkv wrote it"
             raise CorruptionError(segment.path, reason, offset=0)
         if not self._number and segment.number > 1:
-            # Older segments went when a snapshot made them needless; `finish` makes sure of it.
+            # Older segments were removed after a snapshot. `finish` checks that it covers them.
             self.tail.sequence, self.tail.crc = frame.sequence - 1, frame.previous_crc
         if self._number and frame.sequence != self.tail.sequence + 1:
             reason = f"damaged or missing: {segment.path} starts with frame {frame.sequence}"
@@ -311,8 +311,8 @@ class _Replay:
         self._frame_count = 0
         while frame is not None and frame.salt == self.salt:
             self._apply(segment, frame)
-            self._forget()
-            frame = None  # it may be long
+            self._evict()
+            frame = None  # free this frame, which may be large, before reading the next
             frame = yield from frames.frame(self.end)
         self._number = segment.number
 
@@ -323,7 +323,7 @@ class _Replay:
             yield from frames.close()
 
     def base_configuration(self) -> tuple[Index, ConfState]:
-        """The configuration as of the base, and the index of the entry that holds it."""
+        """Return (entry index, configuration) in effect at the base."""
         snapshot = self.tail.snapshot
         known = (0, ConfState()) if snapshot is None else (snapshot.config_index, snapshot.conf)
         return max((known, *self._configurations), key=lambda found: found[0])
@@ -339,12 +339,12 @@ class _Replay:
         try:
             record = decode_record(frame.payload)
         except ValueError as error:
-            raise damage(f"no record that this version of raftkv knows: {error}") from None
+            raise damage(f"the record is unknown to this version of raftkv: {error}") from None
         if isinstance(record, SegmentStart) is not (frame.offset == 0):
-            raise damage("a segment has one start record, in its first frame")
+            raise damage("a start record must be the first frame of a segment, and only that")
         if isinstance(record, SegmentStart):
             reason = self._start(segment, record)
-        elif isinstance(record, Snapshot):
+        elif isinstance(record, SnapshotRecord):
             reason = self._snapshot(record)
         else:
             reason = self._append(record.hard_state, record.entries)
@@ -354,18 +354,18 @@ class _Replay:
         self.tail.crc = frame.crc
         self.end = frame.end
         self.bytes_since_snapshot += frame.end - frame.offset
-        if isinstance(record, Snapshot):
+        if isinstance(record, SnapshotRecord):
             self.bytes_since_snapshot = 0
         self._frame_count += 1
 
     def _start(self, segment: SegmentFile, start: SegmentStart) -> str | None:
-        """Go on in this segment; why it is not the one that belongs here, or None."""
+        """Enter a segment. Return the reason if it does not belong here, else None."""
         if start.number != segment.number:
-            return f"by its content this is segment {start.number}: files were swapped or copied"
+            return f"the file contains segment {start.number}: files were swapped or copied"
         if start.member_id != self._identity.member_id:
             return (
-                f"the log of member {start.member_id:016x}, "
-                f"in the directory of {self._identity.member_id:016x}"
+                f"the log belongs to member {start.member_id:016x}, "
+                f"but the directory to member {self._identity.member_id:016x}"
             )
         if start.size_bytes != segment.size_bytes:
             return f"the file has {segment.size_bytes} bytes instead of {start.size_bytes}"
@@ -374,27 +374,27 @@ class _Replay:
             self.sealed.append(SealedSegment(self._number, start.last.index))
         elif segment.number > 1:
             tail.last = start.last
-            self._begin_after(start.last)
+            self._restart_after(start.last)
             tail.hard_state, tail.snapshot = start.hard_state, start.snapshot
         found = (start.last, start.hard_state, start.snapshot)
         if found != (tail.last, tail.hard_state, tail.snapshot):
-            return "the segment does not start with the state that the one before it ends with"
+            return "the segment's initial state differs from the previous segment's final state"
         return None
 
     def _append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> str | None:
-        """Apply a write; why it cannot be, or None."""
+        """Apply a write. Return the reason if it is invalid, else None."""
         if entries:
             first_index = entries[0].index
             if not self.tail.base_index < first_index <= self.tail.last.index + 1:
                 return f"entry {first_index} follows entry {self.tail.last.index}"
             if first_index <= self.tail.hard_state.commit:
-                return f"entry {first_index} is written again, though it was committed"
+                return f"entry {first_index} is overwritten although it was committed"
             for index, entry in enumerate(entries, first_index):
                 if entry.index != index:
                     return f"entry {entry.index} follows entry {index - 1}"
             if first_index <= self.base.index:
-                # They replace entries of segments that are gone.
-                self._begin_after(self._entry_before(first_index))
+                # They overwrite entries of removed segments.
+                self._restart_after(self._entry_before(first_index))
             replaced = self.entries[first_index - 1 - self.base.index :]
             self._entry_bytes += _memory_bytes(entries) - _memory_bytes(replaced)
             del self.entries[first_index - 1 - self.base.index :]
@@ -407,35 +407,36 @@ class _Replay:
         return None
 
     def _entry_before(self, first_index: Index) -> EntryId:
-        """The entry before ``first_index``, which lay in a segment that is gone."""
+        """Return the id of the entry before ``first_index``, whose segment was removed."""
         snapshot = self.tail.snapshot
         if snapshot is not None and snapshot.last.index == first_index - 1:
             return snapshot.last
         return EntryId(_UNKNOWN_TERM, first_index - 1)
 
-    def _snapshot(self, record: Snapshot) -> str | None:
-        """Stand on this snapshot; why that cannot be, or None."""
+    def _snapshot(self, record: SnapshotRecord) -> str | None:
+        """Apply a snapshot record. Return the reason if it is invalid, else None."""
         ref, tail = record.snapshot, self.tail
         if ref.name != snapshot_name(ref.last) or ref.last.index < tail.base_index:
             return f"the snapshot {ref.name!r:.100} follows that of entry {tail.base_index}"
         if record.installs:
             tail.last = ref.last
-            self._begin_after(ref.last)
-            void(self.sealed, ref.last.index)
+            self._restart_after(ref.last)
+            mark_obsolete(self.sealed, ref.last.index)
         elif ref.last.index >= self._terms[0].index:
-            # Otherwise a later one made segments needless that this one does not cover.
+            # A snapshot older than the log's start cannot be checked: a later one removed its
+            # segments.
             if self._id_of(ref.last.index) not in (
                 ref.last,
                 EntryId(_UNKNOWN_TERM, ref.last.index),
             ):
                 return f"the log does not hold entry {ref.last.index} of the snapshot"
             if ref.last.index >= self.base.index:
-                self._begin_after(ref.last, self.entries[ref.last.index - self.base.index :])
+                self._restart_after(ref.last, self.entries[ref.last.index - self.base.index :])
         tail.snapshot = ref
         return self._append(record.hard_state, record.entries)
 
     def _id_of(self, index: Index) -> EntryId | None:
-        """The entry at ``index``, not before the log's begin, whether it is kept; None: beyond."""
+        """Return the id at ``index``, even if evicted, or None if it is beyond the log's end."""
         if index > self.tail.last.index:
             return None
         if index > self.base.index:
@@ -443,18 +444,18 @@ class _Replay:
         run = bisect_right(self._terms, index, key=lambda first: first.index) - 1
         return EntryId(self._terms[run].term, index)
 
-    def _begin_after(self, base: EntryId, entries: Sequence[Entry] = ()) -> None:
-        """The log begins after ``base``, with ``entries``."""
+    def _restart_after(self, base: EntryId, entries: Sequence[Entry] = ()) -> None:
+        """Restart the log after ``base``, with ``entries``."""
         self.base = base
         self._terms = [base]
         self.entries = list(entries)
         self._entry_bytes = _memory_bytes(entries)
 
-    def _forget(self) -> None:
-        """Keep no more of what is committed than there is room for: it is never replaced."""
+    def _evict(self) -> None:
+        """Evict old committed entries, which can never be overwritten, to stay within memory."""
         excess = self._entry_bytes - self._kept_bytes
         if excess <= self._kept_bytes // 8:
-            return  # all that is left is moved each time
+            return  # evict in batches, because each eviction moves the remaining entries
         count = 0
         for entry in self.entries:
             if excess <= 0 or entry.index > self.tail.hard_state.commit:
@@ -466,14 +467,14 @@ class _Replay:
             if entry.type is EntryType.CONFIG:
                 self._configurations.append((entry.index, decode_conf_state(entry.data)))
         if count:
-            settled = self.entries[:count]
+            evicted = self.entries[:count]
             del self.entries[:count]
-            self.base = settled[-1].id
-            self._entry_bytes -= _memory_bytes(settled)
-            self._settled(settled)
+            self.base = evicted[-1].id
+            self._entry_bytes -= _memory_bytes(evicted)
+            self._on_evicted(evicted)
 
     def finish(self, segments: Sequence[SegmentFile]) -> DiskTask[None]:
-        """Tell a torn end of the log from damage, and check that nothing is missing."""
+        """Distinguish a torn final write from corruption, and check that nothing is missing."""
         if self.frames is None:
             if self._identity.cluster_id is not None:
                 raise CorruptionError(WAL, "the identity names a cluster, but the log is missing")
@@ -485,8 +486,8 @@ class _Replay:
         )
         if later is not None:
             reason = (
-                f"the frame is damaged, but frame {later.sequence} behind it is not, and says "
-                f"that all up to frame {later.durable_sequence} were durable"
+                f"the frame is damaged, but the later frame {later.sequence} is valid and shows "
+                f"that frames up to {later.durable_sequence} were durable"
             )
             raise CorruptionError(path, reason, offset=self.end, sequence=sequence)
         if segments[0].number > 1 and self.tail.snapshot is None:
@@ -515,13 +516,12 @@ def _memory_bytes(entries: Sequence[Entry]) -> int:
 
 
 def _remove(directory: str, names: list[str]) -> DiskTask[None]:
-    """Remove files that nobody needs any more."""
     if names:
         yield tuple(Unlink(f"{directory}/{name}") for name in names)
 
 
 def _make_durable(segments: Sequence[SegmentFile], replay: _Replay) -> DiskTask[ActiveSegment]:
-    """Write the last segment's valid frames anew, and finish an interrupted roll."""
+    """Rewrite the last segment's valid frames, and finish an interrupted roll."""
     last = segments[-1]
     assert replay.frames is not None
     handle = yield from rewrite_file(
@@ -533,7 +533,7 @@ def _make_durable(segments: Sequence[SegmentFile], replay: _Replay) -> DiskTask[
     )
     yield from replay.close()
     if len(segments) > 1 and segments[-2].state is SegmentState.ACTIVE:
-        # Only now: the last segment's name may not have been durable either.
+        # Seal the previous segment only now that the last segment's name is known to be durable.
         yield seal(segments[-2].number)
     return ActiveSegment(
         number=last.number,

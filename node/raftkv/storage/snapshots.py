@@ -1,16 +1,16 @@
-"""Snapshot files: the state machine as of one entry, whole and verified, or not there.
+"""Snapshot files: creating, verifying, receiving and removing them.
 
-A snapshot replaces the log up to its last entry: it is made (or received from the leader) here,
-then named in the log (`raftkv.storage.wal.Wal.append_snapshot`), and only then may what it
-replaces be removed. The blob inside is an engine's copy of itself and opaque to storage.
+A snapshot holds the state machine as of one entry, and replaces the log up to that entry. First the
+file is created or received, then the log records it (`raftkv.storage.wal.Wal.append_snapshot`), and
+only then may older files be removed. The blob is the engine's own copy, opaque to this module.
 
-    header block     magic, CRC32C, what the snapshot is (`SnapshotMeta`), the blob's size
-    blob             as `BlobSource` wrote it
+    header block     magic, CRC32C, `SnapshotMeta`, the blob's size
+    blob             as written by a `BlobSource`
     trailer          `raftkv.storage.trailer`
 
-Everything is a disk task for the bulk lane; hashing happens in its thread too, a piece per
-submission. A crash at any operation leaves the old file, the new file, or a `*.tmp` that the next
-start removes. The bytes are in docs/file-formats.md.
+All functions that do I/O are disk tasks for the bulk lane. Hashing also runs in that thread, one
+chunk per submission. A crash at any point leaves the old file, the new file, or a `*.tmp` that the
+next start removes. The format is in docs/file-formats.md.
 """
 
 import errno
@@ -69,34 +69,32 @@ _HEADER_FIELDS: Final = struct.Struct("<4sI")  # magic, payload length; then the
 _CRC: Final = struct.Struct("<I")
 _PAYLOAD_AT: Final = _HEADER_FIELDS.size + _CRC.size
 
-# Far above any file system; a peer may announce anything.
+# A sanity limit on the size that a peer announces, far above any file system's.
 _BLOB_BYTES_MAX: Final = 1 << 60
-# Read and hashed at once: a millisecond of one core, and memory.
-_PIECE_BYTES: Final = 1 << 20
-# What a receiver writes between two syncs, so that the log never waits behind much.
+# Bytes read and hashed per submission: about a millisecond of CPU.
+_CHUNK_BYTES: Final = 1 << 20
+# Bytes that a receiver writes between syncs, so that a WAL sync never waits behind much data.
 _SYNC_BYTES: Final = 8 << 20
-# A half received file is not in the way of a snapshot of the same entry that is made here.
+# A separate suffix, so that a download cannot collide with a local snapshot of the same entry.
 _RECEIVING_SUFFIX: Final = ".receiving" + TEMPORARY_SUFFIX
-# "There is no room" in all its forms: heals, and leaves nothing in doubt.
-_NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG}) | NO_DESCRIPTOR
+# Resource exhaustion. Unlike an I/O error it is temporary, and leaves no data in doubt.
+_EXHAUSTED: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG}) | NO_DESCRIPTOR
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
-    """What a snapshot is."""
-
     cluster_id: str
-    last: EntryId  # all entries up to this one are in it
+    last: EntryId  # the last entry included
     config_index: Index  # of the entry that holds ``conf``
     conf: ConfState  # as of ``last``
     chain_hash: bytes  # of the state machine as of ``last``
     revision: int  # of the store
-    state_bytes: int  # of storage the engine uses: about what the blob takes
-    # Of the state machine's records in the blob; 0: written before versions said so.
+    state_bytes: int  # storage used by the engine, which approximates the blob's size
+    # The format of the state machine's records in the blob. 0 if written before it was recorded.
     record_format: int = 0
 
 
 class SnapshotInfo(msgspec.Struct, frozen=True, array_like=True):
-    """A complete snapshot file; also what a leader offers to a follower."""
+    """A complete snapshot file. A leader also sends this to offer the file to a follower."""
 
     name: str  # in the directory `SNAPSHOTS`
     size_bytes: int  # of the whole file
@@ -105,7 +103,6 @@ class SnapshotInfo(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def blob_bytes(self) -> int:
-        """The size of the engine's copy."""
         return self.size_bytes - HEADER_BYTES - TRAILER_BYTES
 
 
@@ -118,35 +115,35 @@ _ENCODER: Final = msgspec.msgpack.Encoder()
 _DECODER: Final = msgspec.msgpack.Decoder(_Header)
 
 
-# ---- bytes <-> values ----------------------------------------------------------------------
+# ---- encoding ------------------------------------------------------------------------------
 
 
 def encode_header(meta: SnapshotMeta, blob_bytes: int) -> bytes:
-    """The header block. Raises `SnapshotRefusedError` if ``meta`` is too large for it."""
+    """Encode the header block. Raise `SnapshotRefusedError` if ``meta`` does not fit."""
     payload = _ENCODER.encode(_Header(blob_bytes, meta))
-    room = HEADER_BYTES - _PAYLOAD_AT
-    if len(payload) > room:
+    capacity = HEADER_BYTES - _PAYLOAD_AT
+    if len(payload) > capacity:
         raise SnapshotRefusedError(
-            f"the snapshot's description takes {len(payload)} bytes, and {room} are the most"
+            f"the snapshot's metadata takes {len(payload)} bytes, but the limit is {capacity}"
         )
     fields = _HEADER_FIELDS.pack(_HEADER_MAGIC, len(payload))
-    rest = payload.ljust(room, b"\0")
-    return fields + _CRC.pack(google_crc32c.extend(google_crc32c.value(fields), rest)) + rest
+    padded = payload.ljust(capacity, b"\0")
+    return fields + _CRC.pack(google_crc32c.extend(google_crc32c.value(fields), padded)) + padded
 
 
 def decode_header(block: bytes) -> tuple[SnapshotMeta, int]:
-    """What `encode_header` was given. Raises `ValueError` with the reason for anything else."""
+    """Return the metadata and the blob's size. Raise `ValueError` if the header is invalid."""
     if len(block) < HEADER_BYTES:
         raise ValueError("the file ends within its header")
     magic, payload_bytes = _HEADER_FIELDS.unpack_from(block)
     if magic != _HEADER_MAGIC:
         raise ValueError("not a snapshot of this version of raftkv")
-    fields, rest = block[: _HEADER_FIELDS.size], block[_PAYLOAD_AT:HEADER_BYTES]
-    crc = google_crc32c.extend(google_crc32c.value(fields), rest)
+    fields, padded = block[: _HEADER_FIELDS.size], block[_PAYLOAD_AT:HEADER_BYTES]
+    crc = google_crc32c.extend(google_crc32c.value(fields), padded)
     if crc != _CRC.unpack_from(block, _HEADER_FIELDS.size)[0]:
         raise ValueError("the header's checksum does not match")
     try:
-        header = _DECODER.decode(rest[:payload_bytes])
+        header = _DECODER.decode(padded[:payload_bytes])
     except ValueError as error:
         raise ValueError(f"the header cannot be decoded: {error}") from None
     if not 0 <= header.blob_bytes <= _BLOB_BYTES_MAX:
@@ -155,34 +152,33 @@ def decode_header(block: bytes) -> tuple[SnapshotMeta, int]:
 
 
 def describe_file(meta: SnapshotMeta, blob_bytes: int, tail: bytes) -> SnapshotInfo:
-    """The file with this header; ``tail`` is what was read where its trailer should be.
+    """Describe a file, given its header and the bytes ``tail`` read at its trailer's position.
 
-    Read a byte more than `TRAILER_BYTES`. Raises `ValueError` if the trailer is not there, or is
-    not the end.
+    Read `TRAILER_BYTES` + 1 bytes. Raise `ValueError` if the trailer is missing or not at the end.
     """
     if len(tail) > TRAILER_BYTES:
-        raise ValueError("the file goes on behind its trailer")
+        raise ValueError("the file has extra data after its trailer")
     digest = decode_trailer(tail, blob_bytes)
     size_bytes = HEADER_BYTES + blob_bytes + TRAILER_BYTES
     return SnapshotInfo(snapshot_name(meta.last), size_bytes, digest, meta)
 
 
-# ---- making one ----------------------------------------------------------------------------
+# ---- creating ------------------------------------------------------------------------------
 
 
 def write_snapshot(
     meta: SnapshotMeta, source: BlobSource, *, keep_free_bytes: int = 0
 ) -> DiskTask[SnapshotInfo]:
-    """Make the snapshot file of ``meta``; durable under its name when the task ends.
+    """Durably create the snapshot file for ``meta``, replacing any file of the same entry.
 
-    Replaces a file of the same entry. ``keep_free_bytes`` must remain free beside it, for the
-    log. Raises `SnapshotRefusedError` if there is no room or ``source`` fails.
+    ``keep_free_bytes`` must remain free for the log. Raise `SnapshotRefusedError` if there is not
+    enough disk space or ``source`` fails.
     """
-    encode_header(meta, _BLOB_BYTES_MAX)  # too large? found out before the long work
+    encode_header(meta, _BLOB_BYTES_MAX)  # fail early if the metadata is too large
     name = snapshot_name(meta.last)
     path = f"{SNAPSHOTS}/{name}"
     temporary = path + TEMPORARY_SUFFIX
-    yield from _require_room(
+    yield from _require_space(
         HEADER_BYTES + meta.state_bytes + TRAILER_BYTES, keep_free_bytes=keep_free_bytes
     )
     handle: Handle | None = None
@@ -197,11 +193,13 @@ def write_snapshot(
         digest = yield from _digest(handle, trailer_at)
         yield (Pwrite(handle, trailer_at, [encode_trailer(blob_bytes, digest)]),)
     except DiskError as error:
-        if error.errno not in _NO_ROOM and not _source_failed(error):
+        if error.errno not in _EXHAUSTED and not _source_failed(error):
             raise
         if handle is not None:
             yield (Close(handle), Unlink(temporary))
-        raise SnapshotRefusedError(f"the snapshot {name} was not made: {error.reason}") from error
+        raise SnapshotRefusedError(
+            f"the snapshot {name} was not created: {error.reason}"
+        ) from error
     yield (Fdatasync(handle), Close(handle), Rename(temporary, path), FsyncDir(SNAPSHOTS))
     return SnapshotInfo(name, trailer_at + TRAILER_BYTES, digest, meta)
 
@@ -210,7 +208,7 @@ def _source_failed(error: DiskError) -> bool:
     return isinstance(error.op, WriteFrom) and error.errno is None
 
 
-def _require_room(size_bytes: int, *, keep_free_bytes: int) -> DiskTask[None]:
+def _require_space(size_bytes: int, *, keep_free_bytes: int) -> DiskTask[None]:
     (free_bytes,) = yield (FreeBytes(SNAPSHOTS),)
     assert isinstance(free_bytes, int)
     if free_bytes < size_bytes + keep_free_bytes:
@@ -221,37 +219,35 @@ def _require_room(size_bytes: int, *, keep_free_bytes: int) -> DiskTask[None]:
 
 
 class _Hasher:
-    """A `BlobSink` that hashes, in the disk's thread."""
+    """A `BlobSink` that hashes in the disk thread."""
 
     def __init__(self) -> None:
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
 
     def read_from(self, file: BinaryIO, size: int) -> None:
-        """See `BlobSink`."""
         while size > 0 and (data := file.read(size)):
             self._hash.update(data)
             size -= len(data)
 
     def digest(self) -> bytes:
-        """Of all that was read."""
         return self._hash.digest()
 
 
 def _digest(handle: Handle, size: int) -> DiskTask[bytes]:
-    """The digest of the file's first ``size`` bytes."""
+    """Hash the first ``size`` bytes of a file."""
     hasher = _Hasher()
-    for offset in range(0, size, _PIECE_BYTES):
-        yield (ReadInto(handle, offset, min(_PIECE_BYTES, size - offset), hasher),)
+    for offset in range(0, size, _CHUNK_BYTES):
+        yield (ReadInto(handle, offset, min(_CHUNK_BYTES, size - offset), hasher),)
     return hasher.digest()
 
 
-# ---- reading one ---------------------------------------------------------------------------
+# ---- reading -------------------------------------------------------------------------------
 
 
 def open_snapshot(name: str) -> DiskTask[Handle]:
-    """Open the file for `read_chunk`; it stays readable after its removal, until it is closed.
+    """Open a snapshot for `read_chunk`, or raise `SnapshotMissingError`.
 
-    Raises `SnapshotMissingError` if it is not there.
+    The file stays readable until it is closed, even if it is removed.
     """
     path = f"{SNAPSHOTS}/{name}"
     try:
@@ -265,33 +261,26 @@ def open_snapshot(name: str) -> DiskTask[Handle]:
 
 
 def read_chunk(handle: Handle, offset: int, size: int) -> DiskTask[bytes]:
-    """Bytes of the file as they are, to be sent; fewer than ``size`` only at its end."""
+    """Read raw bytes of the file. The result is shorter than ``size`` only at its end."""
     (data,) = yield (Pread(handle, offset, size),)
     assert isinstance(data, bytes)
     return data
 
 
 def close_snapshot(handle: Handle) -> DiskTask[None]:
-    """Close what `open_snapshot` opened."""
     yield (Close(handle),)
 
 
 def read_info(name: str) -> DiskTask[SnapshotInfo]:
-    """What the file says it is: header and trailer are verified, the blob is not.
-
-    Raises `CorruptionError` with the place.
-    """
-    handle, info = yield from _open_sound(name, _inspect)
+    """Verify header and trailer, but not the blob. Raise `CorruptionError` on damage."""
+    handle, info = yield from _open_checked(name, _inspect)
     yield (Close(handle),)
     return info
 
 
 def verify_snapshot(name: str) -> DiskTask[SnapshotInfo]:
-    """`read_info`, and all bytes are what they were when the file was made.
-
-    Raises `CorruptionError`.
-    """
-    handle, info = yield from _open_sound(name, _verify)
+    """Verify the whole file. Raise `CorruptionError` on damage."""
+    handle, info = yield from _open_checked(name, _verify)
     yield (Close(handle),)
     return info
 
@@ -299,20 +288,20 @@ def verify_snapshot(name: str) -> DiskTask[SnapshotInfo]:
 def load(name: str, sink: BlobSink) -> DiskTask[SnapshotInfo]:
     """Verify the whole file, then let ``sink`` read the blob.
 
-    Raises `CorruptionError`; ``sink`` has not been called then.
+    On damage, raise `CorruptionError` without calling ``sink``.
     """
-    handle, info = yield from _open_sound(name, _verify)
+    handle, info = yield from _open_checked(name, _verify)
     yield (ReadInto(handle, HEADER_BYTES, info.blob_bytes, sink), Close(handle))
     return info
 
 
-def _open_sound(
-    name: str, judge: Callable[[Handle, str], DiskTask[SnapshotInfo]]
+def _open_checked(
+    name: str, check: Callable[[Handle, str], DiskTask[SnapshotInfo]]
 ) -> DiskTask[tuple[Handle, SnapshotInfo]]:
-    """The file, open, and what ``judge`` found; its `ValueError` becomes `CorruptionError`."""
+    """Open the file and run ``check``, converting its `ValueError` to `CorruptionError`."""
     handle = yield from open_snapshot(name)
     try:
-        info = yield from judge(handle, name)
+        info = yield from check(handle, name)
     except ValueError as error:
         yield (Close(handle),)
         raise CorruptionError(f"{SNAPSHOTS}/{name}", str(error)) from None
@@ -320,19 +309,19 @@ def _open_sound(
 
 
 def _inspect(handle: Handle, name: str) -> DiskTask[SnapshotInfo]:
-    """Raises `ValueError` if header, trailer, size and name do not fit together."""
+    """Raise `ValueError` unless header, trailer, size and name are consistent."""
     (block,) = yield (Pread(handle, 0, HEADER_BYTES),)
     assert isinstance(block, bytes)
     meta, blob_bytes = decode_header(block)
     if snapshot_name(meta.last) != name:
-        raise ValueError(f"by its content this is {snapshot_name(meta.last)}: a file was renamed")
+        raise ValueError(f"the file contains {snapshot_name(meta.last)}: it was renamed")
     (block,) = yield (Pread(handle, HEADER_BYTES + blob_bytes, TRAILER_BYTES + 1),)
     assert isinstance(block, bytes)
     return describe_file(meta, blob_bytes, block)
 
 
 def _verify(handle: Handle, name: str) -> DiskTask[SnapshotInfo]:
-    """Raises `ValueError` if anything in the file is not as it was written."""
+    """Raise `ValueError` if any byte of the file differs from what was written."""
     info = yield from _inspect(handle, name)
     digest = yield from _digest(handle, HEADER_BYTES + info.blob_bytes)
     if digest != info.digest:
@@ -340,20 +329,20 @@ def _verify(handle: Handle, name: str) -> DiskTask[SnapshotInfo]:
     return info
 
 
-# ---- receiving one -------------------------------------------------------------------------
+# ---- receiving -----------------------------------------------------------------------------
 
 
 class SnapshotReceiver:
-    """A snapshot file that arrives from a peer, piece by piece, in order.
+    """Writes a snapshot file that arrives from a peer in ordered chunks.
 
-    Owned by the node class; one task at a time. Within the process a transfer that broke off may
-    go on where it stopped (`accepts`, `received_bytes`); after a restart it begins anew. After a
-    `SnapshotRefusedError` nothing is left, and the receiver must not be used again.
+    Run one task at a time. An interrupted transfer can resume (`accepts`, `received_bytes`), but
+    not across a restart. A `SnapshotRefusedError` removes the partial file and makes the receiver
+    unusable.
     """
 
     def __init__(self, offer: SnapshotInfo, *, keep_free_bytes: int = 0) -> None:
         self.offer = offer
-        self.received_bytes = 0  # from the start of the file; where the next piece belongs
+        self.received_bytes = 0  # the offset of the next chunk
         self._keep_free_bytes = keep_free_bytes
         self._path = f"{SNAPSHOTS}/{offer.name}"
         self._temporary = self._path + _RECEIVING_SUFFIX
@@ -361,30 +350,30 @@ class SnapshotReceiver:
         self._unsynced_bytes = 0
 
     def accepts(self, offer: SnapshotInfo) -> bool:
-        """Whether what is offered now is the same file: the transfer may go on."""
+        """Return whether ``offer`` is for the same file, so that the transfer can resume."""
         return offer == self.offer
 
-    def begin(self) -> DiskTask[None]:
-        """Make room for the file. Raises `SnapshotRefusedError` if the offer makes no sense."""
+    def start(self) -> DiskTask[None]:
+        """Allocate the file. Raise `SnapshotRefusedError` if the offer is invalid or too large."""
         offer = self.offer
         if snapshot_name(offer.meta.last) != offer.name or offer.blob_bytes < 0:
-            raise SnapshotRefusedError(f"no snapshot can be {offer.name!r:.100} of that size")
-        yield from _require_room(offer.size_bytes, keep_free_bytes=self._keep_free_bytes)
+            raise SnapshotRefusedError(f"invalid name or size for snapshot {offer.name!r:.100}")
+        yield from _require_space(offer.size_bytes, keep_free_bytes=self._keep_free_bytes)
         try:
             (handle,) = yield (Open(self._temporary, create=True, is_optional=True),)
             assert isinstance(handle, int)
             self._handle = handle
             yield (Truncate(handle, 0), Allocate(handle, offer.size_bytes))
         except DiskError as error:
-            yield from self._refuse_if_no_room(error)
+            yield from self._refuse_if_exhausted(error)
             raise
 
     def write(self, offset: int, data: bytes) -> DiskTask[int]:
-        """Store a piece; returns `received_bytes`. A piece that was received before is ignored.
+        """Store a chunk, ignoring bytes already received, and return `received_bytes`.
 
-        Raises `SnapshotRefusedError` if pieces before it are missing, or it is too long.
+        Raise `SnapshotRefusedError` if it leaves a gap or extends beyond the offered size.
         """
-        assert self._handle is not None, "begin comes first"
+        assert self._handle is not None, "start() must be called first"
         end = offset + len(data)
         if offset > self.received_bytes or end > self.offer.size_bytes:
             reason = f"bytes {offset} to {end} came after byte {self.received_bytes}"
@@ -398,17 +387,17 @@ class SnapshotReceiver:
                     yield (Fdatasync(self._handle),)
                     self._unsynced_bytes = 0
             except DiskError as error:
-                yield from self._refuse_if_no_room(error)
+                yield from self._refuse_if_exhausted(error)
                 raise
             self.received_bytes += len(fresh)
         return self.received_bytes
 
     def finish(self) -> DiskTask[SnapshotInfo]:
-        """Verify the whole file; durable under its name when the task ends.
+        """Verify the file and durably give it its final name.
 
-        Raises `SnapshotRefusedError` if it is not what was offered.
+        Raise `SnapshotRefusedError` if it does not match the offer.
         """
-        assert self._handle is not None, "begin comes first"
+        assert self._handle is not None, "start() must be called first"
         offer, handle = self.offer, self._handle
         if self.received_bytes != offer.size_bytes:
             reason = f"{self.received_bytes} of {offer.size_bytes} bytes were received"
@@ -429,34 +418,34 @@ class SnapshotReceiver:
         return info
 
     def abandon(self) -> DiskTask[None]:
-        """Forget what was received."""
+        """Remove the partial file."""
         if self._handle is not None:
             handle, self._handle = self._handle, None
             yield (Close(handle), Unlink(self._temporary))
 
     def _refused(self, reason: str) -> DiskTask[SnapshotRefusedError]:
-        """Clean up; the error to raise."""
+        """Clean up, and return the error to raise."""
         yield from self.abandon()
-        return SnapshotRefusedError(f"the snapshot {self.offer.name} was not taken: {reason}")
+        return SnapshotRefusedError(f"the snapshot {self.offer.name} was rejected: {reason}")
 
-    def _refuse_if_no_room(self, error: DiskError) -> DiskTask[None]:
-        if error.errno in _NO_ROOM:
+    def _refuse_if_exhausted(self, error: DiskError) -> DiskTask[None]:
+        if error.errno in _EXHAUSTED:
             raise (yield from self._refused(error.reason)) from error
 
 
-# ---- removing them -------------------------------------------------------------------------
+# ---- removing ------------------------------------------------------------------------------
 
 
 def remove(name: str) -> DiskTask[None]:
-    """Remove a snapshot that the log does not name."""
+    """Remove a snapshot that the log does not refer to."""
     if (yield from _unlink(name)):
         yield (FsyncDir(SNAPSHOTS),)
 
 
 def remove_older_than(name: str) -> DiskTask[int]:
-    """Remove the snapshots of entries before that of ``name``; how many they were.
+    """Remove the snapshots older than ``name``, and return how many there were.
 
-    To be called when the log names ``name``, durably. An open one stays readable.
+    Call this only after the log durably refers to ``name``. Open files stay readable.
     """
     kept = parse_snapshot_name(name)
     assert kept is not None
@@ -479,7 +468,7 @@ def _unlink(name: str) -> DiskTask[bool]:
     try:
         yield (Unlink(f"{SNAPSHOTS}/{name}"),)
     except DiskError as error:
-        # Another of these tasks, for another snapshot, is under way and was faster.
+        # A concurrent task, for another snapshot, may have removed it first.
         if error.errno != errno.ENOENT:
             raise
         return False

@@ -1,23 +1,24 @@
-"""The write-ahead log: the durable truth of a node, one write at a time.
+"""The write-ahead log (WAL): its frame format and its writer.
 
-One write is one *frame*: a fixed header and a payload, the msgpack of one *record*. The reader is
-`raftkv.storage.recovery`; docs/file-formats.md is the same in prose. A frame proves itself (its CRC
-covers header and payload) and its place (it repeats the CRC of the frame before it, and sequence
-numbers have no gaps). Nothing is inferred from zero bytes: a value may consist of nothing else.
+Each write is one *frame*: a fixed header and a payload, which is one msgpack *record*. The reader
+is `raftkv.storage.recovery`, and docs/file-formats.md specifies the format. A frame's CRC covers
+its header and payload. Its position is verified too: it repeats the previous frame's CRC, and
+sequence numbers have no gaps. Nothing is inferred from zero bytes, since a value may be all zeros.
 
-Frames start at multiples of 512 bytes, so that no sector holds bytes of two frames: whatever a
-power loss does to the sectors of the write in flight, frames that were durable before keep theirs.
-Drives with larger physical sectors must not damage bytes outside the range they are writing, which
-is what SQLite calls powersafe overwrite (hashicorp/raft-wal, README, 'System Assumptions').
+Frames start at multiples of 512 bytes, so no sector holds parts of two frames, and a power loss
+that tears the write in flight cannot damage earlier frames. Drives with larger physical sectors
+must not damage bytes outside the range being written, which SQLite calls powersafe overwrite (see
+'System Assumptions' in the README of hashicorp/raft-wal).
 
-`Wal` is owned by the node class and made by recovery. `append` is a disk task: it hands header,
-payload and fdatasync to the disk as one submission, and what gathers meanwhile becomes the next
-write: group commit without timers. Invariants: at most one append is under way, so no segment is
-written to while its fdatasync runs; a segment under its final name has a durable first frame; there
-is always exactly one active segment, except inside `_roll`, where recovery finishes what a crash
-cut short. Sealed segments go, oldest first, once a snapshot that the log names holds all that
-counts in them. After a failed operation the log must not be used again: what is on disk is unknown,
-the process ends.
+`Wal.append` submits header, payload and fdatasync to the disk together. Whatever accumulates in the
+meantime becomes the next write: group commit without timers. Sealed segments are removed, oldest
+first, once a snapshot recorded in the log covers them. After a failed operation the state of the
+disk is unknown, so the log must not be used again and the process exits.
+
+Invariants:
+- At most one append is in flight, so a segment is never written during its fdatasync.
+- A segment that has its final name has a durable first frame.
+- Exactly one segment is active, except during `_roll`, which recovery completes after a crash.
 """
 
 import struct
@@ -46,23 +47,23 @@ from raftkv.storage.identity import random_nonzero
 from raftkv.storage.layout import WAL, SegmentState, segment_name
 from raftkv.storage.snapshots import SnapshotInfo
 
-# ---- frames and records: bytes and values -----------------------------------------------------
+# ---- frames and records -----------------------------------------------------------------------
 
 SECTOR_BYTES: Final = 512
 
 # Three letters and the format's version.
 _MAGIC: Final = b"RKW\x01"
-# magic, payload length, segment salt, sequence, durable sequence, CRC of the frame before.
+# magic, payload length, segment salt, sequence, durable sequence, CRC of the previous frame.
 _FIELDS: Final = struct.Struct("<4sIQQQI")
 _CRC: Final = struct.Struct("<I")
-_PAYLOAD_BYTES: Final = struct.Struct("<I")  # behind the magic
+_PAYLOAD_BYTES: Final = struct.Struct("<I")  # follows the magic
 HEADER_BYTES: Final = _FIELDS.size + _CRC.size
 
 
 class SnapshotRef(msgspec.Struct, frozen=True, array_like=True):
-    """What the log says of a snapshot file (`raftkv.storage.snapshots`) that it stands on."""
+    """The log's reference to a snapshot file (`raftkv.storage.snapshots`)."""
 
-    last: EntryId  # the log goes on after this entry
+    last: EntryId  # the log continues after this entry
     config_index: Index  # of the entry that holds ``conf``
     conf: ConfState  # as of ``last``
     chain_hash: bytes  # of the state machine as of ``last``
@@ -70,75 +71,74 @@ class SnapshotRef(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SegmentStart(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The first record of every segment: what a reader must know if it begins here."""
+    """The first record of every segment, with the state that a reader needs to start here."""
 
     number: int  # the same as in the file name
-    size_bytes: int  # of the file, from its creation to its end
-    member_id: NodeId  # whose log this is
+    size_bytes: int  # the file's size, fixed at creation
+    member_id: NodeId  # the owner of the log
     last: EntryId  # the log's last entry before this segment
-    hard_state: HardState  # as of then
-    snapshot: SnapshotRef | None = None  # the newest one, as of then
+    hard_state: HardState  # at the start of this segment
+    snapshot: SnapshotRef | None = None  # the latest at the start of this segment
 
 
-class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """One write of the node: what changed since the one before.
+class AppendRecord(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
+    """The changes of one write.
 
     The first of ``entries`` replaces everything from its index on (paper 5.3).
     """
 
-    hard_state: HardState | None  # None: as before
+    hard_state: HardState | None  # None if unchanged
     entries: Sequence[Entry]
 
 
-class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """A snapshot file that is complete and durable; the newest one is what the log stands on."""
+class SnapshotRecord(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+    """The record of a complete, durable snapshot file. The log continues from the latest one."""
 
     snapshot: SnapshotRef
-    # False: made from this log, which goes on as it was. True: received from a leader; everything
-    # in the log before this record is void, and it goes on after ``snapshot.last``.
+    # False if the snapshot was created from this log, which continues unchanged. True if it was
+    # received from a leader: all earlier records are void, and the log restarts after it.
     installs: bool
-    hard_state: HardState  # what a snapshot holds is committed
-    entries: Sequence[Entry]  # as in `Append`, after ``snapshot.last``
+    hard_state: HardState  # its commit index covers the snapshot
+    entries: Sequence[Entry]  # entries that follow ``snapshot.last``
 
 
-WalRecord = SegmentStart | Append | Snapshot
+WalRecord = SegmentStart | AppendRecord | SnapshotRecord
 
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODER: msgspec.msgpack.Decoder[WalRecord] = msgspec.msgpack.Decoder(WalRecord)
 
 
 def encode_record(record: WalRecord) -> bytes:
-    """A record as the payload of a frame."""
     return _ENCODER.encode(record)
 
 
 def decode_record(payload: bytes) -> WalRecord:
-    """The record of a payload. Raises `ValueError` for anything else.
+    """Decode a frame's payload. Raise `ValueError` if it is malformed.
 
-    That is msgspec's own errors, and `UnicodeDecodeError` where a text is not UTF-8.
+    Both msgspec's errors and `UnicodeDecodeError` are subclasses of `ValueError`.
     """
     return _DECODER.decode(payload)
 
 
 class Frame(NamedTuple):
-    """A frame as it stands in a segment."""
+    """A decoded frame and its position in a segment."""
 
     offset: int
-    sequence: int  # 1 for the first frame of a log, without gaps over all segments
+    sequence: int  # starts at 1 and has no gaps across segments
     salt: int  # random, the same for all frames of a segment
     durable_sequence: int  # the last frame that was known durable when this one was written
-    previous_crc: int  # of the frame before; 0 for the first one
+    previous_crc: int  # 0 for the first frame
     crc: int
     payload: bytes
 
     @property
     def end(self) -> int:
-        """Where the next frame starts."""
+        """The offset of the next frame."""
         return self.offset + frame_bytes(len(self.payload))
 
 
 def frame_bytes(payload_bytes: int) -> int:
-    """The room that a frame with a payload of this size takes."""
+    """Return the padded size of a frame with a payload of this size."""
     used = HEADER_BYTES + payload_bytes
     return used + -used % SECTOR_BYTES
 
@@ -146,7 +146,7 @@ def frame_bytes(payload_bytes: int) -> int:
 def encode_frame(
     payload: bytes, *, salt: int, sequence: int, durable_sequence: int, previous_crc: int
 ) -> tuple[list[bytes], int]:
-    """The parts of a frame, in order and padded to whole sectors, and its CRC."""
+    """Return the buffers of a frame, padded to whole sectors, and its CRC."""
     fields = _FIELDS.pack(_MAGIC, len(payload), salt, sequence, durable_sequence, previous_crc)
     crc = google_crc32c.extend(google_crc32c.value(fields), payload)
     padding = bytes(frame_bytes(len(payload)) - HEADER_BYTES - len(payload))
@@ -154,18 +154,18 @@ def encode_frame(
 
 
 def used_bytes(data: bytes, offset: int) -> int | None:
-    """The bytes that the frame at ``offset`` says it takes, unpadded; None if none starts there."""
+    """Return the unpadded size in the header at ``offset``, or None if there is no header."""
     if offset + HEADER_BYTES > len(data) or not data.startswith(_MAGIC, offset):
         return None
     payload_bytes: int = _PAYLOAD_BYTES.unpack_from(data, offset + len(_MAGIC))[0]
     return HEADER_BYTES + payload_bytes
 
 
-def decode_frame(data: bytes, offset: int, *, piece_at: int = 0) -> Frame | None:
-    """The frame at ``offset``, or None if no valid one starts there.
+def decode_frame(data: bytes, offset: int, *, chunk_at: int = 0) -> Frame | None:
+    """Return the frame at ``offset``, or None if no frame with a valid CRC starts there.
 
-    Valid means undamaged; whether it belongs there is for the caller to say. ``data`` is the piece
-    of the segment that begins at ``piece_at``.
+    ``data`` is the part of the segment that starts at ``chunk_at``. The caller checks that the
+    frame belongs at this position.
     """
     payload_at = offset + HEADER_BYTES
     if payload_at > len(data) or not data.startswith(_MAGIC, offset):
@@ -178,13 +178,13 @@ def decode_frame(data: bytes, offset: int, *, piece_at: int = 0) -> Frame | None
     crc = google_crc32c.extend(google_crc32c.value(fields), payload)
     if crc != _CRC.unpack_from(data, offset + _FIELDS.size)[0]:
         return None
-    return Frame(piece_at + offset, sequence, salt, durable_sequence, previous_crc, crc, payload)
+    return Frame(chunk_at + offset, sequence, salt, durable_sequence, previous_crc, crc, payload)
 
 
 def find_header(data: bytes, offset: int) -> int:
-    """The first place from ``offset`` on where a frame may start; -1 if there is none.
+    """Return the first possible frame start at or after ``offset``, or -1.
 
-    ``data`` begins where a sector does.
+    ``data`` must start on a sector boundary.
     """
     at = data.find(_MAGIC, offset)
     while at >= 0 and at % SECTOR_BYTES:
@@ -192,46 +192,41 @@ def find_header(data: bytes, offset: int) -> int:
     return at
 
 
-# ---- the log that is written ------------------------------------------------------------------
+# ---- the writer -------------------------------------------------------------------------------
 
-# How far zeros are written ahead of the frames. A frame that lands on blocks that were written
-# before costs no journal commit for them: measured on ext4, a 17 kB write and its fdatasync take
-# 0.095 ms on average instead of 0.150 ms; zeros for a whole segment at once would stall a slow
-# disk for half a second.
+# How far ahead of the frames to write zeros. Overwriting blocks needs no journal commit: on ext4, a
+# 17 kB write and its fdatasync take 0.095 ms on average instead of 0.150 ms. Zeroing a whole
+# segment in one go would stall a slow disk for half a second.
 ZERO_AHEAD_BYTES: Final = 256 << 10
 
-# Data in one frame, unless one entry has more: writing and reading a frame takes twice its size of
-# memory, and a disk that is slow for a while lets much gather for the next write.
+# Entry data per frame, unless a single entry is larger. Writing or reading a frame takes twice its
+# size in memory, and a temporarily slow disk can let a large write accumulate.
 _FRAME_DATA_BYTES: Final = 4 << 20
 
-# Files are made in whole pages, however small `segment_bytes` is.
+# File sizes are rounded up to whole pages.
 _PAGE_BYTES: Final = 4096
 _SIZE_BYTES_MAX: Final = (1 << 63) - 1
 
 
 @dataclass(slots=True)
 class SealedSegment:
-    """A full segment."""
-
     number: int
-    last_index: Index  # of the log where the segment ends: what counts in it is not beyond
+    last_index: Index  # the log's last index at the segment's end; no live entry in it is higher
 
 
 @dataclass(slots=True)
 class ActiveSegment:
-    """The segment that is written to."""
-
     number: int
     handle: Handle
     salt: int
     size_bytes: int
     end: int  # where the next frame goes
-    zeroed_end: int  # up to here blocks have been written before; never below ``end``
+    zeroed_end: int  # blocks up to here have been written before; never below ``end``
 
 
 @dataclass(slots=True)
 class LogTail:
-    """What the next frame continues; all of it is durable."""
+    """The durable state that the next frame continues from."""
 
     sequence: int  # of the last frame; 0 if there is none
     crc: int  # of the last frame; 0 if there is none
@@ -241,11 +236,11 @@ class LogTail:
 
     @property
     def base_index(self) -> Index:
-        """Up to here the newest snapshot holds everything; 0 if there is none."""
+        """The last index of the latest snapshot, or 0 without one."""
         return 0 if self.snapshot is None else self.snapshot.last.index
 
     def with_base(self, hard_state: HardState) -> HardState:
-        """``hard_state``, not committing less than the newest snapshot holds."""
+        """Return ``hard_state`` with its commit index raised to at least `base_index`."""
         if hard_state.commit >= self.base_index:
             return hard_state
         return msgspec.structs.replace(hard_state, commit=self.base_index)
@@ -266,33 +261,27 @@ class Wal:
         bytes_since_snapshot: int = 0,
     ) -> None:
         self.bytes_written = 0  # in frames, since the process started
-        self.bytes_since_snapshot = bytes_since_snapshot  # in frames after the newest one's record
+        self.bytes_since_snapshot = bytes_since_snapshot  # in frames after its record
         self._rng = rng
         self._member_id = member_id
         self._segment_bytes = segment_bytes
         self._segment = segment
         self._tail = tail
         self._sealed = deque(sealed)  # oldest first
-        # Both stay set for good when an operation fails.
+        # Both flags stay set after a failed operation, so that any further use fails an assertion.
         self._is_writing = False
         self._is_dropping = False
 
     @property
-    def segment_count(self) -> int:
-        """How many segments there are."""
-        return len(self._sealed) + 1
-
-    @property
     def base_index(self) -> Index:
-        """The last entry of the newest snapshot that the log names; 0 if it names none."""
+        """The last index of the latest snapshot recorded in the log, or 0 without one."""
         return self._tail.base_index
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> DiskTask[None]:
-        """Write what changed; it is durable when the task ends.
+        """Durably write new entries and, unless it is None, a new hard state.
 
-        The first entry replaces everything from its index on; ``hard_state`` None means as
-        before. The caller starts no append before the last one ended, and none at all after
-        one that raised `DiskError`.
+        The first entry replaces everything from its index on. Do not start an append before the
+        previous one has finished, or after one has raised `DiskError`.
         """
         assert not self._is_writing, "one WAL write at a time"
         tail = self._tail
@@ -304,7 +293,7 @@ class Wal:
         self._is_writing = False
 
     def close(self) -> DiskTask[None]:
-        """Let go of the file that is written to; the last call."""
+        """Close the active segment. The log cannot be used afterwards."""
         yield (Close(self._segment.handle),)
 
     def append_snapshot(
@@ -315,21 +304,23 @@ class Wal:
         hard_state: HardState | None = None,
         entries: Sequence[Entry] = (),
     ) -> DiskTask[None]:
-        """Name a snapshot file, which is durable already; the record is when the task ends.
+        """Durably record a snapshot whose file is already durable.
 
-        ``installs`` False: it was made here, of applied entries; the log goes on as it was, and
-        the caller may now remove what came before (`drop_before`, `remove_older_than`). True: it
-        was received, of an entry that this log does not hold; the log is then empty but for
-        ``entries``, which follow the snapshot, and ``hard_state`` (None: as before) is as of
-        then. What a snapshot holds is committed, whatever ``hard_state`` says. One write at a
-        time, as in `append`.
+        If ``installs`` is False, the snapshot was created locally from applied entries. The log
+        continues unchanged, and the caller may then remove older files (`drop_before`,
+        `remove_older_than`). If True, it was received and ends at an entry that this log lacks. The
+        log is then replaced by ``entries``, which follow the snapshot, and ``hard_state`` (None if
+        unchanged). Either way the commit index is raised to cover the snapshot. As with `append`,
+        only one write may be in flight.
         """
         assert not self._is_writing, "one WAL write at a time"
         tail, meta = self._tail, snapshot.meta
         ref = SnapshotRef(meta.last, meta.config_index, meta.conf, meta.chain_hash, snapshot.name)
-        assert meta.last.index >= tail.base_index, "snapshots go forward"
+        assert meta.last.index >= tail.base_index, (
+            "a snapshot must not be older than the previous one"
+        )
         if installs:
-            assert meta.last.index > tail.hard_state.commit, "it holds nothing new"
+            assert meta.last.index > tail.hard_state.commit, "an installed snapshot must be new"
         else:
             assert meta.last.index <= tail.last.index, "the log does not hold its last entry"
             assert not entries, "entries come with an installed snapshot only"
@@ -344,26 +335,27 @@ class Wal:
         _check(after.with_base(tail.hard_state), after.last.index, after.hard_state, entries)
         self._is_writing = True
         state = after.hard_state
-        if entries:  # they come in frames of their own
+        if entries:  # they follow in separate frames, so this record must not commit them
             state = msgspec.structs.replace(state, commit=ref.last.index)
-        yield from self._write_record(Snapshot(ref, installs, state, ()))
+        yield from self._write_record(SnapshotRecord(ref, installs, state, ()))
         tail.snapshot, tail.hard_state, tail.last = ref, state, after.last
         if installs:
-            void(self._sealed, ref.last.index)
+            mark_obsolete(self._sealed, ref.last.index)
         self.bytes_since_snapshot = 0
         if entries:
             yield from self._append(after.hard_state, entries)
         self._is_writing = False
 
     def drop_before(self, index: Index) -> DiskTask[int]:
-        """Remove the sealed segments of which nothing counts beyond ``index``; how many.
+        """Remove the sealed segments with no live entries above ``index``, and return the count.
 
-        Never more than the newest snapshot holds, and nothing without one; oldest first, each
-        durably, so that a crash leaves no gap. May run beside an append, in the other lane.
+        Only segments that the latest snapshot covers are removed. They go oldest first, each
+        durably, so that a crash leaves no gap. This may run concurrently with an append, in the
+        other lane.
         """
         assert not self._is_dropping, "one at a time"
         if self._tail.snapshot is None:
-            return 0  # also a segment that holds terms and votes only is needed
+            return 0  # even a segment with only terms and votes is still needed
         self._is_dropping = True
         count = 0
         while self._sealed and self._sealed[0].last_index <= min(index, self.base_index):
@@ -375,19 +367,19 @@ class Wal:
         return count
 
     def _append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> DiskTask[None]:
-        """Write frame after frame, each durable before the next: a crash leaves the first ones."""
+        """Write the frames in order, syncing each, so that a crash leaves a valid prefix."""
         tail = self._tail
-        for part in _cut(entries):
+        for part in _split_into_frames(entries):
             last = part[-1].id if part else tail.last
             state = hard_state
             if state is not None and state.commit > last.index:
                 state = msgspec.structs.replace(state, commit=last.index)
-            yield from self._write_record(Append(state, part))
+            yield from self._write_record(AppendRecord(state, part))
             tail.last = last
             if state is not None:
                 tail.hard_state = state
 
-    def _write_record(self, record: Append | Snapshot) -> DiskTask[None]:
+    def _write_record(self, record: AppendRecord | SnapshotRecord) -> DiskTask[None]:
         payload = encode_record(record)
         if self._segment.end + frame_bytes(len(payload)) > self._segment.size_bytes:
             yield from self._roll(frame_bytes(len(payload)))
@@ -413,7 +405,7 @@ class Wal:
         tail.crc = crc
 
     def _roll(self, next_frame_bytes: int) -> DiskTask[None]:
-        """Go on in a new segment. The old one is sealed only once the new one is durable."""
+        """Switch to a new segment, and seal the old one only once the new one is durable."""
         full = self._segment
         self._segment = yield from create_segment(
             number=full.number + 1,
@@ -432,8 +424,8 @@ class Wal:
         self.bytes_since_snapshot += size_bytes
 
 
-def _cut(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
-    """The entries in parts for one frame each; at least one part."""
+def _split_into_frames(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
+    """Split the entries into one or more batches that each fit in a frame."""
     start = size_bytes = 0
     for position, entry in enumerate(entries):
         size_bytes += len(entry.data)
@@ -446,7 +438,7 @@ def _cut(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
 def _check(
     before: HardState, last_index: Index, hard_state: HardState | None, entries: Sequence[Entry]
 ) -> None:
-    """Refuse what recovery would have to call damage: a bug of the caller."""
+    """Assert that recovery would accept this write. A failure is a bug in the caller."""
     if entries:
         assert entries[0].index <= last_index + 1, "a gap in the log"
         assert entries[0].index > before.commit, "a committed entry is never replaced"
@@ -457,8 +449,8 @@ def _check(
         assert hard_state.commit <= last_index, "committed beyond the log"
 
 
-def void(sealed: Sequence[SealedSegment], base_index: Index) -> None:
-    """A snapshot of ``base_index`` was installed: nothing counts in what lies before it."""
+def mark_obsolete(sealed: Sequence[SealedSegment], base_index: Index) -> None:
+    """Mark the segments as obsolete after a snapshot at ``base_index`` was installed."""
     for segment in sealed:
         segment.last_index = min(segment.last_index, base_index)
 
@@ -472,7 +464,7 @@ def create_segment(
     next_frame_bytes: int,
     tail: LogTail,
 ) -> DiskTask[ActiveSegment]:
-    """Make a segment that continues ``tail``, which moves to the segment's first frame."""
+    """Create a segment that continues ``tail``, and advance ``tail`` past its first frame."""
     salt = random_nonzero(rng)
 
     def encoded_start(size_bytes: int) -> bytes:
@@ -481,7 +473,7 @@ def create_segment(
         )
         return encode_record(start)
 
-    # The record names the file's size, which must have room for it.
+    # The record contains the file's size, which in turn depends on the record's size.
     start_bytes_max = frame_bytes(len(encoded_start(_SIZE_BYTES_MAX)))
     size_bytes = max(segment_bytes, start_bytes_max + next_frame_bytes)
     size_bytes += -size_bytes % _PAGE_BYTES
@@ -502,7 +494,7 @@ def create_segment(
 
 
 def seal(number: int) -> tuple[Rename, FsyncDir]:
-    """Rename a full segment, durably."""
+    """Return the operations that durably rename a full segment."""
     active = segment_name(number, SegmentState.ACTIVE)
     sealed = segment_name(number, SegmentState.SEALED)
     return Rename(f"{WAL}/{active}", f"{WAL}/{sealed}"), FsyncDir(WAL)
