@@ -24,6 +24,13 @@ def refusal(**flags: Any) -> str:
     return sentence
 
 
+def test_value_limit_defaults_to_that_of_etcd_for_its_api() -> None:
+    default, lowered = settings().http_settings(), settings(max_value_bytes=9).http_settings()
+    assert (default.value_bytes_max, default.etcd_value_bytes_max) == (1 << 20, 3 << 19)
+    assert (lowered.value_bytes_max, lowered.etcd_value_bytes_max) == (9, 9)
+    assert settings(max_txn_ops=500).http_settings().txn_ops_max == 500
+
+
 def test_defaults() -> None:
     made = settings()
     assert made.name == "host-a"
@@ -173,6 +180,7 @@ def test_bare_peers_name_the_node_after_its_address() -> None:
         ({"drain_seconds": 41.0}, "--drain-seconds"),
         ({"drain_seconds": float("nan")}, "--drain-seconds"),
         ({"max_value_bytes": 0}, "--max-value-bytes"),
+        ({"max_txn_ops": 0}, "--max-txn-ops"),
         ({"max_watchers": -1}, "--max-watchers"),
         ({"quota_bytes": (1 << 20) - 1}, "--quota-bytes is between 1048576 and"),
         ({"quota_bytes": 1 << 60}, "--quota-bytes"),

@@ -16,6 +16,7 @@ import click
 from click.core import ParameterSource
 
 from raftkv.cli.quantity_types import Quantity
+from raftkv.server.api.settings import TXN_OPS_DEFAULT
 from raftkv.server.auth.audit import WHAT
 from raftkv.server.config_file import (
     FILE_BYTES_MAX,
@@ -33,7 +34,6 @@ from raftkv.server.settings import (
     HISTORY_KEEP_DEFAULT,
     QUANTITIES,
     SNAPSHOT_BYTES_MIN_DEFAULT,
-    VALUE_BYTES_MAX_DEFAULT,
     WATCHERS_MAX_DEFAULT,
     Flags,
     ServerSettings,
@@ -194,9 +194,14 @@ def _effective(
 )
 @_flag(
     "--max-value-bytes",
-    default=VALUE_BYTES_MAX_DEFAULT,
+    help="Largest value accepted.  [default: 1MiB; 1.5MiB through etcd's API]",
+)
+@_flag(
+    "--max-txn-ops",
+    type=int,
+    default=TXN_OPS_DEFAULT,
     show_default=True,
-    help="Largest value accepted.",
+    help="Maximum number of comparisons, and of operations per branch, in a transaction.",
 )
 @_flag(
     "--max-watchers",

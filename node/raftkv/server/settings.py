@@ -14,7 +14,7 @@ from typing import Final
 from raftkv.node.settings import NodeSettings
 from raftkv.quantities import parse_bytes, parse_seconds
 from raftkv.server.addresses import Address, parse_address
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ETCD_VALUE_BYTES_DEFAULT, TXN_OPS_DEFAULT, HttpSettings
 from raftkv.server.capacity import log_bytes_max, memory_bytes
 from raftkv.server.peers.peer_list import PeerList, is_named, parse_bare, parse_named
 from raftkv.server.tls.contexts import TlsFiles
@@ -37,6 +37,8 @@ HISTORY_KEEP_MS_MIN: Final = 1_000
 HISTORY_KEEP_MS_MAX: Final = 7 * 24 * 3_600_000
 SNAPSHOT_BYTES_MIN_DEFAULT: Final = 64 << 20
 SNAPSHOT_BYTES_MIN_MAX: Final = 16 << 30
+# A transaction is applied in one turn of the event loop, at about 10 microseconds per operation.
+TXN_OPS_MAX_MAX: Final = 10_000
 WATCHERS_MAX_DEFAULT: Final = 10_000
 WATCHERS_MAX_MAX: Final = 1_000_000
 
@@ -75,7 +77,8 @@ class Flags:
     heartbeat_ms: int = HEARTBEAT_MS_DEFAULT
     election_ms: int = ELECTION_MS_DEFAULT
     drain_seconds: float = DRAIN_SECONDS_DEFAULT
-    max_value_bytes: int = VALUE_BYTES_MAX_DEFAULT
+    max_value_bytes: int | None = None
+    max_txn_ops: int = TXN_OPS_DEFAULT
     max_watchers: int = WATCHERS_MAX_DEFAULT
     quota_bytes: int | None = None
     history_keep: str = HISTORY_KEEP_DEFAULT
@@ -137,6 +140,8 @@ class ServerSettings:
     election_ms: int
     drain_seconds: float
     value_bytes_max: int
+    etcd_value_bytes_max: int
+    txn_ops_max: int
     watchers_max: int
     quota_bytes: int | None  # None: what the volume under ``data`` bears
     history_keep_ms: int
@@ -202,6 +207,8 @@ class ServerSettings:
         return HttpSettings(
             node_name=self.name,
             value_bytes_max=self.value_bytes_max,
+            etcd_value_bytes_max=self.etcd_value_bytes_max,
+            txn_ops_max=self.txn_ops_max,
             watchers_max=self.watchers_max,
             warnings=self.warnings,
             insecure_listeners=self.insecure_listeners,
@@ -264,7 +271,9 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
         heartbeat_ms=flags.heartbeat_ms,
         election_ms=flags.election_ms,
         drain_seconds=flags.drain_seconds,
-        value_bytes_max=flags.max_value_bytes,
+        value_bytes_max=flags.max_value_bytes or VALUE_BYTES_MAX_DEFAULT,
+        etcd_value_bytes_max=flags.max_value_bytes or ETCD_VALUE_BYTES_DEFAULT,
+        txn_ops_max=flags.max_txn_ops,
         watchers_max=flags.max_watchers,
         quota_bytes=flags.quota_bytes,
         history_keep_ms=_history_keep_ms(flags.history_keep),
@@ -299,7 +308,13 @@ def _check_numbers(flags: Flags) -> None:
     if not 0 <= flags.drain_seconds <= DRAIN_SECONDS_MAX:
         raise SettingsError(f"--drain-seconds is between 0 and {DRAIN_SECONDS_MAX:g}")
     for flag, number, least, most in (
-        ("--max-value-bytes", flags.max_value_bytes, 1, VALUE_BYTES_MAX_MAX),
+        (
+            "--max-value-bytes",
+            1 if flags.max_value_bytes is None else flags.max_value_bytes,
+            1,
+            VALUE_BYTES_MAX_MAX,
+        ),
+        ("--max-txn-ops", flags.max_txn_ops, 1, TXN_OPS_MAX_MAX),
         ("--max-watchers", flags.max_watchers, 0, WATCHERS_MAX_MAX),
         (
             "--quota-bytes",

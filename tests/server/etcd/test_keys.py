@@ -1,6 +1,7 @@
 """Range, Put, DeleteRange, Txn and Compact as clients of etcd expect them."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -86,7 +87,7 @@ async def test_a_put_may_return_and_keep_what_was_there(client):
         (PutRequest(key=b"k", ignore_value=True), 3, "key not found"),
         (PutRequest(key=b"k", lease=7), 5, "requested lease not found"),
         (PutRequest(key=b"k", lease=7, prev_kv=True), 5, "requested lease not found"),
-        (PutRequest(key=b"k", value=bytes((1 << 20) + 1)), 3, "request is too large"),
+        (PutRequest(key=b"k", value=bytes((3 << 19) + 1)), 3, "request is too large"),
         (PutRequest(key=b"k" * 512), 3, "a key has at most 511 bytes here"),
         (RangeRequest(), 3, "key is not provided"),
         (RangeRequest(key=b"k", revision=9), 11, "mvcc: required revision is a future revision"),
@@ -310,11 +311,22 @@ async def test_tokens():
 
 
 async def test_the_limit_of_values_is_a_setting():
-    settings = HttpSettings(node_name="n1", value_bytes_max=3 << 19)
+    settings = HttpSettings(node_name="n1", etcd_value_bytes_max=3 << 20)
     async with etcd(settings=settings) as client:
-        value = bytes(3 << 19)
+        value = bytes(3 << 20)
         await client.put(b"k", value)
         assert (await client.get(b"k")).kvs[0].value == value
+
+
+async def test_transaction_limit_is_a_setting_of_both_protocols():
+    async with etcd(settings=HttpSettings(node_name="n1", txn_ops_max=200)) as client:
+        ops = [RequestOp(request_put=PutRequest(key=b"%d" % n)) for n in range(201)]
+        assert len((await client.call("KV/Txn", TxnRequest(success=ops[:200]))).responses) == 200
+        with pytest.raises(RpcError, match="too many operations in txn request"):
+            await client.call("KV/Txn", TxnRequest(success=ops))
+        for count, status in ((200, 200), (201, 400)):
+            body = json.dumps({"success": [{"op": "get", "key": "k"}] * count}).encode()
+            assert (await client.served.ask("POST", "/v1/txn", body=body)).status == status
 
 
 async def test_a_transaction_that_only_reads_needs_no_entry(client):

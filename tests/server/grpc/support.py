@@ -61,6 +61,7 @@ def echo(call: Call, message: bytes) -> None:
 
 
 def echo_each(call: Call, message: bytes) -> None:
+    call.on_half_close = call.end
     call.send(message)
 
 

@@ -1,6 +1,7 @@
 """Calls from a conforming HTTP/2 client; the `h2` package validates the responses."""
 
 import asyncio
+import gzip
 import struct
 
 import pytest
@@ -9,11 +10,13 @@ from hypothesis import strategies as st
 
 from raftkv.server.api.settings import HttpSettings
 from raftkv.server.grpc import connection
-from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Code, Method
+from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.connection import CALLS_MAX, GrpcConnection
+from raftkv.server.grpc.stream import IncomingMessages
 from tests.server.grpc.support import Client, Server, headers, message
 from tests.server.http.harness import until
 
+MESSAGE_BYTES_MAX = 2 << 20
 ECHO, EACH, HOLD = "/test.T/Echo", "/test.T/EchoEach", "/test.T/Hold"
 
 
@@ -112,7 +115,7 @@ async def test_many_messages_on_one_stream_do_not_use_up_its_window(client):
         (ECHO, b"", (Code.INTERNAL, "no message")),
         (ECHO, message(b"abc")[:-1], (Code.INTERNAL, "incomplete")),
         (ECHO, message(b"a") * 2, (Code.INTERNAL, "more than one")),
-        (ECHO, b"\1" + message(b"abc")[1:], (Code.UNIMPLEMENTED, "compression")),
+        (ECHO, b"\1" + message(b"abc")[1:], (Code.INTERNAL, "compressed flag")),
         (
             ECHO,
             struct.pack(">BL", 0, MESSAGE_BYTES_MAX + 1),
@@ -184,10 +187,13 @@ async def test_handler_bug_fails_only_its_call(caplog):
     assert client.goaway is None
 
 
-async def test_streams_beyond_the_limit_are_refused(client):
-    for _ in range(CALLS_MAX):
+async def test_stream_limit_follows_the_watcher_limit(monkeypatch):
+    assert Client(Server()).h2.remote_settings.max_concurrent_streams == 10_000 + CALLS_MAX
+    monkeypatch.setattr(connection, "CALLS_MAX", 3)
+    client = Client(Server(settings=HttpSettings(node_name="n1", watchers_max=5)))
+    for _ in range(8):
         client.call(HOLD, message(b""))
-    client.h2.remote_settings[3] = CALLS_MAX + 1  # ignore the advertised limit
+    client.h2.remote_settings[3] = 9  # ignore the advertised limit
     client.h2.remote_settings.acknowledge()
     stream = client.call(HOLD, message(b""))
     assert client.resets == {stream: 7}
@@ -205,22 +211,87 @@ async def test_goaway_lets_running_calls_finish(client):
     assert message(b"done") in client.server.answer()  # `h2` reads nothing after GOAWAY
 
 
-async def test_slow_clients_are_cut_off():
+async def test_only_stalled_clients_are_cut_off():
     settings = HttpSettings(node_name="n1", head_seconds_max=10, body_seconds_max=30)
     client = Client(Server(settings=settings))
     connection = client.server.connection
     stream = client.call(ECHO, message(b"abc")[:-1], is_last=False)
-    began = connection._calls[stream].started_at
-    connection.expire(began + 29)
+    now = connection._calls[stream].started_at
+    frame = b"\0\0\x10\xfa" + bytes(21)  # of an unknown type; it arrives byte by byte
+    for byte in frame[:-1]:
+        client.server.feed(bytes([byte]))
+        connection.expire(now := now + 1)
+        connection.expire(now := now + 8)
+    assert client.server.feed(frame[-1:]) == b""
+    connection.expire(now + 21)
     assert client.server.answer() == b""
-    connection.expire(began + 31)
+    connection.expire(now + 23)
     client.exchange()
     assert client.status(stream)[0] == Code.DEADLINE_EXCEEDED
-    client.server.feed(b"\0\0")  # an incomplete frame
-    connection.expire(connection._partial_since + 9)
+    client.server.feed(frame[:2])
+    connection.expire(now + 24)
+    connection.expire(now + 33)
     assert not client.server.is_closed
-    connection.expire(connection._partial_since + 11)
+    connection.expire(now + 35)
     assert client.server.is_closed
+
+
+async def test_responses_continue_after_a_half_close():
+    calls = []
+    client = Client(Server({EACH: Method(lambda call, _: calls.append(call), is_stream=True)}))
+    stream = client.call(EACH, message(b"a"))
+    calls[0].send(b"late")
+    client.exchange()
+    assert client.messages(stream) == [b"late"]
+    assert stream not in client.ended
+
+
+async def test_paused_stream_gets_no_window():
+    client = Client(Server({EACH: Method(lambda call, _: call.pause(), is_stream=True)}))
+    stream = client.call(EACH, message(bytes(995)) * 60, is_last=False)
+    assert client.h2.local_flow_control_window(stream) == 5535
+    client.server.connection._calls[stream].resume()
+    client.exchange()
+    assert client.h2.local_flow_control_window(stream) == 65535
+
+
+async def test_large_messages_wait_for_buffer_space(client, monkeypatch):
+    monkeypatch.setattr(IncomingMessages, "RESERVED_BYTES_MAX", 300_000)
+    data = message(bytes(200_000))
+    first, second = (client.call(ECHO, data[:100], is_last=False) for _ in range(2))
+    assert client.h2.local_flow_control_window(second) == 65435
+    for stream in (first, second):
+        client.send(stream, data[100:])
+        assert client.status(stream) == (0, "")
+
+
+async def test_too_many_incomplete_messages_are_refused_for_a_retry(client, monkeypatch):
+    monkeypatch.setattr(IncomingMessages, "COUNT_MAX", 2)
+    streams = [client.call(ECHO, b"\0", is_last=False) for _ in range(3)]
+    assert client.resets == {streams[2]: 7}
+
+
+async def test_request_size_follows_the_value_limit():
+    settings = HttpSettings(node_name="n1", etcd_value_bytes_max=3 << 20)
+    client = Client(Server(settings=settings))
+    assert client.status(client.call(ECHO, message(bytes(3 << 20)))) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("encoding", "data", "code"),
+    [
+        ("gzip", gzip.compress(b"hello"), Code.OK),
+        ("gzip", gzip.compress(b"hello")[:-1], Code.INTERNAL),
+        ("gzip", b"hello", Code.INTERNAL),
+        ("gzip", gzip.compress(bytes(MESSAGE_BYTES_MAX + 1)), Code.RESOURCE_EXHAUSTED),
+        ("snappy", b"hello", Code.UNIMPLEMENTED),
+    ],
+    ids=["valid", "truncated", "garbage", "too large", "unknown"],
+)
+async def test_compressed_request(client, encoding, data, code):
+    stream = client.call(ECHO, b"\1" + message(data)[1:], **{"grpc-encoding": encoding})
+    assert client.status(stream)[0] == code
+    assert client.messages(stream) == ([b"hello"] if code == Code.OK else [])
 
 
 async def test_idle_stream_does_not_time_out(client):

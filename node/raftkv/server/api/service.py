@@ -60,7 +60,6 @@ from raftkv.server.metrics import Metrics
 LEASE_KEYS_MAX: Final = 10_000
 KEYS_REMOVED_MAX: Final = 10_000
 LOCK_WAITERS_MAX: Final = 1000
-TXN_OPS_MAX: Final = 128  # of each list
 TXN_RESULT_BYTES_MAX: Final = 4 << 20  # items that the reads of a transaction may gather
 
 TIMEOUT_SECONDS_DEFAULT: Final = 5.0

@@ -7,6 +7,10 @@ import msgspec
 
 from raftkv.server.http.plain_clients import PlainClients
 
+# etcd's defaults.
+ETCD_VALUE_BYTES_DEFAULT = 1536 << 10
+TXN_OPS_DEFAULT = 128
+
 #: Takes a backup for a new cluster: its id, the size if that is known, the bytes. Raises Refused.
 TakeBackup = Callable[[str, int | None, AsyncIterator[bytes]], Awaitable[None]]
 
@@ -41,6 +45,8 @@ class HttpSettings:
 
     node_name: str  # visible ASCII: stands in a header of every answer
     value_bytes_max: int = 1 << 20
+    etcd_value_bytes_max: int = ETCD_VALUE_BYTES_DEFAULT
+    txn_ops_max: int = TXN_OPS_DEFAULT  # in each list of a transaction
     watchers_max: int = 10_000
     watch_progress_seconds: float = 8.0  # clients are promised 10
     # For `/v1/status`, what an administrator should know: always, and since something happened.
@@ -67,6 +73,11 @@ class HttpSettings:
     # Above the 600 s that the longest-lived common proxies keep their connections.
     keepalive_seconds: float = 620.0
     connections_max: int = 16384  # a node sets it by `raftkv.server.capacity`
+
+    @property
+    def etcd_request_bytes_max(self) -> int:
+        """The largest request of etcd's API. Like etcd, it allows 512 KiB of overhead."""
+        return max(self.etcd_value_bytes_max, ETCD_VALUE_BYTES_DEFAULT) + (512 << 10)
 
     def __post_init__(self) -> None:
         if not (self.node_name and self.node_name.isascii() and self.node_name.isprintable()):

@@ -18,13 +18,10 @@ from raftkv.server.etcd.json_requests import parse_requests
 from raftkv.server.etcd.maintenance import API_VERSION
 from raftkv.server.etcd.methods import RPCS
 from raftkv.server.etcd.rpc_pb2 import HealthCheckResponse
-from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Call, Code, Method
+from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.headers import Head
 from raftkv.server.http.calls import JSON, Request, Response
 from raftkv.server.http.routes import check_head
-
-# A third more than the bytes that it stands for.
-_BODY_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 4 // 3
 
 #: gRPC paths by JSON path.
 _PATHS: Final = {
@@ -62,6 +59,10 @@ class _Answers(Call):
             self.told.put_nowait(None)
 
     @override
+    def resume(self) -> None:
+        self.is_paused = False
+
+    @override
     def reset(self) -> None:
         self.end(Code.UNAVAILABLE, "the client reads too slowly")
 
@@ -69,7 +70,10 @@ class _Answers(Call):
 class Gateway:
     """See the module docstring."""
 
-    def __init__(self, methods: Mapping[str, Method], *, must_be_local: bool) -> None:
+    def __init__(
+        self, methods: Mapping[str, Method], *, must_be_local: bool, request_bytes_max: int
+    ) -> None:
+        self._body_bytes_max = request_bytes_max * 4 // 3  # base64
         self._methods = methods
         self._must_be_local = must_be_local
 
@@ -91,7 +95,7 @@ class Gateway:
         name = found
         method = self._methods[name]
         try:
-            body = await request.read_body(_BODY_BYTES_MAX)
+            body = await request.read_body(self._body_bytes_max)
             message, *more = parse_requests(body.strip() or b"{}", RPCS[name].request_type)
         except ValueError as error:
             return _failed(Code.INVALID_ARGUMENT, str(error))

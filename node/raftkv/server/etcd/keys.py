@@ -245,7 +245,7 @@ class Keys:
 
     def txn(self, call: Call, caller: Caller, message: bytes) -> None:
         request = TxnRequest.FromString(message)
-        branch = branch_of(request)
+        branch = branch_of(request, self._service.settings.txn_ops_max)
         put = _plain_put(branch)
         if put is not None:
             self._begin(call, caller, branch, put, put_alone)
@@ -263,7 +263,7 @@ class Keys:
         """Apply ``command``, which does ``branch``, if the caller may."""
         puts = [op for op in _each_op(branch) if isinstance(op, EtcdPut)]
         for op in puts:
-            if op.value and len(op.value) > self._service.settings.value_bytes_max:
+            if op.value and len(op.value) > self._service.settings.etcd_value_bytes_max:
                 raise EtcdError(errors.TOO_LARGE)
         if caller.grants is not None:
             caller.must_be_allowed(*_accesses(branch))

@@ -118,6 +118,11 @@ class _KeepAlives:
         self._caller = caller
         self._waiting: list[int] = []
         self._is_at_work = False
+        call.on_half_close = self._end_if_done
+
+    def _end_if_done(self) -> None:
+        if self._call.is_half_closed and not self._is_at_work:
+            self._call.end()
 
     def take(self, lease: int) -> None:
         """One more is asked for."""
@@ -135,6 +140,7 @@ class _KeepAlives:
                 await self._keep_alive(self._waiting.pop(0))
         finally:
             self._is_at_work = False
+        self._end_if_done()
 
     async def _keep_alive(self, wire_lease: int) -> None:
         service = self._etcd.service

@@ -3,6 +3,7 @@
 What etcd refuses before it looks at any key is refused here, in its order and words.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -20,6 +21,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Branched, EtcdOutcome, Item, Removed, Returned, Selected, Written
+from raftkv.server.api.settings import TXN_OPS_DEFAULT
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.rpc_pb2 import (
@@ -37,8 +39,6 @@ from raftkv.server.etcd.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-
-OPS_MAX: Final = 128  # of each list of a transaction
 
 #: Of a range that goes to the last key.
 TO_THE_END: Final = b"\0"
@@ -144,9 +144,9 @@ def delete_of(request: DeleteRangeRequest) -> EtcdDelete:
     return EtcdDelete(*bounds(request.key, request.range_end), request.prev_kv)
 
 
-def branch_of(request: TxnRequest) -> EtcdBranch:
+def branch_of(request: TxnRequest, ops_max: int = TXN_OPS_DEFAULT) -> EtcdBranch:
     """What a transaction asks."""
-    branch = _branch(request, OPS_MAX)
+    branch = _branch(request, ops_max)
     if len(branch.success) == 1 and isinstance(branch.success[0], EtcdPut) and not branch.failure:
         return branch  # as most: the one operation is in nobody's way
     _check_writes(branch.success)
@@ -216,10 +216,15 @@ def _check_writes(ops: Sequence[EtcdOp]) -> tuple[set[bytes], list[_Interval]]:
     put: set[bytes] = set()
 
     def add(keys: Iterable[bytes]) -> None:
-        for key in keys:
-            if key in put or any(_is_within(key, interval) for interval in deleted):
+        ordered = sorted(keys)
+        for interval in deleted if ordered else ():
+            first = bisect_left(ordered, interval[0])
+            if first < len(ordered) and _is_within(ordered[first], interval):
                 raise EtcdError(errors.DUPLICATE_KEY)
-            put.add(key)
+        size = len(put) + len(ordered)
+        put.update(ordered)
+        if len(put) < size:
+            raise EtcdError(errors.DUPLICATE_KEY)
 
     for op in ops:
         if isinstance(op, EtcdBranch):
@@ -228,9 +233,7 @@ def _check_writes(ops: Sequence[EtcdOp]) -> tuple[set[bytes], list[_Interval]]:
             add(put_then)
             add(put_else - put_then)
             deleted += deleted_then + deleted_else
-    for op in ops:
-        if isinstance(op, EtcdPut):
-            add((op.key,))
+    add(op.key for op in ops if isinstance(op, EtcdPut))
     return put, deleted
 
 

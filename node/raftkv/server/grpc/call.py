@@ -16,8 +16,8 @@ from raftkv.server.grpc.headers import Head
 
 _LOG: Final = logging.getLogger(__name__)
 
-#: The largest request: etcd's limit plus its allowance for gRPC overhead.
-MESSAGE_BYTES_MAX: Final = (1536 + 512) << 10
+# A producer that calls `Call.drain` stays at most this far ahead of the client.
+_UNSENT_BYTES_MAX: Final = 1 << 20
 
 
 class Code(IntEnum):
@@ -53,12 +53,17 @@ class Method(NamedTuple):
     is_stream: bool = False
     #: Maps an exception of the handler or its tasks to a code and text, or to None for a bug.
     status_of: Callable[[BaseException], tuple[int, str] | None] = _is_bug
+    #: Called as soon as a call opens with etcd's "hasleader" metadata. It may end the call.
+    require_leader: Callable[["Call"], None] | None = None
 
 
 class Call(ABC):
     """One call, from its headers to its status."""
 
-    __slots__ = ("_tasks", "head", "is_over", "on_cancel", "state", "unsent_bytes")
+    __slots__ = (
+        "_drained", "_tasks", "head", "is_half_closed", "is_over", "is_paused", "on_cancel",
+        "on_half_close", "state", "unsent_bytes",
+    )  # fmt: skip
 
     def __init__(self, head: Head[Method]) -> None:
         self.head = head
@@ -66,9 +71,14 @@ class Call(ABC):
         self.state: Any = None
         #: Called if the client cancels or disconnects before the call has ended.
         self.on_cancel: Callable[[], None] | None = None
+        #: Called when the client of a stream has finished sending. Responses may continue.
+        self.on_half_close: Callable[[], None] | None = None
+        self.is_half_closed = False  # the client has finished sending
+        self.is_paused = False
         self.is_over = False  # the status was sent, or the call was cancelled
         self.unsent_bytes = 0  # response bytes that are waiting for the client
         self._tasks: set[asyncio.Task[None]] = set()
+        self._drained: asyncio.Event | None = None
 
     @property
     @abstractmethod
@@ -92,11 +102,37 @@ class Call(ABC):
         self.send(message)
         self.end()
 
+    def pause(self) -> None:
+        """Make the client stop sending. Messages that are already in flight still arrive."""
+        self.is_paused = True
+
+    @abstractmethod
+    def resume(self) -> None:
+        """Let the client send again."""
+
+    async def drain(self) -> None:
+        """Wait until the client has read most of the responses."""
+        while self.unsent_bytes > _UNSENT_BYTES_MAX:
+            self._drained = self._drained or asyncio.Event()
+            await self._drained.wait()
+
+    def sent(self, size: int) -> None:
+        """Record that ``size`` of the `unsent_bytes` have gone to the client."""
+        self.unsent_bytes -= size
+        if self._drained is not None and self.unsent_bytes <= _UNSENT_BYTES_MAX:
+            self._drained.set()
+            self._drained = None
+
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work`` in a task that is cancelled with the call. An exception ends the call."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._done)
+
+    def cancel_tasks(self) -> None:
+        """Cancel the tasks that `run` started."""
+        for task in self._tasks:
+            task.cancel()
 
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -116,7 +152,6 @@ class Call(ABC):
         """Clean up after the client has cancelled the call or disconnected."""
         was_over, self.is_over = self.is_over, True
         self.unsent_bytes = 0
-        for task in self._tasks:
-            task.cancel()
+        self.cancel_tasks()
         if not was_over and self.on_cancel is not None:
             self.on_cancel()

@@ -39,12 +39,13 @@ from raftkv.server.grpc.frames import (
     frame,
 )
 from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedError
-from raftkv.server.grpc.stream import GrpcCall
+from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
 from raftkv.server.http.connection import common_name, is_plain, keep_alive, limit_unread
 
 _LOG: Final = logging.getLogger(__name__)
 
-# Concurrent streams per connection. At the limit, clients wait without reporting an error.
+# Concurrent streams per connection, in addition to one for each watcher that the node allows:
+# jetcd opens a stream per watcher, and at the limit clients wait without reporting an error.
 CALLS_MAX: Final = 1000
 _WINDOW: Final = 4 << 20  # the connection's receive window
 _CONTINUATIONS_MAX: Final = 16
@@ -75,7 +76,9 @@ class GrpcConnection(asyncio.Protocol):
         self._turns = turns
         self._connections = connections
         self.initial_send_window = INITIAL_WINDOW
-        self.reserved_bytes = 0
+        self.message_bytes_max = settings.etcd_request_bytes_max
+        self.incoming = IncomingMessages()
+        self._calls_max = settings.watchers_max + CALLS_MAX
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
         self._header_cache = HeaderCache(methods)
@@ -100,8 +103,9 @@ class GrpcConnection(asyncio.Protocol):
         self._is_blocked = False  # the transport's buffer is full
         self._is_closing = False  # no new calls
         self._opened_at = self._idle_since = perf_counter()
-        # When the incomplete frame or header block started to arrive.
-        self._partial_since: float | None = None
+        # Whether request data has arrived since the last `expire`, and when that was last so.
+        self._has_progress = False
+        self._progress_at = self._opened_at
         self._handlers: dict[int, Callable[[int, int, bytes], None]] = {
             FrameType.DATA: self._on_data,
             FrameType.HEADERS: self._on_headers,
@@ -180,7 +184,7 @@ class GrpcConnection(asyncio.Protocol):
         limit_unread(transport, self._settings.unread_seconds_max)
         settings = {
             Setting.HEADER_TABLE_SIZE: 0,
-            Setting.MAX_CONCURRENT_STREAMS: CALLS_MAX,
+            Setting.MAX_CONCURRENT_STREAMS: self._calls_max,
             Setting.MAX_HEADER_LIST_SIZE: 16 << 10,
         }
         payload = b"".join(_SETTING.pack(name, value) for name, value in settings.items())
@@ -259,15 +263,14 @@ class GrpcConnection(asyncio.Protocol):
                         raise
                     self.reset(error.stream, error.code)
         self._buffer = data[position:]
-        if not self._buffer and self._open_block is None:
-            self._partial_since = None
-        elif self._partial_since is None:
-            self._partial_since = perf_counter()
+        if self._buffer or self._open_block is not None:
+            self._has_progress = True
 
     def _on_data(self, stream: int, flags: int, payload: bytes) -> None:
         if stream == 0:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "DATA on stream 0")
         size = len(payload)
+        self._has_progress = True
         self._receive_window -= size
         if self._receive_window < 0:
             raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "connection window exceeded")
@@ -339,9 +342,11 @@ class GrpcConnection(asyncio.Protocol):
             raise Http2Error(ErrorCode.COMPRESSION_ERROR, str(error)) from error
         except MalformedError as error:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, str(error), stream) from error
-        if self._is_closing or len(self._calls) >= CALLS_MAX:
+        if self._is_closing or len(self._calls) >= self._calls_max:
             raise Http2Error(ErrorCode.REFUSED_STREAM, "not accepting new streams", stream)
         call = self._calls[stream] = GrpcCall(self, stream, head)
+        if head.needs_leader and head.method is not None and head.method.require_leader is not None:
+            head.method.require_leader(call)
         if is_last:
             self._deliver(call, b"", is_last=True)
 
@@ -511,11 +516,14 @@ class GrpcConnection(asyncio.Protocol):
     def expire(self, now: float) -> None:
         """Enforce the timeouts. Called about once a second."""
         settings = self._settings
-        if self._partial_since is not None or not self._has_settings:
-            since = self._partial_since or self._opened_at
-            if now - since > settings.head_seconds_max:
-                self.abort()
-                return
+        # Only stalls count, so that a slow link works. While we do not read, the stall is ours.
+        if self._has_progress or self._is_blocked:
+            self._has_progress, self._progress_at = False, now
+        is_partial = self._buffer or self._open_block is not None or not self._has_settings
+        since = self._progress_at if self._has_settings else self._opened_at
+        if is_partial and now - since > settings.head_seconds_max:
+            self.abort()
+            return
         if self._is_closing:
             return
         if not self._calls:
@@ -523,8 +531,12 @@ class GrpcConnection(asyncio.Protocol):
                 self.end()
             return
         since = now - settings.body_seconds_max
-        for call in [call for call in self._calls.values() if call.is_late(since)]:
-            call.end(Code.DEADLINE_EXCEEDED, "timed out receiving the request")
+        if self._progress_at < since:  # otherwise a stream may just be waiting for its turn
+            for call in [call for call in self._calls.values() if call.is_late(since)]:
+                # Clients reopen a watch after UNAVAILABLE, but not after DEADLINE_EXCEEDED.
+                is_stream = call.head.method is not None and call.head.method.is_stream
+                code = Code.UNAVAILABLE if is_stream else Code.DEADLINE_EXCEEDED
+                call.end(code, "timed out receiving the request")
 
     # ---- sending ----------------------------------------------------------------------------
 
@@ -594,7 +606,7 @@ class GrpcConnection(asyncio.Protocol):
         size = min(len(data), call.send_window, self._send_window, self._frame_bytes_max)
         call.send_window -= size
         self._send_window -= size
-        call.unsent_bytes -= size
+        call.sent(size)
         if size < len(data):
             call.unsent[0] = kind, flags, data[size:]
             self.write(frame(kind, 0, call.stream, data[:size]))

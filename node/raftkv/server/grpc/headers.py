@@ -45,6 +45,7 @@ class Head(NamedTuple, Generic[Method]):
     authorization: tuple[str, ...]  # header values, including etcd's "token" metadata
     needs_leader: bool  # the call must fail if the cluster has no leader
     body_bytes: int | None  # content-length
+    encoding: str = "identity"  # how the request messages are compressed
 
 
 class HeaderCache(Generic[Method]):
@@ -117,6 +118,7 @@ class HeaderCache(Generic[Method]):
             authorization=tuple(authorization),
             needs_leader=named.get("hasleader") == "true",
             body_bytes=None if length is None else int(length),
+            encoding=named.get("grpc-encoding") or "identity",
         )
 
 

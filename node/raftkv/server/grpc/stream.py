@@ -1,15 +1,17 @@
 """One HTTP/2 stream: assembles request messages from its frames, and frames the responses."""
 
 import struct
+import zlib
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from time import perf_counter
 from typing import Final, Protocol
 from urllib.parse import quote
 
 from typing_extensions import override
 
-from raftkv.server.grpc.call import MESSAGE_BYTES_MAX, Call, Code, Method
+from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.frames import (
     END,
     END_HEADERS,
@@ -22,9 +24,6 @@ from raftkv.server.grpc.frames import (
     frame,
 )
 from raftkv.server.grpc.headers import Head, literal
-
-# Buffer space per connection for incoming messages that exceed the initial stream window.
-_MESSAGES_BYTES_MAX: Final = 32 << 20
 
 _PREFIX: Final = struct.Struct(">BL")  # compression flag and length of a message
 _PREFIX_BYTES: Final = 5
@@ -48,11 +47,48 @@ def _trailers(code: int, text: str) -> bytes:
     return status + literal(b"grpc-message", encoded.encode("ascii"))
 
 
+class IncomingMessages:
+    """Bounds the memory that the incomplete request messages of one connection hold.
+
+    A message may fill its stream's initial window. For more it needs a reservation, and its sender
+    is blocked by flow control until there is space.
+    """
+
+    COUNT_MAX = 1000
+    RESERVED_BYTES_MAX = 32 << 20
+
+    def __init__(self) -> None:
+        self.calls: set[GrpcCall] = set()  # those with an incomplete message
+        self.blocked: dict[GrpcCall, int] = {}  # the sizes they need, in order of arrival
+        self._reserved: dict[GrpcCall, int] = {}
+
+    def reserve(self, call: "GrpcCall", size: int) -> None:
+        """Call ``call.grant(size)`` as soon as there is space."""
+        self.blocked[call] = size
+        self._unblock()
+
+    def release(self, call: "GrpcCall") -> None:
+        """Free everything that ``call`` holds or waits for."""
+        self.calls.discard(call)
+        if self._reserved.pop(call, 0) or self.blocked.pop(call, 0):
+            self._unblock()
+
+    def _unblock(self) -> None:
+        while self.blocked:
+            call, size = next(iter(self.blocked.items()))
+            self._reserved.pop(call, None)  # padding may have used up an earlier grant
+            if self._reserved and sum(self._reserved.values()) + size > self.RESERVED_BYTES_MAX:
+                return
+            self._reserved[call] = self.blocked.pop(call)
+            call.grant(size)
+
+
 class Connection(Protocol):
     """The buffer of `GrpcConnection` that its streams use."""
 
     initial_send_window: int
-    reserved_bytes: int
+    message_bytes_max: int
+    incoming: "IncomingMessages"
     observe: "Callable[[GrpcCall, int], None]"
 
     @property
@@ -70,18 +106,8 @@ class GrpcCall(Call):
     """A call on an HTTP/2 stream."""
 
     __slots__ = (
-        "_headers_sent",
-        "_message_started_at",
-        "_received",
-        "_reserved",
-        "buffer",
-        "connection",
-        "is_half_closed",
-        "receive_window",
-        "send_window",
-        "started_at",
-        "stream",
-        "unsent",
+        "_headers_sent", "_is_buffering", "_message_started_at", "_received", "buffer",
+        "connection", "receive_window", "send_window", "started_at", "stream", "unsent",
     )  # fmt: skip
 
     def __init__(self, connection: Connection, stream: int, head: Head[Method]) -> None:
@@ -90,11 +116,10 @@ class GrpcCall(Call):
         self.stream = stream
         self.send_window = connection.initial_send_window
         self.started_at = perf_counter()
-        self.is_half_closed = False  # the client has finished sending
         self.buffer = bytearray()  # received bytes that are not yet a whole message
         self.receive_window = INITIAL_WINDOW
         self.unsent: deque[tuple[FrameType, int, memoryview]] = deque()
-        self._reserved = 0  # this call's share of `Connection.reserved_bytes`
+        self._is_buffering = False  # it is registered in `IncomingMessages`
         self._received = 0
         self._message_started_at = 0.0
         self._headers_sent = False  # headers were sent
@@ -170,6 +195,12 @@ class GrpcCall(Call):
         self.connection.reset(self.stream, ErrorCode.INTERNAL_ERROR)
 
     @override
+    def resume(self) -> None:
+        self.is_paused = False
+        self._message_started_at = perf_counter()
+        self._open_window()
+
+    @override
     def cancelled(self) -> None:
         was_over = self.is_over
         self.unsent.clear()
@@ -195,7 +226,7 @@ class GrpcCall(Call):
             if is_last:
                 self._refuse()
             return
-        if not method.is_stream and is_last and not self.buffer and _is_message(data):
+        if not method.is_stream and is_last and not self.buffer and self._is_message(data):
             method.take(self, data[_PREFIX_BYTES:])  # fast path for unary calls
             return
         if not self.buffer:
@@ -204,72 +235,108 @@ class GrpcCall(Call):
         self._dispatch_messages(method)
         if is_last and not self.is_over:
             self._on_half_close(method)
+        else:
+            self._open_window()
+
+    def _is_message(self, data: bytes) -> bool:
+        """Return whether ``data`` is exactly one uncompressed message."""
+        size = len(data) - _PREFIX_BYTES
+        if not 0 <= size <= self.connection.message_bytes_max:
+            return False
+        return _PREFIX.unpack_from(data) == (0, size)
 
     def _dispatch_messages(self, method: Method) -> None:
-        buffer = self.buffer
+        buffer, size_max = self.buffer, self.connection.message_bytes_max
         while len(buffer) >= _PREFIX_BYTES and not self.is_over:
             is_compressed, size = _PREFIX.unpack_from(buffer)
-            if is_compressed:
-                self._abort(Code.UNIMPLEMENTED, "grpc: compression is not supported")
-                return
-            if size > MESSAGE_BYTES_MAX:
-                limits = f"({size} vs. {MESSAGE_BYTES_MAX})"
-                text = f"grpc: received message larger than max {limits}"
+            if size > size_max:
+                text = f"grpc: received message larger than max ({size} vs. {size_max})"
                 self._abort(Code.RESOURCE_EXHAUSTED, text)
                 return
             end = _PREFIX_BYTES + size
-            if len(buffer) < end:
-                self._open_window(end - len(buffer))
+            if not method.is_stream and len(buffer) > end:
+                self._abort(Code.INTERNAL, "grpc: more than one request in a unary call")
                 return
-            self._reserve(0)
-            if not method.is_stream:
-                if self.is_half_closed and len(buffer) == end:
-                    message = bytes(buffer[_PREFIX_BYTES:])
-                    self.buffer = bytearray()
-                    method.take(self, message)
-                elif len(buffer) > end:
-                    self._abort(Code.INTERNAL, "grpc: more than one request in a unary call")
+            if len(buffer) < end or not (method.is_stream or self.is_half_closed):
                 return
-            message = bytes(buffer[_PREFIX_BYTES:end])
+            message: bytes | None = bytes(buffer[_PREFIX_BYTES:end])
             del buffer[:end]
-            method.take(self, message)
-        self._open_window(0)
+            self._release()
+            if is_compressed:
+                message = self._decompress(message or b"", size_max)
+            if message is not None:
+                method.take(self, message)
+
+    def _decompress(self, message: bytes, size_max: int) -> bytes | None:
+        """Return the decompressed message, or end the call and return None."""
+        encoding = self.head.encoding
+        if encoding == "identity":
+            self._abort(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
+            return None
+        if encoding != "gzip":
+            self._abort(Code.UNIMPLEMENTED, f'grpc: unsupported grpc-encoding "{encoding}"')
+            return None
+        inflater = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
+        with suppress(zlib.error):
+            message = inflater.decompress(message, size_max + 1)
+            if len(message) > size_max:
+                text = f"grpc: received message after decompression larger than max {size_max}"
+                self._abort(Code.RESOURCE_EXHAUSTED, text)
+                return None
+            if inflater.eof and not inflater.unused_data:
+                return message
+        self._abort(Code.INTERNAL, "grpc: failed to decompress the received message")
+        return None
 
     def _on_half_close(self, method: Method) -> None:
         if self.buffer:
             self._abort(Code.INTERNAL, "grpc: the last message is incomplete")
-        elif method.is_stream:
-            self.end()
+        elif self._received == 0 and method.is_stream:
+            self.end()  # nothing was requested, so nothing will be sent
         elif self._received == 0:
             self._abort(Code.INTERNAL, "grpc: the request has no message")
+        elif self.on_half_close is not None:
+            self.on_half_close()
 
-    def _open_window(self, missing: int) -> None:
-        """Open the window far enough for the ``missing`` bytes of the current message."""
-        if self.is_half_closed or self.is_over:
+    def _open_window(self) -> None:
+        """Let the client finish the current message, and send more after it."""
+        if self.is_half_closed or self.is_over or self.is_paused:
             return
-        if missing > self.receive_window:
-            if not self._reserve(missing):
-                self._abort(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+        buffer, incoming = self.buffer, self.connection.incoming
+        missing = 0
+        if buffer:
+            if not self._is_buffering and len(incoming.calls) >= incoming.COUNT_MAX:
+                self._refuse_stream()
                 return
-            self._grant(missing)
-        elif self.receive_window < INITIAL_WINDOW // 2:
-            self._grant(INITIAL_WINDOW)
+            self._is_buffering = True
+            incoming.calls.add(self)
+        if len(buffer) >= _PREFIX_BYTES:
+            missing = _PREFIX_BYTES + _PREFIX.unpack_from(buffer)[1] - len(buffer)
+        if missing > max(self.receive_window, INITIAL_WINDOW):
+            incoming.reserve(self, missing)
+        elif self.receive_window < max(missing, INITIAL_WINDOW // 2):
+            self.grant(INITIAL_WINDOW)
 
-    def _grant(self, window: int) -> None:
-        more = window - self.receive_window
-        self.receive_window = window
-        payload = NUMBER.pack(more)
-        self.connection.write(frame(FrameType.WINDOW_UPDATE, 0, self.stream, payload))
+    def _refuse_stream(self) -> None:
+        """End the call in a way that makes clients retry it."""
+        if self.head.method is not None and self.head.method.is_stream:
+            self._abort(Code.UNAVAILABLE, "grpc: too many incomplete messages on this connection")
+        else:
+            self.connection.reset(self.stream, ErrorCode.REFUSED_STREAM)
 
-    def _reserve(self, size: int) -> bool:
-        """Reserve buffer space beyond the initial window. Return False if there is none."""
-        connection = self.connection
-        others = connection.reserved_bytes - self._reserved
-        if size and others + size > _MESSAGES_BYTES_MAX:
-            return False
-        connection.reserved_bytes = others + size
-        self._reserved = size
-        return True
+    def grant(self, window: int) -> None:
+        """Widen the receive window to ``window``."""
+        increment = window - self.receive_window
+        if increment > 0:
+            self.receive_window = window
+            self._message_started_at = perf_counter()
+            payload = NUMBER.pack(increment)
+            self.connection.write(frame(FrameType.WINDOW_UPDATE, 0, self.stream, payload))
+
+    def _release(self) -> None:
+        if self._is_buffering:
+            self._is_buffering = False
+            self.connection.incoming.release(self)
 
     def _refuse(self) -> None:
         status = self.head.status
@@ -288,23 +355,20 @@ class GrpcCall(Call):
         self.end(code, text)
 
     def close(self) -> None:
-        """Release the call's buffers."""
-        if self._reserved:
-            self._reserve(0)
-        if self.buffer:
+        """Release the call's buffers and tasks."""
+        if self._is_buffering:
+            self._release()
             self.buffer = bytearray()
+        if self._tasks:
+            self.cancel_tasks()
 
     def is_late(self, since: float) -> bool:
-        """Return whether a message that started before ``since`` is still incomplete."""
-        if self.is_half_closed or self.is_over:
+        """Return whether the client has owed us part of a message since before ``since``."""
+        if self.is_half_closed or self.is_over or self.is_paused:
+            return False
+        if self in self.connection.incoming.blocked:
             return False
         method = self.head.method
-        if method is not None and method.is_stream:
-            return bool(self.buffer) and self._message_started_at < since
-        return self.started_at < since
-
-
-def _is_message(data: bytes) -> bool:
-    """Return whether ``data`` is exactly one uncompressed message."""
-    size = len(data) - _PREFIX_BYTES
-    return 0 <= size <= MESSAGE_BYTES_MAX and _PREFIX.unpack_from(data) == (0, size)
+        if method is not None and method.is_stream and not self.buffer:
+            return False
+        return max(self.started_at, self._message_started_at) < since

@@ -125,7 +125,11 @@ class HttpServer(LimitedServer):
         """Answer a request of etcd's API that comes as JSON."""
         from raftkv.server.etcd.gateway import Gateway  # noqa: PLC0415
 
-        gateway = Gateway(self._etcd().methods, must_be_local=self._api.must_be_local)
+        gateway = Gateway(
+            self._etcd().methods,
+            must_be_local=self._api.must_be_local,
+            request_bytes_max=self.settings.etcd_request_bytes_max,
+        )
         try:
             return await gateway.answer(asked)
         except Refused as refused:

@@ -23,10 +23,10 @@ from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_BODY, Refused
 from raftkv.server.api.service import (
     KEYS_REMOVED_MAX,
-    TXN_OPS_MAX,
     TXN_RESULT_BYTES_MAX,
     Service,
 )
+from raftkv.server.api.settings import TXN_OPS_DEFAULT
 from raftkv.server.auth.access import AnyRole, WriteLease, accesses_of
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
@@ -134,9 +134,9 @@ class CompareBody(msgspec.Struct, forbid_unknown_fields=True):
 class TxnBody(msgspec.Struct, forbid_unknown_fields=True):
     """Of `POST /v1/txn`."""
 
-    compare: Annotated[list[CompareBody], msgspec.Meta(max_length=TXN_OPS_MAX)] = []
-    success: Annotated[list[Op], msgspec.Meta(max_length=TXN_OPS_MAX)] = []
-    failure: Annotated[list[Op], msgspec.Meta(max_length=TXN_OPS_MAX)] = []
+    compare: list[CompareBody] = []
+    success: list[Op] = []
+    failure: list[Op] = []
 
 
 class OpResult(msgspec.Struct, omit_defaults=True):
@@ -173,7 +173,7 @@ async def transact(service: Service, request: Request) -> Response:
     limit = service.settings.value_bytes_max
     # Room for one largest value in base64, at least.
     body = await request.read_body(max(BODY_BYTES_MAX, 2 * limit))
-    asked = parse_txn(body, limit)
+    asked = parse_txn(body, limit, service.settings.txn_ops_max)
     request.must_be_allowed(*accesses_of(asked), *guards.accesses)
     for lease in {op.lease for op in (*asked.success, *asked.failure) if isinstance(op, Put)}:
         if lease:
@@ -193,9 +193,12 @@ _COMPARISONS: Final = {
 }
 
 
-def parse_txn(body: bytes, value_bytes_max: int) -> Txn:
+def parse_txn(body: bytes, value_bytes_max: int, ops_max: int = TXN_OPS_DEFAULT) -> Txn:
     """What is asked. A refusal names the place, as in success[3].key."""
     asked = decode_body(body, TxnBody)
+    for name in ("compare", "success", "failure"):
+        if len(getattr(asked, name)) > ops_max:
+            raise Refused(BAD_BODY, f"{name} has more than {ops_max} entries (--max-txn-ops)")
     return Txn(
         tuple(_compare(f"compare[{i}]", each) for i, each in enumerate(asked.compare)),
         tuple(_op(f"success[{i}]", each, value_bytes_max) for i, each in enumerate(asked.success)),
