@@ -1,4 +1,4 @@
-"""What commands of etcd's API do, where that is easily taken for something else."""
+"""The state machine's commands for etcd's API, where their semantics are easy to get wrong."""
 
 import msgspec
 import pytest
@@ -94,7 +94,7 @@ def test_an_empty_store_takes_its_first_revision_once() -> None:
     assert one(older, SpeakEtcd()) == Swept(2, 0)
 
 
-def test_a_change_on_a_condition_or_the_present_item(store: Store) -> None:
+def test_conditional_write_or_current_item(store: Store) -> None:
     create = txn(EtcdPut(b"k", b"1"), compares=(mod_is(b"k", 0),), orelse=(EtcdRange(b"k"),))
     assert one(store, create) == Branched(2, True, (Written(2, 1),))
     item = Item(b"k", b"1", 2, 2, 1)
@@ -119,15 +119,13 @@ def test_all_compares_come_before_the_first_operation(store: Store) -> None:
 
 
 @pytest.mark.parametrize("comparison", Comparison)
-def test_no_comparison_meets_the_value_of_a_missing_key(
-    store: Store, comparison: Comparison
-) -> None:
+def test_value_comparison_fails_for_a_missing_key(store: Store, comparison: Comparison) -> None:
     for end in (b"", b"l"):
         compare = replace(value(b"k", comparison, b"x"), end=end)
         assert one(store, txn(compares=(compare,))) == Branched(1, False, ())
 
 
-def test_all_keys_of_a_range_must_meet_a_compare(store: Store) -> None:
+def test_range_comparison_must_hold_for_every_key(store: Store) -> None:
     run(store, Put(b"a", b""), Put(b"b", b""))
     older = EtcdCompare(b"a", None, Target.CREATE_REVISION, Comparison.LESS, 3)
     assert one(store, txn(compares=(older,))) == Branched(3, False, ())
@@ -136,8 +134,8 @@ def test_all_keys_of_a_range_must_meet_a_compare(store: Store) -> None:
     assert one(store, txn(compares=(none,))) == Branched(3, True, ())
 
 
-def test_who_was_first_in_a_queue_of_keys(store: Store) -> None:
-    """As locks and elections ask: the first created of a prefix, in the transaction that adds."""
+def test_oldest_key_of_a_prefix(store: Store) -> None:
+    """Locks and elections read the oldest key of a prefix in the transaction that adds theirs."""
     run(store, Put(b"q/z", b""), Put(b"q/a", b""))
     first = EtcdRange(b"q/", b"q0", limit=1, sort_by=SortBy.CREATE_REVISION, is_descending=False)
     done = one(store, txn(EtcdPut(b"q/0", b""), first))
@@ -145,8 +143,8 @@ def test_who_was_first_in_a_queue_of_keys(store: Store) -> None:
     assert done.results[1] == Selected(4, (Item(b"q/z", b"", 2, 2, 1),), 3, is_cut=True)
 
 
-def test_reads_of_the_past_do_not_see_the_transaction(store: Store) -> None:
-    # All in one entry: what the others did is not in the engine yet.
+def test_historical_reads_do_not_see_the_transaction(store: Store) -> None:
+    # A single entry, so the earlier commands have not reached the engine yet.
     outcomes = run(
         store,
         Put(b"k", b"1"),
@@ -175,7 +173,7 @@ def test_without_an_order_the_first_keys_are_taken_and_then_sorted(store: Store)
         assert (done.results[0].count, done.results[0].is_cut) == (4, True)
 
 
-def test_a_revision_below_zero_is_none_until_something_is_compacted(store: Store) -> None:
+def test_negative_revision_is_current_until_compaction(store: Store) -> None:
     run(store, Put(b"a", b""))
     now = txn(EtcdRange(b"a", revision=-1))
     found = one(store, now)
@@ -194,14 +192,14 @@ def test_a_revision_below_zero_is_none_until_something_is_compacted(store: Store
         (EtcdRange(b"a", None, revision=9), EtcdReason.FUTURE_REVISION),
     ],
 )
-def test_what_cannot_be_done_changes_nothing(store: Store, op: EtcdOp, reason: EtcdReason) -> None:
+def test_failed_transaction_changes_nothing(store: Store, op: EtcdOp, reason: EtcdReason) -> None:
     before = store.key_count, store.logical_bytes, store.revision
     assert one(store, txn(EtcdPut(b"a", b""), op)) == EtcdRefused(1, reason)
     assert one(store, txn(op)) == EtcdRefused(1, reason)
     assert (store.key_count, store.logical_bytes, store.revision) == before
 
 
-def test_what_a_transaction_may_take_is_bounded(store: Store) -> None:
+def test_transaction_limits(store: Store) -> None:
     run(store, *(Put(b"%d" % n, bytes(100)) for n in range(5)))
     everything = EtcdRange(b"0", None)
     too_many = EtcdRefused(6, EtcdReason.TOO_MANY_KEYS)
@@ -256,12 +254,12 @@ def test_leases_take_no_revision_unless_keys_end_with_them(store: Store) -> None
     ]  # fmt: skip
 
 
-def test_a_lease_of_the_other_kind_never_meets_a_chosen_id(store: Store) -> None:
+def test_http_lease_never_collides_with_a_chosen_id(store: Store) -> None:
     run(store, *(EtcdGrant(ETCD_LEASE | n, 1000) for n in range(9)))
     assert one(store, GrantLease(1000, 9)) == LeaseGranted(2, 2, 1000)
 
 
-def test_only_one_compacts_to_a_revision(store: Store) -> None:
+def test_repeated_compaction_fails(store: Store) -> None:
     run(store, Put(b"k", b"1"), Put(b"k", b"2"))
     assert run(store, EtcdCompact(2), EtcdCompact(2), EtcdCompact(1), EtcdCompact(4)) == [
         Compacted(3, 2),
@@ -271,7 +269,7 @@ def test_only_one_compacts_to_a_revision(store: Store) -> None:
     ]
 
 
-def test_what_changed_at_the_compacted_revision_stays(store: Store) -> None:
+def test_changes_at_the_compacted_revision_are_kept(store: Store) -> None:
     run(store, Put(b"k", b"1"), Put(b"k", b"2"), Delete(b"k"), Put(b"other", b""))
     run(store, Compact(4))
     assert store.due(0, 9) == [EtcdSweep(SWEEP_RECORDS)]
@@ -294,7 +292,7 @@ def test_the_first_compactions_leave_nothing_to_sweep(store: Store) -> None:
     assert older.due(0, 9) == [Sweep(SWEEP_RECORDS)]
 
 
-def test_users_are_changed_by_who_knows_them_as_they_are(store: Store) -> None:
+def test_change_of_users_requires_their_current_revision(store: Store) -> None:
     reads = (Permission(b"a", b"b", reads=True, writes=False),)
     add = ChangeUsers(1, False, {"ann": User(("reader",), b"s", b"p")}, {"reader": reads})
     assert run(store, add, add) == [Swept(1, 0), EtcdRefused(1, EtcdReason.USERS_CHANGED)]

@@ -1,9 +1,9 @@
-"""What the commands of etcd's API do, where etcd means something else than the others.
+"""The commands of etcd's API, where their semantics differ from those of the HTTP API.
 
-Called by `raftkv.kv.store`. The data are the same: a key has the same value, revisions, version
-and lease for whoever asks. What differs: all compares of a transaction come before its first
-operation, with those of transactions within; leases take no revision and may have ids that clients
-chose; what is compacted already cannot be compacted.
+Both APIs share the same keys, values, revisions, versions and leases. In etcd, however, all
+comparisons of a transaction, nested ones included, are evaluated before its first operation; leases
+take no revision, and clients may choose their IDs; and compacting to a revision that is already
+compacted is an error.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -49,7 +49,7 @@ from raftkv.kv.slice import TIME_MS_MAX, Slice
 from raftkv.kv.txn import compares, number_of
 from raftkv.kv.users import Users
 
-# As many as its format can count.
+# The key count of a lease record has 16 bits.
 _LEASE_KEYS_MAX: Final = 0xFFFF
 
 _SORT_KEYS: Final[dict[SortBy, Callable[[Item], bytes | int]]] = {
@@ -61,8 +61,8 @@ _SORT_KEYS: Final[dict[SortBy, Callable[[Item], bytes | int]]] = {
 }
 
 
-def speak(slice_: Slice) -> Swept:
-    """Let the commands of this module come."""
+def enable_etcd_api(slice_: Slice) -> Swept:
+    """Enable these commands. An empty store moves to revision 1, where etcd starts."""
     if not slice_.speaks_etcd:
         slice_.speaks_etcd = True
         slice_.note(Table.META, ETCD_KEY, b"1")
@@ -72,8 +72,8 @@ def speak(slice_: Slice) -> Swept:
 
 
 def grant(slice_: Slice, command: EtcdGrant) -> LeaseGranted | EtcdRefused:
-    """Make a lease without keys, and without a revision."""
-    lease = command.lease | ETCD_LEASE  # whoever asks: without it, a later revision would meet it
+    """Create an empty lease without taking a revision."""
+    lease = command.lease | ETCD_LEASE  # keeps it apart from IDs that are revisions
     if slice_.lease(lease) is not None:
         return EtcdRefused(slice_.revision, EtcdReason.LEASE_EXISTS)
     ttl_ms = min(command.ttl_ms, TIME_MS_MAX)
@@ -82,14 +82,14 @@ def grant(slice_: Slice, command: EtcdGrant) -> LeaseGranted | EtcdRefused:
 
 
 def compact(slice_: Slice, command: EtcdCompact) -> Compacted | NotYetReached | EtcdRefused:
-    """Forget what is before a revision, unless that is done already."""
+    """Compact the history before a revision, unless it is already compacted."""
     if command.revision <= slice_.compacted_revision:
         return EtcdRefused(slice_.revision, EtcdReason.COMPACTED)
     return compact_history(slice_, Compact(command.revision))
 
 
 def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
-    """Change users and roles, unless somebody else was faster."""
+    """Change users and roles, unless they were changed concurrently."""
     before = slice_.users
     if command.revision != before.revision:
         return EtcdRefused(slice_.revision, EtcdReason.USERS_CHANGED)
@@ -107,8 +107,8 @@ def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
 # ---- transactions ---------------------------------------------------------------------------
 
 
-class _CannotError(Exception):
-    """An operation cannot be done, and with it nothing of the transaction."""
+class _TxnAbortedError(Exception):
+    """An operation failed, which aborts the whole transaction."""
 
     def __init__(self, reason: EtcdReason) -> None:
         super().__init__(reason)
@@ -116,7 +116,7 @@ class _CannotError(Exception):
 
 
 def transact(slice_: Slice, txn: EtcdTxn) -> Branched | EtcdRefused:
-    """Do what the compares choose."""
+    """Evaluate the comparisons and execute the selected operations atomically."""
     transaction = _Transaction(slice_, txn)
     has_savepoint = False
     try:
@@ -126,36 +126,36 @@ def transact(slice_: Slice, txn: EtcdTxn) -> Branched | EtcdRefused:
         if transaction.op_count > 1:
             has_savepoint = True
             slice_.set_savepoint()
-        done = transaction.do(txn.branch, iter(path))
-    except _CannotError as error:
-        # One operation alone is refused before it changes anything.
+        outcome = transaction.execute(txn.branch, iter(path))
+    except _TxnAbortedError as error:
+        # A single operation fails before it changes anything, so it needs no savepoint.
         if has_savepoint:
             slice_.roll_back()
         return EtcdRefused(slice_.revision, error.reason)
     if has_savepoint:
         slice_.release()
-    return done
+    return outcome
 
 
 class _Transaction:
-    """An `EtcdTxn` while it is done."""
+    """The state of an `EtcdTxn` during its execution."""
 
     def __init__(self, slice_: Slice, txn: EtcdTxn) -> None:
         self._slice = slice_
-        self._revision = slice_.revision  # before it
+        self._revision = slice_.revision  # before the transaction
         self._keys_max = txn.keys_max
-        self._looks_left = txn.looks_max
+        self._scans_left = txn.looks_max
         self._bytes_left = txn.result_bytes_max
-        self.op_count = 0  # of what is chosen
+        self.op_count = 0  # in the selected branches
         self.reads_past = False
-        # All tables as they were before the transaction, if something of the past is to be read.
+        # The tables before the transaction. Set only if it reads an earlier revision.
         self.past: EngineReader | None = None
 
-    # ---- before anything is done ------------------------------------------------------------
+    # ---- comparisons ------------------------------------------------------------------------
 
     def choose(self, branch: EtcdBranch) -> Iterator[bool]:
-        """Whether the compares hold of ``branch``, and of those that are then done within."""
-        succeeded = all(self._is_met(compare) for compare in branch.compares)
+        """Yield whether the comparisons succeed, for ``branch`` and each selected nested branch."""
+        succeeded = all(self._holds(compare) for compare in branch.compares)
         yield succeeded
         for op in branch.success if succeeded else branch.failure:
             self.op_count += 1
@@ -164,25 +164,25 @@ class _Transaction:
             elif isinstance(op, EtcdRange) and op.revision > 0:
                 self.reads_past = True
 
-    def _is_met(self, compare: EtcdCompare) -> bool:
+    def _holds(self, compare: EtcdCompare) -> bool:
         keys: Sequence[bytes | None] = self._keys(compare.start, compare.end) or (None,)
-        return all(self._is_met_by(key, compare) for key in keys)
+        return all(self._holds_for(key, compare) for key in keys)
 
-    def _is_met_by(self, key: bytes | None, compare: EtcdCompare) -> bool:
-        slice_, target, wanted = self._slice, compare.target, compare.value
+    def _holds_for(self, key: bytes | None, compare: EtcdCompare) -> bool:
+        slice_, target, operand = self._slice, compare.target, compare.value
         current = None if key is None else slice_.look_up(key)
         if target is Target.VALUE:
-            if current is None or not isinstance(wanted, bytes):
+            if current is None or not isinstance(operand, bytes):
                 return False
-            return compares(slice_.value(current), compare.comparison, wanted)
-        if not isinstance(wanted, int):
+            return compares(slice_.value(current), compare.comparison, operand)
+        if not isinstance(operand, int):
             return False
-        return compares(number_of(current, target), compare.comparison, wanted)
+        return compares(number_of(current, target), compare.comparison, operand)
 
     # ---- operations -------------------------------------------------------------------------
 
-    def do(self, branch: EtcdBranch, path: Iterator[bool]) -> Branched:
-        """Do what was chosen; ``path`` is what `choose` gave."""
+    def execute(self, branch: EtcdBranch, path: Iterator[bool]) -> Branched:
+        """Execute the branches that ``path``, the output of `choose`, selects."""
         succeeded = next(path)
         results: list[EtcdOutcome] = []
         for op in branch.success if succeeded else branch.failure:
@@ -194,14 +194,14 @@ class _Transaction:
                 case EtcdDelete():
                     results.append(self._delete(op))
                 case EtcdBranch():
-                    results.append(self.do(op, path))
+                    results.append(self.execute(op, path))
         return Branched(self._slice.revision, succeeded, tuple(results))
 
     def _put(self, op: EtcdPut) -> Written | Returned:
         slice_, key = self._slice, op.key
         current = slice_.look_up(key)
         if current is None and (op.value is None or op.lease is None):
-            raise _CannotError(EtcdReason.KEY_NOT_FOUND)
+            raise _TxnAbortedError(EtcdReason.KEY_NOT_FOUND)
         previous = self._gather([key])[0] if op.with_previous and current is not None else None
         lease = op.lease
         if lease is None:
@@ -209,15 +209,15 @@ class _Transaction:
         elif lease:
             known = slice_.lease(lease)
             if known is None:
-                raise _CannotError(EtcdReason.LEASE_NOT_FOUND)
+                raise _TxnAbortedError(EtcdReason.LEASE_NOT_FOUND)
             is_attached = current is not None and current.lease == lease
             if known.key_count >= known.keys_max and not is_attached:
-                raise _CannotError(EtcdReason.LEASE_FULL)
+                raise _TxnAbortedError(EtcdReason.LEASE_FULL)
         value = op.value
         if value is None:
             value = b"" if current is None else slice_.value(current)
         if slice_.changes >= self._keys_max:
-            raise _CannotError(EtcdReason.TOO_MANY_KEYS)
+            raise _TxnAbortedError(EtcdReason.TOO_MANY_KEYS)
         written = slice_.store(key, value, current, lease)
         return Returned(written, previous) if op.with_previous else written
 
@@ -227,119 +227,121 @@ class _Transaction:
         previous = self._gather(keys) if op.with_previous else []
         for key in keys:
             current = slice_.look_up(key)
-            assert current is not None, "a key that is to be removed does not exist"
+            assert current is not None, "a listed key must exist"
             slice_.remove(key, current)
         return Removed(slice_.revision, len(keys), tuple(previous))
 
     def _read(self, op: EtcdRange) -> Selected:
         if op.revision > self._revision:
-            raise _CannotError(EtcdReason.FUTURE_REVISION)
-        # One below zero is as if none were given, until something is compacted.
+            raise _TxnAbortedError(EtcdReason.FUTURE_REVISION)
+        # As in etcd, a negative revision means "current" until the first compaction.
         if op.revision and op.revision < (self._slice.compacted_revision or -1):
-            raise _CannotError(EtcdReason.COMPACTED)
+            raise _TxnAbortedError(EtcdReason.COMPACTED)
         if op.revision > 0:
             items = self._gather_past(op)
             count = len(items)
-            items = items[: enough(op)]
+            items = items[: items_needed(op)]
         else:
             keys = self._keys(op.start, op.end)
             count = len(keys)
-            items = [] if op.count_only else self._gather(keys[: enough(op)])
-        chosen, is_cut = select(items, op)
-        return Selected(self._slice.revision, chosen, count, is_cut)
+            items = [] if op.count_only else self._gather(keys[: items_needed(op)])
+        chosen, is_truncated = select(items, op)
+        return Selected(self._slice.revision, chosen, count, is_truncated)
 
     # ---- ranges -----------------------------------------------------------------------------
 
     def _keys(self, start: bytes, end: bytes | None, count_max: int = 1 << 62) -> list[bytes]:
-        """The keys there are now in a range; refused if there are too many."""
+        """Return the current keys of a range. Abort if there are too many."""
         if end == b"":
             return [] if self._slice.look_up(start) is None else [start]
-        most = min(self._looks_left, count_max)
-        keys = self._slice.existing(start, end, most + 1)
-        if len(keys) > most:
-            raise _CannotError(EtcdReason.TOO_MANY_KEYS)
-        self._looks_left -= len(keys)
+        limit = min(self._scans_left, count_max)
+        keys = self._slice.existing(start, end, limit + 1)
+        if len(keys) > limit:
+            raise _TxnAbortedError(EtcdReason.TOO_MANY_KEYS)
+        self._scans_left -= len(keys)
         return keys
 
     def _gather(self, keys: list[bytes]) -> list[Item]:
-        """The items of keys that exist."""
+        """Return the items of ``keys``, which must exist."""
         items: list[Item] = []
         for key in keys:
             item = self._slice.item(key)
-            assert item is not None, "a key that was just found does not exist"
+            assert item is not None, "a listed key must exist"
             self._count_bytes(item)
             items.append(item)
         return items
 
     def _gather_past(self, op: EtcdRange) -> list[Item]:
-        """The items of a range at a revision before the transaction."""
-        assert self.past is not None, "there is something of the past to be read"
-        looks = self._looks_left + 1
-        wanted = Range(
+        """Return the items of a range at an earlier revision."""
+        assert self.past is not None, "`choose` must have noticed the historical read"
+        scan_max = self._scans_left + 1
+        query = Range(
             op.start,
             op.start + b"\0" if op.end == b"" else op.end,
             op.revision,
-            limit=looks,
-            scan_max=looks,
+            limit=scan_max,
+            scan_max=scan_max,
             bytes_max=max(self._bytes_left, 0) + 1,
         )
-        page = read_piece(self.past, self._revision, wanted)
+        page = read_piece(self.past, self._revision, query)
         for item in page.items:
             self._count_bytes(item)
-        if page.resume is not None or len(page.items) == looks:
-            raise _CannotError(EtcdReason.TOO_MANY_KEYS)
-        self._looks_left -= len(page.items)
+        if page.resume is not None or len(page.items) == scan_max:
+            raise _TxnAbortedError(EtcdReason.TOO_MANY_KEYS)
+        self._scans_left -= len(page.items)
         return list(page.items)
 
     def _count_bytes(self, item: Item) -> None:
         self._bytes_left -= len(item.key) + len(item.value)
         if self._bytes_left < 0:
-            raise _CannotError(EtcdReason.TOO_LARGE)
+            raise _TxnAbortedError(EtcdReason.TOO_LARGE)
 
 
-# ---- what is chosen of a range --------------------------------------------------------------
+# ---- filtering and sorting ------------------------------------------------------------------
 
 
-def takes_all(wanted: EtcdRange) -> bool:
-    """Whether all items of the range must be known before any is chosen.
+def needs_full_scan(query: EtcdRange) -> bool:
+    """Return whether the whole range must be read before the limit can be applied.
 
-    Without an order and filters the first keys are taken, and only then sorted.
+    As in etcd, a sort target without a sort order takes the first keys and only then sorts them.
     """
-    return wanted.is_descending is not None or bool(
-        wanted.min_mod_revision
-        or wanted.max_mod_revision
-        or wanted.min_create_revision
-        or wanted.max_create_revision
+    return query.is_descending is not None or bool(
+        query.min_mod_revision
+        or query.max_mod_revision
+        or query.min_create_revision
+        or query.max_create_revision
     )
 
 
-def enough(wanted: EtcdRange) -> int | None:
-    """How many items `select` needs to see; None: all."""
-    return None if takes_all(wanted) or not wanted.limit else wanted.limit + 1
+def items_needed(query: EtcdRange) -> int | None:
+    """Return how many items `select` needs, or None for all."""
+    return None if needs_full_scan(query) or not query.limit else query.limit + 1
 
 
-def select(items: Sequence[Item], wanted: EtcdRange) -> tuple[tuple[Item, ...], bool]:
-    """What ``wanted`` is answered with, of the items of its range; whether the limit cut it.
+def select(items: Sequence[Item], query: EtcdRange) -> tuple[tuple[Item, ...], bool]:
+    """Filter, sort and limit ``items``. Also return whether the limit dropped any.
 
-    Of a range whose first items are enough (`takes_all`), one more than the limit is needed.
+    ``items`` must contain at least `items_needed` items of the range.
     """
-    if wanted.count_only:
+    if query.count_only:
         return (), False
-    chosen = [item for item in items if _passes(item, wanted)] if takes_all(wanted) else [*items]
-    if wanted.sort_by is not SortBy.KEY or wanted.is_descending:
-        chosen.sort(key=_SORT_KEYS[wanted.sort_by], reverse=bool(wanted.is_descending))
-    is_cut = 0 < wanted.limit < len(chosen)
-    if is_cut:
-        del chosen[wanted.limit :]
-    if not wanted.with_values:
+    chosen = (
+        [item for item in items if _passes(item, query)] if needs_full_scan(query) else [*items]
+    )
+    if query.sort_by is not SortBy.KEY or query.is_descending:
+        chosen.sort(key=_SORT_KEYS[query.sort_by], reverse=bool(query.is_descending))
+    is_truncated = 0 < query.limit < len(chosen)
+    if is_truncated:
+        del chosen[query.limit :]
+    if not query.with_values:
         chosen = [msgspec.structs.replace(item, value=b"") for item in chosen]
-    return tuple(chosen), is_cut
+    return tuple(chosen), is_truncated
 
 
-def _passes(item: Item, wanted: EtcdRange) -> bool:
+def _passes(item: Item, query: EtcdRange) -> bool:
     return (
-        wanted.min_mod_revision <= item.mod_revision
-        and (not wanted.max_mod_revision or item.mod_revision <= wanted.max_mod_revision)
-        and wanted.min_create_revision <= item.create_revision
-        and (not wanted.max_create_revision or item.create_revision <= wanted.max_create_revision)
+        query.min_mod_revision <= item.mod_revision
+        and (not query.max_mod_revision or item.mod_revision <= query.max_mod_revision)
+        and query.min_create_revision <= item.create_revision
+        and (not query.max_create_revision or item.create_revision <= query.max_create_revision)
     )

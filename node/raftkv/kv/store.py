@@ -470,7 +470,7 @@ def _do_etcd_command(
         case ChangeUsers():
             return etcd.change_users(slice_, command)
         case SpeakEtcd():
-            return etcd.speak(slice_)
+            return etcd.enable_etcd_api(slice_)
 
 
 def _keep_house(slice_: Slice, command: Stamp | Sweep | EtcdSweep | Compact) -> PlainOutcome:

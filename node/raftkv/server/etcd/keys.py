@@ -24,7 +24,7 @@ from raftkv.kv.commands import (
     EtcdTxn,
     Put,
 )
-from raftkv.kv.etcd import enough, select, takes_all
+from raftkv.kv.etcd import items_needed, needs_full_scan, select
 from raftkv.kv.outcomes import Compacted, EtcdRefused, Item, Written
 from raftkv.kv.ranges import Page, Range
 from raftkv.node.events import Answer, Consistency, Get, LookTxn, ReadResult, Stale, TxnFound
@@ -104,7 +104,7 @@ class Keys:
         if caller.grants is not None:
             caller.must_be_allowed(_reads(wanted.start, wanted.end))
         how = _HERE if is_serializable else _HOW
-        if wanted.end != b"" or takes_all(wanted):
+        if wanted.end != b"" or needs_full_scan(wanted):
             call.run(self._answer_range(call, wanted, how))
             return
         read = self._service.read_request(Get(wanted.start, wanted.revision), how)
@@ -141,7 +141,7 @@ class Keys:
             return RangeResponse(
                 header=self._etcd.header(revision), count=count
             ).SerializeToString()
-        if takes_all(wanted) or wanted.sort_by:
+        if needs_full_scan(wanted) or wanted.sort_by:
             return await self._read_sorted(wanted, how)
         # Encoded messages that follow each other are one: what repeats is added up.
         parts: list[bytes] = []
@@ -174,7 +174,7 @@ class Keys:
         """All items must be there before the first is known."""
         items: list[Item] = []
         size = 0
-        limit = enough(wanted) or 0
+        limit = items_needed(wanted) or 0
         query = _query(replace(wanted, with_values=True), limit)
         page = (await self._service.read(query, how, Page)).found
         revision = self._revision(page, wanted)
