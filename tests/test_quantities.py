@@ -53,9 +53,7 @@ def test_invalid_sizes(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["64m", "4g", "1t"])
 def test_ambiguous_size_is_rejected(text: str) -> None:
-    with pytest.raises(
-        ValueError, match=r"may mean two sizes: write (64Mi or 64M|4Gi or 4G|1Ti or 1T)"
-    ):
+    with pytest.raises(ValueError, match=r"is ambiguous: write (64Mi or 64M|4Gi or 4G|1Ti or 1T)"):
         parse_bytes(text)
 
 

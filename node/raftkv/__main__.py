@@ -1,8 +1,8 @@
-"""The `raftkv` command; `python -m raftkv` is the same.
+"""Entry point of `raftkv` and `python -m raftkv`.
 
-Imports little at first. In a container `raftkv node` is process 1, to which a signal without a
-handler does not exist: until one stands, a deleted pod would hang for its whole grace period, and
-the imports alone take half a second. The commands are in `raftkv.cli`.
+Imports are deferred. In a container, `raftkv node` is PID 1, which ignores signals that have no
+handler. Importing takes half a second, and a pod deleted during that time would hang for its whole
+grace period.
 """
 
 import os
@@ -12,19 +12,18 @@ from types import FrameType
 
 
 def main() -> None:
-    """Run the command line."""
     if sys.argv[1:2] == ["node"]:
-        signal.signal(signal.SIGTERM, _leave)
-    from raftkv.cli.main import main as command_line  # noqa: PLC0415 - the handler comes first
+        signal.signal(signal.SIGTERM, _exit_early)
+    from raftkv.cli.main import main as command_line  # noqa: PLC0415 - install the handler first
     from raftkv.cli.streams import guard_streams  # noqa: PLC0415
 
     guard_streams()
     command_line()
 
 
-def _leave(_number: int, _frame: FrameType | None) -> None:
-    """The end of a node that has not begun; the running node has a handler of its own."""
-    os._exit(0)  # nothing is open yet, and nothing that is half imported can be in the way
+def _exit_early(_number: int, _frame: FrameType | None) -> None:
+    """Exit on SIGTERM during startup, before the node installs its own handler."""
+    os._exit(0)  # nothing is open yet, and this is safe in the middle of an import
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""How times and sizes are written: the same in flags, files, the environment, queries and JSON.
+"""Syntax of durations and sizes in flags, files, environment variables, queries and JSON.
 
-500ms  30s  1.5h  7d  1m30s  30     a bare number counts in the unit that its place is about
-67108864  64MiB  64Mi  64MB  4Gi    K, M, G, T are powers of 1000, Ki, Mi, Gi, Ti of 1024
+500ms  30s  1.5h  7d  1m30s  30     the unit of a bare number depends on the setting
+67108864  64MiB  64Mi  64MB  4Gi    K, M, G, T are powers of 1000; Ki, Mi, Gi, Ti of 1024
 """
 
 import math
@@ -11,7 +11,7 @@ from typing import Final
 UNIT_SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 _NUMBER: Final = r"[0-9]{1,15}(?:\.[0-9]{1,9})?"
-#: A time with units, for who describes it to others.
+#: Regular expression of a duration with units, for schemas.
 TIME_PATTERN: Final = rf"(?:{_NUMBER}(?:ms|s|m|h|d))+"
 _TIME: Final = re.compile(TIME_PATTERN)
 _TIME_PART: Final = re.compile(rf"({_NUMBER})(ms|s|m|h|d)")
@@ -19,11 +19,7 @@ _SIZE: Final = re.compile(rf"({_NUMBER}) ?(?:([KMGT])(I?))?B?", re.IGNORECASE)
 
 
 def parse_seconds(text: str, *, bare_unit: str = "s") -> float:
-    """The seconds of a time; ``bare_unit``: what a number without a unit counts.
-
-    Raises:
-        ValueError: it is none; the text names it and shows some.
-    """
+    """Parse a duration into seconds, or raise ValueError. A bare number is in ``bare_unit``."""
     if _TIME.fullmatch(text):
         return sum(float(number) * UNIT_SECONDS[unit] for number, unit in _TIME_PART.findall(text))
     try:
@@ -36,21 +32,17 @@ def parse_seconds(text: str, *, bare_unit: str = "s") -> float:
 
 
 def parse_bytes(text: str) -> int:
-    """The bytes of a size.
-
-    Raises:
-        ValueError: it is none; the text names it and shows some.
-    """
+    """Parse a size into bytes, or raise ValueError."""
     try:
         return int(text)
     except ValueError:
-        found = _SIZE.fullmatch(text)
-    if found is None:
+        match = _SIZE.fullmatch(text)
+    if match is None:
         raise ValueError(f"{text[:40]!r} is not a size such as 67108864, 64MiB or 4Gi")
-    number, unit, binary = found.groups()
-    if text[-1] in "mgt":  # to Kubernetes m is a thousandth, to Docker a mebibyte
-        big = unit.upper()
-        raise ValueError(f"{text!r} may mean two sizes: write {number}{big}i or {number}{big}")
+    number, unit, binary = match.groups()
+    if text[-1] in "mgt":  # m means milli in Kubernetes but mebibytes in Docker
+        upper = unit.upper()
+        raise ValueError(f"{text!r} is ambiguous: write {number}{upper}i or {number}{upper}")
     power = " KMGT".index(unit.upper()) if unit else 0
     base = 1024 if binary else 1000
     return round(float(number) * float(base**power))

@@ -1,19 +1,18 @@
-"""Text as people's editors save it: UTF-8, or what a byte-order mark or its zeros betray."""
+"""Decoding of text files in UTF-8, UTF-16 or UTF-32, with or without a byte-order mark."""
 
 import json
 from typing import Final
 
-#: What some editors put before a text.
 BYTE_ORDER_MARK: Final = "\ufeff"
 
 
 def decode_text(data: bytes, errors: str = "strict") -> str:
-    """The text of a file, without its byte-order mark. ``errors``: for what is no UTF-8.
+    """Decode a file and strip its byte-order mark. ``errors`` applies only to UTF-8.
 
     Raises:
-        ValueError: it is in no encoding that can be told; the text names the line.
+        ValueError: The data is invalid in the detected encoding; the message names the line.
     """
-    encoding = json.detect_encoding(data)  # also right for text that begins with a letter
+    encoding = json.detect_encoding(data)  # works for any text that starts with an ASCII character
     try:
         return data.decode(encoding, errors if encoding.startswith("utf-8") else "strict")
     except UnicodeDecodeError as error:

@@ -1,4 +1,4 @@
-"""`watch`, `txn`, `lease`, `lock`, and the flags that need a whole server."""
+"""`watch`, `txn`, `lease`, `lock`, and options that need a full server."""
 
 import json
 import signal
@@ -34,7 +34,7 @@ def wait_until(condition: Callable[[], object]) -> None:
 # ---- flags of writes ------------------------------------------------------------------------
 
 
-def test_flags_become_what_the_api_calls_them(server: ContractServer) -> None:
+def test_options_map_to_api_parameters(server: ContractServer) -> None:
     raftkv("put", "k", "v", "--ttl", "1m30s", "--prev")
     assert "ttl=90000ms" in server.requests[-1].raw_path
     raftkv(
@@ -59,7 +59,7 @@ def test_flags_become_what_the_api_calls_them(server: ContractServer) -> None:
     assert "consistency=bounded&max_stale=5000ms&min_revision=3" in path
 
 
-def test_the_value_before(server: ContractServer) -> None:
+def test_previous_value(server: ContractServer) -> None:
     assert raftkv("put", "k", "one", "--prev").stdout == ""
     assert raftkv("put", "k", "two", "--prev").stdout == "one"
     assert json.loads(raftkv("del", "k", "--prev", "-o", "json").stdout)["prev"]["value"] == "two"
@@ -72,7 +72,7 @@ def test_a_lost_fence_exits_with_4(server: ContractServer) -> None:
     assert not server.items
 
 
-def test_the_same_idempotency_key_does_it_once(server: ContractServer) -> None:
+def test_idempotency_key_applies_a_write_once(server: ContractServer) -> None:
     for _ in range(2):
         assert raftkv("incr", "n", "--idempotency-key", "job-7").stdout == "1\n"
     assert len(server.executed) == 1
@@ -98,20 +98,20 @@ def test_tokens(server: ContractServer, tmp_path: Path, monkeypatch: pytest.Monk
     assert sent() == "Bearer c"
 
 
-def test_a_missing_token_is_said_with_what_to_do(server: ContractServer) -> None:
+def test_missing_token_gets_a_hint(server: ContractServer) -> None:
     server.faults = lambda _: Fault(status=401, code="unauthorised", retryable=False)
     failed = raftkv("get", "k")
     assert failed.exit_code == 1
     assert failed.stderr.splitlines() == [
         "Error: because unauthorised",
-        "Give a token with --token-file or RAFTKV_TOKEN.",
+        "Provide a token with --token-file or RAFTKV_TOKEN.",
     ]
 
 
 # ---- txn ------------------------------------------------------------------------------------
 
 SALE = """
-    # one left, and nobody has it
+    # one left, and not sold yet
     if value stock = 1
     if absent sold
     then delete stock
@@ -133,41 +133,39 @@ def test_txn(server: ContractServer) -> None:
     }
     again = raftkv("txn", stdin=SALE)
     assert (again.exit_code, again.stdout) == (4, "ann and bob\n")
-    assert "a compare does not hold" in again.stderr
+    assert "comparison failed" in again.stderr
 
 
 @pytest.mark.usefixtures("terminal")
-def test_txn_for_people(server: ContractServer) -> None:
+def test_txn_on_a_terminal(server: ContractServer) -> None:
     shown = raftkv("txn", stdin="then put k v\nthen get k\nthen incr n\nthen del k").stdout
-    assert shown.splitlines()[0] == "done, at revision 101"
-    assert "the sum is 1" in shown
+    assert shown.splitlines()[0] == "succeeded at revision 101"
+    assert "incremented to 1" in shown
     assert len(server.executed) == 1
 
 
 def test_txn_from_json(server: ContractServer) -> None:
-    asked = {"compare": [], "success": [{"op": "put", "key": "k", "value": "v"}]}
-    assert raftkv("txn", stdin=json.dumps(asked)).exit_code == 0
+    request_body = {"compare": [], "success": [{"op": "put", "key": "k", "value": "v"}]}
+    assert raftkv("txn", stdin=json.dumps(request_body)).exit_code == 0
     assert list(server.items) == [b"k"]
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "message"),
     [
-        ("when x", "line 1: 'when' is neither if, then nor else"),
+        ("when x", "line 1: expected if, then or else, not 'when'"),
         ("then put k v\n\nthen put k", "line 3: 'put k' is not an operation"),
-        ("if value k ~ 1", "line 1: '~' is none of"),
-        ("if version k = many", "line 1: 'many' is not a whole number"),
-        ("then put k 'v", "line 1: the quote ' is not closed in this line"),
-        ("# nothing", "there is nothing to do"),
+        ("if value k ~ 1", "line 1: expected ="),
+        ("if version k = many", "line 1: 'many' is not an integer"),
+        ("then put k 'v", "line 1: unterminated '"),
+        ("# nothing", "empty"),
         ("then", "line 1: '' is not an operation"),
     ],
 )
-def test_a_transaction_that_cannot_be_understood_is_not_sent(
-    server: ContractServer, text: str, complaint: str
-) -> None:
+def test_invalid_script_is_not_sent(server: ContractServer, text: str, message: str) -> None:
     failed = raftkv("txn", stdin=text)
     assert failed.exit_code == 2
-    assert complaint in failed.stderr
+    assert message in failed.stderr
     assert not server.requests
 
 
@@ -199,7 +197,7 @@ def test_watch_ends_with_ctrl_c(server: ContractServer) -> None:
         [*RAFTKV, "watch", "--prefix", ""],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        # Tests that run in the background of a shell inherit that it is ignored.
+        # Background shell jobs inherit SIGINT as ignored.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509
     ) as process:
         wait_until(lambda: server.watch_ids)
@@ -207,7 +205,7 @@ def test_watch_ends_with_ctrl_c(server: ContractServer) -> None:
         assert process.wait(timeout=20) == 130
 
 
-def test_watch_of_lost_history_is_one_sentence(server: ContractServer) -> None:
+def test_watch_of_compacted_history_fails(server: ContractServer) -> None:
     server.oldest_revision = 99
     failed = raftkv("watch", "k", "--from", "5")
     assert (failed.exit_code, failed.stderr) == (1, "Error: because compacted\n")
@@ -241,7 +239,7 @@ def test_leases(server: ContractServer) -> None:
 # ---- lock -----------------------------------------------------------------------------------
 
 
-def test_lock_by_hand(server: ContractServer) -> None:
+def test_manual_lock_commands(server: ContractServer) -> None:
     token = raftkv("lock", "acquire", "jobs", "--owner", "me").stdout.strip()
     assert raftkv("lock", "acquire", "jobs", "--owner", "me").stdout.strip() == token
     assert raftkv("lock", "acquire", "jobs").exit_code == 4
@@ -273,7 +271,7 @@ def test_lock_runs_a_command_and_passes_its_exit_code_on(
     assert not server.locks
 
 
-def test_what_a_locked_command_writes_is_fenced(server: ContractServer) -> None:
+def test_writes_of_a_locked_command_are_fenced(server: ContractServer) -> None:
     assert lock("jobs", "--", *RAFTKV, "put", "k", "v").returncode == 0
     assert any("X-RaftKV-Fence" in request.headers for request in server.requests)
     assert list(server.items) == [b"k"]
@@ -299,9 +297,9 @@ def test_a_lost_lock_ends_the_command(server: ContractServer) -> None:
     ) as process:
         wait_until(lambda: server.locks)
         server.locks.clear()
-        _, said = process.communicate(timeout=30)
+        _, stderr = process.communicate(timeout=30)
         assert process.returncode == 1
-    assert "the lock 'jobs' was lost, and the command was stopped" in said
+    assert "the lock 'jobs' was lost, and the command was stopped" in stderr
 
 
 def test_a_lock_that_is_held_exits_with_4(server: ContractServer) -> None:

@@ -1,4 +1,4 @@
-"""`raftkv demo`: from a pipe, from a terminal, its tour, and the page about it."""
+"""`raftkv demo`: scripts, the interactive prompt, the tour and the tutorial."""
 
 import os
 import pty
@@ -25,22 +25,22 @@ TRACES = Path(__file__).parents[1] / "raft" / "testdata"
 
 
 def piped(script: bytes) -> subprocess.CompletedProcess[str]:
-    """A process of its own, with real pipes."""
+    """Run the demo in a subprocess with real pipes."""
     done = subprocess.run(COMMAND, input=script, capture_output=True, timeout=60, check=False)
     return subprocess.CompletedProcess(
         done.args, done.returncode, done.stdout.decode(), done.stderr.decode()
     )
 
 
-def performed(script: str) -> Result:
-    """The same command in this process."""
+def run_script(script: str) -> Result:
+    """Run the demo in this process."""
     return CliRunner().invoke(main, ["demo"], input=script, catch_exceptions=False)
 
 
 # ---- from a pipe ---------------------------------------------------------------------------
 
 
-def test_a_script_is_performed_and_printed_with_its_commands() -> None:
+def test_script_is_run_and_echoed() -> None:
     done = piped(b"# elect node 1\n\ncampaign 1\nquiet settle\npropose 1 a b\nstatus 1\n")
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.splitlines() == [
@@ -56,15 +56,14 @@ def test_a_script_is_performed_and_printed_with_its_commands() -> None:
 
 
 def test_quit_ends_a_script() -> None:
-    done = performed("quit\nno such command\n")
+    done = run_script("quit\nno such command\n")
     assert (done.exit_code, done.stdout, done.stderr) == (0, "> quit\n", "")
 
 
-def test_it_performs_golden_traces() -> None:
-    """The same commands: those of a trace, into `raftkv demo`."""
+def test_golden_traces_can_be_run() -> None:
     text = (TRACES / "snapshot_to_a_lagging_follower.txt").read_text()
     blocks = [block.split("\n----\n") for block in text.strip().split("\n\n")[1:]]
-    done = performed("reset none\n" + "\n".join(block[0] for block in blocks))
+    done = run_script("reset none\n" + "\n".join(block[0] for block in blocks))
     assert (done.exit_code, done.stderr) == (0, "")
     printed = [line for line in done.stdout.splitlines() if not line.startswith("> ")]
     expected = [line for block in blocks for line in block[1].splitlines()]
@@ -72,7 +71,7 @@ def test_it_performs_golden_traces() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "exit_code", "sentence"),
+    ("line", "exit_code", "message"),
     [
         ("electoin 1", 2, "there is no command 'electoin'"),
         ("timeout", 2, "timeout: missing a required argument: 'node'; usage: timeout N"),
@@ -90,25 +89,23 @@ def test_it_performs_golden_traces() -> None:
         ),
     ],
 )
-def test_a_wrong_line_ends_a_script_with_a_sentence(
-    line: str, exit_code: int, sentence: str
-) -> None:
-    done = performed(f"status 1\n{line}\nstatus 2\n")
+def test_invalid_line_stops_a_script(line: str, exit_code: int, message: str) -> None:
+    done = run_script(f"status 1\n{line}\nstatus 2\n")
     assert done.exit_code == exit_code
     assert done.stderr.startswith("Error: line ")
     assert done.stderr.count("\n") == 1
-    assert sentence in done.stderr
+    assert message in done.stderr
     assert "> status 2" not in done.stdout
 
 
-def test_the_process_ends_with_the_exit_code_of_the_wrong_line() -> None:
+def test_process_exits_with_the_code_of_the_invalid_line() -> None:
     done = piped(b"status 1\ntimeout 9\nstatus 2\n")
     assert done.returncode == 1
     assert done.stderr == "Error: line 2: there is no node n9; there are: n1, n2, n3\n"
     assert "> status 2" not in done.stdout
 
 
-def test_what_is_no_text_reaches_neither_the_core_nor_the_terminal() -> None:
+def test_binary_input_is_escaped() -> None:
     done = piped(b"campaign 1\nquiet settle\npropose 1 \xff\x00\x1b[31m \xc3\xa9\nsettle\n")
     assert (done.returncode, done.stderr) == (0, "")
     assert "\x1b" not in done.stdout
@@ -116,10 +113,10 @@ def test_what_is_no_text_reaches_neither_the_core_nor_the_terminal() -> None:
     assert "n3 applies 3@2 " in done.stdout
 
 
-def test_every_command_has_help_that_begins_with_its_usage() -> None:
-    everything = performed("help\n").stdout
+def test_help_of_every_command_starts_with_its_usage() -> None:
+    everything = run_script("help\n").stdout
     names = [*COMMANDS, "quiet", "reset", "tour", "help", "quit"]
-    done = performed("".join(f"help {name}\n" for name in names))
+    done = run_script("".join(f"help {name}\n" for name in names))
     assert done.exit_code == 0
     for name in names:
         assert re.search(rf"^  {name}\b", everything, re.MULTILINE), name
@@ -130,7 +127,7 @@ def test_every_command_has_help_that_begins_with_its_usage() -> None:
 
 
 @pytest.mark.parametrize("step", TOUR, ids=lambda step: step.title)
-def test_the_tour_shows_what_it_says(step: TourStep) -> None:
+def test_tour_output_matches_its_description(step: TourStep) -> None:
     interpreter = Interpreter()
     for move in step.moves:
         for command in move.commands:
@@ -141,7 +138,7 @@ def test_the_tour_shows_what_it_says(step: TourStep) -> None:
 
 
 def test_the_tour_runs_to_its_end_and_leaves_the_cluster_alone() -> None:
-    done = performed("campaign 1\nquiet settle\ntour\nstatus\n")
+    done = run_script("campaign 1\nquiet settle\ntour\nstatus\n")
     assert (done.exit_code, done.stderr) == (0, "")
     for number, step in enumerate(TOUR, 1):
         assert f"Step {number} of {len(TOUR)}: {step.title}\n({step.source})\n" in done.stdout
@@ -160,7 +157,7 @@ def test_the_tour_runs_to_its_end_and_leaves_the_cluster_alone() -> None:
 
 
 class Terminal:
-    """The command with a terminal of its own, and what it wrote there."""
+    """The demo running on a pseudo-terminal."""
 
     def __init__(self) -> None:
         self.master, slave = pty.openpty()
@@ -172,7 +169,7 @@ class Terminal:
             stdout=slave,
             stderr=slave,
             env=environment,
-            # Tests that run in the background of a shell inherit that it is ignored.
+            # Background shell jobs inherit SIGINT as ignored.
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509
         )
         os.close(slave)
@@ -181,15 +178,15 @@ class Terminal:
     def type(self, text: str) -> None:
         os.write(self.master, text.encode())
 
-    def wait_for(self, wanted: str, seconds: float = 30) -> str:
-        """Returns what came up to ``wanted``; that is not looked at again."""
+    def wait_for(self, expected: str, seconds: float = 30) -> str:
+        """Consume and return the output up to ``expected``."""
         deadline = monotonic() + seconds
-        while wanted not in self.text:
+        while expected not in self.text:
             left = deadline - monotonic()
-            assert left > 0, f"{wanted!r} did not come: {self.text!r}"
+            assert left > 0, f"{expected!r} did not come: {self.text!r}"
             if select.select([self.master], [], [], left)[0]:
                 self.text += os.read(self.master, 65536).decode()
-        before, _, self.text = self.text.partition(wanted)
+        before, _, self.text = self.text.partition(expected)
         return before
 
     def end(self) -> None:
@@ -206,7 +203,7 @@ def terminal() -> Iterator[Terminal]:
     made.end()
 
 
-def test_a_person_is_told_how_to_begin_and_errors_are_no_end(terminal: Terminal) -> None:
+def test_prompt_shows_an_introduction_and_survives_errors(terminal: Terminal) -> None:
     assert "Raft in one process" in terminal.wait_for("raft > ")
     terminal.type("stauts\n")
     terminal.wait_for("did you mean status?")
@@ -216,21 +213,21 @@ def test_a_person_is_told_how_to_begin_and_errors_are_no_end(terminal: Terminal)
     before = terminal.wait_for("raft > ")
     assert "\x1b[1;32mn1 leader in term 2" in before
     terminal.process.send_signal(signal.SIGINT)
-    terminal.type("\n")  # wakes a readline that the signal hit just before it began to wait
-    terminal.wait_for("`quit` or Ctrl-D leaves.")
+    terminal.type("\n")  # wake readline if the signal arrived just before it blocked
+    terminal.wait_for("Ctrl-D to exit.")
     terminal.wait_for("raft > ")
     terminal.type("quit\n")
     assert terminal.process.wait(10) == 0
 
 
-def test_enter_goes_on_in_the_tour_and_q_leaves_it(terminal: Terminal) -> None:
+def test_enter_continues_the_tour_and_q_leaves_it(terminal: Terminal) -> None:
     terminal.wait_for("raft > ")
     terminal.type("tour 6\n")
     terminal.wait_for("n1 has a snapshot of 4@2")
-    terminal.wait_for("Enter goes on, q leaves the tour ")
+    terminal.wait_for("q to leave the tour ")
     terminal.type("\n")
     terminal.wait_for("InstallSnapshot last=4@2")
-    terminal.wait_for("Enter goes on, q leaves the tour ")
+    terminal.wait_for("q to leave the tour ")
     terminal.type("q\n")
     terminal.wait_for("Your own cluster is as you left it.")
     terminal.wait_for("raft > ")
@@ -258,12 +255,12 @@ def completed_words() -> set[str]:
 # ---- the page ------------------------------------------------------------------------------
 
 
-def test_the_transcript_of_the_page_is_what_happens() -> None:
+def test_tutorial_transcript_is_current() -> None:
     page = (DOCS / "tutorial.md").read_text()
     blocks = re.findall(r"^```text\n(> .*?)^```$", page, re.MULTILINE | re.DOTALL)
     transcript = "".join(blocks)
     commands = re.findall(r"^> (.*)$", transcript, re.MULTILINE)
     assert len(commands) > 10
-    done = performed("\n".join(commands) + "\n")
+    done = run_script("\n".join(commands) + "\n")
     assert (done.exit_code, done.stderr) == (0, "")
     assert done.stdout == transcript

@@ -12,7 +12,7 @@ from raftkv.cli import common, printing, watch
 from raftkv.cli.main import main
 from raftkv.cli.top_app import Top
 from raftkv.client import Client, RequestFailedError
-from tests.cli.test_top import look
+from tests.cli.test_top import sample
 from tests.client.contract_server import ContractServer
 
 UNSAFE = "\x1b\x07\x08\x7f\x9b\r\u061c\u200e\u200f\u2028\u202e\u2066"
@@ -108,11 +108,11 @@ def test_library_warnings_are_escaped(server: ContractServer) -> None:
 
 async def test_top_escapes_names_and_errors() -> None:
     change = {"number": 1, "role": "leader", "term": 4, "leader_name": TEXT, "seconds_ago": 1.0}
-    sample = look(TEXT, leader_name=TEXT, role_changes=[change])
-    sample.cluster["members"][0]["name"] = TEXT
+    polled = sample(TEXT, leader_name=TEXT, role_changes=[change])
+    polled.cluster["members"][0]["name"] = TEXT
     app = Top(asyncio.Queue().get)
     async with app.run_test(size=(200, 30)):
-        app.show(sample)
+        app.show(polled)
         assert_escaped(str(app.query_one("#summary", Static).content))
         assert_escaped(str(app.query_one("#node", Static).content))
         assert_escaped(str(app.query_one("#members", DataTable).get_row_at(0)[0]))

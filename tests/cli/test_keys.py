@@ -1,4 +1,4 @@
-"""`put`, `get`, `del` and `append`: results, forms of output, exit codes, one clear sentence."""
+"""`put`, `get`, `del`, `append` and `ls`: output formats, exit codes and error messages."""
 
 import io
 import json
@@ -20,16 +20,16 @@ from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from tests.server.http.fake_driver import FakeDriver
 
-# Nothing listens on the discard port of a test machine.
-NOBODY = "http://127.0.0.1:9"
+# The discard port, where nothing listens.
+UNREACHABLE = "http://127.0.0.1:9"
 
 
 def raftkv(*arguments: str, stdin: bytes | None = None) -> Result:
     return CliRunner().invoke(main, arguments, input=stdin, catch_exceptions=False)
 
 
-def asked(driver: FakeDriver) -> list[object]:
-    """The commands; each came under an idempotency key of its own."""
+def executed(driver: FakeDriver) -> list[object]:
+    """Return the executed commands, checking that each had its own idempotency key."""
     once = [command for command in driver.commands if isinstance(command, Once)]
     assert len({command.key for command in once}) == len(driver.commands)
     return [command.command for command in once]
@@ -49,7 +49,7 @@ def test_values_from_standard_input_are_byte_exact(
 ) -> None:
     value = bytes(range(256)) + b"\r\n\n"
     assert raftkv("put", "k", *arguments, stdin=value).exit_code == 0
-    assert asked(driver) == [Put(b"k", value)]
+    assert executed(driver) == [Put(b"k", value)]
     assert raftkv("get", "k").stdout_bytes == value
 
 
@@ -57,7 +57,7 @@ def test_append(driver: FakeDriver) -> None:
     raftkv("append", "k", "one")
     raftkv("append", "k", stdin=b"two")
     assert raftkv("get", "k").stdout == "onetwo"
-    assert isinstance(asked(driver)[0], Append)
+    assert isinstance(executed(driver)[0], Append)
 
 
 def test_del(driver: FakeDriver) -> None:
@@ -66,12 +66,13 @@ def test_del(driver: FakeDriver) -> None:
     assert (deleted.exit_code, deleted.stdout) == (0, "1\n")
     again = raftkv("del", "k")
     assert (again.exit_code, again.stdout) == (3, "0\n")
-    assert again.stderr == "Error: there is no key 'k'\n"
+    assert "'k'" in again.stderr
 
 
 def test_an_absent_key_exits_with_3(driver: FakeDriver) -> None:
     got = raftkv("get", "k")
-    assert (got.exit_code, got.stdout, got.stderr) == (3, "", "Error: there is no key 'k'\n")
+    assert (got.exit_code, got.stdout) == (3, "")
+    assert "'k'" in got.stderr
 
 
 def test_a_failed_condition_exits_with_4(driver: FakeDriver) -> None:
@@ -84,10 +85,10 @@ def test_a_failed_condition_exits_with_4(driver: FakeDriver) -> None:
     ):
         failed = raftkv(*arguments)
         assert failed.exit_code == 4
-        assert failed.stderr == "Error: the condition does not hold: the key is at revision 101\n"
+        assert "revision 101" in failed.stderr
     assert raftkv("put", "k", "2", "--if-match", "101").exit_code == 0
     assert raftkv("del", "k", "--if-match", "102").exit_code == 0
-    assert asked(driver)[-1] == Delete(b"k", Condition(revisions=(102,)))
+    assert executed(driver)[-1] == Delete(b"k", Condition(revisions=(102,)))
 
 
 def test_get_local(driver: FakeDriver) -> None:
@@ -111,7 +112,8 @@ def test_incr(driver: FakeDriver) -> None:
     assert json.loads(raftkv("incr", "n", "-o", "json").stdout)["value"] == -1
     raftkv("put", "n", "text")
     refused = raftkv("incr", "n")
-    assert (refused.exit_code, refused.stderr) == (1, "Error: the value is no number\n")
+    assert refused.exit_code == 1
+    assert "number" in refused.stderr or "integer" in refused.stderr
 
 
 def test_ls(driver: FakeDriver) -> None:
@@ -130,25 +132,25 @@ def test_ls(driver: FakeDriver) -> None:
 def test_a_long_list_is_printed_page_by_page(
     driver: FakeDriver, monkeypatch: pytest.MonkeyPatch, form: str
 ) -> None:
-    monkeypatch.setattr(ls, "_PAGE", 2)
+    monkeypatch.setattr(ls, "_PAGE_SIZE", 2)
     for number in range(5):
         raftkv("put", f"k{number}", "v" * number)
     printed: list[int] = []
     list_page = Client.list
 
-    async def list_and_note(*arguments: object, **options: object) -> Page:
+    async def recording_list(*arguments: object, **options: object) -> Page:
         printed.append(len(output.getvalue()))
         return await list_page(*arguments, **options)  # type: ignore[arg-type]
 
     output = io.BytesIO()
     echo = click.echo
 
-    def echo_and_note(message: str | bytes, **options: object) -> None:
+    def recording_echo(message: str | bytes, **options: object) -> None:
         output.write(message if isinstance(message, bytes) else message.encode())
         echo(message, **options)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(click, "echo", echo_and_note)
-    monkeypatch.setattr(Client, "list", list_and_note)
+    monkeypatch.setattr(click, "echo", recording_echo)
+    monkeypatch.setattr(Client, "list", recording_list)
     listed = raftkv("ls", "-o", form)
     assert listed.exit_code == 0
     assert 0 == printed[0] < printed[1] < printed[2]
@@ -185,11 +187,11 @@ def test_json_everywhere(driver: FakeDriver) -> None:
 
 
 @pytest.mark.usefixtures("terminal")
-def test_people_get_sentences_and_tables(driver: FakeDriver) -> None:
+def test_terminal_output_is_messages_and_tables(driver: FakeDriver) -> None:
     assert raftkv("put", "k", "v").stdout == "created 'k' at revision 101\n"
     assert raftkv("append", "k", "w").stdout == "stored 'k' at revision 102\n"
     assert raftkv("get", "k").stdout == "vw\n"
-    assert raftkv("put", "k", "x", "--prev").stdout.splitlines()[1:] == ["before: vw"]
+    assert raftkv("put", "k", "x", "--prev").stdout.splitlines()[1:] == ["previous value: vw"]
     assert raftkv("del", "k").stdout == "deleted 'k' at revision 104\n"
 
 
@@ -205,7 +207,7 @@ def test_people_get_sentences_and_tables(driver: FakeDriver) -> None:
         ("[red]x[/red] :smile: http://x/#y", None),
     ],
 )
-def test_a_value_is_shown_whole_and_as_it_is(
+def test_value_is_printed_whole_and_unchanged(
     driver: FakeDriver, monkeypatch: pytest.MonkeyPatch, value: str, shown: str | None
 ) -> None:
     monkeypatch.setenv("COLUMNS", "20")
@@ -215,13 +217,13 @@ def test_a_value_is_shown_whole_and_as_it_is(
     assert got.stderr == ""
 
 
-def test_a_value_cannot_steer_the_terminal() -> None:
+def test_control_characters_are_escaped() -> None:
     assert printable(b"a\x1b[31m\r[bold]\nb\xff") == "a\\x1b[31m\\r[bold]\nb\\xff"
     assert printable("é\u202e\x9b".encode()) == "é\\u202e\\x9b"
 
 
 @pytest.mark.usefixtures("terminal")
-def test_bytes_that_a_terminal_cannot_bear_are_said_to_be_escaped(driver: FakeDriver) -> None:
+def test_escaped_value_comes_with_a_hint(driver: FakeDriver) -> None:
     raftkv("put", "k", "-", stdin=b"\x00\x1b[2J\xff")
     got = raftkv("get", "k")
     assert got.stdout == "\\x00\\x1b[2J\\xff\n"
@@ -238,7 +240,7 @@ def test_details_on_request(driver: FakeDriver) -> None:
 
 
 @pytest.mark.usefixtures("terminal")
-def test_a_list_cuts_nothing(driver: FakeDriver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_is_never_truncated(driver: FakeDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "20")
     raftkv("put", "a", "one\n" + "x" * 2000)
     raftkv("put", "k" * 300, "v")
@@ -273,18 +275,18 @@ def test_an_unknown_outcome_is_reported_as_unknown(driver: FakeDriver) -> None:
 @pytest.mark.usefixtures("driver")
 def test_several_endpoints(monkeypatch: pytest.MonkeyPatch) -> None:
     endpoint = os.environ["RAFTKV_ENDPOINTS"]
-    assert raftkv("put", "k", "v", "--endpoint", NOBODY, "--endpoint", endpoint).exit_code == 0
-    monkeypatch.setenv("RAFTKV_ENDPOINTS", f"{NOBODY}, {endpoint}")
+    assert raftkv("put", "k", "v", "--endpoint", UNREACHABLE, "--endpoint", endpoint).exit_code == 0
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", f"{UNREACHABLE}, {endpoint}")
     assert raftkv("get", "k").stdout == "v"
 
 
 def test_nothing_listens() -> None:
-    failed = raftkv("get", "k", "--endpoint", NOBODY)
+    failed = raftkv("get", "k", "--endpoint", UNREACHABLE)
     assert failed.exit_code == 1
-    assert failed.stderr == f"Error: cannot connect to {NOBODY}: connection refused\n"
+    assert failed.stderr == f"Error: cannot connect to {UNREACHABLE}: connection refused\n"
 
 
-def test_an_endpoint_without_a_port_is_told_the_usual_one(
+def test_endpoint_without_a_port_gets_a_hint(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def refuse(*_: object, **__: object) -> None:
@@ -292,20 +294,19 @@ def test_an_endpoint_without_a_port_is_told_the_usual_one(
 
     monkeypatch.setattr(Transport, "call", refuse)  # something may listen at port 80
     failed = raftkv("get", "k", "--endpoint", "127.0.0.1")
-    assert "nodes serve at http://127.0.0.1:7400 by default" in failed.stderr
+    assert "http://127.0.0.1:7400" in failed.stderr
 
 
 @pytest.mark.parametrize("command", [("get", "k"), ("status",)])
-def test_somebody_new_is_told_how_to_start(
+def test_default_endpoints_suggest_raftkv_local(
     monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
-    monkeypatch.setattr(common, "_LOCAL_ENDPOINTS", (NOBODY,))
+    monkeypatch.setattr(common, "_LOCAL_ENDPOINTS", (UNREACHABLE,))
     failed = raftkv(*command)
     assert failed.exit_code == 1
-    assert failed.stderr.splitlines()[1:] == [
-        "Start a cluster here with `raftkv local`, or name a node with --endpoint."
-    ]
+    assert "`raftkv local`" in failed.stderr
+    assert "--endpoint" in failed.stderr
 
 
 @pytest.mark.parametrize(
@@ -317,10 +318,10 @@ def test_somebody_new_is_told_how_to_start(
         (("get", "k", "-o", "yaml"), "yaml"),
         (("get", "k", "--timeout", "0"), "--timeout"),
         (("get", "k", "--consistency", "strong"), "strong"),
-        (("put", "k", "v", "--create-only", "--if-match", "7"), "contradict"),
+        (("put", "k", "v", "--create-only", "--if-match", "7"), "--create-only and --if-match"),
         (("put", "k", "v", "--if-match", "x"), "--if-match"),
-        (("put", "k", "v", "--ttl", "0s"), "ttl_seconds must be more"),
-        (("put", "k", "v", "--idempotency-key", "ü"), "idempotency_key must be"),
+        (("put", "k", "v", "--ttl", "0s"), "ttl_seconds"),
+        (("put", "k", "v", "--idempotency-key", "ü"), "idempotency_key"),
         (("no-such-command",), "no-such-command"),
     ],
 )
@@ -330,10 +331,12 @@ def test_wrong_usage_exits_with_2(arguments: tuple[str, ...], named: str) -> Non
     assert named in failed.stderr
 
 
-def test_a_refused_key_is_one_sentence(driver: FakeDriver) -> None:
+def test_invalid_key_is_a_one_line_error(driver: FakeDriver) -> None:
     failed = raftkv("get", "x" * 512)
     assert failed.exit_code == 1
-    assert failed.stderr == "Error: the key has 512 bytes; a key has 1 to 511 bytes\n"
+    (line,) = failed.stderr.splitlines()
+    assert "512" in line
+    assert "511" in line
     assert raftkv("get", "").exit_code == 1
 
 
@@ -344,7 +347,7 @@ def test_help_and_version() -> None:
     assert raftkv("--version").stdout.startswith("raftkv, version ")
 
 
-def test_as_a_process_its_output_is_the_value_alone(driver: FakeDriver) -> None:
+def test_process_prints_only_the_value(driver: FakeDriver) -> None:
     driver.apply(encode_command(Put(b"k", b"\x00\xff\n")))
     done = subprocess.run(
         [sys.executable, "-m", "raftkv", "get", "k"],

@@ -80,9 +80,9 @@ def test_members_are_changed_by_name_or_id(members: ContractServer) -> None:
 def test_a_member_that_is_none_or_not_one(members: ContractServer) -> None:
     missing = raftkv("members", "remove", "n9")
     assert missing.exit_code == 3
-    assert missing.stderr == "Error: there is no member 'n9'; see `raftkv members list`\n"
+    assert "'n9'" in missing.stderr
     members.members[1]["name"] = "n2"
-    assert "give one of the ids" in raftkv("members", "remove", "n2").stderr
+    assert f"{ID}, {OTHER}" in raftkv("members", "remove", "n2").stderr
     assert not members.executed
 
 

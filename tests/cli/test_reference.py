@@ -1,4 +1,4 @@
-"""docs/cli.md says what `--help` says."""
+"""docs/cli.md matches `--help`."""
 
 import subprocess
 import sys
@@ -8,7 +8,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "cli.md"
 
 
 def test_the_page_is_current() -> None:
-    # A process of its own: click keeps what other tests made it say.
+    # Use a separate process, because other tests change click's state.
     command = [sys.executable, "-m", "raftkv.cli.reference"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     hint = "run: .venv/bin/python -m raftkv.cli.reference > docs/cli.md"

@@ -1,4 +1,4 @@
-"""Files that people write are read as their editors save them."""
+"""Input files are accepted with a BOM, CRLF or UTF-16."""
 
 import codecs
 import hashlib
@@ -35,7 +35,7 @@ def save(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str], str]
     return write
 
 
-def test_the_configuration_of_a_node(save: Callable[[str], str]) -> None:
+def test_node_configuration(save: Callable[[str], str]) -> None:
     shown = raftkv("node", "--config", save('data = "d"\nid = "n7"\n'), "--print-config").stdout
     assert 'id = "n7"' in shown
 
@@ -55,13 +55,13 @@ def test_a_token(server: ContractServer, save: Callable[[str], str]) -> None:
     assert server.requests[0].headers["Authorization"] == "Bearer secret"
 
 
-def test_the_tokens_of_a_node(save: Callable[[str], str]) -> None:
+def test_node_token_file(save: Callable[[str], str]) -> None:
     digest = hashlib.sha256(b"secret").hexdigest()
     data = Path(save(f"# für Ann\n{digest} read\n")).read_bytes()
     assert parse_tokens(data)[bytes.fromhex(digest)][0].role is Role.READ
 
 
-def test_variables_that_were_read_from_a_file(
+def test_environment_variables_with_a_bom(
     server: ContractServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTKV_TOKEN", "\ufeffsecret\r")
@@ -71,7 +71,7 @@ def test_variables_that_were_read_from_a_file(
     assert parse_named("\ufeffn1=h:1,n2=h:2\r\n", "n1").own.label == "n1"
 
 
-def test_comments_may_be_in_any_encoding_and_text_may_not(tmp_path: Path) -> None:
+def test_only_comments_may_have_an_unknown_encoding(tmp_path: Path) -> None:
     digest = hashlib.sha256(b"secret").hexdigest()
     assert parse_tokens(f"# für Ann\n{digest} read".encode("cp1252"))
     with pytest.raises(TokenFileError, match="cannot be read: line 1 is not UTF-16"):

@@ -1,4 +1,4 @@
-"""Output that is closed, full, without a reader or of another encoding, by real processes."""
+"""Real processes whose output is closed, full, unread or in another encoding."""
 
 import json
 import os
@@ -24,7 +24,7 @@ def shell(script: str, **environment: str) -> subprocess.CompletedProcess[bytes]
     )
 
 
-def said(done: subprocess.CompletedProcess[bytes]) -> tuple[int, list[str]]:
+def outcome(done: subprocess.CompletedProcess[bytes]) -> tuple[int, list[str]]:
     return done.returncode, done.stderr.decode().splitlines()
 
 
@@ -38,21 +38,21 @@ def test_json_is_utf_8_whatever_the_locale(driver: FakeDriver, encoding: str) ->
     assert json.loads(listed.stdout.decode("utf-8"))["items"][0]["value"] == value
 
 
-def test_text_for_people_does_without_characters_that_a_terminal_lacks(driver: FakeDriver) -> None:
+def test_unencodable_characters_are_escaped(driver: FakeDriver) -> None:
     driver.apply(encode_command(Put(b"k", "ü\U0001f600".encode())))
     got = shell("raftkv get k -o table", PYTHONIOENCODING="latin-1")
     assert (got.returncode, got.stdout) == (0, b"\xfc\\U0001f600\n")
 
 
 @pytest.mark.parametrize("command", ["get k", "get k -o json", "ls -o table", "status", "--help"])
-def test_a_full_disk_is_one_sentence(driver: FakeDriver, command: str) -> None:
+def test_full_disk_is_a_one_line_error(driver: FakeDriver, command: str) -> None:
     driver.apply(encode_command(Put(b"k", b"v")))
-    assert said(shell(f"raftkv {command} > /dev/full")) == (1, [f"Error: {NO_SPACE}"])
+    assert outcome(shell(f"raftkv {command} > /dev/full")) == (1, [f"Error: {NO_SPACE}"])
 
 
-def test_what_was_written_is_said_to_be_written(driver: FakeDriver) -> None:
+def test_successful_write_is_reported_despite_an_output_error(driver: FakeDriver) -> None:
     done = shell("raftkv put k v > /dev/full")
-    assert said(done) == (1, [f"Error: it is done, but this command {NO_SPACE}"])
+    assert outcome(done) == (1, [f"Error: the operation succeeded, but raftkv {NO_SPACE}"])
     assert list(driver.items) == [b"k"]
 
 
@@ -68,31 +68,31 @@ def test_what_was_written_is_said_to_be_written(driver: FakeDriver) -> None:
         "txn <<<'then put k v' >&-",
     ],
 )
-def test_a_write_succeeds_though_nobody_reads_of_it(driver: FakeDriver, command: str) -> None:
+def test_write_succeeds_without_a_reader(driver: FakeDriver, command: str) -> None:
     driver.apply(encode_command(Put(b"k", b"1")))
-    assert said(shell(f"set -o pipefail; raftkv {command}")) == (0, [])
+    assert outcome(shell(f"set -o pipefail; raftkv {command}")) == (0, [])
     assert len(driver.commands) == 1
 
 
-def test_a_read_for_a_closed_output_is_one_sentence(driver: FakeDriver) -> None:
+def test_read_with_closed_output_is_a_one_line_error(driver: FakeDriver) -> None:
     driver.apply(encode_command(Put(b"k", b"v")))
-    sentence = "Error: cannot write to standard output: it is closed"
-    assert said(shell("raftkv get k >&-")) == (1, [sentence])
+    message = "Error: cannot write to standard output: it is closed"
+    assert outcome(shell("raftkv get k >&-")) == (1, [message])
 
 
-def test_a_reader_that_has_seen_enough_is_no_error(driver: FakeDriver) -> None:
+def test_pipe_closed_early_is_not_an_error(driver: FakeDriver) -> None:
     for number in range(3000):
         driver.apply(encode_command(Put(b"k%04d" % number, b"v" * 100)))
     done = shell("raftkv ls -o table | head -2")
     assert (len(done.stdout.splitlines()), done.stderr) == (2, b"")
 
 
-def test_errors_that_nobody_can_be_told_end_in_their_exit_code(driver: FakeDriver) -> None:
+def test_exit_code_survives_an_unwritable_stderr(driver: FakeDriver) -> None:
     for nowhere in ("2>/dev/full", "2>&-"):
         assert shell(f"raftkv get absent {nowhere}").returncode == 3
 
 
-def test_a_pipe_that_somebody_made_non_blocking(driver: FakeDriver) -> None:
+def test_non_blocking_pipe(driver: FakeDriver) -> None:
     driver.apply(encode_command(Put(b"k", b"v" * 1_000_000)))
     reader, writer = os.pipe()
     os.set_blocking(writer, False)

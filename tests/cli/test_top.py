@@ -1,4 +1,4 @@
-"""`raftkv top`: what is shown of what nodes say, its keys, and nodes that die."""
+"""`raftkv top`: rows, events, key bindings and failover."""
 
 import asyncio
 from typing import Any
@@ -11,8 +11,8 @@ from yarl import URL
 
 from raftkv.cli.cluster_view import (
     Event,
-    Look,
-    Story,
+    History,
+    Sample,
     differences,
     elections_of,
     merged,
@@ -20,7 +20,7 @@ from raftkv.cli.cluster_view import (
     summary_of,
 )
 from raftkv.cli.main import main
-from raftkv.cli.top import Watcher
+from raftkv.cli.top import Poller
 from raftkv.cli.top_app import Top
 from raftkv.client import ClientError, UnreachableError
 from tests.server.http.fake_driver import FakeDriver
@@ -43,7 +43,7 @@ def report(role: str = "follower", *, last: int = 90, age: float = 0.1, term: in
 
 
 def cluster(**changes: Any) -> dict[str, Any]:
-    """n1 leads; ``changes`` name fields, or members with their reports."""
+    """Return a cluster led by n1. ``changes`` override fields or members' reports."""
     reports = {"n1": report("leader", last=100), "n2": report(last=98), "n3": report(last=60)}
     reports |= {name: changes.pop(name) for name in NAMES if name in changes}
     return {
@@ -76,7 +76,7 @@ def cluster(**changes: Any) -> dict[str, Any]:
     } | changes
 
 
-def look(name: str = "n2", **changes: Any) -> Look:
+def sample(name: str = "n2", **changes: Any) -> Sample:
     status = {
         "name": name,
         "revision": 1234,
@@ -85,7 +85,7 @@ def look(name: str = "n2", **changes: Any) -> Look:
         "pending_requests": 0,
         "version": "0.1.0",
     }
-    return Look(cluster(**changes), status, URL("http://127.0.0.1:7401"))
+    return Sample(cluster(**changes), status, URL("http://127.0.0.1:7401"))
 
 
 def roles(**changes: Any) -> list[str]:
@@ -97,9 +97,9 @@ def test_a_follower_shows_the_whole_cluster() -> None:
     assert (first.role, first.lag, first.last, first.applied) == ("leader", 0, 100, 98)
     assert (third.role, third.lag, third.match) == ("follower", 40, 60)
     seen = cluster()
-    seen["members"][1]["match_index"] = 105  # of the node itself, by now
+    seen["members"][1]["match_index"] = 105  # newer than the report
     assert rows_of(seen)[1].match == 98
-    assert roles(n3=None) == ["leader", "follower", "silent"]  # asked in vain from the start
+    assert roles(n3=None) == ["leader", "follower", "silent"]  # has never responded
     assert rows_of(cluster(n3=None))[2].lag is None
     assert roles(n3=report(age=9.0)) == ["leader", "follower", "silent"]
     elected = {"leader": "id-n2", "leader_name": "n2", "term": 5}
@@ -110,56 +110,58 @@ def test_a_follower_shows_the_whole_cluster() -> None:
 
 
 def test_the_summary_counts_the_worse_half_of_a_joint_configuration() -> None:
-    def said(**changes: Any) -> tuple[str, bool]:
+    def summary(**changes: Any) -> tuple[str, bool]:
         found = cluster(**changes)
         return tuple(summary_of(found, rows_of(found)))  # type: ignore[return-value]
 
-    text, is_well = said()
-    assert "leader n1 · term 4 · 3 of 3 answer · 1 more may fail" in text
-    assert is_well
+    text, is_healthy = summary()
+    assert "leader n1 · term 4 · 3 of 3 responding · fault tolerance 1" in text
+    assert is_healthy
     silent = report(age=60.0)
-    assert "2 of 3 answer · 0 more may fail" in said(n3=silent)[0]
-    text, is_well = said(n2=silent, n3=silent)
+    assert "2 of 3 responding · fault tolerance 0" in summary(n3=silent)[0]
+    text, is_healthy = summary(n2=silent, n3=silent)
     assert "quorum lost" in text
-    assert not is_well
+    assert not is_healthy
     joint = {"joint": True, "voters": ["id-n1", "id-n2"], "voters_outgoing": ["id-n1", "id-n3"]}
-    text, is_well = said(**joint, n3=silent)
+    text, is_healthy = summary(**joint, n3=silent)
     assert "JOINT CHANGE" in text
     assert "quorum lost" in text
     notes = [row.note for row in rows_of(cluster(**joint))]
     assert notes == ["", "joining", "leaving"]
-    assert "NO LEADER" in said(leader=None, leader_name=None)[0]
+    assert "NO LEADER" in summary(leader=None, leader_name=None)[0]
 
 
-def test_events_are_told_once() -> None:
-    told = elections_of(cluster(), "n2", 100.0)
-    assert [(event.at, event.text) for event in told] == [(95.0, "n1 leads term 4")]
-    assert merged(told, elections_of(cluster(), "n2", 104.0)) == told  # a slow answer
-    assert merged(told, elections_of(cluster(), "n3", 101.0)) == told  # another one tells it
-    silent = Event(200.0, "n3 does not answer")
-    assert merged([*told, silent], [silent]) == [*told, silent, silent]  # it happened twice
+def test_events_are_deduplicated() -> None:
+    events = elections_of(cluster(), "n2", 100.0)
+    assert [(event.at, event.text) for event in events] == [(95.0, "n1 leads term 4")]
+    assert merged(events, elections_of(cluster(), "n2", 104.0)) == events  # a slow response
+    assert (
+        merged(events, elections_of(cluster(), "n3", 101.0)) == events
+    )  # reported by another node
+    silent = Event(200.0, "n3 is not responding")
+    assert merged([*events, silent], [silent]) == [*events, silent, silent]  # it happened twice
     before, now = rows_of(cluster()), rows_of(cluster(n3=report(age=9.0)))
-    assert differences(before, now, 1.0) == [Event(1.0, "n3 does not answer")]
-    assert differences(now, before, 2.0) == [Event(2.0, "n3 answers again")]
+    assert differences(before, now, 1.0) == [Event(1.0, "n3 is not responding")]
+    assert differences(now, before, 2.0) == [Event(2.0, "n3 is responding again")]
     assert differences(before, before[:2], 3.0) == [Event(3.0, "n3 was removed")]
     assert differences(before[:2], before, 4.0) == [Event(4.0, "n3 was added")]
-    story = Story()
-    story.tell(look("n2"), now=10.0)
-    story.tell(look("n3"), now=11.0)
-    assert story.events[-1].text == "n2 does not answer here: asking n3"
+    history = History()
+    history.record(sample("n2"), now=10.0)
+    history.record(sample("n3"), now=11.0)
+    assert history.events[-1].text == "n2 is unreachable; polling n3"
 
 
 class Nodes:
-    """Endpoints that answer until they die: in place of a client."""
+    """Fake client whose endpoints respond while they are in ``alive``."""
 
     def __init__(self, *alive: int) -> None:
         self.endpoints = [URL("http://127.0.0.1:7400")]
         self.alive = set(alive)
-        self.asked: list[int] = []
+        self.polled: list[int] = []
 
     async def cluster(self, endpoint: URL) -> Any:
         port = endpoint.port or 0
-        self.asked.append(port)
+        self.polled.append(port)
         if port not in self.alive:
             raise UnreachableError(f"cannot connect to {endpoint}")
         return cluster()
@@ -170,20 +172,20 @@ class Nodes:
         return {"name": f"n{(endpoint.port or 0) - 7399}"}
 
 
-async def test_when_the_node_dies_those_that_it_told_of_are_asked() -> None:
+async def test_poller_fails_over_to_advertised_members() -> None:
     nodes = Nodes(7400, 7402)
-    watcher = Watcher(nodes)  # type: ignore[arg-type]
-    assert (await watcher.look()).status["name"] == "n1"
-    nodes.asked.clear()
-    assert (await watcher.look()).status["name"] == "n1"
-    assert nodes.asked == [7400]  # one node is asked, not all
+    poller = Poller(nodes)  # type: ignore[arg-type]
+    assert (await poller.poll()).status["name"] == "n1"
+    nodes.polled.clear()
+    assert (await poller.poll()).status["name"] == "n1"
+    assert nodes.polled == [7400]  # only one node is polled
     nodes.alive.discard(7400)
-    assert (await watcher.look()).status["name"] == "n3"
+    assert (await poller.poll()).status["name"] == "n3"
     nodes.alive = set()
     with pytest.raises(UnreachableError):
-        await watcher.look()
+        await poller.poll()
     nodes.alive = {7401}
-    assert (await watcher.look()).status["name"] == "n2"
+    assert (await poller.poll()).status["name"] == "n2"
 
 
 def names_in(app: Top) -> list[str]:
@@ -195,29 +197,29 @@ def text_of(app: Top, selector: str) -> str:
     return str(app.query_one(selector, Static).content)
 
 
-async def test_an_answer_that_comes_while_the_terminal_is_left_is_no_error() -> None:
-    looks: asyncio.Queue[Look] = asyncio.Queue()
-    looks.put_nowait(look())
-    app = Top(looks.get, interval_seconds=0.02)
+async def test_response_during_shutdown_is_ignored() -> None:
+    samples: asyncio.Queue[Sample] = asyncio.Queue()
+    samples.put_nowait(sample())
+    app = Top(samples.get, interval_seconds=0.02)
     async with app.run_test() as pilot:
         await pilot.pause(0.1)
         await app.screen.remove_children()
-        looks.put_nowait(look())
+        samples.put_nowait(sample())
         (worker,) = app.workers
         await worker.wait()
 
 
-async def test_the_terminal_shows_sorts_pauses_and_survives() -> None:
-    looks: asyncio.Queue[Look | ClientError] = asyncio.Queue()
-    looks.put_nowait(look())
+async def test_app_shows_sorts_pauses_and_survives_errors() -> None:
+    samples: asyncio.Queue[Sample | ClientError] = asyncio.Queue()
+    samples.put_nowait(sample())
 
-    async def looker() -> Look:
-        found = await looks.get()  # in between nothing happens, so a key is soon done
+    async def poll() -> Sample:
+        found = await samples.get()  # blocks between samples, so key presses are handled quickly
         if isinstance(found, ClientError):
             raise found
         return found
 
-    app = Top(looker, interval_seconds=0.02)
+    app = Top(poll, interval_seconds=0.02)
     async with app.run_test(size=(120, 30)) as pilot:
 
         async def shows(selector: str, text: str) -> None:
@@ -230,23 +232,25 @@ async def test_the_terminal_shows_sorts_pauses_and_survives() -> None:
         await shows("#summary", "leader n1")
         await shows("#node", "from n2")
         assert names_in(app) == list(NAMES)
-        for key in "s" * 8 + "r":  # to `behind`, the largest first
+        for key in "s" * 8 + "r":  # sort by `behind`, descending
             await pilot.press(key)
         assert names_in(app) == ["n3", "n2", "n1"]
         label = app.query_one("#members", DataTable).ordered_columns[8].label
         assert isinstance(label, Text)
         assert label.plain == "behind ▼"
-        looks.put_nowait(look("n3", n1=report("leader", age=9.0), leader=None, leader_name=None))
+        samples.put_nowait(
+            sample("n3", n1=report("leader", age=9.0), leader=None, leader_name=None)
+        )
         await shows("#summary", "NO LEADER")
         assert app.query_one("#summary").has_class("bad")
         written = [line.text for line in app.query_one("#events", RichLog).lines]
-        assert any("n1 does not answer" in line for line in written)
-        looks.put_nowait(UnreachableError("cannot connect to anybody"))
-        await shows("#summary", "NOBODY ANSWERS")
-        assert names_in(app)  # what was seen stays
+        assert any("n1 is not responding" in line for line in written)
+        samples.put_nowait(UnreachableError("cannot connect"))
+        await shows("#summary", "NO RESPONSE")
+        assert names_in(app)  # the last rows remain
         await pilot.press("p")
         await shows("#summary", "PAUSED")
-        looks.put_nowait(look())
+        samples.put_nowait(sample())
         await pilot.press("p")
         await shows("#summary", "leader n1")
         await pilot.press("tab")
@@ -265,13 +269,13 @@ def test_without_a_terminal_it_prints_one_table(driver: FakeDriver) -> None:
     names = [line.split("\t")[0] for line in done.output.splitlines()]
     assert names == sorted(member.name for member in driver.members.members)
     shown = CliRunner().invoke(main, ["top", "--once", "-o", "table"])
-    assert "may fail" in shown.output
+    assert "fault tolerance" in shown.output
     assert "on disk" in shown.output
     rows = CliRunner().invoke(main, ["top", "-o", "json"])
     assert '"role"' in rows.output
 
 
-def test_nobody_answers() -> None:
+def test_unreachable_cluster_exits_with_1() -> None:
     done = CliRunner().invoke(main, ["top", "--endpoint", "http://127.0.0.1:1"])
     assert done.exit_code == 1
     assert "127.0.0.1:1" in done.output

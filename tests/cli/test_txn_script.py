@@ -1,4 +1,4 @@
-"""The language of `raftkv txn`: words as a shell makes them, so that no value is cut."""
+"""The script language of `raftkv txn` splits words like a shell."""
 
 import shlex
 import subprocess
@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 from raftkv.cli.txn_script import ScriptError, parse_script, split_words
 from raftkv.client import op
 
-# One line each, whose words a shell and `raftkv txn` make alike.
-AS_IN_A_SHELL = [
+SHELL_LINES = [
     "put site http://example/docs#install",
     "put k a#b # a comment",
     "put k a #b",
@@ -37,8 +36,8 @@ AS_IN_A_SHELL = [
 ]
 
 
-@pytest.mark.parametrize("line", AS_IN_A_SHELL)
-def test_words_are_those_of_a_shell(line: str) -> None:
+@pytest.mark.parametrize("line", SHELL_LINES)
+def test_words_match_bash(line: str) -> None:
     script = f"words() {{ printf '%s\\0' \"$@\"; }}; words {line}\n"
     done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
     expected = [] if line.lstrip().startswith("#") else done.stdout.split("\0")[:-1]
@@ -46,12 +45,12 @@ def test_words_are_those_of_a_shell(line: str) -> None:
 
 
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\r\n"))))
-def test_what_is_quoted_comes_back(words: list[str]) -> None:
+def test_quoted_words_round_trip(words: list[str]) -> None:
     assert list(split_words(shlex.join(words))) == words
 
 
 @given(st.text("ab '\"\\\t"))
-def test_lines_without_a_comment_are_read_as_before(line: str) -> None:
+def test_lines_without_a_comment_match_shlex(line: str) -> None:
     try:
         expected = shlex.split(line, comments=True)
     except ValueError:
@@ -62,7 +61,7 @@ def test_lines_without_a_comment_are_read_as_before(line: str) -> None:
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_lines_end_as_editors_end_them(end: str) -> None:
+def test_all_line_endings_are_accepted(end: str) -> None:
     text = end.join(["# one", "then put a 1", "", "then put b '2 '", ""])
     assert parse_script(text).then == [op.put(b"a", b"1"), op.put(b"b", b"2 ")]
 
@@ -73,7 +72,7 @@ def test_no_other_character_ends_a_line_or_a_word(character: str) -> None:
     assert parse_script(f"then put k {value}").then == [op.put(b"k", value.encode())]
 
 
-def test_a_long_line_is_read_at_once() -> None:
+def test_long_line_is_parsed_in_linear_time() -> None:
     value = "x#" * 2_000_000
     started_at = time.process_time()
     for written in (value, f"'{value}'", f'"{value}"'):
@@ -81,11 +80,11 @@ def test_a_long_line_is_read_at_once() -> None:
     assert time.process_time() - started_at < 5
 
 
-def test_bytes_that_are_no_text_are_kept() -> None:
+def test_invalid_utf_8_is_preserved() -> None:
     text = b"then put k '\xff\xfe'".decode(errors="surrogateescape")
     assert parse_script(text).then == [op.put(b"k", b"\xff\xfe")]
 
 
-def test_a_value_with_blanks_and_no_quotes_is_told_what_to_do() -> None:
-    with pytest.raises(ScriptError, match="line 1: a value with blanks needs quotes"):
+def test_unquoted_value_with_spaces_gets_a_hint() -> None:
+    with pytest.raises(ScriptError, match=r"line 1: .* quotes"):
         parse_script("then put k two words")

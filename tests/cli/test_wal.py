@@ -1,4 +1,4 @@
-"""`raftkv wal dump`: what it shows of a directory, sound, damaged, or in use."""
+"""`raftkv wal dump` on intact, damaged and live directories."""
 
 import json
 import os
@@ -30,7 +30,7 @@ def entry(index: int, size: int = 0) -> Entry:
 
 @pytest.fixture
 def data_dir(tmp_path: Path) -> Path:
-    """Three segments, of which the first is gone, and a snapshot."""
+    """Write a snapshot and three segments, the first of which is then compacted."""
     path = tmp_path / "data"
     disk = OsDisk(str(path))
     disk.lock()
@@ -88,7 +88,7 @@ def test_it_shows_everything_in_order_and_changes_nothing(data_dir: Path) -> Non
     assert content_of(data_dir) == before
 
 
-def test_json_says_the_same_and_more(data_dir: Path) -> None:
+def test_json_output(data_dir: Path) -> None:
     found = documents(data_dir)
     kinds = [document["kind"] for document in found]
     assert kinds == ["identity", "snapshot file", "segment", *["frame"] * 8, "segment"] + (
@@ -138,7 +138,7 @@ def test_a_running_nodes_directory_is_read_without_its_lock(tmp_path: Path) -> N
     disk.lock()
     write(disk)
     assert dump(tmp_path).exit_code == 0
-    # The write under way is half done; that is no damage.
+    # An unfinished write is not damage.
     active = tmp_path / "wal" / "00000003.active"
     content = bytearray(active.read_bytes())
     size = documents(tmp_path)[-1]
@@ -147,14 +147,12 @@ def test_a_running_nodes_directory_is_read_without_its_lock(tmp_path: Path) -> N
     active.write_bytes(content)
     result = dump(tmp_path)
     assert result.exit_code == 0
-    assert result.stdout.splitlines()[-1].endswith(
-        "4 bytes that are no frame: cut short, or under way"
-    )
+    assert result.stdout.splitlines()[-1].endswith("4 bytes of a truncated or unfinished frame")
     assert len(list((tmp_path / "wal").iterdir())) == 2
     disk.close()
 
 
-def test_a_directory_that_may_only_be_read_is_read(data_dir: Path) -> None:
+def test_read_only_directory(data_dir: Path) -> None:
     opened = []
     real = os.open
 
@@ -168,7 +166,7 @@ def test_a_directory_that_may_only_be_read_is_read(data_dir: Path) -> None:
     assert set(opened) == {os.O_RDONLY}
 
 
-def test_damage_is_shown_with_its_place_and_what_lies_behind_it_too(data_dir: Path) -> None:
+def test_damage_is_located_and_later_frames_are_still_shown(data_dir: Path) -> None:
     sealed = data_dir / "wal" / "00000002.sealed"
     content = bytearray(sealed.read_bytes())
     content[3 * 512 + 50] ^= 1
@@ -181,7 +179,7 @@ def test_damage_is_shown_with_its_place_and_what_lies_behind_it_too(data_dir: Pa
     before = content_of(data_dir)
     result = dump(data_dir)
     assert result.exit_code == 1
-    assert result.stderr == "Error: 3 damaged places, see above\n"
+    assert result.stderr == "Error: 3 problems found; see the DAMAGE lines\n"
     damages = [line for line in result.stdout.splitlines() if line.startswith("DAMAGE")]
     assert damages == [
         "DAMAGE identity: not an identity file of this version of raftkv",
@@ -215,7 +213,7 @@ def test_missing_files_are_damage_and_unknown_ones_are_not(data_dir: Path) -> No
     name = "snapshots/00000000000000000009-1.snapshot"
     assert result.stdout.splitlines()[-2:] == [
         f"DAMAGE {name}: the log refers to a missing snapshot",
-        "snapshots/mine: no file that a node would read",
+        "snapshots/mine: unknown file, ignored by the node",
     ]
 
 
@@ -239,13 +237,13 @@ def test_an_installed_snapshot_is_shown(data_dir: Path) -> None:
     assert documents(data_dir)[-1]["record"]["type"] == "install"
 
 
-def test_an_empty_directory_holds_nothing(tmp_path: Path) -> None:
+def test_empty_directory(tmp_path: Path) -> None:
     result = dump(tmp_path)
-    assert (result.exit_code, result.stdout) == (0, "identity: there is none\n")
+    assert (result.exit_code, result.stdout) == (0, "identity: not found\n")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_no_directory_is_wrong_usage(tmp_path: Path) -> None:
+def test_missing_directory_is_a_usage_error(tmp_path: Path) -> None:
     assert dump(tmp_path / "missing").exit_code == 2
     (tmp_path / "wal").write_text("a file")
     result = dump(tmp_path)

@@ -18,7 +18,7 @@ from typing import Final
 import aiohttp
 from yarl import URL
 
-from raftkv.cli.top import Watcher
+from raftkv.cli.top import Poller
 from raftkv.cli.top_app import Top
 from raftkv.client import Client
 from raftkv.client.wire import key_path
@@ -148,7 +148,7 @@ async def take_cluster(
 async def take_top(node: NodeProcess) -> str:
     """The terminal as SVG, without the address of a font that its maker puts in."""
     async with Client([node.url], timeout_seconds=1.5, fail_fast=True) as client:
-        app = Top(Watcher(client).look, interval_seconds=0.5)
+        app = Top(Poller(client).poll, interval_seconds=0.5)
         async with app.run_test(size=(104, 22)) as pilot:
             await pilot.pause(3.0)
             drawn = app.export_screenshot(title="raftkv top")

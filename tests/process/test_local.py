@@ -94,7 +94,7 @@ async def test_printed_commands_work_when_pasted(local: Local) -> None:
     killing = await local.wait_for(r"  kill -9 (\d+)")
     assert int(killing[1]) in local.pids()
     os.kill(int(killing[1]), signal.SIGKILL)
-    await local.wait_for(r"n\d, which led, has ended \(killed by SIGKILL\)")
+    await local.wait_for(r"n\d \(leader\) exited \(killed by SIGKILL\)")
     await local.wait_for(r"n\d leads in term [3-9]")
     local.process.send_signal(signal.SIGINT)
     assert local.process.wait(15) == 0
@@ -130,7 +130,7 @@ def test_occupied_port_gives_a_short_error(local: Local, offset: int) -> None:
         local.start("--port", str(first), "--data", str(local.directory / "data"))
         assert local.process.wait(15) == 1
     [line] = local.text().splitlines()
-    assert line.startswith(f"Error: port {first + offset} of 127.0.0.1 is taken")
+    assert line.startswith(f"Error: port {first + offset} of 127.0.0.1 is in use")
     assert not (local.directory / "data").exists()
     assert monotonic() - started_at < 15
 
@@ -140,17 +140,17 @@ def test_occupied_port_gives_a_short_error(local: Local, offset: int) -> None:
 )
 async def test_killed_node_is_restarted_and_rejoins(local: Local, number: signal.Signals) -> None:
     local.start("--port", str(ports_of(3)), "--restart-after", "2.5")
-    await local.wait_for(r"elect a new one; it is started again after 2\.5 s:")
+    await local.wait_for(r"elect a new one; it restarts after 2\.5 s:")
     killing = await local.wait_for(r"  kill -9 (\d+)")
     pid = int(killing[1])
     await local.wait_for("Ctrl-C stops everything")
     os.kill(pid, number)
-    how = "killed by SIGKILL" if number == signal.SIGKILL else "stopped in order"
-    ended = await local.wait_for(rf"(n\d)(, which led,)? has ended \({how}\)\n.*again in 2\.5 s")
+    how = "killed by SIGKILL" if number == signal.SIGKILL else "stopped cleanly"
+    ended = await local.wait_for(rf"(n\d)( \(leader\))? exited \({how}\)\n.*restarting in 2\.5 s")
     name = ended[1]
-    started = await local.wait_for(rf"{name} is started again, process (\d+)")
+    started = await local.wait_for(rf"{name} restarted as process (\d+)")
     assert int(started[1]) != pid
-    await local.wait_for(rf"again, process(.|\n)*{name} (answers: it )?follows n\d in term [3-9]")
+    await local.wait_for(rf"as process(.|\n)*{name} (is up and )?follows n\d in term [3-9]")
     assert "start it again with" not in local.text()
     local.end()
     assert not is_running(int(started[1]))
@@ -163,8 +163,8 @@ async def test_lost_majority_is_reported_and_recovers(local: Local) -> None:
     first, second, _third = local.pids()
     os.kill(first, signal.SIGKILL)
     os.kill(second, signal.SIGKILL)
-    await local.wait_for("1 of 3 nodes is left: no majority, so nothing is written or read")
-    await local.wait_for(r"n2 is started again(.|\n)*n\d (answers: it )?leads in term")
+    await local.wait_for("1 of 3 nodes is left: without a majority")
+    await local.wait_for(r"n2 restarted(.|\n)*n\d (is up and )?leads in term")
 
 
 async def test_printed_command_restarts_a_node(local: Local) -> None:
@@ -174,10 +174,10 @@ async def test_printed_command_restarts_a_node(local: Local) -> None:
     line = await local.wait_for(r"start it again with: (.*)\n")
     by_hand = await asyncio.create_subprocess_exec(*shlex.split(line[1]), stderr=DEVNULL)
     try:
-        await local.wait_for(r"again with(.|\n)*n3 (answers: it )?follows n\d in term")
+        await local.wait_for(r"again with(.|\n)*n3 (is up and )?follows n\d in term")
         local.process.send_signal(signal.SIGINT)
         assert local.process.wait(15) == 0
-        assert "n3 was started by hand; stop it where you started it" in local.text()
+        assert "n3 was started manually" in local.text()
     finally:
         by_hand.kill()
         await by_hand.wait()
@@ -192,20 +192,20 @@ async def test_node_that_exits_by_itself_is_not_restarted(local: Local) -> None:
     (data / "n1" / "identity").write_bytes(b"garbage")
     os.kill(pid, signal.SIGKILL)
     assert local.process.wait(30) == 1
-    assert re.search(r"has ended \(killed by SIGKILL\)(.|\n)*started again", local.text())
-    assert re.search(r"has ended \(exit code \d+; its last words: .*identity", local.text())
+    assert re.search(r"exited \(killed by SIGKILL\)(.|\n)*restarted", local.text())
+    assert re.search(r"exited \(exit code \d+; last log line: .*identity", local.text())
     assert "start it again with: " in local.text()
-    assert "all nodes have ended" in local.text()
+    assert "all nodes have exited" in local.text()
 
 
 async def test_exits_when_all_nodes_have_exited(local: Local) -> None:
     local.start("--nodes", "1", "--port", str(ports_of(1)), "--no-restart")
-    await local.wait_for("what is killed stays down")
+    await local.wait_for("killed nodes stay down")
     await local.wait_for("Ctrl-C stops everything")
     [pid] = local.pids()
     os.kill(pid, signal.SIGKILL)
     assert local.process.wait(15) == 1
-    assert "all nodes have ended" in local.text()
+    assert "all nodes have exited" in local.text()
 
 
 async def test_no_node_is_left_behind_when_it_is_killed(local: Local) -> None:

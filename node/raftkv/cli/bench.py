@@ -1,4 +1,4 @@
-"""`raftkv bench`: how fast a cluster answers this machine."""
+"""`raftkv bench`: measure throughput and latency from this machine."""
 
 import asyncio
 from collections import Counter
@@ -18,17 +18,13 @@ _QUANTILES: Final = {"p50_ms": 0.5, "p95_ms": 0.95, "p99_ms": 0.99, "max_ms": 1.
 
 
 @dataclass
-class Load:
-    """What was done, and how long each took."""
-
+class Measurements:
     seconds: dict[str, list[float]] = field(default_factory=lambda: {"put": [], "get": []})
     errors: Counter[str] = field(default_factory=Counter)
 
 
 @dataclass(frozen=True)
-class Plan:
-    """What every connection does."""
-
+class Workload:
     seconds: float
     reads_percent: int
     keys: int
@@ -39,17 +35,19 @@ class Plan:
 @click.command("bench")
 @click.option(
     "--connections",
+    "--concurrency",
     type=click.IntRange(1, 1000),
     default=16,
     show_default=True,
-    help="Requests under way at once: each sends its next when the last is answered.",
+    help="Number of concurrent connections, each with one request in flight.",
 )
 @click.option(
     "--seconds",
+    "--duration",
     type=duration(),
     default="5s",
     show_default=True,
-    help="How long to measure, such as 10s; half a second before it does not count.",
+    help="How long to measure, after a warm-up of up to 0.5 s.",
 )
 @click.option(
     "--reads",
@@ -57,17 +55,18 @@ class Plan:
     default=50,
     show_default=True,
     metavar="PERCENT",
-    help="How many of the requests are gets; the others are puts.",
+    help="Percentage of requests that are reads; all others are writes.",
 )
 @click.option(
     "--keys",
     type=click.IntRange(1, 10_000),
     default=1000,
     show_default=True,
-    help="Over how many keys.",
+    help="Number of distinct keys.",
 )
 @click.option(
     "--value-bytes",
+    "--value-size",
     type=size("0", "1MiB"),
     default=128,
     show_default=True,
@@ -78,7 +77,7 @@ class Plan:
     type=click.Choice(["linearizable", "local"]),
     default="linearizable",
     show_default=True,
-    help="Of the gets.",
+    help="Consistency of the reads.",
 )
 @client_options
 def bench_command(
@@ -91,73 +90,73 @@ def bench_command(
     value_bytes: int,
     consistency: Consistency,
 ) -> None:
-    """Put and get keys as fast as answers come, then show rates and times.
+    """Measure the throughput and latency of reads and writes.
 
     The benchmark writes keys under raftkv-bench/ and finally deletes ALL keys with that prefix.
     One Python process sends every request, so above a few thousand requests per second the
     client is the bottleneck: run several.
     """
     if reads == 100:
-        note_unused("where nothing is put", "value_bytes")
+        note_unused("without writes", "value_bytes")
     if reads == 0:
-        note_unused("where nothing is read", "consistency")
-    plan = Plan(seconds, reads, keys, value_bytes, consistency)
+        note_unused("without reads", "consistency")
+    workload = Workload(seconds, reads, keys, value_bytes, consistency)
 
-    async def call(client: Client) -> Load:
-        load = Load()
-        await client.put(_PREFIX + b"0", b"")  # so that a cluster without a leader is said at once
+    async def call(client: Client) -> Measurements:
+        measured = Measurements()
+        await client.put(_PREFIX + b"0", b"")  # fail early if there is no leader
         try:
             seeds = range(connections)
-            workers = [_work(client, load, Random(seed), plan) for seed in seeds]  # noqa: S311
+            workers = [_work(client, measured, Random(seed), workload) for seed in seeds]  # noqa: S311
             await asyncio.gather(*workers)
         finally:
             await client.delete_range(_PREFIX)
-        return load
+        return measured
 
-    load = session.run(call, prefer_leader=True)
-    _print(load, seconds, session.form)
-    if not any(load.seconds.values()):
-        raise CommandError(f"no request was answered: {next(iter(load.errors), 'no time')}")
+    measured = session.run(call, prefer_leader=True)
+    _print(measured, seconds, session.form)
+    if not any(measured.seconds.values()):
+        raise CommandError(f"no request succeeded: {next(iter(measured.errors), 'run too short')}")
 
 
-async def _work(client: Client, load: Load, random: Random, plan: Plan) -> None:
-    """One connection: send, wait, note, until the time is over."""
+async def _work(client: Client, measured: Measurements, random: Random, workload: Workload) -> None:
+    """Send requests one after another and record their latencies."""
     loop = asyncio.get_running_loop()
-    counts_from = loop.time() + min(0.5, plan.seconds / 4)
-    ends_at = counts_from + plan.seconds
-    value = random.randbytes(plan.value_bytes)
+    warm_at = loop.time() + min(0.5, workload.seconds / 4)
+    ends_at = warm_at + workload.seconds
+    value = random.randbytes(workload.value_bytes)
     while (started_at := loop.time()) < ends_at:
-        kind = "get" if random.random() * 100 < plan.reads_percent else "put"
-        key = _PREFIX + str(random.randrange(plan.keys)).encode()
+        kind = "get" if random.random() * 100 < workload.reads_percent else "put"
+        key = _PREFIX + str(random.randrange(workload.keys)).encode()
         try:
             if kind == "get":
-                await client.get(key, consistency=plan.consistency)
+                await client.get(key, consistency=workload.consistency)
             else:
                 await client.put(key, value)
         except ClientError as error:
-            load.errors[error.code] += 1
+            measured.errors[error.code] += 1
             await asyncio.sleep(0.01)
             continue
-        if counts_from <= started_at and loop.time() <= ends_at:
-            load.seconds[kind].append(loop.time() - started_at)
+        if warm_at <= started_at and loop.time() <= ends_at:
+            measured.seconds[kind].append(loop.time() - started_at)
 
 
-def _print(load: Load, seconds: float, form: Form) -> None:
+def _print(measured: Measurements, seconds: float, form: Form) -> None:
     results = [
         {"operation": kind, "count": len(times), "per_second": round(len(times) / seconds, 1)}
-        | {name: _quantile_ms(times, part) for name, part in _QUANTILES.items()}
-        for kind, times in load.seconds.items()
+        | {name: _quantile_ms(times, fraction) for name, fraction in _QUANTILES.items()}
+        for kind, times in measured.seconds.items()
         if times
     ]
     if form is not Form.TABLE:
-        print_json({"seconds": seconds, "results": results, "errors": dict(load.errors)})
+        print_json({"seconds": seconds, "results": results, "errors": dict(measured.errors)})
         return
     header = ("operation", "count", "per second", "p50 ms", "p95 ms", "p99 ms", "max ms")
     print_results(form, results, header, [tuple(each.values()) for each in results])
-    for code, count in load.errors.most_common():
+    for code, count in measured.errors.most_common():
         click.echo(f"{count} failed: {one_line(code)}")
 
 
-def _quantile_ms(times: list[float], part: float) -> float:
+def _quantile_ms(times: list[float], fraction: float) -> float:
     ordered = sorted(times)
-    return round(1000 * ordered[min(len(ordered) - 1, int(part * len(ordered)))], 3)
+    return round(1000 * ordered[min(len(ordered) - 1, int(fraction * len(ordered)))], 3)

@@ -1,6 +1,6 @@
-"""From a node's `/v1/cluster` to what `raftkv top` shows: rows, a summary, events.
+"""Converts `/v1/cluster` responses into the rows, summary and events of `raftkv top`.
 
-The web console does the same in `server/console/page/model.js`.
+The web console's equivalent is `server/console/page/model.js`.
 """
 
 import time
@@ -11,7 +11,7 @@ from yarl import URL
 
 Json = Mapping[str, Any]
 
-# A node counts as silent when it has not answered for this long.
+# A member is shown as unresponsive after this long without a response.
 SILENT_SECONDS: Final = 2.0
 EVENTS_MAX: Final = 200
 
@@ -27,7 +27,7 @@ ROLES: Final = {
 
 
 class Row(NamedTuple):
-    """One member. None: not known."""
+    """State of one member; unknown values are None. The field names are the JSON output."""
 
     name: str
     role: str  # a key of `ROLES`
@@ -37,28 +37,24 @@ class Row(NamedTuple):
     match: int | None
     commit: int | None
     applied: int | None
-    lag: int | None  # entries that the leader has and the member is not known to have
+    lag: int | None  # number of the leader's entries that the member is not known to have
     heard_seconds: float | None
     note: str
 
 
 class Event(NamedTuple):
-    """Something that happened, at this time of the shell's clock."""
-
-    at: float
+    at: float  # local Unix time
     text: str
-    key: str = ""  # of what nodes tell with every answer; "": it is new
+    key: str = ""  # deduplicates events that are repeated in every response
 
 
 class Summary(NamedTuple):
-    """What stands above the table."""
-
     text: str
-    is_well: bool
+    is_healthy: bool
 
 
 def rows_of(cluster: Json) -> list[Row]:
-    """The members in the order of their names."""
+    """Return the members sorted by name."""
     reports = {member["id"]: member.get("report") for member in cluster["members"]}
     leader = reports.get(cluster["leader"])
     known = [leader] if leader else [report for report in reports.values() if report]
@@ -69,10 +65,10 @@ def rows_of(cluster: Json) -> list[Row]:
 
 def _row(member: Json, cluster: Json, newest: int) -> Row:
     report = member.get("report")
-    # First that of the moment of the report, whose other figures stand beside it.
+    # Prefer the report's match index, which is consistent with the other columns.
     matches = [report and report["match_index"], member.get("match_index")]
     match = next((each for each in matches if each), None)
-    # What a member knows to be committed it has, also when a new leader does not know it yet.
+    # A member holds everything up to its commit index, even if a new leader does not know yet.
     held = max(match or 0, report["commit_index"] if report else 0)
     notes = []
     if not member["voter"] and member["role"] != "learner":
@@ -99,22 +95,21 @@ def _row(member: Json, cluster: Json, newest: int) -> Row:
 
 def _role(member: Json, cluster: Json) -> str:
     report = member.get("report")
-    open_seconds = member.get("unanswered_seconds", 0.0)
-    if member["healthy"] is False or open_seconds > SILENT_SECONDS:
+    waiting_seconds = member.get("unanswered_seconds", 0.0)
+    if member["healthy"] is False or waiting_seconds > SILENT_SECONDS:
         return "silent"
     if member["id"] == cluster["leader"]:
         return "leader"
     if not report:
         return "learner" if member["role"] == "learner" else "unknown"
     if report["role"] == "leader" and (cluster["leader"] or report["term"] < cluster["term"]):
-        # It led, and does not know yet, or cannot say any more, that another one does.
-        return "follower" if open_seconds < SILENT_SECONDS / 2 else "silent"
+        # A deposed leader whose report is out of date.
+        return "follower" if waiting_seconds < SILENT_SECONDS / 2 else "silent"
     role: str = report["role"]
     return role
 
 
 def summary_of(cluster: Json, rows: Sequence[Row]) -> Summary:
-    """One line about the whole."""
     silent = {row.name for row in rows if row.role == "silent"}
     names = {member["id"]: member["name"] for member in cluster["members"]}
     halves = [half for half in (cluster["voters"], cluster["voters_outgoing"]) if half]
@@ -126,28 +121,28 @@ def summary_of(cluster: Json, rows: Sequence[Row]) -> Summary:
     parts = [
         f"leader {leader}" if leader else "NO LEADER",
         f"term {cluster['term']}",
-        f"{len(rows) - len(silent)} of {len(rows)} answer",
-        "quorum lost" if spare < 0 else f"{spare} more may fail",
+        f"{len(rows) - len(silent)} of {len(rows)} responding",
+        "quorum lost" if spare < 0 else f"fault tolerance {spare}",
         f"configuration {cluster['config_index']}",
     ]
     if cluster["joint"]:
-        parts.append("JOINT CHANGE under way")
+        parts.append("JOINT CHANGE in progress")
     return Summary(" · ".join(parts), leader is not None and spare >= 0)
 
 
 def elections_of(cluster: Json, name: str, now: float) -> list[Event]:
-    """What the node ``name`` remembers of elections, the oldest first."""
+    """Return the role changes that the node ``name`` recorded, oldest first."""
     return [
         Event(
             now - change["seconds_ago"],
-            _sentence(change, name),
+            _describe(change, name),
             f"{name} {change['number']} {change['term']} {change['role']}",
         )
         for change in cluster.get("role_changes", ())
     ]
 
 
-def _sentence(change: Json, name: str) -> str:
+def _describe(change: Json, name: str) -> str:
     term, leader = change["term"], change["leader_name"]
     match change["role"]:
         case "leader":
@@ -155,13 +150,13 @@ def _sentence(change: Json, name: str) -> str:
         case "candidate":
             return f"{name} stands for election in term {term}"
         case "pre_candidate":
-            return f"{name} asks whether it could win an election, term {term}"
+            return f"{name} starts a pre-vote in term {term}"
         case _:
             return f"{leader} leads term {term}" if leader else f"no leader known in term {term}"
 
 
 def differences(before: Sequence[Row], now: Sequence[Row], at: float) -> list[Event]:
-    """What happened to members between two looks."""
+    """Return the membership and availability changes between two polls."""
     was = {row.name: row.role for row in before}
     events = []
     for row in now:
@@ -169,26 +164,24 @@ def differences(before: Sequence[Row], now: Sequence[Row], at: float) -> list[Ev
         if old is None:
             events.append(Event(at, f"{row.name} was added"))
         elif (old == "silent") != (row.role == "silent"):
-            text = "does not answer" if row.role == "silent" else "answers again"
+            text = "is not responding" if row.role == "silent" else "is responding again"
             events.append(Event(at, f"{row.name} {text}"))
     return [*events, *(Event(at, f"{name} was removed") for name in was)]
 
 
-def merged(known: Iterable[Event], more: Iterable[Event]) -> list[Event]:
-    """Both, each told once, in order; the oldest may be forgotten."""
+def merged(known: Iterable[Event], new_events: Iterable[Event]) -> list[Event]:
+    """Merge two event lists in time order, dropping duplicates and the oldest events."""
     events = list(known)
     keys = {event.key for event in events}
-    # The election of one leader is told by each node that is asked.
+    # Every node that is polled reports the same election.
     leads = {event.text for event in events if " leads term " in event.text}
     events += [
         event
-        for event in more
+        for event in new_events
         if not event.key or (event.key not in keys and event.text not in leads)
     ]
     return sorted(events, key=lambda event: event.at)[-EVENTS_MAX:]
 
-
-# ---- what `raftkv top` shows ------------------------------------------------------------------
 
 HEADER: Final = (
     "member", "role", "term", "last", "on disk", "match", "commit", "applied", "behind", "heard",
@@ -196,20 +189,19 @@ HEADER: Final = (
 )  # fmt: skip
 
 
-class Look(NamedTuple):
-    """What one node said of the cluster."""
+class Sample(NamedTuple):
+    """One node's view of the cluster."""
 
     cluster: Json
     status: Json
     endpoint: URL
 
 
-#: Asks whoever answers. Raises ClientError if nobody does.
-Looker = Callable[[], Awaitable[Look]]
+#: Polls any available node. Raises ClientError if none responds.
+PollFunction = Callable[[], Awaitable[Sample]]
 
 
 def cells(row: Row) -> tuple[object, ...]:
-    """A row as it is printed."""
     heard = row.heard_seconds
     age = None if heard is None else "now" if heard < 1 else f"{heard:.0f} s ago"
     return (
@@ -218,24 +210,23 @@ def cells(row: Row) -> tuple[object, ...]:
     )  # fmt: skip
 
 
-class Story:
-    """What was seen so far: the rows, and the events until now."""
+class History:
+    """The latest rows, and the events observed so far."""
 
     def __init__(self) -> None:
         self.rows: list[Row] = []
         self.events: list[Event] = []
-        self._teller: str | None = None
+        self._source: str | None = None
 
-    def tell(self, look: Look, now: float | None = None) -> None:
-        """Add what a look shows; ``now`` is for tests."""
+    def record(self, sample: Sample, now: float | None = None) -> None:
         now = time.time() if now is None else now
-        rows = rows_of(look.cluster)
-        name = look.status["name"]
-        more = elections_of(look.cluster, name, now)
-        if self._teller is not None:
-            more += differences(self.rows, rows, now)
-            if name != self._teller:
-                more.append(Event(now, f"{self._teller} does not answer here: asking {name}"))
-        self._teller = name
+        rows = rows_of(sample.cluster)
+        name = sample.status["name"]
+        new_events = elections_of(sample.cluster, name, now)
+        if self._source is not None:
+            new_events += differences(self.rows, rows, now)
+            if name != self._source:
+                new_events.append(Event(now, f"{self._source} is unreachable; polling {name}"))
+        self._source = name
         self.rows = rows
-        self.events = merged(self.events, more)
+        self.events = merged(self.events, new_events)

@@ -1,4 +1,4 @@
-"""What the client commands share: options, opening a client, and errors as exit codes."""
+"""Options, client setup and exit codes shared by the client commands."""
 
 import asyncio
 import os
@@ -38,9 +38,8 @@ if sys.version_info >= (3, 12):
 else:
     from typing_extensions import override
 
-# Where a node serves, unless it is told otherwise.
-_PORT: Final = 7400
-# Where `raftkv local` serves.
+_DEFAULT_PORT: Final = 7400
+# The nodes of `raftkv local`.
 _LOCAL_ENDPOINTS: Final = (
     "http://127.0.0.1:7400",
     "http://127.0.0.1:7410",
@@ -52,34 +51,34 @@ Command = Callable[..., None]
 
 
 class Form(StrEnum):
-    """How a result is printed."""
+    """Output format."""
 
-    TABLE = "table"  # for a person
-    RAW = "raw"  # the bytes or numbers alone, for a pipe
-    JSON = "json"  # for a program
+    TABLE = "table"
+    RAW = "raw"  # only the bytes or numbers, for pipes
+    JSON = "json"
 
 
 class CommandError(click.ClickException):
-    """Ends the command with one sentence on standard error."""
+    """Error that ends the command with a message on standard error."""
 
     exit_code = 1
 
 
 class AbsentError(CommandError):
-    """The key, lease or lock is absent."""
+    """The key, lease, lock or member does not exist."""
 
     exit_code = 3
 
 
 class ConditionError(CommandError):
-    """A condition does not hold, or a lock is held by somebody else."""
+    """A condition failed, or another client holds the lock."""
 
     exit_code = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """What the options of every client command say."""
+    """Connection and output options of a client command."""
 
     endpoints: tuple[str, ...]
     timeout_seconds: float
@@ -88,7 +87,7 @@ class Session:
     ssl: ssl_module.SSLContext | None = None
 
     def client(self, *, prefer_leader: bool = False) -> Client:
-        """A client that is not open yet; a single command does not look for the leader."""
+        """Create an unopened client. Leader discovery is off by default: it costs a request."""
         return Client(
             self.endpoints,
             token=self.token,
@@ -101,7 +100,7 @@ class Session:
     def run(
         self, call: Callable[[Client], Awaitable[Result]], *, prefer_leader: bool = False
     ) -> Result:
-        """The result of ``call`` with an open client; a failed call ends the command."""
+        """Run ``call`` with an open client, converting client errors to command errors."""
 
         async def with_client() -> Result:
             async with self.client(prefer_leader=prefer_leader) as client:
@@ -115,39 +114,36 @@ class Session:
             raise click.UsageError(str(error)) from None
 
     def command_error(self, error: ClientError) -> CommandError:
-        """What a failed call means for the command: a sentence, and an exit code."""
         match error:
             case ConditionFailedError(code="condition_failed"):
-                return ConditionError(f"the condition does not hold: {error}")
+                return ConditionError(f"condition failed: {error}")
             case ConditionFailedError() | LockHeldError():
                 return ConditionError(str(error))
             case NotFoundError():
                 return AbsentError(str(error))
             case AccessError(status=401):
-                return CommandError(f"{error}\nGive a token with --token-file or RAFTKV_TOKEN.")
+                return CommandError(f"{error}\nProvide a token with --token-file or RAFTKV_TOKEN.")
             case UnreachableError() | RequestFailedError(code="foreign_answer"):
                 return CommandError(f"{error}{self.hint()}")
             case _:
                 return CommandError(str(error))
 
     def hint(self) -> str:
-        """What to add when nothing answers: somebody new may not know where it looked."""
+        """Return advice to append to a connection error."""
         for endpoint in self.endpoints:
             url = parse_endpoint(endpoint)
             if url.explicit_port is None:
-                usual = url.origin().with_port(_PORT)
-                return (
-                    f"\nWithout a port that is port {url.port}; nodes serve at {usual} by default."
-                )
+                default = url.origin().with_port(_DEFAULT_PORT)
+                return f"\nPort {url.port} was assumed; nodes listen on {default} by default."
         if self.endpoints != _LOCAL_ENDPOINTS:
             return ""
-        return "\nStart a cluster here with `raftkv local`, or name a node with --endpoint."
+        return "\nStart a cluster with `raftkv local`, or specify a node with --endpoint."
 
 
 def client_options(command: Command) -> Command:
-    """Add --endpoint, --timeout, --output and the options of access; they become a `Session`.
+    """Add the connection and output options, and pass them to the command as a `Session`.
 
-    The innermost decorator: other parameters reach the command as keywords.
+    Must be the innermost decorator. Other parameters are passed as keyword arguments.
     """
 
     @wraps(command)
@@ -164,7 +160,7 @@ def client_options(command: Command) -> Command:
         **others: object,
     ) -> None:
         if token_file is not None:
-            note_unused("beside --token-file", "token")
+            note_unused("with --token-file", "token")
         if not any(endpoint.lower().startswith("https://") for endpoint in endpoints):
             note_unused("without an https:// endpoint", "cacert", "cert", "key_file")
         session = Session(
@@ -179,15 +175,12 @@ def client_options(command: Command) -> Command:
 
 
 class FenceType(click.ParamType[Fence]):
-    """NAME:TOKEN of a lock."""
-
     name = "NAME:TOKEN"
 
     @override
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> Fence:
-        """Called by click."""
         if isinstance(value, Fence):
             return value
         name, colon, token = str(value).rpartition(":")
@@ -197,40 +190,40 @@ class FenceType(click.ParamType[Fence]):
 
 
 def note_unused(why: str, *parameters: str) -> None:
-    """Say which of these options were typed although they change nothing here."""
+    """Warn about options that were given on the command line but have no effect."""
     context = click.get_current_context()
     given = [
-        max(option.opts, key=len)
+        next(flag for flag in option.opts if flag.startswith("--"))
         for option in context.command.params
         if option.name in parameters
         and context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
     ]
     if given:
-        changes = "changes" if len(given) == 1 else "change"
-        click.echo(f"Note: {', '.join(given)} {changes} nothing {why}.", err=True)
+        verb = "has" if len(given) == 1 else "have"
+        click.echo(f"Note: {', '.join(given)} {verb} no effect {why}.", err=True)
 
 
 def read_input(source: BinaryIO, what: str) -> bytes:
-    """All of ``source``; a person at a terminal is told what it waits for."""
+    """Read all of ``source``, with a prompt if it is a terminal."""
     if source.isatty():
-        click.echo(f"Type {what}; Ctrl-D on a line of its own ends it.", err=True)
+        click.echo(f"Enter {what}, then press Ctrl-D on an empty line.", err=True)
     return source.read()
 
 
 def cluster_id_of(status: JsonObject) -> str | None:
-    """Of a node's status; None: it belongs to no cluster. Raises ClientError if it doesn't know."""
+    """Return the cluster ID, or None outside a cluster. Raise ClientError during startup."""
     if status["cluster_id"] is None and status["state"] == "joining":
         raise ClientError("the node has only just started: try again")
     return cast("str | None", status["cluster_id"])
 
 
 def bytes_of(argument: str) -> bytes:
-    """A command line argument as the bytes the shell handed over."""
+    """Return the original bytes of a command-line argument."""
     return os.fsencode(argument)
 
 
 def is_terminal() -> bool:
-    """Whether a person reads standard output."""
+    """Return whether standard output is a terminal."""
     return sys.stdout.isatty()
 
 
@@ -256,17 +249,16 @@ def _endpoints(given: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _token(token: str | None, token_file: Path | None) -> str | None:
-    """The token of --token, RAFTKV_TOKEN or --token-file: its first line."""
     if token_file is not None:
         try:
             lines = decode_text(token_file.read_bytes()).splitlines()
         except (OSError, ValueError) as error:
             raise click.BadParameter(f"cannot read the token file: {error}") from None
         token = lines[0] if lines else ""
-    if token is not None:  # a variable may come from a file, too: TOKEN=$(cat token.txt)
+    if token is not None:  # The variable may have been read from a file that has a BOM.
         token = token.removeprefix(BYTE_ORDER_MARK).strip()
     if token is not None and not (token and token.isascii() and token.isprintable()):
-        raise click.BadParameter("a token is one line of printable ASCII")
+        raise click.BadParameter("the token must be one line of printable ASCII")
     return token
 
 
@@ -285,32 +277,32 @@ output_option: Final = click.option(
     "form",
     type=click.Choice([form.value for form in Form]),
     callback=lambda _context, _option, value: _form(value),
-    help="How to print the result.  [default: table on a terminal, raw into a pipe]",
+    help="Output format.  [default: table on a terminal, otherwise raw]",
 )
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
-# The last comes first in --help.
+# --help lists these in reverse order.
 _CLIENT_OPTIONS: Final = (
     click.option(
         "--key",
         "key_file",
         type=_FILE,
         envvar="RAFTKV_KEY",
-        help="The private key of --cert, if it is not in the same file.  [env: RAFTKV_KEY]",
+        help="Private key for --cert, if it is in a separate file.  [env: RAFTKV_KEY]",
     ),
     click.option(
         "--cert",
         type=_FILE,
         envvar="RAFTKV_CERT",
-        help="This client's certificate (PEM), for nodes that ask for one.  [env: RAFTKV_CERT]",
+        help="Client certificate (PEM) for mutual TLS.  [env: RAFTKV_CERT]",
     ),
     click.option(
         "--cacert",
         type=_FILE,
         envvar="RAFTKV_CACERT",
-        help="Trust https nodes whose certificates come from this authority (PEM)."
-        "  [env: RAFTKV_CACERT; default: the system's authorities]",
+        help="CA certificate (PEM) for verifying https nodes."
+        "  [env: RAFTKV_CACERT; default: the system trust store]",
     ),
     click.option(
         "--token-file",
@@ -323,8 +315,8 @@ _CLIENT_OPTIONS: Final = (
         "--token",
         envvar="RAFTKV_TOKEN",
         metavar="TOKEN",
-        help="The access token. Better in the environment than here, where other users of"
-        " this machine can see it.  [env: RAFTKV_TOKEN]",
+        help="Access token. Prefer the environment variable: other users of this machine can"
+        " see command lines.  [env: RAFTKV_TOKEN]",
     ),
     output_option,
     click.option(
@@ -332,7 +324,7 @@ _CLIENT_OPTIONS: Final = (
         type=duration("10ms", "60s"),
         default="5s",
         show_default=True,
-        help="Give up after this time, with all retries.",
+        help="Time limit for each request, including retries.",
     ),
     click.option(
         "--endpoint",
@@ -341,12 +333,12 @@ _CLIENT_OPTIONS: Final = (
         multiple=True,
         metavar="URL",
         callback=lambda _context, _option, value: _endpoints(value),
-        help="A node to ask, such as http://10.0.0.7:7400. Name several, separated by commas, and"
-        " any of them will do.  [env: RAFTKV_ENDPOINTS]",
+        help="Node to connect to, such as http://10.0.0.7:7400. Separate several with commas for"
+        " failover.  [env: RAFTKV_ENDPOINTS]",
     ),
 )
 
-#: The names of the parameters that `client_options` adds.
+#: Names of the parameters that `client_options` adds.
 CLIENT_PARAMETERS: Final = frozenset(
     {"form", "timeout", "endpoints", "token", "token_file", "cacert", "cert", "key_file"}
 )

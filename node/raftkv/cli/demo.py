@@ -1,8 +1,7 @@
-"""`raftkv demo`: Raft in one process, command by command.
+"""`raftkv demo`: the terminal front end of `raftkv.demo`.
 
-A front end only: `raftkv.demo` holds the cluster, the commands and the tour. On a terminal it
-asks for commands, with history and completion; from a pipe or a file it performs them until one
-is wrong.
+On a terminal it is a prompt with history and completion. Otherwise it runs a script and stops at
+the first error.
 """
 
 import io
@@ -21,43 +20,43 @@ from raftkv.demo import COMMANDS, DemoError, Interpreter, UsageError, find_comma
 from raftkv.demo.command import parse_number
 from raftkv.demo.tour import TOUR, TourStep
 
-_FOUNDED: Final = "1,2,3"
+_DEFAULT_VOTERS: Final = "1,2,3"
 _LINE_CHARACTERS_MAX: Final = 4096
 _WIDTH: Final = 92
 _USAGE_WIDTH: Final = 22
-_GO_ON: Final = "Enter goes on, q leaves the tour "
+_CONTINUE_PROMPT: Final = "Press Enter to continue or q to leave the tour "
 _INTRO: Final = """\
-Raft in one process: nodes n1, n2, n3 of a new cluster, without a leader yet. No clock runs here:
-time passes, and messages arrive, when you say so. Try
+Raft in one process: a new cluster of n1, n2 and n3, with no leader yet. You control when time
+passes and when messages arrive. Try:
 
-    timeout 1         node 1 hears no leader for an election timeout
-    settle            deliver, write and apply everything: node 1 is elected
-    propose 1 hello   an entry for the log; `settle` again and see it travel
-    status            what each node is
+    timeout 1         expire the election timer of node 1
+    settle            deliver, write and apply everything; node 1 is elected
+    propose 1 hello   append an entry; `settle` again to replicate it
+    status            show the state of each node
 
-`tour` shows elections, crashes and partitions step by step; `help` lists all commands. Tab
-completes, Ctrl-D leaves."""
+`tour` explains elections, crashes and partitions step by step, and `help` lists all commands.
+Tab completes commands; Ctrl-D exits."""
 _NOTATION: Final = """\
 n1@2 -> n3 Append base=3@2 [4@2] commit=3   node 1, in term 2, sends this to node 3
 4@2                                         the entry at index 4, of term 2
-n1 write 3 term=2 vote=n1 commit=3 [4@2]    the third write to node 1's disk, and what it holds"""
+n1 write 3 term=2 vote=n1 commit=3 [4@2]    the third write to node 1's disk, and its contents"""
 
-# What the interpreter does not know or need not explain: usage and help.
-_OWN: Final = {
-    "quiet": ("quiet COMMAND", "Perform COMMAND and print nothing."),
+# Usage and help of the commands that the interpreter does not document.
+_BUILTINS: Final = {
+    "quiet": ("quiet COMMAND", "Run COMMAND without output."),
     "reset": (
         "reset [VOTERS | none]",
-        f"Start anew with a cluster of VOTERS (default: {_FOUNDED}), or without any node.",
+        f"Start over with a cluster of VOTERS (default: {_DEFAULT_VOTERS}), or with no nodes.",
     ),
     "tour": (
         "tour [STEP]",
-        "Show what Raft does, step by step. Your own cluster stays as it is.",
+        "Take a guided tour of Raft. Your cluster is not affected.",
     ),
     "help": ("help [COMMAND]", "List all commands, or explain one."),
-    "quit": ("quit", "Leave. So does Ctrl-D."),
+    "quit": ("quit", "Exit (or press Ctrl-D)."),
 }
-_WORDS: Final = sorted({*COMMANDS, *_OWN})
-# The first that occurs in a line says how it looks.
+_WORDS: Final = sorted({*COMMANDS, *_BUILTINS})
+# The first marker found in a line determines its style.
 _STYLES: Final = {
     "(lost)": "red",
     "dropped": "red",
@@ -73,64 +72,60 @@ _STYLES: Final = {
 
 @click.command("demo")
 def demo_command() -> None:
-    """Try out Raft in one process: elections, crashes, partitions.
+    """Explore Raft in one process: elections, crashes and partitions.
 
-    Starts with a cluster of three nodes without a leader, and asks for commands. `help` lists
-    them, `tour` is a guided tour. They are the commands of the golden traces in
-    tests/raft/testdata, and the same code performs them.
+    Starts three nodes without a leader and prompts for commands. `help` lists them, and `tour`
+    starts a guided tour. The golden traces in tests/raft/testdata use the same commands.
 
-    Commands can also come from a pipe or a file, one a line (# before a comment), as in
-    `raftkv demo < script`. There a wrong command ends the demo with exit code 2, and one that
-    cannot be done now with 1.
+    A script can be piped in, as in `raftkv demo < script`, with one command per line and # for
+    comments. An invalid command exits with 2, and one that cannot run in the current state with 1.
     """
     if sys.stdin.isatty():
-        _converse()
+        _run_interactive()
     else:
-        _perform()
+        _run_script()
 
 
 class _LeaveError(Exception):
-    """The person has had enough: of the demo, or of the tour."""
+    """The user is leaving the demo or the tour."""
 
 
 class _ScriptError(CommandError):
-    """A line of a script is wrong; nothing after it was done."""
-
-    def __init__(self, number: int, sentence: str, exit_code: int) -> None:
-        super().__init__(f"line {number}: {sentence}")
-        self.exit_code = exit_code  # type: ignore[misc]  # click declares it for the class
+    def __init__(self, number: int, message: str, exit_code: int) -> None:
+        super().__init__(f"line {number}: {message}")
+        self.exit_code = exit_code  # type: ignore[misc]
 
 
 class Demo:
-    """The commands, with those of this front end; prints what comes of them."""
+    """Runs interpreter and front-end commands, and prints their output."""
 
     def __init__(self, pause: Callable[[], None]) -> None:
-        """``pause`` returns when the tour may go on; it may raise `_LeaveError`."""
+        """``pause`` blocks between steps of the tour, and may raise `_LeaveError`."""
         self._pause = pause
         self._console = Console(highlight=False, soft_wrap=True)
-        self._interpreter = _founded(_FOUNDED)
+        self._interpreter = _bootstrap(_DEFAULT_VOTERS)
 
     def run(self, line: str) -> None:
-        """Perform one line; an empty one or a comment is no command.
+        """Run one line, ignoring blank lines and comments.
 
         Raises:
-            UsageError, CommandError, AssertionError: As `Interpreter.run`.
-            _LeaveError: It is `quit`.
+            UsageError, CommandError, AssertionError: From `Interpreter.run`.
+            _LeaveError: The command is `quit`.
         """
         line = line.strip()
         name, *arguments = line.split() or [""]
         if name == "" or name.startswith("#"):
             return
-        if name not in _OWN or name == "quiet":
+        if name not in _BUILTINS or name == "quiet":
             self._run(self._interpreter, line)
             return
         if len(arguments) > 1:
-            raise UsageError(f"{name}: too many arguments; usage: {_OWN[name][0]}")
+            raise UsageError(f"{name}: too many arguments; usage: {_BUILTINS[name][0]}")
         argument = arguments[0] if arguments else ""
         match name:
             case "reset":
-                self._interpreter = _founded(argument or _FOUNDED)
-                self.say("ok")
+                self._interpreter = _bootstrap(argument or _DEFAULT_VOTERS)
+                self.print("ok")
             case "help":
                 self._help(argument)
             case "tour":
@@ -138,12 +133,11 @@ class Demo:
             case _:  # quit
                 raise _LeaveError
 
-    def say(self, text: str, style: str = "") -> None:
-        """Print ``text``, on a terminal in ``style``."""
+    def print(self, text: str, style: str = "") -> None:
         self._console.print(Text(escape(text), style))
 
     def prompt(self) -> str:
-        """Says what is left to do, and asks for a command."""
+        """Return the prompt, which lists the nodes with pending work."""
         to_do = self._interpreter.to_do()
         return f"raft ({to_do}) > " if to_do else "raft > "
 
@@ -154,71 +148,67 @@ class Demo:
             lines = interpreter.take_lines()
             for each in lines:
                 style = next((s for mark, s in _STYLES.items() if mark in each), "")
-                self.say(each, style)
+                self.print(each, style)
         if when_nothing and not lines:
-            self.say(when_nothing)
-
-    # ---- help -------------------------------------------------------------------------------
+            self.print(when_nothing)
 
     def _help(self, name: str) -> None:
-        if name in _OWN:
-            usage, text = _OWN[name]
+        if name in _BUILTINS:
+            usage, text = _BUILTINS[name]
         elif name:
             command = find_command(name)
             usage, text = command.usage, command.help
         else:
             self._list()
             return
-        self.say(f"usage: {usage}", "bold")
-        self.say(text)
+        self.print(f"usage: {usage}", "bold")
+        self.print(text)
 
     def _list(self) -> None:
         groups: dict[str, list[tuple[str, str]]] = {}
         for command in COMMANDS.values():
             row = (command.usage, command.help.splitlines()[0])
             groups.setdefault(command.group, []).append(row)
-        groups["This demo"] = list(_OWN.values())
+        groups["This demo"] = list(_BUILTINS.values())
         for group, rows in groups.items():
-            self.say(group, "bold")
+            self.print(group, "bold")
             for usage, summary in rows:
                 if len(usage) <= _USAGE_WIDTH:
-                    self.say(f"  {usage:{_USAGE_WIDTH}}  {summary}")
+                    self.print(f"  {usage:{_USAGE_WIDTH}}  {summary}")
                 else:
-                    self.say(f"  {usage}\n  {'':{_USAGE_WIDTH}}  {summary}")
-        self.say("What is printed", "bold")
-        self.say(textwrap.indent(_NOTATION, "  "))
-
-    # ---- the tour ---------------------------------------------------------------------------
+                    self.print(f"  {usage}\n  {'':{_USAGE_WIDTH}}  {summary}")
+        self.print("Notation", "bold")
+        self.print(textwrap.indent(_NOTATION, "  "))
 
     def _tour(self, first: int) -> None:
         try:
             for number, step in enumerate(TOUR[first - 1 :], first):
                 if number > first:
-                    self.say("")
+                    self.print("")
                 title = f"Step {number} of {len(TOUR)}: {step.title}"
-                self.say(title, "bold underline")
-                self.say(f"({step.source})\n", "dim")
+                self.print(title, "bold underline")
+                self.print(f"({step.source})\n", "dim")
                 self._show(step)
         except _LeaveError:
             pass
-        self.say("\nYour own cluster is as you left it.")
+        self.print("\nYour own cluster is as you left it.")
 
     def _show(self, step: TourStep) -> None:
-        """On a cluster of its own; pauses after each move."""
+        """Run a step of the tour on a separate cluster, pausing after each move."""
         interpreter = Interpreter()
-        self.say(textwrap.fill(step.intro, _WIDTH))
+        self.print(textwrap.fill(step.intro, _WIDTH))
         for move in step.moves:
-            self.say("")
+            self.print("")
             for command in move.commands:
-                self.say(f"> {command}", "bold")
+                self.print(f"> {command}", "bold")
                 self._run(interpreter, command, when_nothing="")
-            self.say("")
-            self.say(textwrap.fill(move.why, _WIDTH), "italic")
+            self.print("")
+            self.print(textwrap.fill(move.why, _WIDTH), "italic")
             self._pause()
 
 
-def _founded(voters: str) -> Interpreter:
-    """Nodes that are done with the founding entry; none at all for ``none``."""
+def _bootstrap(voters: str) -> Interpreter:
+    """Create a cluster that has applied its bootstrap entry, or no nodes for ``none``."""
     interpreter = Interpreter()
     if voters != "none":
         interpreter.run(f"quiet founded {voters}")
@@ -230,31 +220,28 @@ def _step_number(text: str) -> int:
     try:
         return parse_number(text, 1, len(TOUR))
     except UsageError as error:
-        raise UsageError(f"tour: {error}; usage: {_OWN['tour'][0]}") from None
+        raise UsageError(f"tour: {error}; usage: {_BUILTINS['tour'][0]}") from None
 
 
-def _broken(error: AssertionError) -> str:
-    """For what only made-up messages and made-up logs can bring about."""
+def _invariant_message(error: AssertionError) -> str:
+    """Describe a failed assertion, which only injected messages or logs can cause."""
     return (
-        f"Raft's invariants are broken: {error}. A real node would stop here; `reset` begins anew."
+        f"Raft's invariants are broken: {error}. A real node would stop here; `reset` starts over."
     )
 
 
-# ---- where commands come from --------------------------------------------------------------
-
-
-def _perform() -> None:
-    """Commands from a pipe or a file, printed before what comes of them."""
+def _run_script() -> None:
+    """Run commands from standard input, echoing each before its output."""
     demo = Demo(pause=lambda: None)
     stream = io.TextIOWrapper(sys.stdin.buffer, encoding="utf-8-sig", errors="replace")
     number = 0
     while line := stream.readline(_LINE_CHARACTERS_MAX + 1):
         number += 1
         if len(line) > _LINE_CHARACTERS_MAX:
-            sentence = f"it has more than {_LINE_CHARACTERS_MAX} characters"
-            raise _ScriptError(number, sentence, exit_code=2)
+            message = f"it has more than {_LINE_CHARACTERS_MAX} characters"
+            raise _ScriptError(number, message, exit_code=2)
         if line.strip() and not line.lstrip().startswith("#"):
-            demo.say(f"> {line.strip()}")
+            demo.print(f"> {line.strip()}")
         try:
             demo.run(line)
         except UsageError as error:
@@ -262,48 +249,47 @@ def _perform() -> None:
         except DemoError as error:
             raise _ScriptError(number, str(error), exit_code=1) from None
         except AssertionError as error:
-            raise _ScriptError(number, _broken(error), exit_code=1) from None
+            raise _ScriptError(number, _invariant_message(error), exit_code=1) from None
         except _LeaveError:
             return
 
 
-def _converse() -> None:
-    """Commands from a person, until they leave."""
+def _run_interactive() -> None:
     demo = Demo(pause=_wait_for_enter)
-    _complete_words()
-    demo.say(_INTRO)
+    _enable_readline()
+    demo.print(_INTRO)
     while True:
         try:
             demo.run(input(demo.prompt()))
         except DemoError as error:
-            demo.say(f"Error: {error}", "red")
+            demo.print(f"Error: {error}", "red")
         except AssertionError as error:
-            demo.say(f"Error: {_broken(error)}", "red")
+            demo.print(f"Error: {_invariant_message(error)}", "red")
         except UnicodeDecodeError:
-            demo.say("Error: that is not UTF-8", "red")
+            demo.print("Error: the input is not valid UTF-8", "red")
         except KeyboardInterrupt:
-            demo.say("\n`quit` or Ctrl-D leaves.")
+            demo.print("\nType `quit` or press Ctrl-D to exit.")
         except _LeaveError:
             return
         except EOFError:
-            demo.say("")
+            demo.print("")
             return
 
 
 def _wait_for_enter() -> None:
     try:
-        answer = input(_GO_ON)
+        reply = input(_CONTINUE_PROMPT)
     except (EOFError, KeyboardInterrupt):
-        answer = "q"
+        reply = "q"
         click.echo()
-    if answer.strip().lower() in {"q", "quit", "exit"}:
+    if reply.strip().lower() in {"q", "quit", "exit"}:
         raise _LeaveError
 
 
-def _complete_words() -> None:
-    """History and completion, where Python has readline; else lines are plain."""
+def _enable_readline() -> None:
+    """Enable history and completion if readline is available."""
     try:
-        import readline  # noqa: PLC0415 - importing it is what switches it on
+        import readline  # noqa: PLC0415 - the import enables line editing
     except ImportError:
         return
     readline.set_completer(_complete)
@@ -313,6 +299,6 @@ def _complete_words() -> None:
 
 
 def _complete(text: str, state: int) -> str | None:
-    """The ``state``-th word that ``text`` may become; called by readline."""
+    """Return completion number ``state`` of ``text``, as readline expects."""
     words = [word for word in _WORDS if word.startswith(text)] if text else _WORDS
     return f"{words[state]} " if state < len(words) else None

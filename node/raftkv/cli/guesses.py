@@ -1,4 +1,4 @@
-"""What people of etcdctl, kubectl and redis-cli type first, and what it is called here."""
+"""Aliases and hints for commands that users know from etcdctl, kubectl and redis-cli."""
 
 import re
 import sys
@@ -16,8 +16,8 @@ else:
 
 _NEGATIVE: Final = re.compile(r"-[0-9]*\.?[0-9]+")
 
-#: By group: other names of its commands.
-OTHER_NAMES: Final[Mapping[str, Mapping[str, str]]] = {
+#: Command aliases, by group.
+ALIASES: Final[Mapping[str, Mapping[str, str]]] = {
     "main": {
         "compaction": "compact",
         "delete": "del",
@@ -30,155 +30,100 @@ OTHER_NAMES: Final[Mapping[str, Mapping[str, str]]] = {
     "lease": {"keep-alive": "keepalive", "timetolive": "show"},
 }
 
-#: By command and by what it does not know: an option, "" for a word too many or too few. A command
-#: of its own stands for one that there is not.
-_INSTEAD: Final = {
-    "alarm": "`raftkv status` says how each node is",
-    "api-resources": "`raftkv --help` lists the commands",
-    "apply": "`raftkv txn FILE` does what a file says, all or nothing",
-    "auth": "`etcdctl` makes users and roles; for tokens see `raftkv node --help`",
-    "check": "`raftkv bench` measures a cluster",
-    "cluster-info": "`raftkv status` shows each node, `raftkv members list` the members",
-    "config": "which cluster is asked is said by --endpoint or RAFTKV_ENDPOINTS",
-    "cp": "`raftkv get KEY > FILE` and `raftkv put KEY < FILE` copy a value",
-    "create": "`raftkv put KEY VALUE --create-only` stores a key that is new",
-    "dbsize": "`raftkv ls --count` counts keys",
-    "defrag": "nodes use freed space again by themselves",
-    "describe": "`raftkv get KEY --details` shows all of a key",
-    "drain": "`raftkv transfer` takes the lead from a node; `kubectl drain` empties a machine",
-    "dump": "`raftkv ls PREFIX -o json` prints keys and values, `raftkv backup FILE` all data",
-    "edit": "`raftkv get KEY > FILE`, then `raftkv put KEY --if-match REVISION < FILE`",
-    "elect": "`raftkv lock NAME -- COMMAND` runs a command on one machine at a time",
-    "endpoint": "`raftkv status` shows how each endpoint is",
-    "exec": "on Kubernetes: `kubectl exec POD -- raftkv COMMAND`",
-    "exists": "`raftkv get KEY` exits with 3 if there is no such key",
-    "expire": "`raftkv put KEY VALUE --ttl 30s` stores a key that vanishes",
-    "explain": "`raftkv COMMAND --help` explains a command",
-    "export": "`raftkv ls PREFIX -o json` prints keys and values, `raftkv backup FILE` all data",
-    "health": "`raftkv status` shows how each node is",
-    "import": "`raftkv txn FILE` does what a file says, `raftkv restore` reads a backup",
-    "info": "`raftkv status` shows how each node is",
-    "join": "`raftkv members add` adds a node that runs",
+# Keyed by an unknown command, an unknown option, "COMMAND OPTION", or a known command that was
+# given the wrong number of arguments.
+_HINTS: Final = {
+    "auth": "manage users and roles with `etcdctl`; for tokens, see `raftkv node --help`",
+    "create": "`raftkv put KEY VALUE --create-only` creates a key",
+    "defrag": "nodes reuse free space automatically",
+    "describe": "`raftkv get KEY --details` shows a key's metadata",
+    "endpoint": "`raftkv status` shows the state of each node",
+    "health": "`raftkv status` shows the state of each node",
     "keys": "`raftkv ls` lists keys",
-    "kv": "leave `kv` out: `raftkv get KEY`, `raftkv put KEY VALUE`",
-    "leader": "`raftkv status` names the leader, `raftkv transfer` changes it",
-    "leave": "`raftkv members remove` takes a node out of the cluster",
-    "login": "who you are is said by --token or --token-file",
-    "logs": "a node logs to its standard error; on Kubernetes: `kubectl logs POD`",
-    "metrics": "`raftkv top` shows the most important, and each node serves them at /metrics",
-    "mget": "`raftkv ls PREFIX -o json` prints keys with their values",
-    "monitor": "`raftkv watch --prefix ''` prints each change",
-    "mv": "`raftkv txn` puts one key and deletes another at once",
-    "nodes": "`raftkv members list` shows the nodes",
-    "options": "`raftkv COMMAND --help` lists the options of a command",
-    "patch": "`raftkv put KEY VALUE --if-match REVISION` changes what nobody else has changed",
-    "ping": "`raftkv status` asks each node",
-    "port-forward": "`kubectl port-forward service/NAME 7400:7400` does that",
-    "remove": "`raftkv del KEY` removes a key, `raftkv members remove` a node",
-    "rename": "`raftkv txn` puts one key and deletes another at once",
-    "role": "`etcdctl` makes users and roles; for tokens see `raftkv node --help`",
-    "rollback": "`raftkv get KEY --revision N` reads an earlier value",
-    "rollout": "`kubectl rollout restart statefulset/NAME` restarts the nodes one by one",
-    "scale": "`kubectl scale rkv/NAME --replicas=5` changes how many nodes there are",
-    "scan": "`raftkv ls PREFIX` lists keys",
-    "stats": "`raftkv status` shows how each node is",
-    "ttl": "`raftkv get KEY --details` shows when a key vanishes",
-    "user": "`etcdctl` makes users and roles; for tokens see `raftkv node --help`",
-    "wait": "`raftkv watch KEY --count 1` waits for a change",
+    "kv": "omit `kv`: `raftkv get KEY`, `raftkv put KEY VALUE`",
+    "remove": "`raftkv del KEY` deletes a key",
+    "role": "manage users and roles with `etcdctl`; for tokens, see `raftkv node --help`",
+    "ttl": "`raftkv get KEY --details` shows when a key expires",
+    "user": "manage users and roles with `etcdctl`; for tokens, see `raftkv node --help`",
     "get": "`raftkv get` reads one KEY; `raftkv ls [PREFIX]` lists several",
-    "get --prefix": "`raftkv ls PREFIX` lists keys, with -o json their values too",
-    "get --from-key": "`raftkv ls --start KEY` lists keys from one on",
+    "get --prefix": "`raftkv ls PREFIX` lists keys; add -o json to include the values",
+    "get --from-key": "`raftkv ls --start KEY` lists keys starting at KEY",
     "get --keys-only": "`raftkv ls PREFIX` lists keys",
     "get --limit": "`raftkv ls PREFIX --limit N` lists keys",
     "get --count-only": "`raftkv ls PREFIX --count` counts keys",
-    "get --print-value-only": "into a pipe goes the value alone, as with -o raw",
-    "get --order": "`raftkv ls --reverse` begins with the last key",
-    "get --sort-by": "`raftkv ls` sorts by key",
+    "get --print-value-only": "-o raw prints only the value, and is the default in a pipe",
     "get --watch": "`raftkv watch KEY` prints each change",
-    "get -w": "`raftkv watch KEY` prints each change; for JSON give -o json",
     "del --from-key": "`raftkv del --prefix PREFIX` deletes keys; list them first with `raftkv ls`",
-    "del -f": "`raftkv txn FILE` does what a file says, all or nothing",
-    "show --keys": "the keys are shown without it",
+    "show --keys": "the keys are always shown",
     "snapshot": "`raftkv backup FILE` writes a backup, and `raftkv restore` reads it",
-    "top": "`raftkv top` shows all members",
-    "txn --interactive": "on a terminal, `raftkv txn` asks for the transaction",
-    "txn -i": "on a terminal, `raftkv txn` asks for the transaction",
-    "watch --rev": "`raftkv watch KEY --from REVISION` begins behind a revision",
-    "-A": "there are no namespaces: `raftkv ls` lists all keys",
-    "-l": "there are no labels: `raftkv ls PREFIX` lists the keys with a prefix",
-    "-n": "there are no namespaces: begin keys with a prefix, such as app/KEY",
-    "--namespace": "there are no namespaces: begin keys with a prefix, such as app/KEY",
-    "-w": "the form of the output is -o json, -o raw or -o table",
-    "--write-out": "the form of the output is -o json, -o raw or -o table",
-    "--rev": "an earlier state is --revision",
-    "--user": "who you are is said by --token or --token-file",
+    "txn --interactive": "on a terminal, `raftkv txn` prompts for the transaction",
+    "txn -i": "on a terminal, `raftkv txn` prompts for the transaction",
+    "watch --rev": "`raftkv watch KEY --from REVISION` starts after a revision",
+    "-n": "there are no namespaces: use a key prefix, such as app/KEY",
+    "-w": "choose the output format with -o json, -o raw or -o table",
+    "--write-out": "choose the output format with -o json, -o raw or -o table",
+    "--user": "authenticate with --token or --token-file",
 }
 
 
 class Forgiving(click.Group):
-    """Knows its commands by other names too, and names one for what it does not know."""
+    """Command group that accepts aliases and suggests a replacement for unknown commands."""
 
     @override
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Called by click."""
-        given, *rest = args
-        name = OTHER_NAMES.get(self.name or "", {}).get(given, given)
+        given, *arguments = args
+        name = ALIASES.get(self.name or "", {}).get(given, given)
         if self.get_command(ctx, name) is None and not given.startswith("-"):
             close = get_close_matches(given, self.list_commands(ctx), n=1)
-            hint = _INSTEAD.get(given) or (f"did you mean {close[0]!r}?" if close else None)
-            ctx.fail(f"No such command {given!r}.{_sentence(hint)}")
-        return super().resolve_command(ctx, [name, *rest])
+            hint = _HINTS.get(given) or (f"did you mean {close[0]!r}?" if close else None)
+            ctx.fail(f"No such command {given!r}.{_format_hint(hint)}")
+        return super().resolve_command(ctx, [name, *arguments])
 
 
 class ValueCommand(click.Command):
-    """Takes a negative number for a value, which click alone takes for an option."""
+    """Command that parses negative numbers as arguments rather than options."""
 
     @override
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Called by click."""
         if any(map(_NEGATIVE.fullmatch, args)):
-            # Options that there are not are found with other numbers in their place.
-            harmless = ["0" if _NEGATIVE.fullmatch(arg) else arg for arg in args]
-            self.make_parser(ctx).parse_args(harmless)
+            # First check for unknown options, with the negative numbers masked.
+            masked = ["0" if _NEGATIVE.fullmatch(arg) else arg for arg in args]
+            self.make_parser(ctx).parse_args(masked)
             ctx.ignore_unknown_options = True
         return super().parse_args(ctx, args)
 
 
 @contextmanager
 def hints() -> Iterator[None]:
-    """Add to an error of usage what to try instead, if that is known."""
+    """Append a hint to usage errors for which one is known."""
     try:
         yield
     except click.UsageError as error:
-        hint = _instead_of(error)
+        hint = _hint_for(error)
         if hint is None:
             raise
-        raise click.UsageError(f"{error.format_message()}{_sentence(hint)}", error.ctx) from None
+        raise click.UsageError(f"{error.format_message()}{_format_hint(hint)}", error.ctx) from None
 
 
-def instead_of_key(key: str) -> str:
-    """What to add where there is no such key."""
-    is_of_kubectl = key in ("nodes", "members", "pods")
-    return _sentence("`raftkv members list` shows the nodes" if is_of_kubectl else None)
-
-
-def _instead_of(error: click.UsageError) -> str | None:
+def _hint_for(error: click.UsageError) -> str | None:
     command = "" if error.ctx is None else error.ctx.info_name or ""
     if "'yaml'" in error.message:
-        return "JSON is YAML too: -o json"
+        return "use -o json, which is also valid YAML"
     if not isinstance(error, click.NoSuchOption):
-        is_a_word = isinstance(error, click.MissingParameter) or "extra argument" in error.message
-        return _INSTEAD.get(command) if is_a_word else None
+        is_about_arguments = (
+            isinstance(error, click.MissingParameter) or "extra argument" in error.message
+        )
+        return _HINTS.get(command) if is_about_arguments else None
     option = error.option_name
     if error.ctx is not None and error.ctx.parent is None:
-        return "options go behind the command: `raftkv get KEY --endpoint URL`"
-    hint = _INSTEAD.get(f"{command} {option}") or _INSTEAD.get(option)
+        return "put options after the command: `raftkv get KEY --endpoint URL`"
+    hint = _HINTS.get(f"{command} {option}") or _HINTS.get(option)
     if hint is None and command in ("put", "append") and not error.possibilities:
-        return f"a value that begins with - goes behind --: `raftkv {command} KEY -- -VALUE`"
+        return f"put -- before a value that starts with a dash: `raftkv {command} KEY -- -VALUE`"
     return hint
 
 
-def _sentence(hint: str | None) -> str:
+def _format_hint(hint: str | None) -> str:
     return "" if hint is None else f"\n{hint[0].upper()}{hint[1:]}{'' if hint[-1] == '?' else '.'}"

@@ -1,4 +1,4 @@
-"""`raftkv put`, `get`, `del`, `append` and `incr`: one key at a time."""
+"""Single-key commands: `raftkv put`, `get`, `del`, `append` and `incr`."""
 
 import sys
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from raftkv.cli.common import (
     client_options,
     read_input,
 )
-from raftkv.cli.guesses import ValueCommand, instead_of_key
+from raftkv.cli.guesses import ValueCommand
 from raftkv.cli.printing import (
     item_fields,
     print_answer,
@@ -43,82 +43,87 @@ def _if_match(value: str | None) -> IfMatch | None:
     return int(value)
 
 
-# No argument can hold it.
-_OF_KEY: Final = "\0"
+# Marks a --prefix without a value. Command-line arguments cannot contain NUL.
+_USE_KEY: Final = "\0"
 
 _key = click.argument("key")
 _value = click.argument("value", required=False)
 _prev = click.option(
-    "--prev", is_flag=True, help="Also print the value as it was before (into a pipe: only that)."
+    "--prev",
+    "--prev-kv",
+    "prev",
+    is_flag=True,
+    help="Also print the previous value; with -o raw, print only that.",
 )
 
 WRITE_OPTIONS: Final[tuple[Decorator, ...]] = (
     click.option(
         "--idempotency-key",
         metavar="KEY",
-        help="Do this once, however often a command with this key and the same arguments is"
-        " run (remembered for 10 minutes).  [default: a new key each time]",
+        help="Apply the write only once, even if the command is repeated with this key and the"
+        " same arguments within 10 minutes.  [default: a new key each time]",
     ),
     click.option(
         "--fence",
         type=FenceType(),
         envvar="RAFTKV_FENCE",
-        help="Only while this lock is held; else exit with 4.  [env: RAFTKV_FENCE, which"
-        " `raftkv lock` sets]",
+        help="Write only while this lock is held; otherwise exit with 4.  [env: RAFTKV_FENCE,"
+        " set by `raftkv lock`]",
     ),
 )
 _if_match_option = click.option(
     "--if-match",
     metavar="REVISION",
     callback=lambda _context, _option, value: _if_match(value),
-    help="Only if the key was last changed at this revision (see `raftkv get -o json`), or,"
-    " with *, if it exists; else exit with 4.",
+    help="Write only if the key was last modified at this revision (see `raftkv get -o json`),"
+    " or with *, if it exists; otherwise exit with 4.",
 )
 READ_OPTIONS: Final[tuple[Decorator, ...]] = (
     click.option(
         "--revision",
+        "--rev",
         type=click.IntRange(min=1),
         metavar="REVISION",
-        help="As it was at this revision of the store.  [default: now]",
+        help="Read at this revision.  [default: the latest]",
     ),
     click.option(
         "--min-revision",
         type=click.IntRange(min=1),
         metavar="REVISION",
-        help="Wait until the node has this revision.",
+        help="Wait until the node has applied this revision.",
     ),
     click.option(
         "--max-stale",
         type=duration(),
-        help="With --consistency bounded: at most so old, such as 5s.",
+        help="Maximum staleness for --consistency bounded, such as 5s.",
     ),
     click.option(
         "--consistency",
         type=click.Choice(["linearizable", "bounded", "local"]),
         default="linearizable",
         show_default=True,
-        help="linearizable: never stale. bounded: not older than --max-stale. local: what the"
-        " node has, without asking the others.",
+        help="linearizable: never stale. bounded: no older than --max-stale. local: the node's"
+        " own copy, without contacting other nodes.",
     ),
 )
 
 
 def prefix_option(text: str) -> Decorator:
-    """``--prefix PREFIX``, or ``KEY --prefix`` as etcdctl has it."""
-    return click.option("--prefix", is_flag=False, flag_value=_OF_KEY, help=text)
+    """Accept ``--prefix PREFIX``, and etcdctl's ``KEY --prefix``."""
+    return click.option("--prefix", is_flag=False, flag_value=_USE_KEY, help=text)
 
 
 def key_or_prefix(key: str | None, prefix: str | None) -> tuple[str | None, str | None]:
-    """What is meant by both; KEY is the prefix where `--prefix` has none of its own."""
-    if prefix != _OF_KEY:
+    """Treat KEY as the prefix if `--prefix` was given without a value."""
+    if prefix != _USE_KEY:
         return key, prefix
     if key is None:
-        raise click.UsageError("give a prefix, such as --prefix users/")
+        raise click.UsageError("specify a prefix, such as --prefix users/")
     return None, key
 
 
 def with_options(options: tuple[Decorator, ...]) -> Decorator:
-    """All of ``options``, in the order in which they are listed from the last to the first."""
+    """Apply all ``options``; --help lists them in reverse order."""
 
     def decorate(command: Command) -> Command:
         for option in options:
@@ -131,14 +136,14 @@ def with_options(options: tuple[Decorator, ...]) -> Decorator:
 @click.command("put", cls=ValueCommand)
 @_key
 @_value
-@click.option("--ttl", type=duration(), help="Let the key vanish after this time, such as 30s.")
-@click.option("--lease", metavar="ID", help="Let the key vanish with this lease.")
+@click.option("--ttl", type=duration(), help="Expire the key after this time, such as 30s.")
+@click.option("--lease", metavar="ID", help="Attach the key to this lease.")
 @_if_match_option
 @click.option(
     "--create-only",
     "--if-none-match",
     is_flag=True,
-    help="Only if the key is absent; else exit with 4.",
+    help="Write only if the key does not exist; otherwise exit with 4.",
 )
 @_prev
 @with_options(WRITE_OPTIONS)
@@ -158,12 +163,12 @@ def put_command(
 ) -> None:
     """Store VALUE under KEY.
 
-    Without VALUE, or with "-", the value is read from standard input, byte for byte.
+    If VALUE is omitted or "-", the value is read from standard input, byte for byte.
     """
     if create_only and if_match is not None:
-        raise click.UsageError("--create-only and --if-match contradict each other")
+        raise click.UsageError("--create-only and --if-match are mutually exclusive")
     if ttl is not None and lease is not None:
-        raise click.UsageError("--ttl and --lease contradict each other")
+        raise click.UsageError("--ttl and --lease are mutually exclusive")
     data = _value_bytes(value)
 
     async def call(client: Client) -> Written:
@@ -199,9 +204,9 @@ def append_command(
     fence: Fence | None,
     idempotency_key: str | None,
 ) -> None:
-    """Append VALUE to what is stored under KEY, creating it if it is absent.
+    """Append VALUE to the value of KEY, creating the key if necessary.
 
-    Without VALUE, or with "-", it is read from standard input, byte for byte.
+    If VALUE is omitted or "-", it is read from standard input, byte for byte.
     """
     data = _value_bytes(value)
 
@@ -220,9 +225,7 @@ def append_command(
 
 @click.command("get")
 @_key
-@click.option(
-    "--details", is_flag=True, help="Also print its revisions, and when it vanishes if it does."
-)
+@click.option("--details", is_flag=True, help="Also print revisions, lease and remaining TTL.")
 @with_options(READ_OPTIONS)
 @client_options
 def get_command(
@@ -235,10 +238,10 @@ def get_command(
     min_revision: int | None,
     revision: int | None,
 ) -> None:
-    """Print the value of KEY; exit with 3 if there is none.
+    """Print the value of KEY; exit with 3 if it does not exist.
 
-    Into a pipe or file go the bytes of the value and nothing else. On a terminal, control
-    characters are shown as escapes.
+    A pipe or file receives exactly the bytes of the value. On a terminal, control characters are
+    escaped.
     """
 
     async def call(client: Client) -> tuple[Item | None, float | None]:
@@ -253,7 +256,7 @@ def get_command(
 
     item, seconds_left = session.run(call)
     if item is None:
-        raise AbsentError(f"there is no key {key!r}{instead_of_key(key)}")
+        raise AbsentError(f"key {key!r} not found")
     if session.form is Form.JSON:
         fields = item_fields(item) | {"revision": item.revision}
         print_json(fields | {"vanishes_in_seconds": seconds_left} if details else fields)
@@ -266,10 +269,10 @@ def get_command(
 
 
 async def _seconds_left(client: Client, item: Item | None) -> float | None:
-    """When a key vanishes with its lease; None: not by itself, or nothing is known."""
+    """Return the remaining TTL of the key's lease, or None if it has none or it is unknown."""
     if item is None or item.lease == NO_LEASE:
         return None
-    with suppress(ClientError):  # a token may be allowed the key and not its lease
+    with suppress(ClientError):  # the token may grant access to the key but not to its lease
         lease = await client.get_lease(item.lease)
         return None if lease is None else lease.remaining_seconds
     return None
@@ -284,7 +287,7 @@ def _print_details(item: Item, seconds_left: float | None) -> None:
     }
     if item.lease != NO_LEASE:
         fields["lease"] = item.lease
-        fields["vanishes in"] = None if seconds_left is None else f"{seconds_left:g} s"
+        fields["expires in"] = None if seconds_left is None else f"{seconds_left:g} s"
     print_fields(tuple(fields), tuple(fields.values()))
     click.echo()
     print_value(item.value)
@@ -292,7 +295,7 @@ def _print_details(item: Item, seconds_left: float | None) -> None:
 
 @click.command("incr")
 @_key
-@click.option("--by", type=int, default=1, show_default=True, metavar="N", help="What to add.")
+@click.option("--by", type=int, default=1, show_default=True, metavar="N", help="Amount to add.")
 @_if_match_option
 @with_options(WRITE_OPTIONS)
 @client_options
@@ -305,7 +308,7 @@ def incr_command(
     fence: Fence | None,
     idempotency_key: str | None,
 ) -> None:
-    """Add to the number under KEY, which is 0 if there is none, and print the sum."""
+    """Increment the integer stored at KEY (0 if absent) and print the result."""
 
     async def call(client: Client) -> int:
         return await client.increment(
@@ -319,8 +322,8 @@ def incr_command(
 
 @click.command("del")
 @click.argument("key", required=False)
-@prefix_option("Instead of KEY: remove all keys that begin with this; alone: with KEY.")
-@click.option("--all", "all_keys", is_flag=True, help="Instead of KEY: remove every key.")
+@prefix_option("Delete all keys with this prefix. Without a value, KEY is the prefix.")
+@click.option("--all", "all_keys", is_flag=True, help="Delete every key in the store.")
 @_if_match_option
 @_prev
 @with_options(WRITE_OPTIONS)
@@ -336,15 +339,16 @@ def del_command(
     fence: Fence | None,
     idempotency_key: str | None,
 ) -> None:
-    """Remove KEY; exit with 3 if there was none.
+    """Delete KEY; exit with 3 if it does not exist.
 
-    With --prefix or --all up to 10,000 keys are removed at once, or none.
+    --prefix and --all delete atomically and do not ask for confirmation. If more than 10,000 keys
+    match, nothing is deleted.
     """
     key, prefix = key_or_prefix(key, prefix)
     if (key is not None) + bool(prefix) + all_keys != 1:
-        raise click.UsageError("give one of KEY, --prefix and --all")
+        raise click.UsageError("specify exactly one of KEY, --prefix and --all")
     if key is None and (if_match is not None or prev):
-        raise click.UsageError("--if-match and --prev are for one KEY")
+        raise click.UsageError("--if-match and --prev require a single KEY")
 
     async def call(client: Client) -> Deleted:
         if key is None:
@@ -365,48 +369,47 @@ def del_command(
     deleted = session.run(call)
     _print_deleted(key, deleted, session.form, with_prev=prev)
     if key is not None and not deleted.deleted:
-        raise AbsentError(f"there is no key {key!r}")
+        raise AbsentError(f"key {key!r} not found")
 
 
 def _value_bytes(value: str | None) -> bytes:
     if value is not None and value != "-":
         return bytes_of(value)
     if value is None and sys.stdin.isatty():
-        raise click.UsageError("give a VALUE, or - to type it and end with Ctrl-D")
+        raise click.UsageError("specify a VALUE, or - to read it from standard input")
     return read_input(sys.stdin.buffer, "the value")
 
 
 def _print_written(key: str, written: Written, form: Form, *, with_prev: bool) -> None:
     fields: dict[str, object] = {**text_fields("key", bytes_of(key))}
     fields |= {"revision": written.revision, "version": written.version}
-    what = "created" if written.version == 1 else "stored"
-    sentence = f"{what} {key!r} at revision {written.revision}"
-    _print_change(form, fields, sentence, written.revision, written.prev, with_prev=with_prev)
+    verb = "created" if written.version == 1 else "stored"
+    message = f"{verb} {key!r} at revision {written.revision}"
+    _print_change(form, fields, message, written.revision, written.prev, with_prev=with_prev)
 
 
 def _print_deleted(key: str | None, deleted: Deleted, form: Form, *, with_prev: bool) -> None:
     fields: dict[str, object] = {"deleted": deleted.deleted, "revision": deleted.revision}
-    sentence = f"deleted {f'{deleted.deleted} keys' if key is None else repr(key)}"
-    sentence += f" at revision {deleted.revision}"
+    message = f"deleted {f'{deleted.deleted} keys' if key is None else repr(key)}"
+    message += f" at revision {deleted.revision}"
     if key is not None and not deleted.deleted:
-        sentence = ""
-    _print_change(form, fields, sentence, deleted.deleted, deleted.prev, with_prev=with_prev)
+        message = ""
+    _print_change(form, fields, message, deleted.deleted, deleted.prev, with_prev=with_prev)
 
 
 def _print_change(
     form: Form,
     fields: dict[str, object],
-    sentence: str,
+    message: str,
     number: int,
     prev: Item | None,
     *,
     with_prev: bool,
 ) -> None:
-    """What was done to a key, and its value before if that was asked for."""
     pipe: object = number
     if with_prev:
         fields["prev"] = None if prev is None else item_fields(prev)
         pipe = b"" if prev is None else prev.value
     if prev is not None:
-        sentence += f"\nbefore: {printable(prev.value)}"
-    print_answer(form, fields, sentence, pipe=pipe)
+        message += f"\nprevious value: {printable(prev.value)}"
+    print_answer(form, fields, message, pipe=pipe)

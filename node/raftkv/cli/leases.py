@@ -1,4 +1,4 @@
-"""`raftkv lease`: keys that vanish together."""
+"""`raftkv lease`: grant, inspect, renew and revoke leases."""
 
 import asyncio
 
@@ -20,20 +20,20 @@ from raftkv.client import Client, LeaseInfo
 
 @click.group("lease", cls=Forgiving)
 def lease_group() -> None:
-    """Keys that vanish together when nobody keeps their lease alive.
+    """Manage leases: their keys expire together unless the lease is renewed.
 
     \b
         ID=$(raftkv lease grant 30s)
         raftkv put workers/a ready --lease $ID
         raftkv lease keepalive $ID --forever
-    """  # noqa: D301 click wants the character
+    """  # noqa: D301 click needs a literal \b
 
 
 @lease_group.command("grant")
 @click.argument("ttl", type=duration())
 @client_options
 def grant_command(session: Session, *, ttl: float) -> None:
-    """Make a lease that lives for TTL, such as 30s, and print its id."""
+    """Create a lease with a TTL such as 30s, and print its ID."""
 
     async def call(client: Client) -> LeaseInfo:
         return await client.grant_lease(ttl)
@@ -46,7 +46,7 @@ def grant_command(session: Session, *, ttl: float) -> None:
 @lease_group.command("list")
 @client_options
 def list_command(session: Session) -> None:
-    """Show all leases."""
+    """List all leases."""
 
     async def call(client: Client) -> list[LeaseInfo]:
         return await client.list_leases()
@@ -63,9 +63,9 @@ def list_command(session: Session) -> None:
 @click.argument("lease_id", metavar="ID")
 @client_options
 def show_command(session: Session, *, lease_id: str) -> None:
-    """Show a lease and its keys; exit with 3 if it has ended.
+    """Show a lease and its keys; exit with 3 if it has expired.
 
-    Into a pipe goes one key a line.
+    Piped output has one key per line.
     """
 
     async def call(client: Client) -> LeaseInfo | None:
@@ -73,7 +73,7 @@ def show_command(session: Session, *, lease_id: str) -> None:
 
     lease = session.run(call)
     if lease is None:
-        raise AbsentError(f"there is no lease {lease_id}")
+        raise AbsentError(f"lease {lease_id} not found")
     match session.form:
         case Form.JSON:
             print_json(_fields(lease) | {"keys": [text_fields("key", key) for key in lease.keys]})
@@ -91,10 +91,10 @@ def show_command(session: Session, *, lease_id: str) -> None:
 
 @lease_group.command("keepalive")
 @click.argument("lease_id", metavar="ID")
-@click.option("--forever", is_flag=True, help="Go on until Ctrl-C, or until the lease has ended.")
+@click.option("--forever", is_flag=True, help="Keep renewing until Ctrl-C or expiry.")
 @client_options
 def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None:
-    """Renew a lease for another ttl; exit with 3 if it has ended."""
+    """Renew a lease for its full TTL; exit with 3 if it has expired."""
 
     async def call(client: Client) -> LeaseInfo:
         while True:
@@ -108,7 +108,7 @@ def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None
     except KeyboardInterrupt:
         raise SystemExit(130) from None
     seconds = f"{lease.ttl_seconds:g}"
-    renewed = f"lease {lease.id} lives for {seconds} s from now"
+    renewed = f"renewed lease {lease.id} for {seconds} s"
     print_answer(session.form, _fields(lease), renewed, pipe=seconds)
 
 

@@ -1,9 +1,8 @@
-"""`raftkv local`: a cluster on this machine, for looking at and for trying things out.
+"""`raftkv local`: a development cluster on this machine.
 
-Starts one `raftkv node` process per member, tells what happens to them, and stops them all at
-the end. The nodes are ordinary processes; this one only watches. They end with it, also when it
-is killed. A node that somebody killed is started again after a while, so that one can watch the
-others go on without it, and it catch up; one that ended by itself has a reason, and stays down.
+Starts one `raftkv node` process per member and reports what happens to them. The nodes exit with
+this process, even if it is killed. A node that was killed is restarted after a delay, so that
+failover and catch-up can be observed; a node that failed on its own stays down.
 """
 
 import asyncio
@@ -29,75 +28,71 @@ from raftkv.client.model import JsonObject
 
 PORT_STEP: Final = 10
 POLL_SECONDS: Final = 0.2
-# A node that does not answer a look within this time is shown as silent.
-LOOK_SECONDS: Final = 1.0
-FORM_SECONDS_MAX: Final = 60.0
+STATUS_TIMEOUT_SECONDS: Final = 1.0
+STARTUP_SECONDS_MAX: Final = 60.0
 STOP_SECONDS_MAX: Final = 10.0
-# In the directory of --data: which cluster its nodes know. They find each other by port.
-SHAPE_FILE: Final = "local.json"
+# Records the node count and ports in --data, because members find each other by port.
+LAYOUT_FILE: Final = "local.json"
 
 
 class LocalNode:
-    """One member: its process, and what was last seen of it."""
+    """One member's process and its last known status."""
 
     def __init__(
-        self, name: str, port: int, directory: Path, peers: str, more: Sequence[str]
+        self, name: str, port: int, directory: Path, peers: str, extra_arguments: Sequence[str]
     ) -> None:
         self.name = name
         self.port = port
         self.log = directory / f"{name}.log"
         self.arguments = [
             "node", "--id", name, "--addr", f"127.0.0.1:{port}", "--peers", peers,
-            "--data", str(directory / name), *more,
+            "--data", str(directory / name), *extra_arguments,
         ]  # fmt: skip
         self.process: asyncio.subprocess.Process | None = None
-        self.seen_ended_at: float | None = None  # by time.monotonic; None while it runs
-        self.status: JsonObject | None = None  # None: it does not answer
+        self.exited_at: float | None = None  # time.monotonic(); None while running
+        self.status: JsonObject | None = None  # None if it does not respond
 
     @property
     def url(self) -> str:
-        """Where it serves clients."""
         return f"http://127.0.0.1:{self.port}"
 
     @property
     def pid(self) -> int:
-        """Of its process."""
         assert self.process is not None
         return self.process.pid
 
     @property
-    def has_ended(self) -> bool:
-        """Whether its process ended, for whatever reason."""
+    def has_exited(self) -> bool:
         return self.process is not None and self.process.returncode is not None
 
     @property
     def was_killed(self) -> bool:
-        """Whether its process ended because somebody wanted it to: a signal, or SIGTERM's drain."""
-        return self.process is not None and (self.process.returncode or 0) <= 0 and self.has_ended
+        """Whether the process was stopped externally: by a signal, or by draining on SIGTERM."""
+        return self.process is not None and (self.process.returncode or 0) <= 0 and self.has_exited
 
     async def start(self) -> None:
-        """Start the process, also again; its log is appended to."""
+        """Start or restart the process, appending to its log."""
         with self.log.open("ab") as log:
             self.process = await asyncio.create_subprocess_exec(
                 sys.executable,
                 "-m",
                 "raftkv",
                 *self.arguments,
-                # However this process ends, the pipe closes, and no node is left behind.
+                # The pipe closes however this process exits, so no node is orphaned.
                 "--stop-at-eof",
                 stdin=asyncio.subprocess.PIPE,
                 stdout=log,
                 stderr=log,
-                # A Ctrl-C at the terminal is for this process, which then stops the nodes.
+                # Ctrl-C must reach only this process, which then stops the nodes.
                 start_new_session=True,
             )
-        self.seen_ended_at = None
+        self.exited_at = None
 
     async def stop(self) -> None:
-        """End the process in order, but without the drain that load balancers need."""
-        if self.process is None or self.has_ended:
+        """Stop the process cleanly, without waiting for load balancers."""
+        if self.process is None or self.has_exited:
             return
-        # The second signal says that nobody wants to wait (`raftkv.server.drain`).
+        # The second signal skips the drain (`raftkv.server.drain`).
         for number in (signal.SIGTERM, signal.SIGINT):
             self.process.send_signal(number)
         try:
@@ -107,20 +102,18 @@ class LocalNode:
             self.process.kill()
             await self.process.wait()
 
-    def last_words(self) -> str:
-        """The end of its log, for when it ended without being asked to."""
+    def last_log_line(self) -> str:
         lines = self.log.read_text(errors="replace").strip().splitlines()
-        return lines[-1] if lines else "it logged nothing"
+        return lines[-1] if lines else "the log is empty"
 
-    def how_it_ended(self) -> str:
-        """The signal, or the exit code and the last line of its log."""
+    def exit_reason(self) -> str:
         assert self.process is not None
         code = self.process.returncode
         if code is not None and code < 0:
             return f"killed by {signal.Signals(-code).name}"
         if code == 0:
-            return "stopped in order"
-        return f"exit code {code}; its last words: {self.last_words()}"
+            return "stopped cleanly"
+        return f"exit code {code}; last log line: {self.last_log_line()}"
 
 
 @click.command("local")
@@ -129,191 +122,194 @@ class LocalNode:
     type=click.IntRange(1, 9),
     default=3,
     show_default=True,
-    help="How many members.",
+    help="Number of nodes.",
 )
 @click.option(
     "--data",
+    "--data-dir",
     metavar="DIR",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Keep the data here.  [default: a temporary directory, removed at the end]",
+    help="Data directory.  [default: a temporary directory, deleted on exit]",
 )
 @click.option(
     "--port",
     type=click.IntRange(1, 65000),
     default=7400,
     show_default=True,
-    help="Client port of the first node; the others follow in steps of 10, peers one above.",
+    help="Client port of the first node. Each further node adds 10; peer ports add 1.",
 )
 @click.option(
     "--restart-after",
     type=duration("", "1d"),
     default="10s",
     show_default=True,
-    help="Start a node that was killed again after this time.",
+    help="Restart a killed node after this delay.",
 )
 @click.option(
     "--no-restart",
     is_flag=True,
-    help="Leave killed nodes down; a line says how to start them by hand.",
+    help="Do not restart killed nodes; print the command that starts them instead.",
 )
 def local_command(
     *, nodes: int, data: Path | None, port: int, restart_after: float, no_restart: bool
 ) -> None:
     """Run a cluster on this machine until Ctrl-C.
 
-    Prints a curl command that works, and what happens to the nodes as it happens. Kill one and
-    watch: it is started again after a while. One that ends by itself is not.
+    Prints example curl commands, then reports elections and failures. A node that you kill is
+    restarted after a delay; a node that fails on its own is not.
     """
     if no_restart:
         note_unused("with --no-restart", "restart_after")
     ports = [port + PORT_STEP * number for number in range(nodes)]
     for each in ports:
-        _refuse_occupied(each)
-        _refuse_occupied(each + 1)
+        _check_port_is_free(each)
+        _check_port_is_free(each + 1)
     with ExitStack() as stack:
-        more: tuple[str, ...] = ()
+        extra_arguments: tuple[str, ...] = ()
         if data is None:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-")))
-            # What is to be removed at the end must not leave traces elsewhere.
-            more = ("--runtime-dir", str(directory))
+            # A temporary cluster must not leave files elsewhere.
+            extra_arguments = ("--runtime-dir", str(directory))
         else:
             directory = data
             try:
                 directory.mkdir(parents=True, exist_ok=True)
-                _refuse_another_shape(directory, nodes, port)
+                _check_layout(directory, nodes, port)
             except OSError as error:
                 raise click.ClickException(f"cannot use {data}: {error.strerror}") from None
         peers = ",".join(f"n{i}=127.0.0.1:{each + 1}" for i, each in enumerate(ports, 1))
         members = [
-            LocalNode(f"n{i}", each, directory, peers, more) for i, each in enumerate(ports, 1)
+            LocalNode(f"n{i}", each, directory, peers, extra_arguments)
+            for i, each in enumerate(ports, 1)
         ]
         asyncio.run(_run(members, directory, None if no_restart else restart_after))
 
 
-def _refuse_another_shape(directory: Path, nodes: int, port: int) -> None:
-    """Refuse data of other nodes or ports: its members would look for each other in vain."""
-    wanted = {"nodes": nodes, "port": port}
-    file = directory / SHAPE_FILE
+def _check_layout(directory: Path, nodes: int, port: int) -> None:
+    """Reject data from a different node count or port: the members would not find each other."""
+    requested = {"nodes": nodes, "port": port}
+    file = directory / LAYOUT_FILE
     if not file.exists():
-        file.write_text(json.dumps(wanted) + "\n")
+        file.write_text(json.dumps(requested) + "\n")
         return
     try:
-        kept = json.loads(file.read_text())
-        flags = f"--nodes {kept['nodes']:d} --port {kept['port']:d}"
+        stored = json.loads(file.read_text())
+        flags = f"--nodes {stored['nodes']:d} --port {stored['port']:d}"
     except (ValueError, TypeError, KeyError):
-        raise click.ClickException(f"{file} is not what `raftkv local` wrote") from None
-    if kept != wanted:
         raise click.ClickException(
-            f"{directory} holds a cluster started with {flags}; start it so, or name another --data"
+            f"{file} is damaged or was not written by `raftkv local`"
+        ) from None
+    if stored != requested:
+        raise click.ClickException(
+            f"{directory} holds a cluster started with {flags}; use those flags or another --data"
         )
 
 
-def _refuse_occupied(port: int) -> None:
+def _check_port_is_free(port: int) -> None:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind(("127.0.0.1", port))
-            # Binding alone succeeds beside a listener on all interfaces.
+            # bind() alone succeeds if another socket listens on all interfaces.
             probe.listen()
         except OSError as error:
             raise click.ClickException(
-                f"port {port} of 127.0.0.1 is taken ({error.strerror}); "
-                "choose others with --port, or stop what listens there"
+                f"port {port} of 127.0.0.1 is in use ({error.strerror}); "
+                "choose other ports with --port"
             ) from None
 
 
 async def _run(
     members: Sequence[LocalNode], directory: Path, restart_seconds: float | None
 ) -> None:
-    told_to_end = asyncio.Event()
+    stop_requested = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, told_to_end.set)
+        asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
     try:
         nodes = "1 node" if len(members) == 1 else f"{len(members)} nodes"
         click.echo(f"Starting {nodes}; data and logs in {directory}")
         await asyncio.gather(*(member.start() for member in members))
         endpoints = [member.url for member in members]
-        async with Client(endpoints, timeout_seconds=LOOK_SECONDS) as client:
-            await _until_any(told_to_end, _form_and_narrate(client, members, restart_seconds))
+        async with Client(endpoints, timeout_seconds=STATUS_TIMEOUT_SECONDS) as client:
+            await _run_until_stopped(stop_requested, _supervise(client, members, restart_seconds))
     finally:
         click.echo("Stopping all nodes")
         for member in members:
-            if member.has_ended and member.status is not None:
-                click.echo(f"{member.name} was started by hand; stop it where you started it")
+            if member.has_exited and member.status is not None:
+                click.echo(f"{member.name} was started manually and is still running")
         await asyncio.gather(*(member.stop() for member in members))
 
 
-async def _until_any(told_to_end: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
-    """Run ``work`` until it ends or somebody says that it should."""
+async def _run_until_stopped(
+    stop_requested: asyncio.Event, work: Coroutine[Any, Any, None]
+) -> None:
+    """Run ``work`` until it finishes or a stop is requested."""
     working = asyncio.ensure_future(work)
-    telling = asyncio.ensure_future(told_to_end.wait())
+    stopping = asyncio.ensure_future(stop_requested.wait())
     try:
-        await asyncio.wait((working, telling), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
         if working.done():
             await working
     finally:
         working.cancel()
-        telling.cancel()
+        stopping.cancel()
 
 
-async def _form_and_narrate(
+async def _supervise(
     client: Client, members: Sequence[LocalNode], restart_seconds: float | None
 ) -> None:
-    deadline = time.monotonic() + FORM_SECONDS_MAX
+    deadline = time.monotonic() + STARTUP_SECONDS_MAX
     while not any(_is_leading(member.status) for member in members):
         for member in members:
-            if member.has_ended:
-                raise click.ClickException(f"{member.name} ended: {member.how_it_ended()}")
+            if member.has_exited:
+                raise click.ClickException(f"{member.name} exited: {member.exit_reason()}")
         if time.monotonic() > deadline:
-            words = "; ".join(f"{member.name}: {member.last_words()}" for member in members)
-            raise click.ClickException(f"no leader after {FORM_SECONDS_MAX:g} s. {words}")
+            logs = "; ".join(f"{member.name}: {member.last_log_line()}" for member in members)
+            raise click.ClickException(f"no leader after {STARTUP_SECONDS_MAX:g} s. {logs}")
         await asyncio.sleep(POLL_SECONDS / 2)
-        await _look(client, members)
-    _introduce(members, restart_seconds)
-    while not all(_is_over(member, restart_seconds) for member in members):
-        before = {member.name: (member.has_ended, member.status) for member in members}
+        await _poll(client, members)
+    _print_introduction(members, restart_seconds)
+    while not all(_stays_down(member, restart_seconds) for member in members):
+        before = {member.name: (member.has_exited, member.status) for member in members}
         await asyncio.sleep(POLL_SECONDS)
-        await _look(client, members)
+        await _poll(client, members)
         for member in members:
-            _narrate(member, *before[member.name], restart_seconds)
-        if any(member.has_ended and not before[member.name][0] for member in members):
-            _narrate_majority(members)
+            _report_changes(member, *before[member.name], restart_seconds)
+        if any(member.has_exited and not before[member.name][0] for member in members):
+            _report_lost_majority(members)
         for member in members:
-            await _start_again(member, restart_seconds)
-    raise click.ClickException("all nodes have ended")
+            await _restart_if_due(member, restart_seconds)
+    raise click.ClickException("all nodes have exited")
 
 
-def _is_over(member: LocalNode, restart_seconds: float | None) -> bool:
-    """Whether ``member`` has ended for good."""
-    return member.has_ended and (restart_seconds is None or not member.was_killed)
+def _stays_down(member: LocalNode, restart_seconds: float | None) -> bool:
+    return member.has_exited and (restart_seconds is None or not member.was_killed)
 
 
-async def _start_again(member: LocalNode, restart_seconds: float | None) -> None:
-    """Start ``member`` if it was killed long enough ago, and nobody else did."""
-    if member.seen_ended_at is None or restart_seconds is None or not member.was_killed:
+async def _restart_if_due(member: LocalNode, restart_seconds: float | None) -> None:
+    """Restart ``member`` once the delay has passed, unless it was started manually."""
+    if member.exited_at is None or restart_seconds is None or not member.was_killed:
         return
-    if member.status is None and time.monotonic() - member.seen_ended_at >= restart_seconds:
+    if member.status is None and time.monotonic() - member.exited_at >= restart_seconds:
         await member.start()
-        _tell(f"{member.name} is started again, process {member.pid}")
+        _report(f"{member.name} restarted as process {member.pid}")
 
 
-async def _look(client: Client, members: Sequence[LocalNode]) -> None:
-    """Ask every node for its status."""
-
-    async def ask(number: int, member: LocalNode) -> None:
+async def _poll(client: Client, members: Sequence[LocalNode]) -> None:
+    async def fetch_status(number: int, member: LocalNode) -> None:
         try:
             member.status = await client.status(client.endpoints[number])
         except ClientError:
             member.status = None
 
-    await asyncio.gather(*(ask(number, member) for number, member in enumerate(members)))
+    await asyncio.gather(*(fetch_status(number, member) for number, member in enumerate(members)))
 
 
 def _is_leading(status: JsonObject | None) -> bool:
     return status is not None and status["role"] == "leader" and status["state"] == "running"
 
 
-def _introduce(members: Sequence[LocalNode], restart_seconds: float | None) -> None:
+def _print_introduction(members: Sequence[LocalNode], restart_seconds: float | None) -> None:
     leader = next(member for member in members if _is_leading(member.status))
     reader = members[-1]
     rows = [
@@ -329,17 +325,17 @@ def _introduce(members: Sequence[LocalNode], restart_seconds: float | None) -> N
     click.echo()
     print_table(("node", "role", "clients", "peers", "process"), rows)
     click.echo()
-    again = (
-        "what is killed stays down"
+    restart_note = (
+        "killed nodes stay down"
         if restart_seconds is None
-        else f"it is started again after {restart_seconds:g} s"
+        else f"it restarts after {restart_seconds:g} s"
     )
     for line in (
         "Write and read a key, through any node:",
-        # Not -d, which leaves line breaks out of a file.
+        # curl -d would strip newlines from a file.
         f"  curl -X PUT --data-binary hello {members[0].url}/v1/kv/greeting",
         f"  curl {reader.url}/v1/kv/greeting",
-        f"Kill the leader and watch the others elect a new one; {again}:",
+        f"Kill the leader and watch the others elect a new one; {restart_note}:",
         f"  kill -9 {leader.pid}",
         "Ctrl-C stops everything.",
         "",
@@ -347,65 +343,63 @@ def _introduce(members: Sequence[LocalNode], restart_seconds: float | None) -> N
         click.echo(line)
 
 
-def _narrate(
+def _report_changes(
     member: LocalNode,
-    had_ended: bool,
+    had_exited: bool,
     before: JsonObject | None,
     restart_seconds: float | None,
 ) -> None:
-    """Say what changed since the last look."""
+    """Report what changed since the last poll."""
     after = member.status
-    if member.has_ended and not had_ended:
-        member.seen_ended_at = time.monotonic()
-        member.status = None  # if it answered still, then just before
-        led = ", which led," if _is_leading(before) else ""
-        _tell(f"{member.name}{led} has ended ({member.how_it_ended()})")
+    if member.has_exited and not had_exited:
+        member.exited_at = time.monotonic()
+        member.status = None  # any status is from just before the exit
+        role = " (leader)" if _is_leading(before) else ""
+        _report(f"{member.name}{role} exited ({member.exit_reason()})")
         if restart_seconds is not None and member.was_killed:
-            _tell(f"  it is started again in {restart_seconds:g} s")
+            _report(f"  restarting in {restart_seconds:g} s")
         else:
-            _tell(f"  start it again with: {_own_command()} {shlex.join(member.arguments)}")
+            _report(f"  start it again with: {_own_command()} {shlex.join(member.arguments)}")
     elif after is None:
-        if before is not None and not member.has_ended:
-            _tell(f"{member.name} does not answer")
+        if before is not None and not member.has_exited:
+            _report(f"{member.name} is not responding")
     elif before is None:
-        _tell(f"{member.name} answers: it {_standing(after)}")
-    elif _standing(before) != _standing(after):
-        _tell(f"{member.name} {_standing(after)}")
+        _report(f"{member.name} is up and {_describe_role(after)}")
+    elif _describe_role(before) != _describe_role(after):
+        _report(f"{member.name} {_describe_role(after)}")
 
 
-def _narrate_majority(members: Sequence[LocalNode]) -> None:
-    """Say so when too few nodes are left for anything to be decided."""
-    up = sum(not member.has_ended or member.status is not None for member in members)
+def _report_lost_majority(members: Sequence[LocalNode]) -> None:
+    up = sum(not member.has_exited or member.status is not None for member in members)
     if 0 < up <= len(members) // 2:
-        _tell(
-            f"{up} of {len(members)} nodes {'is' if up == 1 else 'are'} left: no majority,"
-            " so nothing is written or read"
+        _report(
+            f"{up} of {len(members)} nodes {'is' if up == 1 else 'are'} left: without a majority,"
+            " reads and writes fail"
         )
 
 
 def _own_command() -> str:
-    """How this command was started: `raftkv` need not be on the PATH."""
+    """Return the command that started this process, since `raftkv` may not be on the PATH."""
     started_as = Path(sys.argv[0])
     return str(started_as) if started_as.name == "raftkv" else f"{sys.executable} -m raftkv"
 
 
-def _standing(status: JsonObject) -> str:
-    """Role, term and leader in words."""
+def _describe_role(status: JsonObject) -> str:
     role, term, leader = status["role"], status["term"], status["leader_name"]
     if term == 0:
         return "is starting"
     if status["state"] == "draining":
-        return f"drains before it stops, in term {term}"
+        return f"is draining in term {term}"
     match role:
         case "leader":
             return f"leads in term {term}"
         case "follower" | "learner" if leader is not None:
             return f"follows {leader} in term {term}"
         case "follower" | "learner":
-            return f"knows no leader in term {term}"
+            return f"has no leader in term {term}"
         case _:
             return f"is a {str(role).replace('_', '-')} in term {term}"
 
 
-def _tell(sentence: str) -> None:
-    click.echo(f"{time.strftime('%H:%M:%S')}  {one_line(sentence)}")
+def _report(message: str) -> None:
+    click.echo(f"{time.strftime('%H:%M:%S')}  {one_line(message)}")

@@ -1,4 +1,4 @@
-"""`raftkv lock`: run a command while holding a lock, and look at locks."""
+"""`raftkv lock`: run a command under a lock, and manage locks."""
 
 import asyncio
 import os
@@ -33,7 +33,7 @@ if sys.version_info >= (3, 12):
 else:
     from typing_extensions import override
 
-# Between asking a command to end, as its lock is lost, and ending it.
+# Delay between SIGTERM and SIGKILL when the lock is lost.
 _GRACE_SECONDS: Final = 1.0
 _HEADER: Final = ("lock", "token", "owner", "remaining (s)", "waiting")
 
@@ -43,7 +43,6 @@ class LockGroup(click.Group):
 
     @override
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Called by click."""
         if args and args[0] not in self.commands and args[0] not in ctx.help_option_names:
             args = ["run", *args]
         return super().parse_args(ctx, args)
@@ -54,25 +53,25 @@ _ttl = click.option(
     type=duration(),
     default="10s",
     show_default=True,
-    help="How long others wait when the holder dies.",
+    help="Release the lock this long after its holder stops renewing it.",
 )
 _owner = click.option(
     "--owner",
-    help="Who asks; the same owner gets the same lock again.  [default: a random name]",
+    help="Name of the holder; acquiring again under the same name succeeds.  [default: random]",
 )
 
 
 @click.group("lock", cls=LockGroup)
 def lock_group() -> None:
-    """Run a command while nobody else holds the lock NAME.
+    """Run a command under a distributed lock, or manage locks.
 
     \b
         raftkv lock nightly-report -- ./report.sh
         raftkv lock list
 
-    `raftkv lock NAME -- COMMAND` is short for `raftkv lock run NAME -- COMMAND`. A lock called
-    like one of the commands below needs the long form.
-    """  # noqa: D301 click wants the character
+    `raftkv lock NAME -- COMMAND` is short for `raftkv lock run NAME -- COMMAND`. Use the long form
+    if NAME is also the name of a subcommand.
+    """  # noqa: D301 click needs a literal \b
 
 
 @lock_group.command("run", context_settings={"ignore_unknown_options": True})
@@ -81,7 +80,7 @@ def lock_group() -> None:
 @click.option(
     "--wait",
     type=duration(),
-    help="For the holder before; exit with 4 after it.  [default: for ever]",
+    help="How long to wait for the lock before exiting with 4.  [default: no limit]",
 )
 @_ttl
 @_owner
@@ -95,14 +94,14 @@ def run_command(
     ttl: float,
     owner: str | None,
 ) -> None:
-    """Take the lock NAME, run COMMAND, release the lock; exit as COMMAND does.
+    """Run COMMAND while holding the lock NAME, and exit with its exit code.
 
-    COMMAND finds RAFTKV_LOCK_NAME and RAFTKV_LOCK_TOKEN in its environment, and RAFTKV_FENCE,
-    which makes `raftkv put`, `append`, `incr`, `del` and `txn` fail once the lock is lost.
+    RAFTKV_LOCK_NAME, RAFTKV_LOCK_TOKEN and RAFTKV_FENCE are set in its environment. RAFTKV_FENCE
+    makes `raftkv put`, `append`, `incr`, `del` and `txn` fail once the lock is lost.
 
-    If the lock is lost (nodes could not be reached for as long as it lives), COMMAND gets
-    SIGTERM, and SIGKILL 1 s later. Only fenced writes are safe: a command that is paused may
-    wake up and go on when another holds the lock.
+    If the lock is lost because it could not be renewed within its TTL, COMMAND receives SIGTERM,
+    then SIGKILL after 1 s. Only fenced writes are safe: a paused command may resume after another
+    client has acquired the lock.
     """
 
     async def call(client: Client) -> int:
@@ -123,7 +122,7 @@ def run_command(
     "--wait",
     type=duration(),
     default=0.0,
-    help="For the holder before; exit with 4 after it.  [default: not at all]",
+    help="How long to wait for the lock before exiting with 4.  [default: 0]",
 )
 @_ttl
 @_owner
@@ -131,17 +130,17 @@ def run_command(
 def acquire_command(
     session: Session, *, name: str, wait: float, ttl: float, owner: str | None
 ) -> None:
-    """Take a lock and print its token; nobody keeps it alive beyond its --ttl.
+    """Acquire a lock and print its fencing token; it expires after --ttl unless renewed.
 
     \b
         TOKEN=$(raftkv lock acquire jobs --ttl 5m)
         raftkv put jobs/state busy --fence jobs:$TOKEN
         raftkv lock release jobs $TOKEN
-    """  # noqa: D301 click wants the character
+    """  # noqa: D301 click needs a literal \b
 
     async def call(client: Client) -> LockInfo:
-        asks = owner or os.urandom(8).hex()
-        return await client.acquire_lock(name, ttl, owner=asks, wait_seconds=wait)
+        holder = owner or os.urandom(8).hex()
+        return await client.acquire_lock(name, ttl, owner=holder, wait_seconds=wait)
 
     lock = session.run(call)
     holding = f"holding {name!r} for {lock.ttl_seconds:g} s, token {lock.token}"
@@ -153,14 +152,14 @@ def acquire_command(
 @click.argument("lock_token", metavar="TOKEN", type=click.IntRange(min=1))
 @client_options
 def keepalive_command(session: Session, *, name: str, lock_token: int) -> None:
-    """Renew a lock for another ttl; exit with 4 if it is lost."""
+    """Renew a lock for its full TTL; exit with 4 if it has been lost."""
 
     async def call(client: Client) -> LockInfo:
         return await client.keep_lock_alive(name, lock_token)
 
     lock = session.run(call)
     seconds = f"{lock.ttl_seconds:g}"
-    renewed = f"holding {name!r} for {seconds} s from now"
+    renewed = f"renewed {name!r} for {seconds} s"
     print_answer(session.form, _fields(lock), renewed, pipe=seconds)
 
 
@@ -169,7 +168,7 @@ def keepalive_command(session: Session, *, name: str, lock_token: int) -> None:
 @click.argument("lock_token", metavar="TOKEN", type=click.IntRange(min=1))
 @client_options
 def release_command(session: Session, *, name: str, lock_token: int) -> None:
-    """Give a lock back; exit with 4 if it is not held under TOKEN."""
+    """Release a lock; exit with 4 if it is not held with TOKEN."""
 
     async def call(client: Client) -> None:
         await client.release_lock(name, lock_token)
@@ -182,7 +181,7 @@ def release_command(session: Session, *, name: str, lock_token: int) -> None:
 @lock_group.command("list")
 @client_options
 def list_command(session: Session) -> None:
-    """Show all locks that are held."""
+    """List all held locks."""
 
     async def call(client: Client) -> list[LockInfo]:
         return await client.list_locks()
@@ -196,14 +195,14 @@ def list_command(session: Session) -> None:
 @click.argument("name")
 @client_options
 def show_command(session: Session, *, name: str) -> None:
-    """Show who holds a lock; exit with 3 if nobody does."""
+    """Show the holder of a lock; exit with 3 if it is free."""
 
     async def call(client: Client) -> LockInfo | None:
         return await client.get_lock(name)
 
     lock = session.run(call)
     if lock is None:
-        raise AbsentError(f"nobody holds the lock {name!r}")
+        raise AbsentError(f"lock {name!r} is not held")
     match session.form:
         case Form.JSON:
             print_json(_fields(lock))
@@ -214,44 +213,43 @@ def show_command(session: Session, *, name: str) -> None:
 
 
 async def _run(lock: Lock, command: tuple[str, ...]) -> int:
-    """The exit code of ``command``, which is ended if the lock is lost."""
+    """Run ``command`` and return its exit code. Terminate it if the lock is lost."""
     environment = os.environ | {
         "RAFTKV_LOCK_NAME": lock.name,
         "RAFTKV_LOCK_TOKEN": str(lock.token),
         "RAFTKV_FENCE": f"{lock.name}:{lock.token}",
     }
     loop = asyncio.get_running_loop()
-    is_to_end = asyncio.Event()
-    # A Ctrl-C at the terminal reaches the command too; what it makes of it is its answer.
+    terminated = asyncio.Event()
+    # The terminal sends Ctrl-C to the command too, which decides how to handle it.
     loop.add_signal_handler(signal.SIGINT, lambda: None)
-    loop.add_signal_handler(signal.SIGTERM, is_to_end.set)
+    loop.add_signal_handler(signal.SIGTERM, terminated.set)
     try:
         process = await asyncio.create_subprocess_exec(*command, env=environment)
     except OSError as error:
         reason = os.strerror(error.errno or 0).lower()
         raise CommandError(f"cannot run {command[0]!r}: {reason}") from None
-    passing_on = asyncio.create_task(_pass_on(is_to_end, process))
-    ended = asyncio.create_task(process.wait())
+    forwarding = asyncio.create_task(_forward_sigterm(terminated, process))
+    exited = asyncio.create_task(process.wait())
     lost = asyncio.create_task(lock.lost.wait())
     try:
-        await asyncio.wait({ended, lost}, return_when=asyncio.FIRST_COMPLETED)
-        if not ended.done():
+        await asyncio.wait({exited, lost}, return_when=asyncio.FIRST_COMPLETED)
+        if not exited.done():
             _signal(process, signal.SIGTERM)
-            await asyncio.wait({ended}, timeout=_GRACE_SECONDS)
+            await asyncio.wait({exited}, timeout=_GRACE_SECONDS)
             _signal(process, signal.SIGKILL)
-            await ended
+            await exited
     finally:
         lost.cancel()
-        passing_on.cancel()
-    code = ended.result()
+        forwarding.cancel()
+    code = exited.result()
     return code if code >= 0 else 128 - code
 
 
-async def _pass_on(is_to_end: asyncio.Event, process: asyncio.subprocess.Process) -> None:
-    """Hand every SIGTERM on."""
+async def _forward_sigterm(terminated: asyncio.Event, process: asyncio.subprocess.Process) -> None:
     while True:
-        await is_to_end.wait()
-        is_to_end.clear()
+        await terminated.wait()
+        terminated.clear()
         _signal(process, signal.SIGTERM)
 
 

@@ -1,4 +1,4 @@
-"""`raftkv ls`: keys of a range."""
+"""`raftkv ls`: list a range of keys."""
 
 from collections.abc import AsyncIterator
 from typing import Final
@@ -17,18 +17,18 @@ from raftkv.cli.printing import (
 )
 from raftkv.client import Client, Consistency, Page
 
-_PAGE: Final = 1000
+_PAGE_SIZE: Final = 1000
 
 
 @click.command("ls")
 @click.argument("prefix", default="")
-@click.option("--start", default="", help="From this key on.")
-@click.option("--end", default="", help="Below this key.")
-@click.option("--delimiter", default="", help="Show what is deeper than this as one prefix.")
-@click.option("--limit", type=click.IntRange(min=1), help="At most so many lines.")
-@click.option("--keys-only", is_flag=True, help="Leave the values out.")
-@click.option("--count", is_flag=True, help="Print only how many keys there are.")
-@click.option("--reverse", is_flag=True, help="From the last key to the first.")
+@click.option("--start", default="", help="First key of the range (inclusive).")
+@click.option("--end", default="", help="End of the range (exclusive).")
+@click.option("--delimiter", default="", help="Group keys into folders at this separator.")
+@click.option("--limit", type=click.IntRange(min=1), help="Maximum number of results.")
+@click.option("--keys-only", is_flag=True, help="Omit the values.")
+@click.option("--count", "--count-only", is_flag=True, help="Print only the number of keys.")
+@click.option("--reverse", is_flag=True, help="List in descending order.")
 @with_options(READ_OPTIONS)
 @client_options
 def ls_command(
@@ -47,9 +47,9 @@ def ls_command(
     min_revision: int | None,
     revision: int | None,
 ) -> None:
-    """List the keys that begin with PREFIX (default: all), as they were at one moment.
+    """List the keys that start with PREFIX (default: all), at a single revision.
 
-    Into a pipe goes one key a line, and every prefix on a line of its own.
+    Piped output has one key or folder per line.
     """
     if count:
         ignored = ("limit", "delimiter", "keys_only", "reverse", "max_stale", "min_revision")
@@ -69,13 +69,13 @@ def ls_command(
 
     async def pages(client: Client) -> AsyncIterator[Page]:
         cursor = None
-        left = limit
-        while left is None or left > 0:
+        remaining = limit
+        while remaining is None or remaining > 0:
             page = await client.list(
                 bytes_of(prefix),
                 start=bytes_of(start),
                 end=bytes_of(end),
-                limit=min(_PAGE, _PAGE if left is None else left),
+                limit=min(_PAGE_SIZE, _PAGE_SIZE if remaining is None else remaining),
                 cursor=cursor,
                 revision=revision or 0,
                 min_revision=min_revision or 0,
@@ -89,8 +89,8 @@ def ls_command(
             cursor = page.next_cursor
             if cursor is None:
                 return
-            if left is not None:
-                left -= len(page.items) + len(page.prefixes)
+            if remaining is not None:
+                remaining -= len(page.items) + len(page.prefixes)
 
     async def call(client: Client) -> None:
         await _PRINTERS[session.form](pages(client), with_values=not keys_only)
@@ -105,20 +105,20 @@ def _print_count(total: int, form: Form) -> None:
         click.echo(total)
 
 
-# Each page is printed as it comes, so that a long list takes no memory and no patience.
+# Pages are printed as they arrive, so memory use does not grow with the number of keys.
 
 
 async def _print_names(pages: AsyncIterator[Page], *, with_values: bool) -> None:
-    del with_values  # a pipe gets none
+    del with_values
     async for page in pages:
         names = (*page.prefixes, *(item.key for item in page.items))
         print_raw(b"".join(name + b"\n" for name in names))
 
 
 async def _print_document(pages: AsyncIterator[Page], *, with_values: bool) -> None:
-    """One JSON document: items first, and prefixes, which are few, at the end."""
+    """Print one JSON document. Prefixes are few, so they are buffered and printed last."""
     prefixes: list[dict[str, str]] = []
-    separator = None  # None: nothing is printed yet
+    separator = None  # None until the document is opened
     async for page in pages:
         text = ""
         if separator is None:
@@ -134,14 +134,14 @@ async def _print_document(pages: AsyncIterator[Page], *, with_values: bool) -> N
 async def _print_table(pages: AsyncIterator[Page], *, with_values: bool) -> None:
     columns = ("key", "revision", "version", "value")[: 4 if with_values else 3]
     table = Table(columns)
-    is_all = True
+    is_complete = True
     async for page in pages:
         rows: list[tuple[object, ...]] = [(prefix, "", "", "") for prefix in page.prefixes]
         rows += [(item.key, item.mod_revision, item.version, item.value) for item in page.items]
         table.print(row[: len(columns)] for row in rows)
-        is_all = page.next_cursor is None
-    if not is_all:
-        click.echo("and more: raise --limit")
+        is_complete = page.next_cursor is None
+    if not is_complete:
+        click.echo("(more keys exist; increase --limit)")
 
 
 _PRINTERS: Final = {Form.RAW: _print_names, Form.JSON: _print_document, Form.TABLE: _print_table}

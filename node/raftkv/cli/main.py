@@ -1,6 +1,6 @@
-"""The `raftkv` command: one group, a module for each family of subcommands.
+"""The top-level `raftkv` command, which loads its subcommands lazily.
 
-Exit codes, for scripts: 0 ok, 1 error, 2 wrong usage, 3 not found, 4 condition failed.
+Exit codes: 0 success, 1 error, 2 usage error, 3 not found, 4 condition failed.
 """
 
 import logging
@@ -21,7 +21,7 @@ if sys.version_info >= (3, 12):
 else:
     from typing_extensions import override
 
-# \b keeps click from filling the lines that follow.
+# \b stops click from rewrapping the next paragraph.
 _HELP: Final = """RaftKV: a replicated key-value store.
 
 Start a cluster on this machine, then write and read a key:
@@ -31,14 +31,13 @@ Start a cluster on this machine, then write and read a key:
     raftkv put greeting hello
     raftkv get greeting
 
-All but `local`, `node`, `certs`, `demo` and `wal` are clients: they ask any node of a cluster. They
-look for one at http://127.0.0.1:7400, 7410 and 7420, where `raftkv local` serves, unless --endpoint
-or RAFTKV_ENDPOINTS names others.
+Commands that connect to a cluster can use any of its nodes. Specify nodes with --endpoint or
+RAFTKV_ENDPOINTS; the default is those of `raftkv local`, at ports 7400, 7410 and 7420 of 127.0.0.1.
 """
 
 
-# In the order of --help: where each command is. A module is imported when its command is used,
-# because nodes and clients have little in common and every `raftkv get` would wait for all.
+# The location of each command, in the order of --help. Modules are imported on demand so that
+# `raftkv get` does not pay for importing the server.
 _SECTIONS: Final = {
     "Start": {
         "local": "local:local_command",
@@ -83,8 +82,10 @@ _SECTIONS: Final = {
         "completion": "completion:completion_command",
     },
 }
-_OF_RUN: Final = re.compile(r"(--(to|from)(=.*)?|-h|--help)$", re.DOTALL)
-_PLACES: Final = {name: place for names in _SECTIONS.values() for name, place in names.items()}
+_SUBCOMMAND_OPTION: Final = re.compile(r"(--(to|from)(=.*)?|-h|--help)$", re.DOTALL)
+_LOCATIONS: Final = {
+    name: location for names in _SECTIONS.values() for name, location in names.items()
+}
 
 
 @contextmanager
@@ -103,12 +104,11 @@ class _EscapingFormatter(logging.Formatter):
         return escape(super().format(record))
 
 
-class Sections(Forgiving):
-    """Lists its commands by what they are for, and imports those that are used."""
+class SectionedGroup(Forgiving):
+    """Command group whose help is divided into sections."""
 
     @override
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Called by click."""
         match args:
             case ["version", *_]:
                 args = ["--version"]
@@ -117,11 +117,11 @@ class Sections(Forgiving):
             case _:
                 pass
         match args:
-            # Without --to or --from it is what it always was: a file of this name.
-            case ["backup" | "restore", "run", *rest] | ["backup", "follow", *rest] if any(
-                map(_OF_RUN.match, rest)
+            # For compatibility, `run` and `follow` are file names without --to or --from.
+            case ["backup" | "restore", "run", *tail] | ["backup", "follow", *tail] if any(
+                map(_SUBCOMMAND_OPTION.match, tail)
             ):
-                args = [" ".join(args[:2]), *rest]
+                args = [" ".join(args[:2]), *tail]
             case _:
                 pass
         with _escaped_errors(), hints():
@@ -129,29 +129,25 @@ class Sections(Forgiving):
 
     @override
     def invoke(self, ctx: click.Context) -> object:
-        """Called by click."""
         with _escaped_errors(), hints():
             return super().invoke(ctx)
 
     @override
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Called by click."""
-        return list(_PLACES)
+        return list(_LOCATIONS)
 
     @override
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Called by click."""
-        if cmd_name not in _PLACES:
+        if cmd_name not in _LOCATIONS:
             return None
-        module, _, attribute = _PLACES[cmd_name].partition(":")
+        module, _, attribute = _LOCATIONS[cmd_name].partition(":")
         command = getattr(import_module(f"raftkv.cli.{module}"), attribute)
         assert isinstance(command, click.Command)
         return command
 
     @override
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Called by click."""
-        width = max(map(len, _PLACES))
+        width = max(map(len, _LOCATIONS))
         for title, names in _SECTIONS.items():
             rows = []
             for name in names:
@@ -163,7 +159,7 @@ class Sections(Forgiving):
 
 
 @click.group(
-    cls=Sections,
+    cls=SectionedGroup,
     help=_HELP,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 96},
 )

@@ -1,4 +1,4 @@
-"""`raftkv members` and `raftkv transfer`: who belongs to the cluster, and who leads it."""
+"""`raftkv members` and `raftkv transfer`: membership changes and leadership transfer."""
 
 import re
 from collections.abc import Awaitable, Callable
@@ -17,18 +17,18 @@ _if_config = click.option(
     "config_index",
     type=click.IntRange(min=0),
     metavar="INDEX",
-    help="Only if the configuration is still this one (`config_index` of `raftkv members list"
-    " -o json`); else exit with 4.",
+    help="Require this configuration index (`config_index` in `raftkv members list -o json`);"
+    " otherwise exit with 4.",
 )
 
 
 @click.group("members")
 def members_group() -> None:
-    """Show and change who belongs to the cluster.
+    """List and change the members of the cluster.
 
-    A new node is a learner first: it gets everything and has no vote. Once it has caught up,
-    promote it, or let it take the place of a voter that is gone. One change at a time; what
-    would endanger the cluster is refused with the reason.
+    A new node joins as a learner, which replicates the log but does not vote. Once it has caught
+    up, promote it or use it to replace a failed voter. Changes are made one at a time, and unsafe
+    ones are rejected.
 
     \b
         raftkv members list
@@ -36,14 +36,14 @@ def members_group() -> None:
             --client-url http://10.0.0.4:7400
         raftkv members replace n2 --by n4
 
-    MEMBER is a name or an id.
-    """  # noqa: D301 click wants the character
+    MEMBER is a name or an ID.
+    """  # noqa: D301 click needs a literal \b
 
 
 @members_group.command("list")
 @client_options
 def list_command(session: Session) -> None:
-    """Show the members; how far behind each is, only the leader knows."""
+    """List the members. Only the leader reports replication lag."""
 
     async def call(client: Client) -> JsonObject:
         return await client.cluster()
@@ -75,10 +75,10 @@ def list_command(session: Session) -> None:
 
 @members_group.command("add")
 @click.argument("member_id", metavar="ID")
-@click.option("--name", required=True, help="Letters, digits and . _ -")
-@click.option("--peer-url", required=True, metavar="HOST:PORT", help="Where its peers reach it.")
-@click.option("--client-url", required=True, metavar="URL", help="Where clients reach it.")
-@click.option("--promote", is_flag=True, help="Let it vote by itself once it has caught up.")
+@click.option("--name", required=True, help="Member name: letters, digits and . _ -")
+@click.option("--peer-url", required=True, metavar="HOST:PORT", help="Address for other nodes.")
+@click.option("--client-url", required=True, metavar="URL", help="Address for clients.")
+@click.option("--promote", is_flag=True, help="Promote it automatically once it has caught up.")
 @_if_config
 @client_options
 def add_command(
@@ -115,27 +115,29 @@ def add_command(
 @_if_config
 @client_options
 def promote_command(session: Session, *, member: str, config_index: int | None) -> None:
-    """Give a learner that has caught up its vote."""
+    """Promote a learner that has caught up to a voter."""
 
     async def call(client: Client) -> JsonObject:
-        return await client.promote_member(await _id(client, member), config_index=config_index)
+        return await client.promote_member(
+            await _resolve_id(client, member), config_index=config_index
+        )
 
     _print_change(session, call, f"promoted {member}")
 
 
 @members_group.command("replace")
 @click.argument("member")
-@click.option("--by", required=True, metavar="LEARNER", help="Who takes its place.")
+@click.option("--by", "--with", required=True, metavar="LEARNER", help="The replacement.")
 @_if_config
 @client_options
 def replace_command(session: Session, *, member: str, by: str, config_index: int | None) -> None:
-    """Let a learner that has caught up take the place of a voter, in one step."""
+    """Atomically replace a voter with a learner. The old member is removed permanently."""
 
     async def call(client: Client) -> JsonObject:
-        old, new = await _id(client, member), await _id(client, by)
+        old, new = await _resolve_id(client, member), await _resolve_id(client, by)
         return await client.replace_member(old, by=new, config_index=config_index)
 
-    _print_change(session, call, f"replaced {member} by {by}")
+    _print_change(session, call, f"replaced {member} with {by}")
 
 
 @members_group.command("remove")
@@ -149,7 +151,9 @@ def remove_command(session: Session, *, member: str, config_index: int | None) -
     """
 
     async def call(client: Client) -> JsonObject:
-        return await client.remove_member(await _id(client, member), config_index=config_index)
+        return await client.remove_member(
+            await _resolve_id(client, member), config_index=config_index
+        )
 
     _print_change(session, call, f"removed {member}")
 
@@ -158,25 +162,27 @@ def remove_command(session: Session, *, member: str, config_index: int | None) -
 @click.argument("member", required=False)
 @client_options
 def transfer_command(session: Session, *, member: str | None) -> None:
-    """Hand leadership to MEMBER (a name or an id; default: the most caught-up voter)."""
+    """Transfer leadership to MEMBER (name or ID; default: the most up-to-date voter)."""
 
     async def call(client: Client) -> JsonObject:
-        return await client.transfer_leader(None if member is None else await _id(client, member))
+        return await client.transfer_leader(
+            None if member is None else await _resolve_id(client, member)
+        )
 
-    _print_change(session, call, "leadership was handed over")
+    _print_change(session, call, "leadership transferred")
 
 
-async def _id(client: Client, member: str) -> str:
-    """The id of a member by its name or id; a name that several have is refused."""
+async def _resolve_id(client: Client, member: str) -> str:
+    """Resolve a member name or ID to an ID, rejecting ambiguous names."""
     if _ID.fullmatch(member):
         return member
-    found = [each for each in await client.members() if each.name == member]
-    if not found:
-        raise AbsentError(f"there is no member {member!r}; see `raftkv members list`")
-    if len(found) > 1:
-        ids = ", ".join(each.id for each in found)
-        raise CommandError(f"several members are called {member!r}; give one of the ids {ids}")
-    return found[0].id
+    matches = [each for each in await client.members() if each.name == member]
+    if not matches:
+        raise AbsentError(f"member {member!r} not found; see `raftkv members list`")
+    if len(matches) > 1:
+        ids = ", ".join(each.id for each in matches)
+        raise CommandError(f"several members are named {member!r}; specify one of the IDs {ids}")
+    return matches[0].id
 
 
 def _print_change(

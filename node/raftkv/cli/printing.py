@@ -1,6 +1,6 @@
-"""Printing of results: bytes for pipes, JSON for programs, text for people.
+"""Output of results as raw bytes, JSON or tables.
 
-What goes into a pipe is UTF-8, or the bytes that are stored, whatever the locale.
+Piped output is UTF-8 or the stored bytes, regardless of the locale.
 """
 
 import base64
@@ -19,16 +19,16 @@ Row = Sequence[object]
 
 
 def print_raw(data: bytes) -> None:
-    """Write ``data`` to standard output as it is, without a line end."""
+    """Write ``data`` to standard output unchanged, without a newline."""
     click.echo(data, nl=False)
 
 
 def print_value(data: bytes) -> None:
-    """A value for a person: whole, and as it is as far as a terminal can bear it."""
+    """Print a whole value, escaping what is unsafe on a terminal."""
     shown = printable(data)
     click.echo(shown, nl=not shown.endswith("\n"))
     if shown.encode() != data:
-        hint = r"(bytes that are no text are shown as \xNN; -o raw prints them as they are)"
+        hint = r"(non-printable characters are escaped; use -o raw for the exact bytes)"
         click.echo(hint, err=True)
 
 
@@ -38,40 +38,37 @@ def print_note(text: str) -> None:
 
 
 def print_json(value: object) -> None:
-    """One JSON document and a line end."""
     _print_json(value, indent=2 if is_terminal() else None)
 
 
 def print_json_line(value: object) -> None:
-    """One JSON document on one line, at once, also into a pipe."""
+    """Print a JSON document on one line and flush it."""
     _print_json(value, indent=None)
 
 
 def _print_json(value: object, indent: int | None) -> None:
-    # A surrogate becomes \udcff, which is how JSON spells it.
+    # backslashreplace writes a surrogate as \udcff, which is also valid JSON.
     click.echo(json_text(value, indent).encode(errors="backslashreplace"))
 
 
 def json_text(value: object, indent: int | None = None) -> str:
-    """``value`` as JSON, readable where it can be."""
     text = json.dumps(value, ensure_ascii=False, indent=indent)
     return escape_json(text) if is_terminal() else text
 
 
 class Table:
-    """For people: a line each, however long; None is a dash. The last column may be of any width.
+    """Table that can be printed page by page.
 
-    Nothing is cut to fit the terminal: half an id is none. Rows can come a part at a time, and are
-    printed at once.
+    Cells are never truncated to fit the terminal, because a partial ID or key is useless.
     """
 
     def __init__(self, header: Sequence[str], gap: str = "  ") -> None:
-        self._header: list[str] | None = list(header)  # None: it is printed
+        self._header: list[str] | None = list(header)  # None once printed
         self._widths = [0] * (len(header) - 1)
         self._gap = gap
 
     def print(self, rows: Iterable[Row]) -> None:
-        """More rows; columns only grow from one part to the next."""
+        """Print more rows, widening the columns if necessary."""
         lines = [[one_line(cell) for cell in row] for row in rows]
         if self._header is not None:
             lines.insert(0, self._header)
@@ -88,28 +85,27 @@ class Table:
 
 
 def print_table(header: Sequence[str], rows: Iterable[Row], gap: str = "  ") -> None:
-    """A whole table."""
     Table(header, gap).print(rows)
 
 
 def print_fields(header: Sequence[str], row: Row) -> None:
-    """For people: one result, a line for each of its fields."""
+    """Print a single result with one field per line."""
     width = max(map(cell_len, header))
     for name, cell in zip(header, row, strict=True):
         click.echo(f"{name}{' ' * (width - cell_len(name))}  {one_line(cell)}")
 
 
 def print_rows(rows: Iterable[Row]) -> None:
-    """For pipes: a line each, fields separated by tabs."""
+    """Print tab-separated rows."""
     for_pipe = not is_terminal()
     for row in rows:
         click.echo("\t".join(one_line(cell, for_pipe=for_pipe) for cell in row).encode())
 
 
-def print_answer(form: Form, fields: object, sentence: str, *, pipe: object = None) -> None:
-    """What was done. One sentence tells a person; ``pipe``: what goes into a pipe, if anything.
+def print_answer(form: Form, fields: object, message: str, *, pipe: object = None) -> None:
+    """Print the result of a write: ``fields`` as JSON, ``pipe`` as raw, or else ``message``.
 
-    It is done, also if nobody wants to read about it.
+    The write has succeeded, so a closed standard output is not an error.
     """
     try:
         match form:
@@ -119,17 +115,17 @@ def print_answer(form: Form, fields: object, sentence: str, *, pipe: object = No
                 print_raw(pipe)
             case Form.RAW if pipe is not None:
                 click.echo(escape(str(pipe)) if is_terminal() else pipe)
-            case Form.TABLE if sentence:
-                click.echo(escape(sentence))
+            case Form.TABLE if message:
+                click.echo(escape(message))
             case _:
                 pass
     except OutputError as error:
-        if not error.is_unwanted:
-            raise CommandError(f"it is done, but this command {error.message}") from None
+        if not error.has_no_reader:
+            raise CommandError(f"the operation succeeded, but raftkv {error.message}") from None
 
 
 def print_listing(form: Form, fields: object, header: Sequence[str], rows: Sequence[Row]) -> None:
-    """A row each; ``fields``: the same and perhaps more, as JSON."""
+    """Print ``fields`` as JSON, or else ``rows``."""
     match form:
         case Form.JSON:
             print_json(fields)
@@ -140,7 +136,7 @@ def print_listing(form: Form, fields: object, header: Sequence[str], rows: Seque
 
 
 def print_results(form: Form, fields: object, header: Sequence[str], rows: Sequence[Row]) -> None:
-    """As `print_listing`, where there is one result as a rule: that is no table."""
+    """Print like `print_listing`, but show a single row with one field per line."""
     if form is Form.TABLE and len(rows) == 1:
         print_fields(header, rows[0])
     else:
@@ -148,7 +144,7 @@ def print_results(form: Form, fields: object, header: Sequence[str], rows: Seque
 
 
 def one_line(value: object, *, for_pipe: bool = False) -> str:
-    """A field as a person reads it, on one line."""
+    """Format a table cell as one escaped line."""
     match value:
         case None:
             return "-"
@@ -164,7 +160,7 @@ def one_line(value: object, *, for_pipe: bool = False) -> str:
 
 
 def item_fields(item: Item, *, with_value: bool = True) -> dict[str, object]:
-    """An item as the HTTP API spells it."""
+    """Return an item in the JSON format of the HTTP API."""
     fields: dict[str, object] = {**text_fields("key", item.key)}
     if with_value:
         fields |= text_fields("value", item.value)
@@ -177,7 +173,7 @@ def item_fields(item: Item, *, with_value: bool = True) -> dict[str, object]:
 
 
 def text_fields(name: str, data: bytes) -> dict[str, str]:
-    """The two fields that carry bytes in JSON, as the HTTP API spells them."""
+    """Return bytes as the value and encoding fields that the HTTP API uses."""
     try:
         return {name: data.decode(), f"{name}_encoding": "utf-8"}
     except UnicodeDecodeError:
@@ -186,5 +182,5 @@ def text_fields(name: str, data: bytes) -> dict[str, str]:
 
 
 def printable(data: bytes) -> str:
-    """``data`` as a person can read it; nothing in it can steer the terminal."""
+    """Decode ``data``, escaping invalid UTF-8 and unsafe characters."""
     return escape(data.decode(errors="backslashreplace"))

@@ -1,4 +1,4 @@
-"""How far a long transfer is, for a person who waits."""
+"""Progress bars for long transfers."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -12,7 +12,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, Trans
 def bar(
     what: str, size_bytes: int | None, *, is_silent: bool = False
 ) -> Iterator[Callable[[int], None]]:
-    """A bar on standard error if that is a terminal; tell it how many bytes came."""
+    """Show a bar if standard error is a terminal; yield a callback that adds to the byte count."""
     columns = (TextColumn(what), BarColumn(), DownloadColumn(), TransferSpeedColumn())
     is_silent = is_silent or not sys.stderr.isatty()
     with Progress(*columns, console=Console(stderr=True), disable=is_silent) as progress:
@@ -20,9 +20,9 @@ def bar(
         yield lambda count: progress.advance(task, count)
 
 
-def counted(pieces: Iterator[bytes], size_bytes: int, *, what: str) -> Iterator[bytes]:
-    """Hand the pieces on, with a bar."""
+def counted(chunks: Iterator[bytes], size_bytes: int, *, what: str) -> Iterator[bytes]:
+    """Yield the chunks while showing a progress bar."""
     with bar(what, size_bytes) as advance:
-        for piece in pieces:
-            yield piece
-            advance(len(piece))
+        for chunk in chunks:
+            yield chunk
+            advance(len(chunk))

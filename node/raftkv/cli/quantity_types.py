@@ -1,4 +1,4 @@
-"""Times and sizes as click takes them, in every flag alike."""
+"""Click parameter types for durations, sizes and timestamps."""
 
 import sys
 from collections.abc import Callable
@@ -18,40 +18,39 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Quantity(click.ParamType[float]):
-    """What ``read`` makes of a text, from ``least`` to ``most``, which are texts too."""
+    """Parameter parsed by ``parse``, with optional bounds written in the same syntax."""
 
     def __init__(
-        self, name: str, read: Callable[[str], float], least: str = "", most: str = ""
+        self, name: str, parse: Callable[[str], float], minimum: str = "", maximum: str = ""
     ) -> None:
         self.name = name
-        self._read = read
-        self._least = least
-        self._most = most
+        self._parse = parse
+        self._minimum = minimum
+        self._maximum = maximum
 
     @override
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        """Called by click, also for defaults, which may be numbers."""
         try:
-            number = self._read(str(value))
+            number = self._parse(str(value))
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        if self._least and number < self._read(self._least):
-            self.fail(f"{value} is less than {self._least}", param, ctx)
-        if self._most and number > self._read(self._most):
-            self.fail(f"{value} is more than {self._most}", param, ctx)
+        if self._minimum and number < self._parse(self._minimum):
+            self.fail(f"{value} is less than {self._minimum}", param, ctx)
+        if self._maximum and number > self._parse(self._maximum):
+            self.fail(f"{value} is more than {self._maximum}", param, ctx)
         return number
 
 
-def duration(least: str = "", most: str = "") -> Quantity:
-    """A time such as 500ms, 30s or 1.5h, in seconds; a bare number is seconds."""
-    return Quantity("TIME", parse_seconds, least, most)
+def duration(minimum: str = "", maximum: str = "") -> Quantity:
+    """Return a type that converts 500ms, 30s or 1.5h to seconds; a bare number is seconds."""
+    return Quantity("TIME", parse_seconds, minimum, maximum)
 
 
-def size(least: str = "", most: str = "") -> Quantity:
-    """A size such as 64MiB, in bytes."""
-    return Quantity("SIZE", parse_bytes, least, most)
+def size(minimum: str = "", maximum: str = "") -> Quantity:
+    """Return a type that converts a size such as 64MiB to bytes."""
+    return Quantity("SIZE", parse_bytes, minimum, maximum)
 
 
 class Moment(click.ParamType[int]):

@@ -1,4 +1,4 @@
-"""Writes docs/cli.md from what `--help` says: ``python -m raftkv.cli.reference > docs/cli.md``."""
+"""Generates docs/cli.md from `--help`: ``python -m raftkv.cli.reference > docs/cli.md``."""
 
 import copy
 import sys
@@ -13,7 +13,7 @@ from raftkv.cli.main import main
 
 _WIDTH: Final = 96
 
-_HEAD: Final = """\
+_INTRO: Final = """\
 # Command line
 
 Every command and its options, as `raftkv COMMAND --help` shows them. This page is generated; after
@@ -23,45 +23,47 @@ a change run `python -m raftkv.cli.reference > docs/cli.md`.
 
 | exit code | meaning |
 |---|---|
-| 0 | done |
-| 1 | an error; one sentence on standard error says which, and what to do |
-| 2 | wrong usage: nothing was sent |
+| 0 | success |
+| 1 | error, described on standard error |
+| 2 | usage error; nothing was sent |
 | 3 | the key, lease, lock or member does not exist |
-| 4 | a condition does not hold (`--if-match`, `--create-only`, `--fence`, `txn`), a lock is held |
+| 4 | a condition failed (`--if-match`, `--create-only`, `--fence`, `txn`), or the lock is held |
 
-- Into a pipe or file goes the bare result (`-o raw`): a value byte for byte, a revision, a token.
-  A terminal gets tables and sentences (`-o table`). `-o json` is the same everywhere.
-- Commands ask any of the nodes that `--endpoint` or `RAFTKV_ENDPOINTS` name, and try again until
-  `--timeout` is over where that is safe. A write carries an idempotency key, so that nodes do it
-  once. If it cannot be known whether a write took effect, the error says so.
-- Keys and values are the bytes that the shell hands over. Keys with empty or dot segments travel
-  as base64url, so that no proxy folds them.
+- A pipe or file receives the bare result (`-o raw`), such as the exact bytes of a value or a
+  revision. A terminal gets tables and messages (`-o table`) with control and bidirectional
+  characters escaped. `-o json` produces the same data in both cases.
+- Commands use any node in `--endpoint` or `RAFTKV_ENDPOINTS`, and retry until `--timeout` when that
+  is safe. Writes carry an idempotency key, so a retry is applied only once. If the outcome of a
+  write is unknown, the error says so.
+- Keys and values are the bytes that the shell passes. Keys with empty or dot segments are sent as
+  base64url, so that proxies cannot normalize them.
 - `RAFTKV_TOKEN`, `RAFTKV_TOKEN_FILE`, `RAFTKV_CACERT`, `RAFTKV_CERT`, `RAFTKV_KEY` and
-  `RAFTKV_FENCE` stand for the options of these names.
+  `RAFTKV_FENCE` set the options of the same names.
 
 ## Commands
 """
 
-_ALSO: Final = "Also the [options of every client command](#options-of-every-client-command).\n"
-_OPTIONS_HEAD: Final = "## Options of every client command\n"
+_CLIENT_NOTE: Final = (
+    "Accepts the [options of every client command](#options-of-every-client-command).\n"
+)
+_OPTIONS_HEADING: Final = "## Options of every client command\n"
 
 
 def reference() -> str:
-    """The whole page."""
-    parts = [_HEAD]
+    parts = [_INTRO]
     for path, command in _commands(main, "raftkv"):
         is_client = any(each.name == "endpoints" for each in command.params)
-        left_out = CLIENT_PARAMETERS if is_client else frozenset()
-        parts.append(f"### {path}\n\n```text\n{_help(path, command, left_out)}\n```\n")
+        omitted = CLIENT_PARAMETERS if is_client else frozenset()
+        parts.append(f"### {path}\n\n```text\n{_help(path, command, omitted)}\n```\n")
         if is_client:
-            parts.append(_ALSO)
-    parts.append(f"{_OPTIONS_HEAD}\n```text\n{_client_options()}\n```\n")
+            parts.append(_CLIENT_NOTE)
+    parts.append(f"{_OPTIONS_HEADING}\n```text\n{_client_options()}\n```\n")
     return "\n".join(parts)
 
 
-def _help(path: str, command: click.Command, left_out: frozenset[str]) -> str:
+def _help(path: str, command: click.Command, omitted: frozenset[str]) -> str:
     shown = copy.copy(command)
-    shown.params = [each for each in command.params if each.name not in left_out]
+    shown.params = [each for each in command.params if each.name not in omitted]
     context = click.Context(
         shown,
         info_name=path,

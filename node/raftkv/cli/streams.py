@@ -1,8 +1,7 @@
-"""Standard streams that surprise no command: closed, full, without a reader, or of any encoding.
+"""Standard streams that tolerate being closed, full, unread or in any encoding.
 
-Whoever prints need not think of it. What standard output does not take ends the command with one
-sentence, after its work is done; what standard error does not take is dropped, since there is
-nowhere left to say so.
+A failed write to standard output ends the command with an error message. A failed write to standard
+error is ignored, because there is nowhere to report it.
 """
 
 import errno
@@ -25,39 +24,38 @@ _NO_READER: Final = (errno.EPIPE, errno.EBADF)
 
 
 class OutputError(click.ClickException):
-    """Standard output did not take what was printed."""
+    """Writing to standard output failed."""
 
     def __init__(self, error: OSError) -> None:
         reason = "it is closed" if error.errno == errno.EBADF else os.strerror(error.errno or 0)
         super().__init__(f"cannot write to standard output: {reason.lower()}")
-        #: Nobody wants to read it: it is closed, or the reader of the pipe has left.
-        self.is_unwanted = error.errno in _NO_READER
-        self._is_silent = error.errno == errno.EPIPE  # as `raftkv ls | head -1` ends everywhere
+        #: The stream is closed, or the reader of the pipe has exited.
+        self.has_no_reader = error.errno in _NO_READER
+        self._is_silent = error.errno == errno.EPIPE  # `raftkv ls | head -1` must end quietly
 
     @override
     def show(self, file: IO[Any] | None = None) -> None:
-        """Called by click."""
         if not self._is_silent:
             super().show(file)
 
 
 def guard_streams() -> None:
-    """Put guards around standard output and standard error, once, before anything is printed."""
-    # Else the next file or socket would get the number of the stream that is closed. Reading from
-    # this one ends at once, and writing to it fails.
+    """Wrap standard output and standard error. Call once, before printing anything."""
+    # Occupy closed standard descriptors so that no file or socket gets their numbers. Reads from
+    # /dev/null return EOF, and writes fail because it is opened read-only.
     while (number := os.open(os.devnull, os.O_RDONLY)) <= 2:
         pass
     os.close(number)
-    sys.stdin = sys.stdin or open(0, closefd=False)  # noqa: SIM115 - as long as the process
-    sys.stdout = _guarded(sys.stdout or open(1, "w", closefd=False), _refuse)  # noqa: SIM115
-    sys.stderr = _guarded(sys.stderr or open(2, "w", closefd=False), _drop)  # noqa: SIM115
+    sys.stdin = sys.stdin or open(0, closefd=False)  # noqa: SIM115 - open until exit
+    sys.stdout = _guarded(sys.stdout or open(1, "w", closefd=False), _raise)  # noqa: SIM115
+    sys.stderr = _guarded(sys.stderr or open(2, "w", closefd=False), _ignore)  # noqa: SIM115
 
 
-def _refuse(error: OSError) -> None:
+def _raise(error: OSError) -> None:
     raise OutputError(error)
 
 
-def _drop(_error: OSError) -> None:
+def _ignore(_error: OSError) -> None:
     pass
 
 
@@ -71,11 +69,11 @@ def _guarded(stream: TextIO, on_error: Callable[[OSError], None]) -> TextIO:
 
 
 class _Guard(io.RawIOBase):
-    """Writes on to ``stream``; after the first error, which ``on_error`` is told, to nowhere."""
+    """Writer that passes the first error to ``on_error`` and discards all later output."""
 
     def __init__(self, stream: TextIO, on_error: Callable[[OSError], None]) -> None:
-        self._stream = stream  # kept, as it would close the file with its end
-        # Under `python -u` there is no buffer in between.
+        self._stream = stream  # garbage-collecting it would close the file
+        # `python -u` has no buffer layer.
         self._raw = cast("io.RawIOBase", getattr(stream.buffer, "raw", stream.buffer))
         self._on_error = on_error
         self._has_failed = False
@@ -97,7 +95,7 @@ class _Guard(io.RawIOBase):
         written: int | None = memoryview(data).nbytes
         try:
             if not self._has_failed:
-                # Another process may have made a pipe that it shares with this one non-blocking.
+                # Another process that shares the pipe may have made it non-blocking.
                 while (written := self._raw.write(data)) is None:
                     select.select([], [self._raw], [])
         except OSError as error:

@@ -1,7 +1,7 @@
-"""`raftkv top`: the cluster, live, in a terminal.
+"""`raftkv top`: a live view of the cluster in a terminal.
 
-One node is asked every second, which asks the others while somebody looks. When it does not answer
-any more, the other endpoints are asked, and the addresses that the members advertise.
+One node is polled, and it collects reports from the others. If it stops responding, the other
+endpoints and the members' advertised addresses are tried.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from yarl import URL
 from raftkv.cli.cluster_view import (
     HEADER,
     Json,
-    Look,
+    Sample,
     cells,
     rows_of,
     summary_of,
@@ -31,44 +31,43 @@ from raftkv.cli.quantity_types import duration
 from raftkv.client import Client, ClientError
 from raftkv.client.wire import parse_endpoint
 
-# What a node is given to answer one look.
-_ANSWER_SECONDS_MAX: Final = 1.5
-# Between the two looks of --once: the members answer in between.
-_ANSWERS_SECONDS: Final = 0.4
+_POLL_TIMEOUT_SECONDS: Final = 1.5
+# --once polls twice; this is how long the members get to report in between.
+_REPORT_DELAY_SECONDS: Final = 0.4
 
 
-class Watcher:
-    """Looks at the cluster through one node after the other."""
+class Poller:
+    """Polls the cluster, failing over between nodes."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._last: URL | None = None
-        self._others: list[URL] = []  # what members advertise
+        self._others: list[URL] = []  # advertised by the members
 
-    async def look(self) -> Look:
-        """What the node that answered last says, else the first of all others."""
+    async def poll(self) -> Sample:
+        """Poll the node that responded last, or else all nodes, and return the first response."""
         if self._last is not None:
             try:
-                return await self._ask(self._last)
+                return await self._fetch(self._last)
             except ClientError:
                 self._last = None
         known = dict.fromkeys([*self._client.endpoints, *self._others])
-        asked = [asyncio.ensure_future(self._ask(endpoint)) for endpoint in known]
+        tasks = [asyncio.ensure_future(self._fetch(endpoint)) for endpoint in known]
         error: ClientError | None = None
         try:
-            for answered in asyncio.as_completed(asked):
+            for completed in asyncio.as_completed(tasks):
                 try:
-                    return await answered
+                    return await completed
                 except ClientError as caught:
                     error = error or caught
         finally:
-            for each in asked:
+            for each in tasks:
                 each.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
         assert error is not None
         raise error
 
-    async def _ask(self, endpoint: URL) -> Look:
+    async def _fetch(self, endpoint: URL) -> Sample:
         cluster: Json
         status: Json
         cluster, status = await asyncio.gather(
@@ -80,46 +79,44 @@ class Watcher:
             try:
                 url = parse_endpoint(member["client_url"])
             except ValueError:
-                continue  # a member may advertise what this client cannot reach
-            # A token that is kept secret by TLS must not leave it.
+                continue
+            # Never downgrade from https: that would expose the token.
             if url.scheme == endpoint.scheme:
                 self._others.append(url)
-        return Look(cluster, status, endpoint)
+        return Sample(cluster, status, endpoint)
 
 
 @click.command("top")
-@click.option(
-    "--once", is_flag=True, help="Print one table and end; so it does without a terminal."
-)
+@click.option("--once", is_flag=True, help="Print one table and exit; implied without a terminal.")
 @click.option(
     "--interval",
     "interval_seconds",
     type=duration("200ms", "60s"),
     default="1s",
     show_default=True,
-    help="Between two looks.",
+    help="Refresh interval.",
 )
 @client_options
 def top_command(session: Session, *, once: bool, interval_seconds: float) -> None:
-    """Watch members, roles, log positions and elections.
+    """Monitor members, roles, log positions and elections.
 
     \b
-    q          end
-    s, r       sort by the next column, turn the order
-    up, down   go through the members; Tab goes to the events and back
+    q          quit
+    s, r       sort by the next column, reverse the order
+    up, down   select a member; Tab switches between members and events
     p          pause
-    d          dark or light
-    """  # noqa: D301 click wants the character
+    d          toggle dark mode
+    """  # noqa: D301 - click needs a literal \b
     if once or session.form is not Form.TABLE or not is_terminal():
-        note_unused("where one table is printed", "interval_seconds")
+        note_unused("when a single table is printed", "interval_seconds")
         _print_once(session)
         return
-    # Imported here: it takes longer than most commands.
+    # Textual takes longer to import than most commands take to run.
     from raftkv.cli.top_app import Top  # noqa: PLC0415
 
     async def run() -> None:
         async with _client(session) as client:
-            await Top(Watcher(client).look, interval_seconds=interval_seconds).run_async()
+            await Top(Poller(client).poll, interval_seconds=interval_seconds).run_async()
 
     asyncio.run(run())
 
@@ -129,34 +126,32 @@ def _client(session: Session) -> Client:
         session.endpoints,
         token=session.token,
         ssl=session.ssl,
-        timeout_seconds=min(session.timeout_seconds, _ANSWER_SECONDS_MAX),
+        timeout_seconds=min(session.timeout_seconds, _POLL_TIMEOUT_SECONDS),
         fail_fast=True,
     )
 
 
 def _print_once(session: Session) -> None:
-    async def look_twice() -> Look:
+    async def poll_twice() -> Sample:
         async with _client(session) as client:
-            watcher = Watcher(client)
-            await watcher.look()
-            # The first look makes the node ask the others.
-            await asyncio.sleep(_ANSWERS_SECONDS)
-            return await watcher.look()
+            poller = Poller(client)
+            await poller.poll()
+            # The first poll makes the node request reports from the others.
+            await asyncio.sleep(_REPORT_DELAY_SECONDS)
+            return await poller.poll()
 
     try:
-        look = asyncio.run(look_twice())
+        sample = asyncio.run(poll_twice())
     except ClientError as error:
         raise session.command_error(error) from None
-    if not look.cluster["members"]:
-        raise CommandError(
-            f"{look.endpoint.origin()} knows no members: it is in no cluster, or has just started"
-        )
-    rows = rows_of(look.cluster)
+    if not sample.cluster["members"]:
+        raise CommandError(f"{sample.endpoint.origin()} is not in a cluster, or is still starting")
+    rows = rows_of(sample.cluster)
     match session.form:
         case Form.JSON:
             print_json([row._asdict() for row in rows])
         case Form.RAW:
             print_rows([cells(row) for row in rows])
         case Form.TABLE:
-            click.echo(one_line(summary_of(look.cluster, rows).text))
+            click.echo(one_line(summary_of(sample.cluster, rows).text))
             print_table(HEADER, [cells(row) for row in rows])

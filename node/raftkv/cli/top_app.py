@@ -1,4 +1,4 @@
-"""The terminal application of `raftkv top`, by textual."""
+"""The Textual application behind `raftkv top`."""
 
 import asyncio
 import sys
@@ -17,10 +17,10 @@ from textual.widgets import DataTable, Footer, RichLog, Static
 from raftkv.cli.cluster_view import (
     HEADER,
     Event,
-    Look,
-    Looker,
+    History,
+    PollFunction,
     Row,
-    Story,
+    Sample,
     cells,
     summary_of,
 )
@@ -40,12 +40,10 @@ _STYLES: Final = {
     "candidate": "yellow",
     "silent": "bold red",
 }
-_NUMBERS: Final = range(2, 9)  # columns whose cells are aligned to the right
+_NUMBERS: Final = range(2, 9)  # right-aligned columns
 
 
 class Top(App[None]):
-    """See `raftkv.cli.top`. ``looker`` is asked every ``interval_seconds``."""
-
     TITLE: str | None = "raftkv top"
     ENABLE_COMMAND_PALETTE = False
     CSS = """
@@ -60,95 +58,94 @@ class Top(App[None]):
     BINDINGS: ClassVar[list[BindingType]] = [
         ("q", "quit", "Quit"),
         ("s", "sort", "Sort"),
-        ("r", "turn", "Reverse"),
+        ("r", "reverse", "Reverse"),
         ("p", "pause", "Pause"),
-        ("d", "colours", "Dark/light"),
+        ("d", "theme", "Dark/light"),
         ("tab", "app.focus_next", "Members/events"),
     ]
 
-    def __init__(self, looker: Looker, *, interval_seconds: float = 1.0) -> None:
+    def __init__(self, poll: PollFunction, *, interval_seconds: float = 1.0) -> None:
         super().__init__()
-        self._looker = looker
+        self._poll = poll
         self._interval_seconds = interval_seconds
-        self._story = Story()
+        self._history = History()
         self._sorted_by = 0
-        self._is_turned = False
+        self._is_reversed = False
         self._is_paused = False
         self._failing_since: float | None = None
-        self._told: list[Event] = []
+        self._logged: list[Event] = []
 
     @override
     def compose(self) -> ComposeResult:
-        """Called by textual."""
-        yield Static("asking", id="summary", markup=False)
+        yield Static("connecting", id="summary", markup=False)
         yield Static("", id="node", markup=False)
         yield DataTable[Text](id="members", cursor_type="row", zebra_stripes=True)
         yield RichLog(id="events", wrap=True, markup=False, max_lines=500)
         yield Footer()
 
     def on_mount(self) -> None:
-        """Called by textual."""
         table = self._table
         for number, title in enumerate(HEADER):
             table.add_column(self._title(number, title), key=str(number))
         table.focus()
         self.query_one("#events", RichLog).border_title = "events"
-        self.run_worker(self._look_until_the_end(), exclusive=True)
+        self.run_worker(self._poll_until_exit(), exclusive=True)
 
     @property
     def _table(self) -> "DataTable[Text]":
         return self.query_one("#members", DataTable)
 
-    async def _look_until_the_end(self) -> None:
-        with suppress(NoMatches):  # there is nowhere to show it: the app is ending
-            await self._look_again_and_again()
+    async def _poll_until_exit(self) -> None:
+        with suppress(NoMatches):  # the widgets are gone during shutdown
+            await self._poll_forever()
 
-    async def _look_again_and_again(self) -> None:
+    async def _poll_forever(self) -> None:
         while True:
-            began = time.monotonic()
+            started = time.monotonic()
             if not self._is_paused:
                 try:
-                    self.show(await self._looker())
+                    self.show(await self._poll())
                 except ClientError as error:
                     self._failed(error)
-            await asyncio.sleep(max(0.05, self._interval_seconds - (time.monotonic() - began)))
+            await asyncio.sleep(max(0.05, self._interval_seconds - (time.monotonic() - started)))
 
-    def show(self, look: Look) -> None:
-        """Show what a node said."""
+    def show(self, sample: Sample) -> None:
         self._failing_since = None
-        self._story.tell(look)
-        summary = summary_of(look.cluster, self._story.rows)
-        self._say(summary.text, is_well=summary.is_well)
-        status = look.status
+        self._history.record(sample)
+        summary = summary_of(sample.cluster, self._history.rows)
+        self._set_summary(summary.text, is_healthy=summary.is_healthy)
+        status = sample.status
         self.query_one("#node", Static).update(
-            f"from {one_line(status['name'])} at {look.endpoint.origin()}"
+            f"from {one_line(status['name'])} at {sample.endpoint.origin()}"
             f" · revision {status['revision']:,} · {status['keys']:,} keys"
             f" · {status['db_bytes'] / 2**20:,.1f} MiB on disk"
-            f" · {status['pending_requests']:,} requests wait"
+            f" · {status['pending_requests']:,} pending requests"
         )
         self._show_rows()
         self._show_events()
 
     def _failed(self, error: ClientError) -> None:
         self._failing_since = self._failing_since or time.time()
-        self._say(f"NOBODY ANSWERS since {_clock(self._failing_since)}: {error}", is_well=False)
+        self._set_summary(
+            f"NO RESPONSE since {_clock(self._failing_since)}: {error}", is_healthy=False
+        )
 
-    def _say(self, text: str, *, is_well: bool) -> None:
+    def _set_summary(self, text: str, *, is_healthy: bool) -> None:
         line = self.query_one("#summary", Static)
         line.update(f"{one_line(text)}{'  [paused]' if self._is_paused else ''}")
-        line.set_class(not is_well, "bad")
+        line.set_class(not is_healthy, "bad")
 
     def _show_rows(self) -> None:
         table = self._table
-        rows = sorted(self._story.rows, key=self._key, reverse=self._is_turned)
+        rows = sorted(self._history.rows, key=self._key, reverse=self._is_reversed)
         at = table.cursor_row
         names = [row.name for row in rows]
         if names == [str(key.value) for key in table.rows]:
             for number, row in enumerate(rows):
                 for column, cell in enumerate(_texts(row)):
-                    place = Coordinate(number, column)
-                    if table.get_cell_at(place) != cell:
-                        table.update_cell_at(place, cell, update_width=True)
+                    coordinate = Coordinate(number, column)
+                    if table.get_cell_at(coordinate) != cell:
+                        table.update_cell_at(coordinate, cell, update_width=True)
             return
         table.clear()
         for row in rows:
@@ -161,17 +158,17 @@ class Top(App[None]):
 
     def _show_events(self) -> None:
         log = self.query_one("#events", RichLog)
-        events = self._story.events
-        new = [event for event in events if event not in self._told]
-        if new and self._told and new[0].at < self._told[-1].at:
-            log.clear()  # one was told late: write all anew, in order
+        events = self._history.events
+        new = [event for event in events if event not in self._logged]
+        if new and self._logged and new[0].at < self._logged[-1].at:
+            log.clear()  # an event arrived out of order
             new = events
         for event in new:
             log.write(Text.assemble((_clock(event.at), "dim"), "  ", one_line(event.text)))
-        self._told = list(events)
+        self._logged = list(events)
 
     def _title(self, number: int, title: str) -> Text:
-        mark = (" ▼" if self._is_turned else " ▲") if number == self._sorted_by else ""
+        mark = (" ▼" if self._is_reversed else " ▲") if number == self._sorted_by else ""
         return Text(title + mark, justify="right" if number in _NUMBERS else "left")
 
     def _sort(self) -> None:
@@ -181,30 +178,26 @@ class Top(App[None]):
         self._show_rows()
 
     def action_sort(self) -> None:
-        """By the next column."""
         self._sorted_by = (self._sorted_by + 1) % (len(HEADER) - 1)
         self._sort()
 
-    def action_turn(self) -> None:
-        """The other way round."""
-        self._is_turned = not self._is_turned
+    def action_reverse(self) -> None:
+        self._is_reversed = not self._is_reversed
         self._sort()
 
     def action_pause(self) -> None:
-        """Stop looking, or go on."""
         self._is_paused = not self._is_paused
         line = self.query_one("#summary", Static)
         line.set_class(False, "bad")
         if self._is_paused:
-            line.update("PAUSED: p goes on")
+            line.update("PAUSED: press p to resume")
 
-    def action_colours(self) -> None:
-        """Dark or light."""
+    def action_theme(self) -> None:
         self.theme = "textual-light" if self.theme != "textual-light" else "textual-dark"
 
 
 def _texts(row: Row) -> list[Text]:
-    found = []
+    texts = []
     for number, cell in enumerate(cells(row)):
         if cell is None:
             text = "-"
@@ -213,8 +206,8 @@ def _texts(row: Row) -> list[Text]:
         else:
             text = one_line(cell)
         style = _STYLES.get(row.role, "") if number == 1 else "bold" if number == 0 else ""
-        found.append(Text(text, style, justify="right" if number in _NUMBERS else "left"))
-    return found
+        texts.append(Text(text, style, justify="right" if number in _NUMBERS else "left"))
+    return texts
 
 
 def _clock(at: float) -> str:

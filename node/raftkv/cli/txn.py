@@ -1,4 +1,4 @@
-"""`raftkv txn`: a transaction from JSON or from a small language."""
+"""`raftkv txn`: run a transaction written as a script or as JSON."""
 
 from typing import BinaryIO
 
@@ -20,10 +20,10 @@ from raftkv.text_files import decode_text
 def txn_command(
     session: Session, *, file: BinaryIO, fence: Fence | None, idempotency_key: str | None
 ) -> None:
-    """Do several things at once, or none: FILE (default: standard input) says what.
+    """Run a transaction from FILE (default: standard input).
 
-    If all compares hold, the operations after `then` are done, else those after `else`; up to
-    128, at one revision. Exits with 4 if a compare does not hold.
+    If all comparisons succeed, the `then` operations are applied; otherwise the `else` operations
+    are, and the exit code is 4. Each list holds up to 128 operations, applied at one revision.
 
     \b
         raftkv txn <<'END'
@@ -43,9 +43,9 @@ def txn_command(
     Operations: put KEY VALUE, get KEY, delete KEY, append KEY VALUE,
                 increment KEY [N], delete_prefix PREFIX
 
-    Words are split and quoted as in a shell, and a word that begins with # begins a comment. FILE
-    may also be the JSON of the HTTP API: {"compare": [...], "success": [...], "failure": [...]}.
-    """  # noqa: D301 click wants the character
+    Words are split and quoted as in a shell, and # at the start of a word starts a comment. FILE
+    may also contain the HTTP API's JSON: {"compare": [...], "success": [...], "failure": [...]}.
+    """  # noqa: D301 click needs a literal \b
     data = read_input(file, "lines such as `then put KEY VALUE` (see --help)")
     script = None
     try:
@@ -64,7 +64,7 @@ def txn_command(
     result = session.run(call)
     _print_result(result, session.form)
     if not result.succeeded:
-        raise ConditionError("a compare does not hold: what is under `else` was done instead")
+        raise ConditionError("a comparison failed, so the `else` operations were applied")
 
 
 def _print_result(result: TxnResult, form: Form) -> None:
@@ -74,11 +74,11 @@ def _print_result(result: TxnResult, form: Form) -> None:
         "replayed": result.replayed,
         "results": [_fields(each) for each in result.results],
     }
-    what = "done" if result.succeeded else "a compare does not hold"
-    sentences = [f"{what}, at revision {result.revision}", *map(_sentence, result.results)]
+    status = "succeeded" if result.succeeded else "comparison failed"
+    lines = [f"{status} at revision {result.revision}", *map(_describe, result.results)]
     items = [each.item for each in result.results if isinstance(each, GetResult)]
     values = b"".join((b"" if item is None else item.value) + b"\n" for item in items)
-    print_answer(form, fields, "\n  ".join(sentences), pipe=values)
+    print_answer(form, fields, "\n  ".join(lines), pipe=values)
 
 
 def _fields(result: OpResult) -> dict[str, object]:
@@ -93,14 +93,14 @@ def _fields(result: OpResult) -> dict[str, object]:
             return {"deleted": result.deleted}
 
 
-def _sentence(result: OpResult) -> str:
+def _describe(result: OpResult) -> str:
     match result:
         case PutResult():
             return f"stored, version {result.version}"
         case CounterResult():
-            return f"the sum is {result.value}"
+            return f"incremented to {result.value}"
         case GetResult(None):
-            return "there is no such key"
+            return "key not found"
         case GetResult():
             assert result.item is not None
             return f"{one_line(result.item.key)} = {printable(result.item.value)}"

@@ -1,4 +1,4 @@
-"""The small language of `raftkv txn`: lines of words become compares and operations. Pure."""
+"""Parser for the script language of `raftkv txn`."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -9,8 +9,8 @@ from raftkv.client import compare, op
 from raftkv.client.txn import Compare, Op, Sign
 
 _LINE_END: Final = re.compile(r"\r\n|\n|\r")
-# What a word is made of; a blank or a # in the right place ends it.
-_PART: Final = re.compile(
+# One token of a line. Adjacent non-blank tokens form a word.
+_TOKEN: Final = re.compile(
     r"""
       (?P<blank>[ \t]+)
     | (?P<plain>[^ \t'"\\]+)
@@ -30,20 +30,18 @@ _REVISIONS: Final[dict[str, Callable[[bytes, Sign, int], Compare]]] = {
 
 
 class ScriptError(ValueError):
-    """A line says nothing that can be done; the message names it."""
+    """Syntax error; the message includes the line number."""
 
 
 @dataclass
 class Script:
-    """What the lines ask for, in their order."""
-
     compares: list[Compare] = field(default_factory=list)
     then: list[Op] = field(default_factory=list)
     otherwise: list[Op] = field(default_factory=list)
 
 
 def parse_script(text: str) -> Script:
-    """All lines of ``text``. Raises ScriptError; bytes that are no UTF-8 come as surrogates."""
+    """Parse a script, or raise ScriptError. Invalid UTF-8 is passed in as surrogates."""
     script = Script()
     for number, line in enumerate(_LINE_END.split(text), start=1):
         try:
@@ -53,23 +51,23 @@ def parse_script(text: str) -> Script:
         except ValueError as error:
             raise ScriptError(f"line {number}: {error}") from None
     if not (script.compares or script.then or script.otherwise):
-        raise ScriptError("there is nothing to do")
+        raise ScriptError("the transaction is empty")
     return script
 
 
 def split_words(line: str) -> Iterator[str]:
-    """The words of a line as a shell splits it; a comment begins where a word would, with #.
+    """Split a line into words as a shell does, stopping at a word that starts with #.
 
-    Within double quotes a backslash is one, except before a double quote or another backslash.
+    Inside double quotes, a backslash escapes only a double quote or another backslash.
     """
-    word: list[str] | None = None  # None: between words
-    place = 0
-    while place < len(line):
-        part = _PART.match(line, place)
-        if part is None:
-            raise ValueError(_why_not(line[place]))
-        place = part.end()
-        kind, text = part.lastgroup, part[part.lastgroup or 0]
+    word: list[str] | None = None  # None between words
+    position = 0
+    while position < len(line):
+        token = _TOKEN.match(line, position)
+        if token is None:
+            raise ValueError(_syntax_error(line[position]))
+        position = token.end()
+        kind, text = token.lastgroup, token[token.lastgroup or 0]
         if kind == "blank":
             if word is not None:
                 yield "".join(word)
@@ -84,13 +82,10 @@ def split_words(line: str) -> Iterator[str]:
         yield "".join(word)
 
 
-def _why_not(character: str) -> str:
+def _syntax_error(character: str) -> str:
     if character == "\\":
-        return "nothing follows the last backslash"
-    return (
-        f"the quote {character} is not closed in this line; a value of several lines can be given"
-        " in the JSON form"
-    )
+        return "the line ends with a backslash"
+    return f"unterminated {character} quote; use the JSON format for multi-line values"
 
 
 def _add(script: Script, words: list[str]) -> None:
@@ -102,7 +97,7 @@ def _add(script: Script, words: list[str]) -> None:
         case "else":
             script.otherwise.append(_op(words[1:]))
         case other:
-            raise ValueError(f"{other!r} is neither if, then nor else")
+            raise ValueError(f"expected if, then or else, not {other!r}")
 
 
 def _compare(words: list[str]) -> Compare:
@@ -118,7 +113,7 @@ def _compare(words: list[str]) -> Compare:
         case [target, key, sign, number] if target in _REVISIONS:
             return _REVISIONS[target](_bytes(key), _sign(sign), _number(number))
         case _:
-            raise ValueError(f"{' '.join(words)!r} is not a compare")
+            raise ValueError(f"{' '.join(words)!r} is not a comparison")
 
 
 def _op(words: list[str]) -> Op:
@@ -138,13 +133,12 @@ def _op(words: list[str]) -> Op:
         case ["delete_prefix", prefix] if prefix:
             return op.delete_range(_bytes(prefix))
         case ["put" | "append", _, _, _, *_]:
-            raise ValueError("a value with blanks needs quotes: then put KEY 'two words'")
+            raise ValueError("a value with spaces needs quotes: then put KEY 'two words'")
         case _:
             raise ValueError(f"{' '.join(words)!r} is not an operation")
 
 
 def _bytes(word: str) -> bytes:
-    """The bytes of the file, whatever the locale."""
     return word.encode(errors="surrogateescape")
 
 
@@ -153,11 +147,11 @@ def _sign(text: str) -> Sign:
         case "=" | "!=" | "<" | ">":
             return text
         case _:
-            raise ValueError(f"{text!r} is none of =, !=, < and >")
+            raise ValueError(f"expected =, !=, < or >, not {text!r}")
 
 
 def _number(text: str) -> int:
     try:
         return int(text)
     except ValueError:
-        raise ValueError(f"{text!r} is not a whole number") from None
+        raise ValueError(f"{text!r} is not an integer") from None

@@ -1,4 +1,4 @@
-"""`raftkv wal`: looks into a node's data directory, without the node."""
+"""`raftkv wal`: inspect a node's data directory offline."""
 
 import base64
 import json
@@ -36,7 +36,7 @@ Fields = dict[str, object]
 
 @click.group("wal")
 def wal_group() -> None:
-    """Look into a node's data directory."""
+    """Inspect a node's data directory."""
 
 
 @wal_group.command("dump")
@@ -48,18 +48,18 @@ def wal_group() -> None:
     type=click.Choice(["text", "json"]),
     default="text",
     show_default=True,
-    help="Text for a person, or one JSON document a line for a program.",
+    help="Output format: text, or one JSON document per line.",
 )
 @click.option("--values", is_flag=True, help="Also show the keys and values that were written.")
 def dump_command(*, directory: Path, form: str, values: bool) -> None:
-    """Show what lies in DIRECTORY: identity, log, snapshots, and any damage with its place.
+    """Show the identity, log and snapshots in DIRECTORY, and locate any corruption.
 
-    Changes nothing, and may be used beside a running node, whose last write it may then see half
-    done. Exits with 1 if anything is damaged.
+    The directory is only read, so the node may be running; its latest write may then appear
+    incomplete. Exits with 1 if anything is damaged.
     """
     damages = 0
     try:
-        for item in _all(OsDisk(str(directory))):
+        for item in _scan(OsDisk(str(directory))):
             damages += isinstance(item, Damage)
             if form == "json":
                 print_json_line(_fields(item, values=values))
@@ -69,12 +69,12 @@ def dump_command(*, directory: Path, form: str, values: bool) -> None:
     except DiskError as error:
         raise CommandError(f"{directory} cannot be read: {error.reason}") from None
     if damages:
-        raise CommandError(f"{damages} damaged place{'s' * (damages > 1)}, see above")
+        raise CommandError(f"{damages} problem{'s' * (damages > 1)} found; see the DAMAGE lines")
 
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """Worth a line, and not damage."""
+    """A finding that is not damage."""
 
     path: str
     text: str
@@ -83,9 +83,9 @@ class Note:
 Item = Identity | SnapshotInfo | SegmentFile | Finding | Note
 
 
-def _all(disk: OsDisk) -> Iterator[Item]:
+def _scan(disk: OsDisk) -> Iterator[Item]:
     listing = run_task(disk, read_listing())
-    yield listing.identity or Note("identity", "there is none")
+    yield listing.identity or Note("identity", "not found")
     for name in listing.snapshots:
         yield run_task(disk, read_snapshot(name)) or Note(f"snapshots/{name}", _GONE)
     reader = SegmentReader(disk)
@@ -98,13 +98,10 @@ def _all(disk: OsDisk) -> Iterator[Item]:
         yield from findings
     yield from run_task(disk, find_missing(listing, reader.newest))
     for path in listing.others:
-        yield Note(path, "no file that a node would read")
+        yield Note(path, "unknown file, ignored by the node")
 
 
-_GONE = "removed while this was reading"
-
-
-# ---- as plain values -----------------------------------------------------------------------
+_GONE = "removed during the dump"
 
 
 def _fields(item: Item, *, values: bool) -> Fields:
@@ -139,7 +136,7 @@ def _snapshot(info: SnapshotInfo) -> Fields:
         "size_bytes": info.size_bytes,
         "digest": info.digest.hex(),
         "cluster_id": meta.cluster_id,
-        "last": _plain(meta.last),
+        "last": _to_json(meta.last),
         "config_index": meta.config_index,
         "conf": _conf(meta.conf),
         "chain_hash": meta.chain_hash.hex(),
@@ -192,7 +189,7 @@ def _record(record: WalRecord, *, values: bool) -> Fields:
                 "type": "start",
                 "number": record.number,
                 "member_id": f"{record.member_id:016x}",
-                "last": _plain(record.last),
+                "last": _to_json(record.last),
                 "hard_state": _hard_state(record.hard_state),
                 "snapshot": _ref(record.snapshot),
             }
@@ -223,14 +220,14 @@ def _ref(ref: SnapshotRef | None) -> Fields | None:
         return None
     return {
         "name": ref.name,
-        "last": _plain(ref.last),
+        "last": _to_json(ref.last),
         "config_index": ref.config_index,
         "chain_hash": ref.chain_hash.hex(),
     }
 
 
 def _conf(conf: ConfState) -> Fields:
-    """Ids of nodes are hexadecimal, as everywhere else."""
+    """Convert a configuration, formatting member IDs in hexadecimal."""
     return {
         name: [f"{member_id:016x}" for member_id in ids]
         for name, ids in (
@@ -264,17 +261,17 @@ def _entry(entry: Entry, *, values: bool) -> Fields:
         if entry.type is EntryType.CONFIG:
             fields["conf"] = _conf(decode_conf_state(entry.data))
         elif values and entry.type is EntryType.NORMAL:
-            fields["commands"] = _plain(decode_batch(entry.data))
+            fields["commands"] = _to_json(decode_batch(entry.data))
     except ValueError as error:
         fields["unknown"] = str(error)
     return fields
 
 
-def _plain(value: object) -> object:
-    """As JSON can say it."""
+def _to_json(value: object) -> object:
+    """Convert a value to JSON-compatible types."""
     match value:
         case msgspec.Struct():
-            fields = {name: _plain(getattr(value, name)) for name in value.__struct_fields__}
+            fields = {name: _to_json(getattr(value, name)) for name in value.__struct_fields__}
             return {"type": type(value).__name__, **fields} if _is_tagged(value) else fields
         case bytes():
             try:
@@ -284,16 +281,13 @@ def _plain(value: object) -> object:
         case Enum():
             return value.name.lower()
         case tuple() | list():
-            return [_plain(part) for part in value]
+            return [_to_json(part) for part in value]
         case _:
             return value
 
 
 def _is_tagged(value: msgspec.Struct) -> bool:
     return value.__struct_config__.tag is not None
-
-
-# ---- as text -------------------------------------------------------------------------------
 
 
 def _lines(item: Item, *, values: bool) -> Iterator[str]:
@@ -304,7 +298,7 @@ def _lines(item: Item, *, values: bool) -> Iterator[str]:
             meta = item.meta
             yield (
                 f"snapshots/{item.name}: {item.size_bytes} bytes, up to entry {_id(meta.last)}, "
-                f"revision {meta.revision}, cluster {meta.cluster_id}, sound"
+                f"revision {meta.revision}, cluster {meta.cluster_id}, intact"
             )
         case SegmentFile():
             yield f"{item.path}: {item.size_bytes} bytes"
@@ -314,7 +308,7 @@ def _lines(item: Item, *, values: bool) -> Iterator[str]:
             place = path if offset is None else f"{path} at offset {offset}"
             yield f"DAMAGE {place if sequence is None else f'{place} (frame {sequence})'}: {reason}"
         case Tail(_, offset, size_bytes):
-            yield f"{offset:>10}  {size_bytes} bytes that are no frame: cut short, or under way"
+            yield f"{offset:>10}  {size_bytes} bytes of a truncated or unfinished frame"
         case Record(_, frame, record):
             yield f"{frame.offset:>10}  frame {frame.sequence}  {_record_line(record)}"
             if not isinstance(record, SegmentStart):
@@ -326,7 +320,7 @@ def _record_line(record: WalRecord) -> str:
     if isinstance(record, SegmentStart):
         ref = record.snapshot
         parts = [f"start of segment {record.number} after entry {_id(record.last)}"]
-        parts += [] if ref is None else [f"standing on {ref.name}"]
+        parts += [] if ref is None else [f"based on {ref.name}"]
     elif isinstance(record, SnapshotRecord):
         parts = [f"{'install' if record.installs else 'snapshot'} {record.snapshot.name}"]
     state = record.hard_state
@@ -341,7 +335,7 @@ def _record_line(record: WalRecord) -> str:
 
 
 def _entry_lines(entries: Sequence[Entry], *, values: bool) -> Iterator[str]:
-    """What deserves a line of its own: configurations, and commands if they may be shown."""
+    """Yield a line for each configuration entry and, with ``values``, for each batch."""
     for entry in entries:
         fields = _entry(entry, values=values)
         shown = fields.get("conf") or fields.get("commands") or fields.get("unknown")

@@ -1,4 +1,4 @@
-"""`raftkv watch`: changes as they happen."""
+"""`raftkv watch`: stream changes."""
 
 from functools import partial
 
@@ -12,20 +12,21 @@ from raftkv.client import Client, Event
 
 @click.command("watch")
 @click.argument("key", required=False)
-@prefix_option("Instead of KEY: all keys that begin with this; '' is every key; alone: with KEY.")
+@prefix_option("Watch all keys with this prefix ('' for all). Without a value, KEY is the prefix.")
 @click.option(
     "--from",
+    "--after",
     "from_revision",
     type=click.IntRange(min=0),
     metavar="REVISION",
-    help="Begin with what happened after this revision.  [default: now]",
+    help="Start with the changes after this revision.  [default: now]",
 )
-@click.option("--prev", is_flag=True, help="Also show the value as it was before.")
+@click.option("--prev", "--prev-kv", is_flag=True, help="Also show the previous value.")
 @click.option(
     "--count",
     type=click.IntRange(min=1),
     metavar="N",
-    help="End after N changes.  [default: never]",
+    help="Exit after N changes.  [default: never]",
 )
 @client_options
 def watch_command(
@@ -37,19 +38,18 @@ def watch_command(
     prev: bool,
     count: int | None,
 ) -> None:
-    """Print every change of KEY as it happens, until Ctrl-C.
+    """Print each change to KEY until Ctrl-C.
 
-    A connection that breaks is taken up again, also at another node, without losing a change or
-    showing one twice. --timeout counts for the first connection only. With -o json each change
-    is a JSON document on a line of its own.
+    After a broken connection, the watch resumes on any node without losing or repeating a change.
+    --timeout applies only to the first connection. With -o json, each change is one line of JSON.
 
     \b
         raftkv watch greeting
         raftkv watch --prefix users/ --from 12 -o json
-    """  # noqa: D301 click wants the character
+    """  # noqa: D301 click needs a literal \b
     key, prefix = key_or_prefix(key, prefix)
     if (key is None) == (prefix is None):
-        raise click.UsageError("give either KEY or --prefix")
+        raise click.UsageError("specify either KEY or --prefix")
 
     async def call(client: Client) -> None:
         watched = client.watch(
@@ -60,7 +60,9 @@ def watch_command(
         )
         async with watched as watch:
             if session.form is Form.TABLE:
-                click.echo(f"watching from revision {watch.revision}; Ctrl-C ends it", err=True)
+                click.echo(
+                    f"watching from revision {watch.revision}; press Ctrl-C to stop", err=True
+                )
             seen = 0
             async for event in watch:
                 _print_event(event, session.form, with_prev=prev)
@@ -88,5 +90,5 @@ def _print_event(event: Event, form: Form, *, with_prev: bool) -> None:
     if event.item is not None:
         line += f" = {shown(event.item.value)}"
     if with_prev and event.prev is not None:
-        line += f" (before: {shown(event.prev.value)})"
+        line += f" (previous: {shown(event.prev.value)})"
     click.echo(line if form is Form.TABLE else line.encode())

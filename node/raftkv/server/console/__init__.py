@@ -1,13 +1,11 @@
-"""The web console: one page at `/`, its files under `/console/`, and which pages may read here.
+"""Static files and cross-origin policy of the web console.
 
-The page is in `page/`: plain HTML, CSS and JavaScript modules without a build step, which ask this
-API and nothing else. Their URLs are relative, so that a Service, a port-forward or a proxy that
-adds a path can stand in between.
+`page/` holds plain HTML, CSS and JavaScript modules that need no build step. Their URLs are
+relative, so the console works behind a Service, a port-forward or a proxy that adds a path.
 
-The page is served by a node that may die. It then goes on with the other members, as far as the
-browser reaches them: the policy of the page names their addresses (`page_policy`), and a node lets
-pages of members read its status (`origin_of_member`). Nothing else is open to other origins, and
-writes of foreign pages are refused as ever (`raftkv.server.http.routes.check_head`).
+If the node that served the page fails, the page polls the other members. For this, its
+Content-Security-Policy lists their addresses (`page_policy`), and each node allows pages served by
+members to read its status (`origin_of_member`). All other cross-origin access is rejected.
 """
 
 import gzip
@@ -18,7 +16,6 @@ from typing import Final, NamedTuple
 
 from raftkv.node.status import ClusterStatus
 
-#: Where the page is, beneath `/console/`.
 PAGE: Final = "index.html"
 
 _TYPES: Final = {
@@ -27,38 +24,36 @@ _TYPES: Final = {
     "js": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
 }
-# A policy has a bound, as every header; more members than this are not reached after a failure.
+# Limits the size of the policy header. Further members are not used for failover.
 _MEMBERS_MAX: Final = 32
-# What may stand in a policy: an origin, of whose host nothing could end the directive.
+# Excludes characters that could end a directive of the policy.
 _ORIGIN: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?")
 _LOOPBACK: Final = ("localhost", "127.0.0.1", "[::1]")
 
 
 class File(NamedTuple):
-    """A file of the page."""
-
     content_type: str
     body: bytes
-    packed: bytes  # the same by gzip: a third
+    packed: bytes  # gzip-compressed body
 
 
 @cache
 def page_files() -> dict[str, File]:
-    """All files of the page by name."""
-    found = {}
+    """Return the console's files by name."""
+    by_name = {}
     for entry in files(__package__).joinpath("page").iterdir():
-        kind = _TYPES.get(entry.name.rpartition(".")[2])
-        if kind is not None:
+        content_type = _TYPES.get(entry.name.rpartition(".")[2])
+        if content_type is not None:
             body = entry.read_bytes()
-            found[entry.name] = File(kind, body, gzip.compress(body, 9, mtime=0))
-    return found
+            by_name[entry.name] = File(content_type, body, gzip.compress(body, 9, mtime=0))
+    return by_name
 
 
 def page_policy(cluster: ClusterStatus) -> str:
-    """The Content-Security-Policy of the page.
+    """Return the console's Content-Security-Policy.
 
-    Own scripts and styles only, nothing inline, no frames; connections to this node and to the
-    members. Trusted types: no text can become markup, whatever a key or value holds.
+    It allows only this node's scripts and styles, and connections to this node and the members.
+    Trusted Types prevent keys and values from being parsed as markup.
     """
     others = "".join(f" {origin}" for origin in _origins(cluster))
     return (
@@ -69,20 +64,20 @@ def page_policy(cluster: ClusterStatus) -> str:
 
 
 def origin_of_member(origin: str | None, cluster: ClusterStatus) -> str | None:
-    """``origin`` if it is that of a page which a member of the cluster serves, else None.
+    """Return ``origin`` if it belongs to a member of the cluster, otherwise None.
 
-    On loopback a member has several names, and a person may have used another than it was told.
+    All loopback names are equivalent, since users may type a different one than is advertised.
     """
     if origin is None:
         return None
     for known in _origins(cluster):
-        scheme, _, authority = known.partition("://")
-        host = authority[: authority.index("]") + 1] if "]" in authority else ""
-        host = host or authority.partition(":")[0]
+        scheme, _, address = known.partition("://")
+        host = address[: address.index("]") + 1] if "]" in address else ""
+        host = host or address.partition(":")[0]
         names = [known]
         if host in _LOOPBACK:
-            names += [f"{scheme}://{name}{authority[len(host) :]}" for name in _LOOPBACK]
-        # What is answered is our own text, not the client's.
+            names += [f"{scheme}://{name}{address[len(host) :]}" for name in _LOOPBACK]
+        # Return our own string, so that the response never echoes client input.
         for name in names:
             if name == origin:
                 return name
@@ -90,6 +85,5 @@ def origin_of_member(origin: str | None, cluster: ClusterStatus) -> str | None:
 
 
 def _origins(cluster: ClusterStatus) -> list[str]:
-    """Where members serve clients, as origins."""
     urls = (member.client_url.rstrip("/") for member in cluster.members[:_MEMBERS_MAX])
     return [url for url in dict.fromkeys(urls) if _ORIGIN.fullmatch(url)]
