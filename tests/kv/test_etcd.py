@@ -16,6 +16,7 @@ from raftkv.kv.commands import (
     EtcdCompare,
     EtcdDelete,
     EtcdGrant,
+    EtcdGrantNegative,
     EtcdOp,
     EtcdPut,
     EtcdRange,
@@ -26,11 +27,13 @@ from raftkv.kv.commands import (
     KeepLeaseAlive,
     Put,
     RevokeLease,
+    SetAlarm,
     SortBy,
     SpeakEtcd,
     Stamp,
     Sweep,
     Target,
+    Txn,
 )
 from raftkv.kv.listing import find_lease
 from raftkv.kv.memory_engine import MemoryEngine
@@ -301,3 +304,18 @@ def test_change_of_users_requires_their_current_revision(store: Store) -> None:
     assert Store(store.engine).users == known
     assert one(store, ChangeUsers(2, True, {"ann": None})) == Swept(1, 0)
     assert Store(store.engine).users == Users(3, True, {}, {"reader": reads})
+
+
+def test_alarms_survive_a_restart_and_take_no_revision(store: Store) -> None:
+    changes = ((9, True), (9, True), ((1 << 64) - 1, True), (0, True), (9, False), (5, False))
+    outcomes = run(store, *(SetAlarm(*change) for change in changes))
+    assert outcomes == [Swept(1, count) for count in (1, 0, 1, 1, 1, 0)]
+    assert store.alarms == Store(store.engine).alarms == (0, (1 << 64) - 1)
+
+
+def test_lease_of_a_transaction_skips_an_id_that_a_client_chose(store: Store) -> None:
+    chosen = (1 << 46) + 2  # the ID of the second lease of revision 2
+    run(store, EtcdGrantNegative(chosen, 1000))
+    puts = tuple(Put(key, b"", ttl_ms=5) for key in (b"a", b"b", b"c"))
+    run(store, Txn((), puts, (), 10, 100))
+    assert len({chosen, *(store.get(put.key).lease for put in puts)}) == store.lease_count == 4

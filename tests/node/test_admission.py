@@ -21,6 +21,7 @@ from raftkv.kv.commands import (
     ReleaseLock,
     ReturnPrevious,
     RevokeLease,
+    SetAlarm,
     Txn,
     encode_command,
     join_batch,
@@ -91,6 +92,17 @@ def test_beyond_the_quota_nothing_that_needs_room_is_let_in(command: ClientComma
 def test_what_makes_room_or_holds_on_is_always_let_in(command: ClientCommand) -> None:
     store = Store(MemoryEngine())
     assert _admission(quota_bytes=100).refuse(store, 101, encode_command(command)) is None
+
+
+def test_an_alarm_acts_like_an_exhausted_quota() -> None:
+    store, admission = Store(MemoryEngine()), _admission()
+    _apply(store, SetAlarm(7, is_raised=True))
+    assert not admission.is_open(store, 0)
+    assert admission.refuse(store, 0, encode_command(PUT)) is FailureCode.QUOTA
+    for command in (DELETE, SetAlarm(7, is_raised=False)):
+        assert admission.refuse(store, 0, encode_command(command)) is None
+        _apply(store, command)
+    assert admission.is_open(store, 0)
 
 
 def test_the_quota_counts_what_is_stored_and_what_is_proposed() -> None:

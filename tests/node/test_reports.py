@@ -228,3 +228,15 @@ def test_one_node_alone_lets_the_commands_of_etcds_api_come() -> None:
     alone.settle()
     alone.handle()
     assert alone.node.speaks_etcd
+
+
+def test_new_commands_need_a_recent_report_from_every_member() -> None:
+    members = Members()
+    raft, reports = members.rafts[FOLLOWER], members.reports[FOLLOWER]
+    assert not reports.all_know_commands(raft, members.now)
+    reports.look(raft, members.now)
+    assert reports.all_know_commands(raft, members.now)
+    assert not reports.all_know_commands(raft, members.now + 4)
+    older = msgspec.structs.replace(reports._received[SLOW][1], command_level=0)
+    reports.received(SLOW, older, raft, STORE, members.now)
+    assert not reports.all_know_commands(raft, members.now)

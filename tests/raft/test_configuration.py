@@ -32,6 +32,7 @@ from raftkv.raft.configuration import (
     VOTERS_MAX,
     MemberHealth,
     Quorum,
+    UpdateMember,
     check_change,
 )
 
@@ -66,6 +67,7 @@ def refusal(
         RemoveMember(4),
         ReplaceMember(3, 4),
         LeaveJoint(),
+        UpdateMember(2, "new:1"),
     ],
     ids=lambda change: type(change).__name__,
 )
@@ -290,3 +292,17 @@ def test_members_are_bounded() -> None:
     assert refusal(voters, ReplaceMember(2, 20)) is None
     learners = make_conf([1], learners=range(20, 20 + LEARNERS_MAX))
     assert refusal(learners, AddLearner(make_member(30))) is RefusalReason.TOO_MANY_MEMBERS
+
+
+def test_update_changes_only_the_address_and_keeps_a_reachable_majority() -> None:
+    conf, move = make_conf((1, 2, 3)), UpdateMember(2, "new:1")
+    assert refusal(conf, move) is None
+    moved = next_conf_state(conf, move, 9)
+    assert moved.members[1] == msgspec.structs.replace(conf.members[1], peer_url="new:1")
+    assert msgspec.structs.replace(moved, members=conf.members) == conf
+    assert refusal(conf, move, outlook(silent=frozenset({2}))) is None
+    assert refusal(conf, move, outlook(silent=frozenset({3}))) is RefusalReason.WOULD_LOSE_QUORUM
+    assert refusal(conf, move, outlook(leader=2)) is RefusalReason.LEADER_ITSELF
+    assert refusal(moved, UpdateMember(3, "new:1")) is RefusalReason.ALREADY_MEMBER
+    assert refusal(conf, UpdateMember(4, "new:1")) is RefusalReason.UNKNOWN_MEMBER
+    assert refusal(make_conf((1,)), UpdateMember(1, "new:1")) is None

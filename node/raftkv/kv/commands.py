@@ -215,6 +215,8 @@ class LeaveLock(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
 #: Leases with ids that clients chose have this bit, so that none is ever the id of another kind,
 #: which is a revision.
 ETCD_LEASE: Final = 1 << 63
+#: Lease IDs below this are reserved: they equal the revision that created the lease.
+NEGATIVE_LEASE_MIN: Final = 1 << 46
 
 
 class SortBy(IntEnum):
@@ -349,6 +351,24 @@ class ChangeUsers(msgspec.Struct, frozen=True, array_like=True, tag=35):
     roles: dict[str, Role | None] = msgspec.field(default_factory=dict)
 
 
+class EtcdGrantNegative(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=36):
+    """Like `EtcdGrant`, for an ID that is negative in etcd's API and so lacks `ETCD_LEASE`."""
+
+    lease: Annotated[int, msgspec.Meta(ge=NEGATIVE_LEASE_MIN)]
+    ttl_ms: Annotated[int, msgspec.Meta(ge=1)]
+
+
+class SetAlarm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
+    """Raise or clear a member's NOSPACE alarm. Any raised alarm counts as an exhausted quota."""
+
+    member: int
+    is_raised: bool
+
+
+#: Reported by each member. Level 1 adds `EtcdGrantNegative` and `SetAlarm`, which may be proposed
+#: only after all members have reported it.
+COMMAND_LEVEL: Final = 1
+
 KeyCommand = Put | Delete | Append | Increment
 #: What a fence may stand before.
 Fenceable = (
@@ -406,7 +426,7 @@ class Once(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
 #: What clients may ask for, bare or inside `Fenced` and `Once`.
 ClientCommand = Fenceable | LockCommand | LeaveLock | Fenced | Once | Compact
 #: What they may ask for by etcd's API, once all members know it (`SpeakEtcd`).
-EtcdCommand = EtcdTxn | EtcdGrant | EtcdCompact | ChangeUsers
+EtcdCommand = EtcdTxn | EtcdGrant | EtcdCompact | ChangeUsers | EtcdGrantNegative | SetAlarm
 #: What only the leader adds to the log.
 LeaderCommand = Sweep | Expire | Stamp | SpeakEtcd | EtcdSweep
 Command = ClientCommand | EtcdCommand | LeaderCommand

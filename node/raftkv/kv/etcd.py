@@ -20,9 +20,11 @@ from raftkv.kv.commands import (
     EtcdCompare,
     EtcdDelete,
     EtcdGrant,
+    EtcdGrantNegative,
     EtcdPut,
     EtcdRange,
     EtcdTxn,
+    SetAlarm,
     SortBy,
     Target,
 )
@@ -44,7 +46,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.kv.ranges import Range, read_piece
-from raftkv.kv.records import ETCD_KEY, USERS_KEY, Lease, encode_number
+from raftkv.kv.records import ALARMS_KEY, ETCD_KEY, USERS_KEY, Lease, decode_number, encode_number
 from raftkv.kv.slice import TIME_MS_MAX, Slice
 from raftkv.kv.txn import compares, number_of
 from raftkv.kv.users import Users
@@ -71,9 +73,11 @@ def enable_etcd_api(slice_: Slice) -> Swept:
     return Swept(slice_.revision, 0)
 
 
-def grant(slice_: Slice, command: EtcdGrant) -> LeaseGranted | EtcdRefused:
+def grant(slice_: Slice, command: EtcdGrant | EtcdGrantNegative) -> LeaseGranted | EtcdRefused:
     """Create an empty lease without taking a revision."""
-    lease = command.lease | ETCD_LEASE  # keeps it apart from IDs that are revisions
+    lease = command.lease
+    if isinstance(command, EtcdGrant):
+        lease |= ETCD_LEASE  # keeps it apart from IDs that are revisions
     if slice_.lease(lease) is not None:
         return EtcdRefused(slice_.revision, EtcdReason.LEASE_EXISTS)
     ttl_ms = min(command.ttl_ms, TIME_MS_MAX)
@@ -102,6 +106,23 @@ def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
     )
     slice_.note(Table.META, USERS_KEY, encode_number(slice_.users.revision))
     return Swept(slice_.revision, 0)
+
+
+def set_alarm(slice_: Slice, command: SetAlarm) -> Swept:
+    """Raise or clear an alarm. The outcome's count is 1 if that changed anything."""
+    if (command.member in slice_.alarms) == command.is_raised:
+        return Swept(slice_.revision, 0)
+    slice_.alarms = tuple(sorted({*slice_.alarms} ^ {command.member}))
+    slice_.note(Table.META, ALARMS_KEY, encode_alarms(slice_.alarms))
+    return Swept(slice_.revision, 1)
+
+
+def encode_alarms(alarms: tuple[int, ...]) -> bytes:
+    return b"".join(map(encode_number, alarms))
+
+
+def decode_alarms(data: bytes) -> tuple[int, ...]:
+    return tuple(decode_number(data[at : at + 8]) for at in range(0, len(data), 8))
 
 
 # ---- transactions ---------------------------------------------------------------------------

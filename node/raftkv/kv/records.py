@@ -22,6 +22,8 @@ HASHES_KEY: Final = b"hashes"
 ETCD_KEY: Final = b"etcd"
 #: The users, roles and permissions of that API (`raftkv.kv.users`), once there were any.
 USERS_KEY: Final = b"users"
+#: The IDs of the members with a raised NOSPACE alarm, ascending, 8 bytes each.
+ALARMS_KEY: Final = b"alarms"
 
 CHAIN_HASH_BYTES: Final = 32
 

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.commands import ETCD_LEASE
+from raftkv.kv.commands import ETCD_LEASE, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import EngineReader, EngineWriter, Pair, Table
 from raftkv.kv.outcomes import Item, LockGrant, Written
 from raftkv.kv.records import (
@@ -76,6 +76,7 @@ class Slice:
         *,
         speaks_etcd: bool = False,
         users: Users = NO_USERS,
+        alarms: tuple[int, ...] = (),
     ) -> None:
         self._writer = writer
         self._reader: EngineReader = writer
@@ -92,6 +93,7 @@ class Slice:
         self.once_bytes = meta.once_bytes
         self.speaks_etcd = speaks_etcd
         self.users = users
+        self.alarms = alarms
         # What CUR says of the keys that the slice has looked at; None: the key does not exist.
         self._current: dict[bytes, Current | None] = {}
         self._changed: set[bytes] = set()  # those of them that CUR must be told of
@@ -271,6 +273,8 @@ class Slice:
         """
         lease = self.take_revision() + (self._leases_made << _SECOND_LEASE_SHIFT)
         self._leases_made += 1
+        while lease >= NEGATIVE_LEASE_MIN and self.lease(lease) is not None:
+            lease += 1 << _SECOND_LEASE_SHIFT  # a client of etcd's API chose this ID
         ttl_ms = min(ttl_ms, TIME_MS_MAX)
         made = Lease(ttl_ms, self.after(ttl_ms), keys_max, is_private=is_private, lock=lock)
         self.store_lease(lease, made)

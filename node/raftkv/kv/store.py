@@ -27,8 +27,10 @@ from raftkv.kv.commands import (
     Compact,
     Delete,
     DeleteRange,
+    EtcdCommand,
     EtcdCompact,
     EtcdGrant,
+    EtcdGrantNegative,
     EtcdSweep,
     EtcdTxn,
     Expire,
@@ -44,6 +46,7 @@ from raftkv.kv.commands import (
     ReleaseLock,
     ReturnPrevious,
     RevokeLease,
+    SetAlarm,
     SpeakEtcd,
     Stamp,
     Sweep,
@@ -64,6 +67,7 @@ from raftkv.kv.outcomes import (
     Swept,
 )
 from raftkv.kv.records import (
+    ALARMS_KEY,
     CHAIN_HASH_BYTES,
     ETCD_KEY,
     HASHES_KEY,
@@ -134,6 +138,8 @@ class Store:
             hashes = reader.get(Table.META, HASHES_KEY)
             self._speaks_etcd = reader.get(Table.META, ETCD_KEY) is not None
             users = reader.get(Table.META, USERS_KEY)
+            #: The members with a raised NOSPACE alarm.
+            self.alarms = etcd.decode_alarms(reader.get(Table.META, ALARMS_KEY) or b"")
         self._meta = Meta() if data is None else decode_meta(data)
         self._hashes = () if hashes is None else decode_hashes(hashes)
         #: Users, roles and permissions of etcd's API.
@@ -265,7 +271,13 @@ class Store:
             return []
         applied = []
         with self.engine.write() as writer:
-            slice_ = Slice(writer, self._meta, speaks_etcd=self._speaks_etcd, users=self.users)
+            slice_ = Slice(
+                writer,
+                self._meta,
+                speaks_etcd=self._speaks_etcd,
+                users=self.users,
+                alarms=self.alarms,
+            )
             index, chain_hash = self._meta.applied_index, self._meta.chain_hash
             hashes, touched_bytes = self._hashes, 0
             for entry in entries:
@@ -289,8 +301,10 @@ class Store:
                 writer.put(Table.META, ETCD_KEY, b"1")
             if slice_.users is not self.users:
                 writer.put(Table.META, USERS_KEY, encode_users(slice_.users))
+            if slice_.alarms is not self.alarms:
+                writer.put(Table.META, ALARMS_KEY, etcd.encode_alarms(slice_.alarms))
         # Only now, since the end of the write may fail too.
-        self._meta, self._hashes = meta, hashes
+        self._meta, self._hashes, self.alarms = meta, hashes, slice_.alarms
         self._speaks_etcd, self.users = slice_.speaks_etcd, slice_.users
         return applied
 
@@ -408,7 +422,15 @@ def _do(slice_: Slice, command: Command) -> PlainOutcome:
             if not locks.is_held(slice_, command.name, command.token):
                 return LockLost(slice_.revision)
             return _do(slice_, command.command)
-        case EtcdTxn() | EtcdGrant() | EtcdCompact() | ChangeUsers() | SpeakEtcd():
+        case (
+            EtcdTxn()
+            | EtcdGrant()
+            | EtcdCompact()
+            | ChangeUsers()
+            | SpeakEtcd()
+            | EtcdGrantNegative()
+            | SetAlarm()
+        ):
             return _do_etcd_command(slice_, command)
         case Stamp() | Sweep() | EtcdSweep() | Compact():
             return _keep_house(slice_, command)
@@ -457,14 +479,14 @@ def _release(slice_: Slice, token: int) -> LockReleased:
     return LockReleased(slice_.revision)
 
 
-def _do_etcd_command(
-    slice_: Slice, command: EtcdTxn | EtcdGrant | EtcdCompact | ChangeUsers | SpeakEtcd
-) -> PlainOutcome:
+def _do_etcd_command(slice_: Slice, command: EtcdCommand | SpeakEtcd) -> PlainOutcome:
     match command:
         case EtcdTxn():
             return etcd.transact(slice_, command)
-        case EtcdGrant():
+        case EtcdGrant() | EtcdGrantNegative():
             return etcd.grant(slice_, command)
+        case SetAlarm():
+            return etcd.set_alarm(slice_, command)
         case EtcdCompact():
             return etcd.compact(slice_, command)
         case ChangeUsers():

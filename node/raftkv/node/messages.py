@@ -125,6 +125,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     matches: tuple[tuple[NodeId, Index], ...] = ()
     # The question that this answers; 0: the sender does not know the commands of etcd's API.
     question: int = 0
+    command_level: int = 0  # see `raftkv.kv.commands.COMMAND_LEVEL`
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=111):

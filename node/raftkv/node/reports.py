@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.kv.store import Store
 from raftkv.node.events import Diverged
 from raftkv.node.messages import PeerMessage, Report, ReportRequest, StateHash
@@ -192,6 +193,16 @@ class Reports:
             for member in others
         )
 
+    def all_know_commands(self, raft: RawNode, now: float) -> bool:
+        """Return whether every other member has recently reported our `COMMAND_LEVEL`."""
+        current = {
+            member
+            for member, (at, report) in self._received.items()
+            if now - at <= _FORGET_SECONDS and report.command_level >= COMMAND_LEVEL
+        }
+        members = {member.id for member in raft.conf_state.members}
+        return bool(members) and members <= current | {raft.id}
+
     # ---- changes of the role ----------------------------------------------------------------
 
     def role_changed(self, raft: RawNode, now: float) -> None:
@@ -232,6 +243,7 @@ def own_report(raft: RawNode, store: Store) -> Report:
         applied_index=raft.applied_index,
         revision=store.revision,
         matches=matches,
+        command_level=COMMAND_LEVEL,
     )
 
 

@@ -91,7 +91,6 @@ class Status(msgspec.Struct, frozen=True):
     # The highest that this process heard is committed: beyond ``last_log_index``, entries are
     # missing here that clients may know of.
     known_commit_index: int = 0
-    is_swept: bool = True  # the disk space of all compacted history has been freed
 
 
 class ClusterStatus(msgspec.Struct, frozen=True):
@@ -152,7 +151,6 @@ def status_of(node: Node, now: float) -> Status:
         idempotency_bytes=store.once_bytes,
         logical_bytes=store.logical_bytes,
         compacted_revision=store.compacted_revision,
-        is_swept=store.is_swept,
         log_time_ms=store.log_time_ms,
         quota_bytes=node.settings.quota_bytes,
         idempotency_hits=node.writes.replayed_count,

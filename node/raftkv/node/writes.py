@@ -16,6 +16,7 @@ from raftkv.kv.commands import (
     Command,
     EtcdBranch,
     EtcdGrant,
+    EtcdGrantNegative,
     EtcdPut,
     EtcdTxn,
     Fenced,
@@ -63,7 +64,10 @@ _OWN_DEADLINE_SECONDS = 5.0
 
 _REFUSALS = {
     FailureCode.OVERLOADED: "too many requests are in flight on the leader",
-    FailureCode.QUOTA: "the store holds as much as it may: delete keys, or raise the quota",
+    FailureCode.QUOTA: (
+        "the quota is exhausted or an alarm is raised: "
+        "delete keys, raise the quota, or run `etcdctl alarm disarm`"
+    ),
     FailureCode.IDEMPOTENCY_FULL: (
         "there are as many idempotency records as there may be: retry when some have expired"
     ),
@@ -290,7 +294,11 @@ class Writes:
             if code is None:
                 admitted.append(write)
                 proposed_bytes += size_bytes
-            elif code is FailureCode.QUOTA and (store.has_history or self.pending.proposed_bytes):
+            elif (
+                code is FailureCode.QUOTA
+                and not store.alarms
+                and (store.has_history or self.pending.proposed_bytes)
+            ):
                 # What is proposed may replace values, which are history then.
                 waiting.append(write)
             elif write.origin is None:
@@ -382,13 +390,16 @@ class Admission:
         """Whether any command may be let in when so much is to be applied, itself included."""
         return (
             store.logical_bytes + proposed_bytes <= self._quota_bytes
+            and not store.alarms
             and store.once_count < self._once_count_max
             and store.once_bytes < self._once_bytes_max
         )
 
     def refuse(self, store: Store, proposed_bytes: int, data: bytes) -> FailureCode | None:
         """Why this command is not let in, if it is not; asked only when not `is_open`."""
-        is_room_left = store.logical_bytes + proposed_bytes <= self._quota_bytes
+        is_room_left = (
+            not store.alarms and store.logical_bytes + proposed_bytes <= self._quota_bytes
+        )
         if is_room_left and not is_once(data):
             return None
         command = decode_command(data)
@@ -406,7 +417,9 @@ class Admission:
 
 def _needs_room(command: Command) -> bool:
     match command:
-        case Put() | Append() | Increment() | GrantLease() | EtcdGrant() | AcquireLock():
+        case Put() | Append() | Increment() | GrantLease() | AcquireLock():
+            return True
+        case EtcdGrant() | EtcdGrantNegative():
             return True
         case EtcdTxn():
             return _puts_any(command.branch)

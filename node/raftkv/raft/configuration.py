@@ -10,7 +10,7 @@ A node joins as a learner, and is promoted or replaces a voter only after it has
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Self, assert_never
 
@@ -63,7 +63,16 @@ class LeaveJoint(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Complete a joint change. The leader proposes this automatically."""
 
 
-ConfigChange = AddLearner | PromoteLearner | RemoveMember | ReplaceMember | LeaveJoint
+class UpdateMember(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Change the address at which the other members reach a member."""
+
+    id: NodeId
+    peer_url: str
+
+
+ConfigChange = (
+    AddLearner | PromoteLearner | RemoveMember | ReplaceMember | LeaveJoint | UpdateMember
+)
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[ConfigChange] = msgspec.msgpack.Decoder(ConfigChange)
@@ -117,6 +126,12 @@ def next_conf_state(conf: ConfState, change: ConfigChange, index: Index) -> Conf
                     learners=_without(conf.learners, node_id),
                 )
             )
+        case UpdateMember(id=node_id, peer_url=peer_url):
+            members = tuple(
+                msgspec.structs.replace(known, peer_url=peer_url) if known.id == node_id else known
+                for known in conf.members
+            )
+            return msgspec.structs.replace(conf, members=members)
         case ReplaceMember(old=old, new=new):
             assert old in conf.voters
             assert new in conf.learners
@@ -203,6 +218,8 @@ def check_change(conf: ConfState, change: ConfigChange, health: MemberHealth) ->
             if node_id in conf.voters:
                 _check_quorum((_without(conf.voters, node_id),), health)
             _check_not_leader(conf, node_id, health)
+        case UpdateMember():
+            _check_update(conf, change, health)
         case ReplaceMember(old=old, new=new):
             _check_member(conf, old)
             if old not in conf.voters:
@@ -239,6 +256,21 @@ def _check_new(conf: ConfState, member: Member, health: MemberHealth) -> None:
     if len(conf.learners) >= LEARNERS_MAX:
         detail = f"a cluster has at most {LEARNERS_MAX} learners"
         raise _refused(RefusalReason.TOO_MANY_MEMBERS, detail)
+
+
+def _check_update(conf: ConfState, change: UpdateMember, health: MemberHealth) -> None:
+    """The member is unreachable until it runs at its new address, so treat it as lost."""
+    _check_member(conf, change.id)
+    if not change.peer_url:
+        raise _refused(RefusalReason.INVALID_MEMBER, "a member needs a peer address")
+    holder = next((known.id for known in conf.members if known.peer_url == change.peer_url), None)
+    if holder == change.id or conf.ids == (change.id,):
+        return
+    if holder is not None:
+        detail = f"{_name(conf, holder)} already has the address {change.peer_url}"
+        raise _refused(RefusalReason.ALREADY_MEMBER, detail)
+    _check_not_leader(conf, change.id, health)
+    _check_quorum((conf.voters,), replace(health, healthy=health.healthy - {change.id}))
 
 
 def _check_not_removed(conf: ConfState, change: AddLearner) -> None:

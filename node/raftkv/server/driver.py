@@ -305,6 +305,23 @@ class Driver:
         return self._node.speaks_etcd
 
     @property
+    def is_swept(self) -> bool:
+        """Whether the disk space of all compacted history has been freed."""
+        return self._node.core is not None and self._node.core.store.is_swept
+
+    @property
+    def alarms(self) -> tuple[int, ...]:
+        """The members with a raised NOSPACE alarm."""
+        return () if self._node.core is None else self._node.core.store.alarms
+
+    def all_know_commands(self) -> bool:
+        """Return whether all members have recently reported that they know the newest commands."""
+        core = self._node.core
+        return core is not None and self._node.reports.all_know_commands(
+            core.raft, self._loop.time()
+        )
+
+    @property
     def peer_tls(self) -> PeerTls | None:
         """How other nodes are spoken to; None: in plain text."""
         return self.transport.tls

@@ -92,11 +92,11 @@ async def test_health_of_an_unknown_service(client):
 
 async def test_physical_compaction_waits_until_the_space_is_freed(client):
     await client.put(b"k")
-    client.driver.change(is_swept=False)
+    client.driver.is_swept = False
     request = rpc.CompactionRequest(revision=2, physical=True)
     compacting = asyncio.ensure_future(client.call("KV/Compact", request))
     await until(lambda: client.driver.store.compacted_revision == 2)
     await client.get(b"k")
     assert not compacting.done()
-    client.driver.change(is_swept=True)
+    client.driver.is_swept = True
     await compacting

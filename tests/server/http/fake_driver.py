@@ -143,6 +143,8 @@ class FakeDriver:
     backups_ended: int = 0
     piece_failure: Failure | None = None
     knows_etcd: bool = True  # and so do all members
+    knows_commands: bool = True
+    is_swept: bool = True
     last_id: int = 0
     begun: dict[RequestId, asyncio.Task[Answer]] = field(default_factory=dict)
     waiting: int = 0
@@ -269,6 +271,13 @@ class FakeDriver:
     @property
     def users(self):
         return self.store.users
+
+    @property
+    def alarms(self):
+        return self.store.alarms
+
+    def all_know_commands(self) -> bool:
+        return self.knows_commands
 
     peer_tls = None
 

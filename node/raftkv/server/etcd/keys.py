@@ -298,8 +298,8 @@ class Keys:
         return CompactionResponse(header=self._etcd.header(done.revision))
 
     def _is_swept(self, revision: int) -> bool:
-        status = self._etcd.driver.status()
-        return status.compacted_revision >= revision and status.is_swept
+        driver = self._etcd.driver
+        return driver.status().compacted_revision >= revision and driver.is_swept
 
 
 def _query(wanted: EtcdRange, limit: int) -> Range:
