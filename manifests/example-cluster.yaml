@@ -1,4 +1,4 @@
-# A cluster of three nodes. Everything that is not said here has a default:
+# A three-node cluster. For all other fields and their defaults, run:
 # kubectl explain raftkvcluster.spec
 apiVersion: raftkv.io/v1alpha1
 kind: RaftKVCluster

@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 3c23a23cd84c6926b7d289df54a51115024048a2d68914ef185d4aae43b1e4a5
+# Digest of the chart's sources: 884a888fbd3aefeaa46fd37ddd6548388e02a64cf001a8f550e0b2a22b36ed7a
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 8b4642819050e512
+    raftkv.io/schema: 14972c7318996371
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -91,8 +91,7 @@ spec:
           message: 'the name must be a DNS label of at most 40 characters that starts with a letter: pods,
             services and labels are named after it'
         - rule: '!self.metadata.name.endsWith(''-peers'')'
-          message: 'the name must not end in ''-peers'': another cluster''s headless service may be named
-            so'
+          message: 'the name must not end in ''-peers'': it could collide with a headless Service'
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.clusterID) || (has(self.status) && has(self.status.clusterID)
             && (self.status.clusterID == oldSelf.status.clusterID || (has(self.status.bootstrap) && has(self.status.bootstrap.recoveredFrom)
             && self.status.bootstrap.recoveredFrom == oldSelf.status.clusterID)))'
@@ -104,7 +103,7 @@ spec:
         - rule: (has(oldSelf.status) && has(oldSelf.status.storageSize) && oldSelf.status.storageSize
             == '0') || (has(self.spec.storage.storageClassName) == has(oldSelf.spec.storage.storageClassName)
             && (!has(self.spec.storage.storageClassName) || self.spec.storage.storageClassName == oldSelf.spec.storage.storageClassName))
-          message: 'storage.storageClassName cannot be changed: existing volumes stay where they are'
+          message: 'storage.storageClassName cannot be changed: existing volumes cannot be moved'
         properties:
           apiVersion:
             type: string
@@ -114,16 +113,16 @@ spec:
             type: object
           spec:
             type: object
-            description: What the user wants.
+            description: The desired state of the cluster.
             properties:
               replicas:
                 type: integer
                 format: int64
-                description: Voters, 0 to 9. 0 stops the pods and keeps the data.
+                description: Number of voters, 0 to 9. 0 stops the pods and keeps the data.
                 x-kubernetes-validations:
                 - rule: self >= 0 && self <= 9
-                  message: 'replicas must be between 0 (hibernate) and 9: more voters make every write
-                    slower and protect no better'
+                  message: 'replicas must be between 0 (hibernate) and 9: more voters only make writes
+                    slower'
                 default: 3
               image:
                 type: string
@@ -132,7 +131,7 @@ spec:
                 description: The image of the nodes.
               storage:
                 type: object
-                description: Where the nodes keep their data, and how much of it.
+                description: Persistent storage of the nodes.
                 properties:
                   size:
                     type: string
@@ -143,20 +142,20 @@ spec:
                   storageClassName:
                     type: string
                     nullable: true
-                    description: 'Storage class; left out: the default one. Immutable.'
+                    description: Storage class. Uses the default class if unset. Immutable.
                   whenScaled:
                     type: string
                     enum:
                     - Retain
                     - Delete
-                    description: The claim of a member that was scaled away.
+                    description: Whether to keep a member's claim after a scale-down.
                     default: Retain
                   whenDeleted:
                     type: string
                     enum:
                     - Retain
                     - Delete
-                    description: All claims, when this object is deleted.
+                    description: Whether to keep the claims when the cluster is deleted.
                     default: Retain
                   quota:
                     type: string
@@ -166,33 +165,32 @@ spec:
                         >= 0 && quantity(self).compareTo(quantity('32Gi')) <= 0
                       message: must be a size from 1Mi to 32Gi, such as 4Gi
                     nullable: true
-                    description: 'Quota of the store: beyond this size of keys and values, only what makes
-                      room is accepted. Left out: what the volume bears, 2Gi at most. A change restarts
-                      the pods one by one.'
+                    description: Maximum size of the store. Above it, only writes that free space are
+                      accepted. Defaults to what fits on the volume, at most 2Gi. Changing it triggers
+                      a rolling restart.
                   historyRetention:
                     type: string
                     maxLength: 32
                     x-kubernetes-validations:
                     - rule: self.matches(r'^([0-9]+h)?([0-9]+m)?([0-9]+s)?$') && size(self) > 1 && duration(self)
                         >= duration('1s') && duration(self) <= duration('168h')
-                      message: must be a time from 1s to 168h, such as 10m or 1h30m
+                      message: must be a duration from 1s to 168h, such as 10m or 1h30m
                     nullable: true
-                    description: 'How long the history is kept: replaced and removed values can be read
-                      and watched for this time, such as 10m, which is the default. A change restarts
-                      the pods one by one.'
+                    description: How long overwritten and deleted values can still be read and watched.
+                      Defaults to 10m. Changing it triggers a rolling restart.
                 x-kubernetes-validations:
                 - rule: '!has(self.quota) || !isQuantity(self.quota) || quantity(self.size).compareTo(quantity(''200Mi'').add(quantity(self.quota)).add(quantity(self.quota)).add(quantity(self.quota)).add(quantity(self.quota)))
                     >= 0'
-                  message: 'storage.quota is too large for storage.size: a volume needs room for four
-                    times the quota and 200Mi, or it runs full'
+                  message: 'storage.quota is too large for storage.size: the volume must hold four times
+                    the quota plus 200Mi'
                 default:
                   size: 1Gi
                   whenScaled: Retain
                   whenDeleted: Retain
               resources:
                 type: object
-                description: 'Resources of each node''s container. No CPU limit by default: throttling
-                  costs elections.'
+                description: Container resources. There is no default CPU limit, because throttling causes
+                  elections.
                 properties:
                   requests:
                     type: object
@@ -217,32 +215,32 @@ spec:
                     memory: 128Mi
               raft:
                 type: object
-                description: Timing of the consensus.
+                description: Raft timing and snapshot settings.
                 properties:
                   heartbeatIntervalMs:
                     type: integer
                     format: int64
                     minimum: 10
                     maximum: 10000
-                    description: Between a leader's heartbeats.
+                    description: Interval between the leader's heartbeats.
                     default: 80
                   electionTimeoutMs:
                     type: integer
                     format: int64
                     minimum: 50
                     maximum: 60000
-                    description: Silence after which a follower campaigns.
+                    description: Time without a heartbeat before an election.
                     default: 300
                   snapshotMinBytes:
                     type: string
                     pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i|[mkMGTPE])?$
                     maxLength: 32
-                    description: A node makes a snapshot when its log has grown by so much.
+                    description: Log growth that triggers a snapshot.
                     default: 64Mi
                 x-kubernetes-validations:
                 - rule: self.electionTimeoutMs >= 3 * self.heartbeatIntervalMs
                   message: 'raft.electionTimeoutMs must be at least 3 times raft.heartbeatIntervalMs:
-                    with less, a single late heartbeat starts an election'
+                    otherwise a single late heartbeat starts an election'
                 default:
                   heartbeatIntervalMs: 80
                   electionTimeoutMs: 300
@@ -298,11 +296,11 @@ spec:
               restartAt:
                 type: string
                 nullable: true
-                description: A new value is a rolling restart.
+                description: Change this value to trigger a rolling restart.
                 format: date-time
               podDisruptionBudget:
                 type: object
-                description: Whether evictions are limited to what the quorum can spare.
+                description: Limits evictions so that the cluster keeps its quorum.
                 properties:
                   enabled:
                     type: boolean
@@ -311,7 +309,7 @@ spec:
                   enabled: true
               nodeFailure:
                 type: object
-                description: What to do about a pod that is lost with its machine.
+                description: How to handle a pod whose machine has failed.
                 properties:
                   replaceAfter:
                     type: string
@@ -319,7 +317,7 @@ spec:
                     minLength: 2
                     maxLength: 32
                     nullable: true
-                    description: Replace the member after this time, such as 10m; null only reports.
+                    description: Replace the member after this duration, such as 10m. Never if unset.
                   maxPerHour:
                     type: integer
                     format: int64
@@ -329,14 +327,14 @@ spec:
                 x-kubernetes-validations:
                 - rule: '!has(self.replaceAfter) || dyn(self.replaceAfter) == null || duration(self.replaceAfter)
                     >= duration(''10s'')'
-                  message: 'nodeFailure.replaceAfter must be at least 10s: a machine that is only slow
-                    to answer keeps its member'
+                  message: nodeFailure.replaceAfter must be at least 10s, so that a slow machine is not
+                    replaced
                 default:
                   maxPerHour: 1
               networkPolicy:
                 type: object
-                description: Who may connect. Empty lists allow everyone; peers and admin calls are always
-                  limited.
+                description: Ingress rules. An empty list allows all sources. Peer and admin ports are
+                  always limited.
                 properties:
                   enabled:
                     type: boolean
@@ -361,7 +359,7 @@ spec:
                 - Always
                 - IfNotPresent
                 - Never
-                description: 'Left out: Always for the tag latest, else IfNotPresent.'
+                description: Defaults to Always for the tag latest, otherwise IfNotPresent.
               imagePullSecrets:
                 type: array
                 items:
@@ -383,17 +381,17 @@ spec:
                   podMonitor: false
               backup:
                 type: object
-                description: Copies of the whole store. Each is restored for a try before it counts.
+                description: Scheduled backups. Each backup is verified by a test restore.
                 properties:
                   secretName:
                     type: string
                     nullable: true
-                    description: A Secret with the credentials of the store. Its keys become environment
-                      variables, such as AWS_ACCESS_KEY_ID, and files in /etc/raftkv/backup.
+                    description: A Secret with storage credentials. Its keys are exposed as environment
+                      variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
                   serviceAccountName:
                     type: string
                     nullable: true
-                    description: 'Instead of a Secret: who the cloud takes the pods for.'
+                    description: ServiceAccount of the pods, for workload identity.
                   to:
                     type: string
                     maxLength: 1024
@@ -402,44 +400,43 @@ spec:
                       message: must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or
                         pvc://CLAIM/FOLDER
                     description: s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER, or pvc://CLAIM/FOLDER
-                      for a volume claim of this namespace.
+                      for a volume claim in this namespace.
                   schedule:
                     type: string
                     maxLength: 100
                     x-kubernetes-validations:
                     - rule: self.matches('^(@[a-z]+( [0-9hms]+)?|\\S+( +\\S+){4})$')
-                      message: must be a schedule as of a CronJob, such as '17 3 * * *'
+                      message: must be a cron schedule, such as '17 3 * * *'
                     nullable: true
-                    description: 'As in a CronJob, in UTC. Left out: daily, soon after three.'
+                    description: Cron schedule in UTC. Defaults to daily between 03:00 and 04:00.
                   keep:
                     type: integer
                     format: int64
                     minimum: 1
                     maximum: 10000
-                    description: How many verified backups are kept.
+                    description: Number of verified backups to keep.
                     default: 14
                   continuous:
                     type: boolean
-                    description: Keep every change between two backups, too, so that any moment can be
-                      restored. That takes a pod that runs all the time.
+                    description: Archive every change continuously, for point-in-time recovery. Runs one
+                      additional pod.
                     default: false
                 required:
                 - to
                 nullable: true
               restore:
                 type: object
-                description: Read only when the cluster is founded; may stay for ever. Data that is found
-                  wins.
+                description: The backup to bootstrap from. Ignored if the volumes already hold data.
                 properties:
                   secretName:
                     type: string
                     nullable: true
-                    description: A Secret with the credentials of the store. Its keys become environment
-                      variables, such as AWS_ACCESS_KEY_ID, and files in /etc/raftkv/backup.
+                    description: A Secret with storage credentials. Its keys are exposed as environment
+                      variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup.
                   serviceAccountName:
                     type: string
                     nullable: true
-                    description: 'Instead of a Secret: who the cloud takes the pods for.'
+                    description: ServiceAccount of the pods, for workload identity.
                   from:
                     type: string
                     maxLength: 1024
@@ -447,12 +444,12 @@ spec:
                     - rule: self.matches('^(s3|gs|az|pvc)://[^/]+(/.*)?$')
                       message: must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or
                         pvc://CLAIM/FOLDER
-                    description: Where the backups of a cluster are, of which the newest verified one
-                      is taken, such as s3://BUCKET/FOLDER/NAMESPACE/NAME; or the URL of one of them.
+                    description: A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME,
+                      to restore its latest verified backup; or the URL of one backup.
                   before:
                     type: string
                     nullable: true
-                    description: 'Restore the state of this moment. Left out: the newest.'
+                    description: The point in time to restore. Defaults to the latest state.
                     format: date-time
                 required:
                 - from
@@ -461,11 +458,11 @@ spec:
                 type: string
                 maxLength: 100
                 nullable: true
-                description: 'After a majority was lost for good: what status.recovery says, to go on
-                  with what is left. Does nothing later.'
+                description: After a permanent loss of quorum, set this to status.recovery.accept to recover
+                  from a surviving member. The value has no effect afterwards.
               tls:
                 type: object
-                description: Encryption. The operator makes the authority, and the nodes renew their certificates.
+                description: TLS settings. The operator creates a CA, and the nodes renew their own certificates.
                 properties:
                   mode:
                     type: string
@@ -473,18 +470,18 @@ spec:
                     - Optional
                     - Required
                     - Disabled
-                    description: 'Optional: members speak TLS, clients may. Required: clients must as
-                      well. Disabled: plain HTTP. Left out: Optional for a new cluster, and as it is for
-                      one that runs. A change of a running cluster restarts the pods one by one.'
+                    description: 'Optional: members use TLS and clients may. Required: clients must use
+                      TLS. Disabled: plain HTTP. If unset, a new cluster uses Optional and an existing
+                      one is unchanged. Enabling or disabling TLS triggers a rolling restart.'
                   secretName:
                     type: string
                     pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                     maxLength: 253
-                    description: A Secret with tls.crt and tls.key, for clients that come by other names
-                      than those of the Services.
+                    description: A Secret with tls.crt and tls.key, served to clients that connect by
+                      a name other than those of the Services.
                   rotateAt:
                     type: string
-                    description: A new value makes a new authority, while the cluster serves.
+                    description: Change this value to rotate the CA without downtime.
                     format: date-time
                 x-kubernetes-validations:
                 - rule: has(self.mode) || !(has(self.secretName) || has(self.rotateAt))
@@ -493,18 +490,18 @@ spec:
                 type: array
                 items:
                   type: object
-                  description: What one ServiceAccount, or the holder of one token, may do.
+                  description: The permissions of one ServiceAccount or static token.
                   properties:
                     serviceAccount:
                       type: string
                       pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                       maxLength: 317
-                      description: Its name, or namespace/name.
+                      description: A ServiceAccount, as name or namespace/name.
                     tokenSHA256:
                       type: string
                       pattern: ^[0-9a-fA-F]{64}$
                       maxLength: 64
-                      description: 'Of a token made elsewhere: printf %s "$TOKEN" | sha256sum.'
+                      description: 'Hash of a static token: printf %s "$TOKEN" | sha256sum.'
                     role:
                       type: string
                       enum:
@@ -514,47 +511,45 @@ spec:
                     prefix:
                       type: string
                       maxLength: 1024
-                      description: 'Only keys that begin with this. Left out: all.'
+                      description: Limits the grant to keys with this prefix.
                   required:
                   - role
                   x-kubernetes-validations:
                   - rule: has(self.serviceAccount) != has(self.tokenSHA256)
                     message: each grant in access needs either serviceAccount or tokenSHA256
                   - rule: self.role != 'admin' || !has(self.prefix) || size(self.prefix) == 0
-                    message: 'the role admin is for the whole cluster: leave out its prefix'
+                    message: the admin role applies to the whole cluster and cannot have a prefix
                 maxItems: 256
                 nullable: true
-                description: 'Who may do what; everyone then needs a token. Left out: whom the network
-                  policy lets in may do everything.'
+                description: Access grants. If set, every client must authenticate. If unset, any client
+                  that the network policy admits has full access.
               audit:
                 type: string
                 enum:
                 - Changes
                 - Writes
-                description: 'What the nodes log beside refused requests. Changes: who changes or copies
-                  the cluster, which is the default. Writes: who writes keys, too. A change restarts the
-                  pods one by one.'
+                description: 'What the audit log records in addition to rejected requests. Changes (the
+                  default): administrative operations and backups. Writes: also key writes. Changing it
+                  triggers a rolling restart.'
               paused:
                 type: boolean
-                description: Observe and report, change nothing.
+                description: Update the status, but change nothing.
                 default: false
             required:
             - image
             x-kubernetes-validations:
             - rule: '!has(self.access) || dyn(self.access) == null || (has(self.tls) && has(self.tls.mode)
                 && self.tls.mode != ''Disabled'')'
-              message: 'access needs tls.mode Optional or Required: without TLS others can read the tokens'
+              message: access needs tls.mode Optional or Required, or tokens would be sent in clear text
           status:
             type: object
-            description: 'What the operator saw last.
+            description: 'The observed state of the cluster.
 
 
-              What is read back to decide: `bootstrap`, `clusterID`, `hibernated`, `replacements` and
-              `tls`,
+              The planner reads `bootstrap`, `clusterID`, `hibernated`, `replacements` and `tls` back
+              as its
 
-              which are records; and while no leader tells, `members`. `operation` only says what was
-
-              announced.'
+              persistent state, and `members` while there is no leader.'
             properties:
               observedGeneration:
                 type: integer
@@ -565,7 +560,7 @@ spec:
                 nullable: true
               bootstrap:
                 type: object
-                description: Written before the bootstrap call, so that a repeated call is the same call.
+                description: Recorded before bootstrapping, which makes the bootstrap request idempotent.
                 properties:
                   clusterID:
                     type: string
@@ -573,8 +568,7 @@ spec:
                     type: array
                     items:
                       type: object
-                      description: 'One of the first members: a pod and the id that its volume had at
-                        that time.'
+                      description: A member, identified by its pod and the member ID stored on its volume.
                       properties:
                         pod:
                           type: string
@@ -585,19 +579,20 @@ spec:
                       - pod
                   adopted:
                     type: boolean
-                    description: True when the nodes already were this cluster.
+                    description: The cluster already existed on the volumes.
                   restored:
                     type: boolean
-                    description: True when the first member gets a backup.
+                    description: The cluster is restored from a backup.
                   recoveredFrom:
                     type: string
                     nullable: true
-                    description: The cluster that lost its majority, and of which this is a survivor.
+                    description: ID of the cluster that this one replaced after a loss of quorum.
                   givenUp:
                     type: array
                     items:
                       type: object
-                      description: A member that was given up, and what its pod and claim were then.
+                      description: A member that is being replaced, with the UIDs of the pod and claim
+                        to delete.
                       properties:
                         pod:
                           type: string
@@ -643,12 +638,12 @@ spec:
                 type: integer
                 format: int64
                 nullable: true
-                description: Voters that may still be lost; absent while unknown.
+                description: How many more voters can fail. Absent if unknown.
               storageSize:
                 type: string
                 maxLength: 64
                 nullable: true
-                description: 'Of the largest volume as far as it was asked for; 0: there is none yet.'
+                description: Provisioned size of the largest claim, or 0 if none is bound.
               members:
                 type: array
                 items:
@@ -689,8 +684,7 @@ spec:
                 type: array
                 items:
                   type: object
-                  description: 'One of the first members: a pod and the id that its volume had at that
-                    time.'
+                  description: A member, identified by its pod and the member ID stored on its volume.
                   properties:
                     pod:
                       type: string
@@ -699,12 +693,13 @@ spec:
                   required:
                   - memberID
                   - pod
-                description: Whose pods are stopped; waking starts exactly those.
+                description: The members to start when the cluster wakes up.
               replacements:
                 type: array
                 items:
                   type: object
-                  description: A member that was given up, and what its pod and claim were then.
+                  description: A member that is being replaced, with the UIDs of the pod and claim to
+                    delete.
                   properties:
                     pod:
                       type: string
@@ -723,14 +718,14 @@ spec:
                   - at
                   - memberID
                   - pod
-                description: Members given up with their machines within the last hour.
+                description: Members replaced after a machine failure in the last hour.
               backup:
                 type: object
-                description: What is known of backups.
+                description: The state of backups and continuous archiving.
                 properties:
                   lastVerified:
                     type: object
-                    description: A backup that was restored for a try.
+                    description: A backup that passed a test restore.
                     properties:
                       at:
                         type: string
@@ -751,7 +746,7 @@ spec:
                     nullable: true
                   lastFailure:
                     type: object
-                    description: Why there is none.
+                    description: A failed backup.
                     properties:
                       at:
                         type: string
@@ -764,11 +759,11 @@ spec:
                     nullable: true
                   archiveGap:
                     type: object
-                    description: Why changes between two backups are not kept now.
+                    description: An interruption of continuous archiving.
                     properties:
                       since:
                         type: string
-                        description: Up to when the archive reaches.
+                        description: The time up to which the archive is complete.
                         format: date-time
                       message:
                         type: string
@@ -779,18 +774,18 @@ spec:
                 nullable: true
               recovery:
                 type: object
-                description: What could be had after a majority was lost.
+                description: The recovery that is possible after a loss of quorum.
                 properties:
                   from:
                     type: string
-                    description: The pod that knows most.
+                    description: The pod with the most recent log.
                   lost:
                     type: array
                     items:
                       type: string
                   accept:
                     type: string
-                    description: What to write into spec.acceptLoss.
+                    description: The value to set in spec.acceptLoss.
                   message:
                     type: string
                 required:
@@ -800,7 +795,7 @@ spec:
                 nullable: true
               tls:
                 type: object
-                description: Where encryption stands.
+                description: The progress of the TLS rollout.
                 properties:
                   mode:
                     type: string
@@ -811,21 +806,21 @@ spec:
                   step:
                     type: integer
                     format: int64
-                    description: 'What members are told: 0 plain, 1 take both and connect plain, 2 take
-                      both and connect by TLS, 3 TLS alone.'
+                    description: 'Peer connections. 0: plain text. 1: accept both, connect in plain text.
+                      2: accept both, connect with TLS. 3: TLS only.'
                   since:
                     type: string
                     format: date-time
                   secret:
                     type: string
                     nullable: true
-                    description: Of the authority that certificates are made from.
+                    description: The Secret of the CA that issues certificates.
                   authorities:
                     type: array
                     items:
                       type: object
-                      description: An authority that clients trust. Its key is in the Secret, which only
-                        the nodes read.
+                      description: A CA that clients trust. Its key is in a Secret that only the nodes
+                        read.
                       properties:
                         secret:
                           type: string
@@ -837,7 +832,7 @@ spec:
                         retiredAt:
                           type: string
                           nullable: true
-                          description: Since when members trust it no more.
+                          description: When members stopped trusting this CA.
                           format: date-time
                       required:
                       - at
@@ -846,7 +841,7 @@ spec:
                   rotatedAt:
                     type: string
                     nullable: true
-                    description: The last tls.rotateAt that was heard.
+                    description: The last tls.rotateAt that was handled.
                   plainClients:
                     type: integer
                     format: int64
@@ -860,7 +855,7 @@ spec:
                 nullable: true
               operation:
                 type: object
-                description: A change that takes several steps.
+                description: A multi-step operation in progress.
                 properties:
                   type:
                     type: string
@@ -881,11 +876,11 @@ spec:
                 type: array
                 items:
                   type: string
-                description: What the operator does next.
+                description: The operator's next steps.
               blockedBy:
                 type: string
                 nullable: true
-                description: What the plan waits for.
+                description: What the plan is waiting for.
               conditions:
                 type: array
                 items:

@@ -1,17 +1,17 @@
-# The image of the operator. The nodes' image is each RaftKVCluster's own spec.image.
+# The operator's image. Each RaftKVCluster sets its nodes' image in spec.image.
 image:
   repository: raftkv
   tag: dev
-  # sha256:...; goes before the tag.
+  # sha256:...; takes precedence over the tag.
   digest: ""
-  # Empty: Always for the tag latest, else IfNotPresent.
+  # Defaults to Always for the tag latest, otherwise IfNotPresent.
   pullPolicy: ""
 imagePullSecrets: []
 
-# Names of the objects: part after the release's name, or the whole.
+# Override the chart's part of object names, or the whole name.
 nameOverride: ""
 fullnameOverride: ""
-# Added to all objects; to the pod alone.
+# Labels for all objects, and for the pod only.
 commonLabels: {}
 podLabels: {}
 
@@ -19,11 +19,11 @@ crds:
   # Installs the CustomResourceDefinition. It stays when the chart is uninstalled.
   install: true
 
-# Namespaces to serve, with a Role in each; empty: all, with a ClusterRole.
+# Namespaces to watch, with a Role in each. If empty, all are watched with a ClusterRole.
 watchNamespaces: []
 
-# Whether the platform chooses the users and groups of the nodes' pods, as OpenShift does: true, false,
-# or auto to find out.
+# Whether the platform assigns user and group IDs to the nodes' pods, as OpenShift does: true, false,
+# or auto to detect it.
 openshift: auto
 
 log:
@@ -37,7 +37,7 @@ resources:
 
 nodeSelector: {}
 affinity: {}
-# Losing the operator's node costs a minute, not five.
+# Reschedule the operator within a minute of a node failure, instead of five.
 tolerations:
   - key: node.kubernetes.io/not-ready
     operator: Exists
@@ -50,17 +50,17 @@ tolerations:
 topologySpreadConstraints: []
 priorityClassName: ""
 podAnnotations: {}
-# More environment variables, as in a container: [{name: HTTPS_PROXY, value: ...}]
+# Additional environment variables: [{name: HTTPS_PROXY, value: ...}]
 env: []
 
 serviceAccount:
-  # Without create, the account of this name must exist; its rights are given all the same.
+  # If false, the named account must exist. The roles are bound to it either way.
   create: true
   name: ""
   annotations: {}
 
 serviceMonitor:
-  # Needs the Prometheus operator. Labels: those by which it finds its objects.
+  # Needs the Prometheus operator. Set the labels that its selector matches.
   enabled: false
   labels: {}
 
@@ -68,11 +68,11 @@ prometheusRule:
   # Alerts, for the Prometheus operator; their sources are in files/alerts.yaml.
   enabled: false
   labels: {}
-  # How long a condition holds before an alert fires, by its name: {RaftKVNodeDown: 10m}
+  # Override how long an alert is pending before it fires: {RaftKVNodeDown: 10m}
   for: {}
 
 dashboards:
   # ConfigMaps with the label grafana_dashboard: "1", which Grafana's sidecar loads.
   enabled: false
-  # Such as {grafana_folder: RaftKV}, if the sidecar heeds it.
+  # For example {grafana_folder: RaftKV}.
   annotations: {}

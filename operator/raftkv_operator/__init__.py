@@ -1,3 +1,3 @@
-"""The operator: observe -> plan (pure) -> execute; kopf wiring only at the edge."""
+"""The Kubernetes operator for RaftKV. Start reading at `controller/reconcile.py`."""
 
 __version__ = "0.1.0"

@@ -1,4 +1,4 @@
-"""`python -m raftkv_operator`: the same as the `raftkv-operator` command."""
+"""Entry point for `python -m raftkv_operator`."""
 
 from raftkv_operator.main import main
 

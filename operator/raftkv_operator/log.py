@@ -1,4 +1,4 @@
-"""Log lines: text for people, JSON for collectors. Called once, by `main`."""
+"""Logging setup, in text or JSON format."""
 
 import json
 import logging
@@ -12,7 +12,7 @@ else:
 
 
 class _JsonFormatter(logging.Formatter):
-    """One JSON object a line."""
+    """Format each record as one line of JSON."""
 
     @override
     def format(self, record: logging.LogRecord) -> str:
@@ -33,7 +33,7 @@ def configure_logging(*, level: str, is_json: bool) -> None:
     text = logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     handler.setFormatter(_JsonFormatter() if is_json else text)
     logging.basicConfig(level=level, handlers=[handler], force=True)
-    # The framework tells of each event that it hands on; we tell what we do about it.
+    # These libraries log every event and request at INFO level.
     logging.getLogger("kopf").setLevel(logging.WARNING)
     logging.getLogger("kubernetes").setLevel(logging.WARNING)
     logging.getLogger("aiohttp.access").setLevel(logging.WARNING)

@@ -1,7 +1,7 @@
-"""The `raftkv-operator` command: options into settings, settings into a running operator.
+"""The `raftkv-operator` command.
 
-Imports little at first. In a container this is process 1, to which a signal without a handler does
-not exist: until the handler stands, a deleted pod would hang for its whole grace period.
+Heavy imports are deferred until the SIGTERM handler is installed. As PID 1 of a container, the
+process ignores signals that have no handler, so a deleted pod would hang for its grace period.
 """
 
 import signal
@@ -21,48 +21,48 @@ from raftkv_operator import __version__
         "show_default": True,
     }
 )
-@click.option(
-    "--namespaces", default="", help="Namespaces to serve, separated by commas; empty: all."
-)
+@click.option("--namespaces", default="", help="Comma-separated namespaces to watch; all if empty.")
 @click.option(
     "--own-namespace",
-    help="The operator's own namespace; left out, it is taken to run outside of Kubernetes.",
+    help="The namespace that the operator runs in. Omit when running outside Kubernetes.",
 )
 @click.option(
-    "--lease-namespace", default="default", help="Where the Lease is, without --own-namespace."
+    "--lease-namespace",
+    default="default",
+    help="Namespace of the Lease if --own-namespace is unset.",
 )
 @click.option(
     "--release",
-    help="Operators with different names here act side by side, each for namespaces of its own; "
-    "left out, only one operator acts for the namespace of the Lease.",
+    help="Release name. Operators of different releases run concurrently, each for its own "
+    "namespaces. If unset, only one operator is active per Lease namespace.",
 )
 @click.option(
     "--openshift",
     default="auto",
     type=click.Choice(["auto", "true", "false"]),
-    help="Let the platform choose users and groups of the nodes' pods; auto: on OpenShift.",
+    help="Let the platform assign user and group IDs to pods. auto detects OpenShift.",
 )
-@click.option("--identity", help="Holder of the Lease; the host name by default.")
+@click.option("--identity", help="Lease holder identity. Defaults to the host name.")
 @click.option("--metrics-addr", default="127.0.0.1:8080", help="HOST:PORT of /metrics and /livez.")
 @click.option(
     "--resync-seconds",
     default=30.0,
     type=click.FloatRange(min=1),
-    help="How often each cluster is looked at when nothing happens.",
+    help="Interval between periodic reconciliations of each cluster.",
 )
 @click.option(
     "--log-level",
     default="info",
     type=click.Choice(["debug", "info", "warning"]),
-    help="The least important lines that are logged.",
+    help="Minimum log level.",
 )
 @click.option(
     "--log-format",
     default="text",
     type=click.Choice(["text", "json"]),
-    help="How log lines are written to standard error.",
+    help="Format of the log on standard error.",
 )
-@click.option("--crash-at", hidden=True, help="For tests: die at this point.")
+@click.option("--crash-at", hidden=True, help="For tests: exit at this crash point.")
 @click.version_option(__version__)
 def main(
     *,
@@ -78,9 +78,9 @@ def main(
     log_format: str,
     crash_at: str | None,
 ) -> None:
-    """Run RaftKV clusters on Kubernetes. Each option is also RAFTKV_OPERATOR_<OPTION>."""
-    signal.signal(signal.SIGTERM, _leave)
-    import uvloop  # noqa: PLC0415 - this and the next take a second: the handler comes first
+    """Run RaftKV clusters on Kubernetes. Options can also be set as RAFTKV_OPERATOR_<OPTION>."""
+    signal.signal(signal.SIGTERM, _exit_on_signal)
+    import uvloop  # noqa: PLC0415 - slow imports follow the signal handler
 
     from raftkv_operator.controller.failpoints import Failpoints  # noqa: PLC0415
     from raftkv_operator.controller.runtime import Settings, operate  # noqa: PLC0415
@@ -102,7 +102,7 @@ def main(
         release=release or None,
         assigns_users={"true": True, "false": False}.get(openshift),
         identity=identity or socket.gethostname(),
-        metrics_host=host or "0.0.0.0",  # noqa: S104 - the user left the host out
+        metrics_host=host or "0.0.0.0",  # noqa: S104 - no host given
         metrics_port=int(port),
         resync_seconds=resync_seconds,
     )
@@ -112,6 +112,6 @@ def main(
         raise click.ClickException(str(error)) from error
 
 
-def _leave(_number: int, _frame: FrameType | None) -> None:
-    """The end of a process that has not begun; the running operator has a handler of its own."""
+def _exit_on_signal(_number: int, _frame: FrameType | None) -> None:
+    """Exit during startup. The running operator installs its own handler."""
     sys.exit(0)

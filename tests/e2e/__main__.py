@@ -1,4 +1,4 @@
-"""`make e2e`: RaftKV on a real Kubernetes, scenario by scenario, with a table at the end."""
+"""`make e2e`: run the scenarios on a real Kubernetes and print a summary table."""
 
 import argparse
 import os
@@ -19,7 +19,7 @@ from tests.e2e.report import Row, render, render_page
 from tests.e2e.scenarios import LIGHT_SCENARIOS, LONG_SCENARIOS, SCENARIOS, Scenario
 from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 
-_LIGHT_MAX = 3  # side by side
+_LIGHT_MAX = 3  # concurrent light scenarios
 
 
 def main() -> int:
@@ -36,8 +36,10 @@ def main() -> int:
     if unknown:
         _say(f"no such scenario: {', '.join(sorted(unknown))}; see --list")
         return 2
-    wanted = options.only or [item.name for item in (LONG_SCENARIOS if options.long else SCENARIOS)]
-    chosen = [item for item in known if item.name in wanted and item.name not in options.without]
+    expected = options.only or [
+        item.name for item in (LONG_SCENARIOS if options.long else SCENARIOS)
+    ]
+    chosen = [item for item in known if item.name in expected and item.name not in options.without]
     began = time.monotonic()
     try:
         with open_cluster(options.image, keep=options.keep) as kubectl:
@@ -79,7 +81,7 @@ def _run_all(kubectl: Kubectl, image: str, chosen: list[Scenario], *, keep: bool
     for is_light, group in groupby(chosen, lambda scenario: scenario in LIGHT_SCENARIOS):
         scenarios = list(group)
         if is_light:
-            # A suite for each: what they share is made before.
+            # Each gets its own suite. Shared resources are created first.
             suite.need_operator()
             suite.client.wait_back()
             suites = [copy(suite) for _ in scenarios]

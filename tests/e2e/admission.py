@@ -1,8 +1,4 @@
-"""A mutating webhook in the cluster under test: its pod, its certificate, and whom it is asked for.
-
-Owns all of them. Called by the scenarios through `Suite`. It sees the pods and StatefulSets of the
-namespaces that it is told, and nothing else.
-"""
+"""A mutating admission webhook for the pods and StatefulSets of selected namespaces."""
 
 import base64
 import tempfile
@@ -18,8 +14,6 @@ _CODE = Path(admission_pod.__file__)
 
 
 class Admission:
-    """The webhook, for as many namespaces as want it."""
-
     def __init__(self, kubectl: Kubectl, namespace: str, image: str) -> None:
         self._kubectl = kubectl
         self._namespace = namespace
@@ -28,7 +22,7 @@ class Admission:
         self._certificate = b""
 
     def start(self) -> None:
-        """Create the pod in its namespace and wait until it answers."""
+        """Create the webhook's pod and wait until it responds."""
         with tempfile.TemporaryDirectory() as folder:
             key, certificate = Path(folder, "tls.key"), Path(folder, "tls.crt")
             run_command(
@@ -50,7 +44,7 @@ class Admission:
         wait_until("the webhook runs", require_running, seconds=60)
 
     def change(self, path: str, namespace: str) -> None:
-        """From now on have the pods and StatefulSets of ``namespace`` changed by ``path``."""
+        """Send the pods and StatefulSets of ``namespace`` through the handler at ``path``."""
         rules = [
             {
                 "apiGroups": ["", "apps"],
@@ -83,7 +77,7 @@ class Admission:
 
 
 def remove(kubectl: Kubectl) -> None:
-    """Ask it no more: without its pod, nothing could be made in the namespaces it was for."""
+    """Unregister the webhook, which would block its namespaces once its pod is gone."""
     selector = ",".join(f"{name}={value}" for name, value in _LABELS.items())
     kubectl.delete("mutatingwebhookconfiguration", "-l", selector)
 

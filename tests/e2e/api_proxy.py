@@ -1,7 +1,6 @@
-"""The API server by plain HTTP through one `kubectl proxy`, for what is asked again and again.
+"""Poll the API server through one shared `kubectl proxy`.
 
-A kubectl of its own for every poll costs half a second of CPU, which on a small machine is taken
-from the cluster under test.
+Starting kubectl for every poll costs half a second of CPU, which starves the cluster under test.
 """
 
 import atexit
@@ -30,7 +29,7 @@ _GLOBAL = {"node": "api/v1/nodes", "nodes": "api/v1/nodes"}
 
 
 def path_of(args: Sequence[str]) -> str | None:
-    """The path of what ``kubectl get`` would ask for; None: ask kubectl."""
+    """Return the API path for these ``kubectl get`` arguments, or None if unsupported."""
     words: list[str] = []
     flags: dict[str, str] = {}
     rest = iter(args)
@@ -53,7 +52,7 @@ def path_of(args: Sequence[str]) -> str | None:
 
 
 class ApiProxy:
-    """One `kubectl proxy`, started when it is first needed, ended with this process."""
+    """A `kubectl proxy` that starts on first use and exits with this process."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
@@ -62,18 +61,14 @@ class ApiProxy:
         self._lock = threading.Lock()
 
     def ask(self, method: str, path: str, body: str = "", *, seconds: float) -> tuple[int, str]:
-        """Status and body.
-
-        Raises:
-            OSError: no proxy, or no answer.
-        """
+        """Return the status and body. Raise OSError if the request fails."""
         with self._lock:
             self._require()
         connection = HTTPConnection("127.0.0.1", self._port, timeout=seconds)
         try:
             connection.request(method, path, body or None)
-            answer = connection.getresponse()
-            return answer.status, answer.read().decode()
+            response = connection.getresponse()
+            return response.status, response.read().decode()
         except HTTPException as error:
             raise OSError(f"{path}: {error!r}") from None
         finally:

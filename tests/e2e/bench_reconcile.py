@@ -1,9 +1,8 @@
-"""`make bench-reconcile`: what many idle clusters cost the operator and the API server.
+"""`make bench-reconcile`: measure the cost of many idle clusters.
 
-Creates clusters of one small node each (or asleep: `--hibernated`), waits until the operator has
-nothing left to do, and looks on for five minutes. The CPU time is that of the operator's process,
-the requests are those of its own counter; that nothing was written shows in the objects: no
-resourceVersion changed. The result goes to `docs/benchmarks/reconcile.json`, one entry a variant.
+Creates single-node clusters (or hibernated ones, with `--hibernated`), waits until they settle,
+then measures the operator's CPU time and API requests for five minutes, and checks that no
+resourceVersion changes. Results go to `docs/benchmarks/reconcile.json`.
 """
 
 import argparse
@@ -26,8 +25,8 @@ _KINDS = (
     "raftkvclusters,statefulsets,services,configmaps,serviceaccounts,poddisruptionbudgets,"
     "networkpolicies,persistentvolumeclaims,pods"
 )
-REQUESTS_MAX = 2.0  # of a cluster in a minute, without watches
-CPU_MAX_PERCENT = 5.0  # of one core, for all
+REQUESTS_MAX = 2.0  # per cluster and minute, excluding watches
+CPU_MAX_PERCENT = 5.0  # of one core, for all clusters
 _FORM_SECONDS = 1800.0
 
 
@@ -62,7 +61,7 @@ class Result:
 
 
 def main() -> int:
-    """Measure; 0 when the bars are held."""
+    """Run the benchmark. Return 0 if the limits are met."""
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.bench_reconcile")
     parser.add_argument("--clusters", type=int, default=50)
     parser.add_argument("--seconds", type=float, default=300)
@@ -120,7 +119,7 @@ def _measure(suite: Suite, count: int, seconds: float, is_hibernated: bool) -> R
         interval_seconds=5,
     )
     _say(f"{count} clusters are idle; watching for {seconds:.0f} s")
-    hold(30)  # what was begun ends: endpoints, probes
+    hold(30)  # let endpoints and probes settle
     before, first = _versions(suite.kubectl), _sample(suite)
     hold(seconds)
     last, after = _sample(suite), _versions(suite.kubectl)
@@ -128,7 +127,7 @@ def _measure(suite: Suite, count: int, seconds: float, is_hibernated: bool) -> R
     requests = {
         verb: round(amount - first.requests.get(verb, 0)) for verb, amount in last.requests.items()
     }
-    # The renewals of the operator's one Lease ("update") are counted as the clusters' share, too.
+    # Lease renewals ("update") are included in the per-cluster figure.
     beyond = sum(number for verb, number in requests.items() if verb != "watch")
     cpu_seconds = last.cpu_seconds - first.cpu_seconds
     return Result(

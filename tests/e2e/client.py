@@ -1,7 +1,6 @@
-"""The client pods from outside: single requests and loads, made inside the cluster.
+"""Control the client pods, which send requests from inside the cluster.
 
-Owns a DaemonSet, so that each machine has a client, and the ConfigMap with its code. A single
-request is made by one of them, a load by all. Called by the scenarios through `Suite`.
+A DaemonSet puts one on each machine. Single requests use one pod, and a load uses all of them.
 """
 
 import json
@@ -28,14 +27,14 @@ _MODULES = (
 _NAME = "client"
 _LABELS = {"app.kubernetes.io/name": "raftkv-e2e-client"}
 _SELECTOR = ",".join(f"{name}={value}" for name, value in _LABELS.items())
-_OPERATIONS_PER_SECOND = 224.0  # of all pods; a little more than must be reached
+_OPERATIONS_PER_SECOND = 224.0  # across all pods; slightly above the required rate
 _CONNECTIONS_PER_POD_MIN = 8
-_CLIENTS_PER_POD = 100  # numbers set apart for each pod's connections
+_CLIENTS_PER_POD = 100  # client IDs reserved per pod
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """What the pod got; header names in lower case. ``status`` 0: no answer, the body says why."""
+class Response:
+    """A response with lower-case header names. Status 0 is a failure, described in the body."""
 
     status: int
     headers: Mapping[str, str]
@@ -58,34 +57,34 @@ class Client:
         self._connections = 0
 
     def start(self) -> None:
-        """Create the pods and wait until they answer."""
+        """Create the pods and wait until they respond."""
         self._kubectl.apply(*_objects(self._namespace, self._image))
         self._pods = wait_until("the client pods run", self._require_ready, seconds=90)
 
     def _require_ready(self) -> dict[str, str]:
         status = self._kubectl.get("daemonset", _NAME, "-n", self._namespace).get("status", {})
-        wanted = status.get("desiredNumberScheduled", 0)
+        expected = status.get("desiredNumberScheduled", 0)
         pods = self._kubectl.items("pods", "-n", self._namespace, "-l", _SELECTOR)
         ready = {
             pod["spec"]["nodeName"]: pod["metadata"]["name"]
             for pod in pods
             if all(item["ready"] for item in pod["status"].get("containerStatuses", [{"ready": 0}]))
         }
-        if not wanted or len(ready) != wanted or len(pods) != wanted:
-            raise NotYetError(f"{len(ready)} of {wanted}")
+        if not expected or len(ready) != expected or len(pods) != expected:
+            raise NotYetError(f"{len(ready)} of {expected}")
         return ready
 
     @property
     def machines(self) -> list[str]:
-        """Machines with a client. The first one's makes the single requests."""
+        """Return the machines that have a client. The first one sends single requests."""
         return list(self._pods)
 
     def stay_away_from(self, machine: str) -> None:
-        """Make no more single requests from this machine."""
+        """Stop sending single requests from this machine."""
         self._pods[machine] = self._pods.pop(machine)
 
     def wait_back(self) -> None:
-        """Wait until the clients of all machines answer again."""
+        """Wait until all client pods respond again."""
         pods = wait_until("the client pods run", self._require_ready, seconds=120)
         self._pods = {machine: pods[machine] for machine in self._pods if machine in pods} | pods
 
@@ -98,7 +97,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
         timeout_seconds: float = 10,
         pod: str | None = None,
-    ) -> Answer:
+    ) -> Response:
         """One request from inside the cluster: from the first machine's client, or from ``pod``."""
         asked = {
             "method": method,
@@ -107,7 +106,7 @@ class Client:
             "headers": dict(headers or {}),
             "timeout_seconds": timeout_seconds,
         }
-        return Answer(**json.loads(self._post(pod or self._home, "request", asked)))
+        return Response(**json.loads(self._post(pod or self._home, "request", asked)))
 
     @property
     def _home(self) -> str:
@@ -115,7 +114,6 @@ class Client:
 
     @property
     def namespace(self) -> str:
-        """Where the pods are."""
         return self._namespace
 
     def start_load(
@@ -129,7 +127,7 @@ class Client:
     ) -> None:
         """Start a load on all machines but ``without``; wait until writes are acknowledged."""
         pods = [pod for machine, pod in self._pods.items() if machine not in without]
-        # A Service leads nowhere on a machine whose rules have not followed its endpoints yet.
+        # The Service is unreachable from a machine whose proxy rules are not updated yet.
         for pod in pods:
             what = f"{pod} reaches {endpoint}"
             wait_until(what, partial(self._require_reachable, pod, endpoint), seconds=10)
@@ -155,12 +153,12 @@ class Client:
         self.wait_for_writes(20)
 
     def _require_reachable(self, pod: str, endpoint: str) -> None:
-        answer = self.request("GET", f"{endpoint}/livez", timeout_seconds=2, pod=pod)
-        if not answer.status:
-            raise NotYetError(answer.body)
+        response = self.request("GET", f"{endpoint}/livez", timeout_seconds=2, pod=pod)
+        if not response.status:
+            raise NotYetError(response.body)
 
     def mark_load(self) -> None:
-        """Note this moment in the running load."""
+        """Record a marker in the running load."""
         for pod in self._loading:
             self._post(pod, "load/mark", {})
 
@@ -177,11 +175,7 @@ class Client:
         wait_until(f"{count} acknowledged writes", require_writes, seconds=seconds)
 
     def stop_load(self) -> Load:
-        """End the load and fetch what happened.
-
-        Raises:
-            E2EError: some key could not be read any more.
-        """
+        """Stop the load and return its results. Raise E2EError if a key is unreadable."""
         with ThreadPoolExecutor() as pool:
             texts = list(pool.map(lambda pod: self._post(pod, "load/stop", {}), self._loading))
         results = [msgspec.json.decode(text, type=LoadResult) for text in texts]
@@ -194,7 +188,6 @@ class Client:
         return int(self._progress()["acknowledged"])
 
     def _progress(self) -> JsonObject:
-        """Of all pods together."""
         parts = [json.loads(text) for text in self._in_parallel(self._loading, "load")]
         return {
             "acknowledged": sum(part["acknowledged"] for part in parts),
@@ -217,7 +210,7 @@ class Client:
 
 
 def _objects(namespace: str, image: str) -> tuple[JsonObject, JsonObject]:
-    """The pods, fit for Pod Security `restricted`, and their code under the modules' own names."""
+    """Build the DaemonSet, which meets `restricted`, and the ConfigMap with its code."""
     keys = {path.replace("/", "."): path for path in _MODULES}
     code = {
         "apiVersion": "v1",

@@ -1,4 +1,4 @@
-"""What a person wants to see after a failure, collected without failing again."""
+"""Collect diagnostics after a failure, without raising."""
 
 from collections.abc import Iterable
 
@@ -43,5 +43,5 @@ def _show(kubectl: Kubectl, *args: str) -> str:
         if "previous terminated container" in error.stderr:
             return ""
         return f"{title}\n{error.stderr.strip()}"
-    # Events and descriptions are long; their end is what happened last.
+    # Keep the end of long output, which is the most recent part.
     return "\n".join([title, *lines[-3 * _LOG_LINES :]])

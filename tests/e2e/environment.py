@@ -1,12 +1,13 @@
-"""Which Kubernetes to test on, and the image in it.
+"""Select the Kubernetes cluster and load the image into it.
 
-With `KUBECONFIG` that cluster is used as it is; without it a `kind` cluster is made and, in the
-end, deleted. `E2E_BUILD` is a shell command, run in the repository, that builds the image `$IMAGE`
-and makes it known to the cluster; `kind` has a default for it, and without either the image must
-be there already. What no Kubernetes can be asked for comes in as shell commands, too; the
-scenarios that need one say so when it is missing: `E2E_NODE_STOP` and `E2E_NODE_START` power the
-machine `$NODE` off and on, `E2E_NODE_UNPLUG` and `E2E_NODE_PLUG` cut and restore its network,
-`E2E_API_STOP` and `E2E_API_START` take the API server away and bring it back.
+Uses `KUBECONFIG` if set, and a temporary `kind` cluster otherwise. Operations outside the
+Kubernetes API are shell commands in environment variables; scenarios that need a missing one say
+so.
+
+- `E2E_BUILD` builds and loads the image `$IMAGE`. `kind` has a default.
+- `E2E_NODE_STOP` and `E2E_NODE_START` power the machine `$NODE` off and on.
+- `E2E_NODE_UNPLUG` and `E2E_NODE_PLUG` cut and restore its network.
+- `E2E_API_STOP` and `E2E_API_START` stop and resume the API server.
 """
 
 import os
@@ -27,11 +28,7 @@ _BUILD_SECONDS = 1800
 
 @contextmanager
 def open_cluster(image: str, *, keep: bool) -> Iterator[Kubectl]:
-    """A cluster with the image in it; its own one is deleted afterwards unless ``keep``.
-
-    Raises:
-        E2EError: there is none, or the image cannot be built.
-    """
+    """Provide a cluster with the image loaded. A temporary one is deleted unless ``keep``."""
     kubeconfig = os.environ.get("KUBECONFIG", "")
     if kubeconfig:
         kubectl = Kubectl(kubeconfig)
@@ -56,7 +53,7 @@ def open_cluster(image: str, *, keep: bool) -> Iterator[Kubectl]:
 
 @dataclass(frozen=True)
 class MachineCommands:
-    """Shell commands about the machine `$NODE`."""
+    """Shell commands that control the machine `$NODE`."""
 
     stopping: str
     starting: str
@@ -86,14 +83,14 @@ class MachineCommands:
 
 
 def machine_commands() -> MachineCommands | None:
-    """What can be done to machines here; None: nothing."""
+    """Return the machine controls, or None if there are none."""
     names = ("STOP", "START", "UNPLUG", "PLUG")
     stop, start, unplug, plug = (os.environ.get(f"E2E_NODE_{name}", "") for name in names)
     return MachineCommands(stop, start, unplug, plug) if stop and start else None
 
 
 def api_commands() -> tuple[Callable[[], None], Callable[[], None]] | None:
-    """Take the API server away, and bring it back; None: it cannot be done here."""
+    """Return the commands that stop and resume the API server, or None."""
     stop, start = os.environ.get("E2E_API_STOP"), os.environ.get("E2E_API_START")
     if not stop or not start:
         return None
@@ -101,7 +98,7 @@ def api_commands() -> tuple[Callable[[], None], Callable[[], None]] | None:
 
 
 def build_image(image: str, kubectl: Kubectl, source: Path = _ROOT) -> str | None:
-    """Build another image, of this source or of another; None: there is no command for it."""
+    """Build another image from the given source. Return None without a build command."""
     is_kind = not os.environ.get("KUBECONFIG")
     command = os.environ.get("E2E_BUILD", _KIND_BUILD if is_kind else "")
     if not command:

@@ -1,8 +1,4 @@
-"""kubectl as a user runs it, and waits that end.
-
-Called by everyone in `tests.e2e`. Knows no RaftKV. Every call has a time limit, and a failed one
-raises with kubectl's own words.
-"""
+"""A kubectl wrapper and polling helpers. Every call has a timeout."""
 
 import json
 import os
@@ -19,11 +15,11 @@ JsonObject = dict[str, Any]
 
 
 class E2EError(Exception):
-    """The scenario failed; the text says what was expected and what was seen."""
+    """A scenario failed. The message states what was expected and what was observed."""
 
 
 class CommandError(E2EError):
-    """A command ended with an error. ``stderr`` is what it said."""
+    """A command failed."""
 
     def __init__(self, argv: Sequence[str], stderr: str) -> None:
         super().__init__(f"{' '.join(argv)}\n  {stderr.strip()}")
@@ -62,12 +58,10 @@ def restricted_pod(name: str, image: str, **container: Any) -> JsonObject:
 def wait_until(
     what: str, probe: Callable[[], T], *, seconds: float, interval_seconds: float = 0.5
 ) -> T:
-    """The first result of ``probe``, which raises `NotYetError` until there is one.
+    """Poll ``probe`` until it stops raising `NotYetError`, and return its result.
 
-    A failing command counts as "not yet" too: the API server may be away for a moment.
-
-    Raises:
-        E2EError: not within ``seconds``; names the last reason.
+    Failed commands are retried too, because the API server may be briefly unavailable. Raises
+    E2EError with the last reason after ``seconds``.
     """
     deadline = time.monotonic() + seconds
     while True:
@@ -80,8 +74,8 @@ def wait_until(
 
 
 def hold(seconds: float) -> None:
-    """Let a state last: an outage has a length, and what must not happen needs time not to."""
-    time.sleep(seconds)  # noqa: TID251 - nothing is hoped for in the meantime
+    """Wait for a fixed time: the length of an outage, or to show that nothing happens."""
+    time.sleep(seconds)  # noqa: TID251 - a deliberate fixed wait
 
 
 def run_command(
@@ -129,22 +123,14 @@ class Kubectl:
         )
 
     def get(self, *args: str) -> JsonObject:
-        """One object, or a list object when ``args`` name none.
-
-        Raises:
-            CommandError: there is no such object, for one.
-        """
+        """Return one object, or a list if ``args`` name none. Raise CommandError on failure."""
         path = path_of(args)
         text = self("get", *args, "-o", "json") if path is None else self.raw("GET", path)
         found: JsonObject = json.loads(text)
         return found
 
     def raw(self, method: str, path: str, body: str = "", *, seconds: float = 60) -> str:
-        """What the API server answers for ``path``, without a kubectl of its own.
-
-        Raises:
-            CommandError: nothing came, or an error.
-        """
+        """Request ``path`` through the proxy. Raise CommandError on failure."""
         try:
             status, text = self._proxy.ask(method, path, body, seconds=seconds)
         except OSError as error:

@@ -1,8 +1,6 @@
-"""Write `build/kubectl-day.md`: a kubectl user's day, with the real output of each command.
+"""Write `build/kubectl-day.md`, a kubectl walkthrough with real output.
 
-`python -m tests.e2e.kubectl_day` runs every command of the page on a live cluster, in the order of
-the page, and writes down what it printed. Long outputs are cut where `...` stands, and nowhere
-else. What the page says between the commands is in `_DAY`; run it again after a change of either.
+`python -m tests.e2e.kubectl_day` runs the commands in `_DAY` on a live cluster.
 """
 
 import argparse
@@ -27,19 +25,19 @@ _COMMAND_SECONDS = 240.0
 
 @dataclass(frozen=True)
 class Show:
-    """A command whose output is shown: all, or its lines from ``begin`` on until ``end``."""
+    """A command whose output is shown, optionally only from ``begin`` to ``end``."""
 
     command: str
     begin: str = ""
     end: str = ""
     lines_max: int = 0  # 0: all
-    is_tail: bool = False  # the last of them, not the first
+    is_tail: bool = False  # keep the last lines instead of the first
     may_fail: bool = False
 
 
 @dataclass(frozen=True)
 class Watched:
-    """A watch that stands while ``during`` is run, cut after it."""
+    """A watch that runs while ``during`` does."""
 
     command: str
     during: str
@@ -53,9 +51,8 @@ _DAY: tuple[Step, ...] = (
     """\
 # A day with kubectl
 
-What a RaftKVCluster looks like from the outside: every command here was run on a cluster of three
-machines, and below each stands what it printed. Where lines were left out there is a line of three
-dots. `python -m tests.e2e.kubectl_day` runs the whole day again and writes this page.
+Every command on this page was run on a three-machine cluster and is followed by its output. Three
+dots mark omitted lines. `python -m tests.e2e.kubectl_day` regenerates the page.
 
 ## Install the operator
 """,
@@ -73,25 +70,25 @@ Three members, one on each machine, each with a volume of its own.
     Show("kubectl wait rkv/demo --for=condition=Available --timeout=120s"),
     Show("kubectl get rkv"),
     """\
-TOLERANCE is how many more members may fail. Write and read it; any HTTP client will do, and the
-pods have one on board.
+TOLERANCE is how many more members can fail. Write and read a key with any HTTP client, such as the
+one in the pods.
 """,
     Show("kubectl exec demo-1 -- raftkv put greeting hello"),
     Show("kubectl exec demo-2 -- raftkv get greeting"),
     """\
-## Look at it
+## Inspect it
 
-The members with their ids and roles, what is going on, and the story so far:
+The members with their IDs and roles, the current operation, and the Events:
 """,
     Show("kubectl describe rkv demo", begin="Status:"),
     """\
-What the operator made for it:
+The objects that the operator created:
 """,
     Show("kubectl get pods,pvc,service,pdb,networkpolicy -l app.kubernetes.io/instance=demo"),
     """\
 ## Scale
 
-One member at a time joins, catches up and votes. No request fails meanwhile.
+One member at a time joins, catches up and is promoted. No request fails.
 """,
     Show("kubectl scale rkv/demo --replicas=5"),
     Show("kubectl wait rkv/demo --for=condition=Progressing --timeout=30s"),
@@ -99,7 +96,7 @@ One member at a time joins, catches up and votes. No request fails meanwhile.
     Show(_SETTLED),
     Show("kubectl get rkv demo"),
     """\
-Back again, the highest first. The claims of the two that left are kept (`storage.whenScaled`).
+Scaling down removes the highest ordinal first and keeps the claims (`storage.whenScaled`).
 """,
     Show("kubectl scale rkv/demo --replicas=3"),
     Show("kubectl wait rkv/demo --for=condition=Progressing --timeout=30s"),
@@ -109,7 +106,7 @@ Back again, the highest first. The claims of the two that left are kept (`storag
 ## Roll
 
 A new value of `restartAt`, like a new image or a new setting, restarts one member after the
-other, the leader last, after it handed leadership on. In a second terminal:
+other, and the leader last, after a leadership transfer. In a second terminal:
 """,
     Watched(
         "kubectl get rkv demo -w",
@@ -118,13 +115,13 @@ other, the leader last, after it handed leadership on. In a second terminal:
         "kubectl wait rkv/demo --for=condition=Progressing --timeout=30s && " + _SETTLED,
     ),
     """\
-What was done here in the first terminal:
+The command in the first terminal was:
 
     kubectl patch rkv/demo --type=merge -p '{"spec":{"restartAt":"2026-11-21T10:00:00Z"}}'
 
 ## Drain a machine
 
-The disruption budget lets one member go at a time, and only while the others are well.
+The disruption budget allows one eviction at a time, while the other members are healthy.
 """,
     Show("kubectl get pods -l app.kubernetes.io/instance=demo -o wide"),
     Show("kubectl get pdb demo"),
@@ -147,8 +144,8 @@ Its volume is on that machine, so the pod waits for it, and the status says what
     """\
 ## Lose a volume
 
-Somebody deletes a claim and its pod. What comes back is empty, so it is a new member: it learns,
-and takes the place of the old one in one step.
+After a claim and its pod are deleted, the pod returns empty. It joins as a learner, then replaces
+the old member in one step.
 """,
     Show("kubectl delete pvc data-demo-2 --wait=false"),
     Show("kubectl delete pod demo-2"),
@@ -157,7 +154,7 @@ and takes the place of the old one in one step.
     Show("kubectl get events --field-selector involvedObject.name=demo,reason=MemberReplaced"),
     Show("kubectl exec demo-2 -- raftkv get greeting"),
     """\
-## What cannot be right is refused
+## Invalid changes are rejected
 """,
     Show("kubectl scale rkv/demo --replicas=10", may_fail=True),
     Show(
@@ -167,7 +164,7 @@ and takes the place of the old one in one step.
     """\
 ## Hibernate
 
-No pods, the data kept; waking starts exactly the same members.
+The pods stop and the data is kept. Waking up starts the same members.
 """,
     Show("kubectl scale rkv/demo --replicas=0"),
     Show("kubectl wait pod -l app.kubernetes.io/instance=demo --for=delete --timeout=120s"),
@@ -191,11 +188,10 @@ The claims stay (`storage.whenDeleted`): applied again under the same name, the 
 data. Deleting the claims deletes the data.
 """,
     Show("kubectl delete rkv demo"),
-    Show("kubectl get pvc -l app.kubernetes.io/instance=demo"),
-    Show("kubectl delete pvc -l app.kubernetes.io/instance=demo"),
+    Show("kubectl get pvc -l app.kubernetes.io/instance=demo,app.kubernetes.io/component=node"),
+    Show("kubectl delete pvc -l app.kubernetes.io/instance=demo,app.kubernetes.io/component=node"),
     """\
-The whole story once more, as Kubernetes keeps it for an hour (and to the second, so that what came
-within one second may stand in another order):
+All Events, which Kubernetes keeps for an hour. Events within the same second may be out of order:
 """,
     Show(
         "kubectl get events --field-selector involvedObject.kind=RaftKVCluster"
@@ -206,7 +202,7 @@ within one second may stand in another order):
 
 
 def main() -> int:
-    """Live the day and write it down."""
+    """Run all commands and write the page."""
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.kubectl_day")
     parser.add_argument("--image", default="raftkv:dev")
     options = parser.parse_args()
@@ -257,7 +253,7 @@ def _run(kubectl: Kubectl, step: Show) -> list[str]:
 
 
 def _machine(kubectl: Kubectl) -> str:
-    """Where a follower is; the drained one, if one is."""
+    """Return a follower's machine, preferring the drained one."""
     for node in kubectl.items("nodes"):
         if node["spec"].get("unschedulable"):
             return str(node["metadata"]["name"])
@@ -285,7 +281,7 @@ def _watch(kubectl: Kubectl, step: Watched) -> list[str]:
 
 
 def _cut(step: Show, lines: list[str]) -> list[str]:
-    """The part to show; what is left out becomes a line of dots."""
+    """Select the lines to show, marking omissions with dots."""
     shown = lines
     if step.begin:
         at = next(number for number, line in enumerate(lines) if line.startswith(step.begin))
@@ -303,10 +299,17 @@ def _block(command: str, lines: Sequence[str]) -> str:
 
 
 def _clean(kubectl: Kubectl) -> None:
-    """Also after a day that ended early."""
+    """Clean up, even after a failure."""
     if kubectl.find("crd", CRD) is not None:
         kubectl.delete("raftkvcluster", "demo", "-n", "default", seconds=60)
-    kubectl.delete("pvc", "-n", "default", "-l", "app.kubernetes.io/instance=demo", seconds=90)
+    kubectl.delete(
+        "pvc",
+        "-n",
+        "default",
+        "-l",
+        "app.kubernetes.io/instance=demo,app.kubernetes.io/component=node",
+        seconds=90,
+    )
     kubectl("uncordon", *(node["metadata"]["name"] for node in kubectl.items("nodes")))
 
 

@@ -1,8 +1,7 @@
-"""What the clients of all machines did and were told, and the judgement of it.
+"""Combine and check the results of a load: no lost writes, and a linearizable history.
 
-Made by `tests.e2e.client` from what its pods hand over. Nothing acknowledged may be lost, and the
-history must be linearizable. Pods with one monotonic clock (as in `kind`, where machines share a
-kernel) write the same keys and are judged as one history; otherwise each has keys of its own.
+Pods that share a monotonic clock (as in `kind`) use the same keys and are checked as one history.
+Otherwise each pod uses its own keys.
 """
 
 from collections import Counter
@@ -30,22 +29,21 @@ class Load:
 
     @property
     def sent(self) -> int:
-        """Requests, those included that were sent again."""
+        """Requests, including retries."""
         return sum(result.sent for result in self.results)
 
     @property
     def failed(self) -> int:
-        """Answers of 500 and above, second broken connections, answers that did not come."""
+        """5xx responses, timeouts, and connections that broke twice."""
         return sum(result.failed for result in self.results)
 
     @property
     def again(self) -> int:
-        """Sent again: the connection broke, or the answer said that nothing had happened."""
+        """Retries after a broken connection or a `not_committed` response."""
         return sum(result.retried + result.reconnected for result in self.results)
 
     @property
     def seconds(self) -> float:
-        """How long it lasted."""
         return max(result.seconds for result in self.results)
 
     @property
@@ -55,12 +53,12 @@ class Load:
 
     @property
     def failures(self) -> Mapping[str, int]:
-        """What the failed ones met."""
+        """The errors of the failed requests."""
         return sum((Counter(result.failures) for result in self.results), Counter[str]())
 
     @property
     def refusals(self) -> Mapping[str, int]:
-        """Answers that no request should get."""
+        """Responses that no request should receive."""
         return sum((Counter(result.refusals) for result in self.results), Counter[str]())
 
     @property
@@ -70,11 +68,11 @@ class Load:
 
     @property
     def longest_gap_before_mark_seconds(self) -> float:
-        """The same, up to the first moment that was noted."""
+        """The longest gap before the first marker."""
         return self._longest_gap(is_until_mark=True)
 
     def histories(self) -> list[list[Operation]]:
-        """What can be judged together: one history for each clock."""
+        """Return one history per clock."""
         return [
             [operation for result in group for operation in result.history]
             for group in self._by_clock()
@@ -87,12 +85,12 @@ class Load:
         return list(groups.values())
 
     def _longest_gap(self, *, is_until_mark: bool) -> float:
-        """Between any two writes of pods with one clock; with several clocks the worst of them."""
+        """Return the longest gap between writes, taking the worst of all clocks."""
         return max(_gap_seconds(group, is_until_mark) for group in self._by_clock())
 
 
 def _sent_in_time(result: LoadResult) -> int:
-    """Requests of the load itself, without those that read everything back in the end."""
+    """Count the requests, excluding the final read-back."""
     return sum(operation.call_ns <= result.stopped_ns for operation in result.history)
 
 
@@ -107,12 +105,8 @@ def _gap_seconds(group: list[LoadResult], is_until_mark: bool) -> float:
     return max(later - earlier for earlier, later in pairwise(inside)) / 1e9
 
 
-def judge(load: Load) -> None:
-    """Check a load's history, unknown outcomes kept open.
-
-    Raises:
-        E2EError: names the lost write, the counterexample, or the answer no request should get.
-    """
+def verify(load: Load) -> None:
+    """Raise E2EError for a lost write, a non-linearizable history or an unexpected response."""
     if load.refusals:
         raise E2EError(f"requests were refused: {load.refusals}")
     for history in load.histories():
@@ -126,7 +120,7 @@ def judge(load: Load) -> None:
 
 
 def require_no_failures(load: Load) -> None:
-    """No request failed, but for connections that broke and were made anew once."""
+    """Assert that no request failed, allowing one reconnect each."""
     if load.failed:
         raise E2EError(
             f"{load.failed} of {load.sent} requests failed: {dict(load.failures)}; "
@@ -135,7 +129,7 @@ def require_no_failures(load: Load) -> None:
 
 
 def require_full_load(load: Load) -> None:
-    """The load was as heavy as promised."""
+    """Assert that the load reached the required rate."""
     if load.connections < CONNECTIONS_MIN or load.rate < RATE_MIN:
         raise E2EError(
             f"the load was {load.connections} connections and {load.rate:.0f} requests a second; "
@@ -144,13 +138,13 @@ def require_full_load(load: Load) -> None:
 
 
 def require_short_gaps(gap_seconds: float) -> None:
-    """Writes never paused for long."""
+    """Assert that writes never paused for long."""
     if gap_seconds >= GAP_MAX_SECONDS:
         raise E2EError(f"no write was acknowledged for {gap_seconds:.2f} s")
 
 
 def _first_failures(load: Load) -> str:
-    """When, and whose: seconds since the start of the pod's load."""
+    """Describe when each gap occurred, in seconds since the pod's load started."""
     found = [
         f"{(operation.call_ns - result.started_ns) / 1e9:.2f} s {operation.kind} by client "
         f"{operation.client}"
@@ -162,9 +156,9 @@ def _first_failures(load: Load) -> str:
 
 
 def _lost_writes(history: list[Operation]) -> list[Operation]:
-    """Acknowledged writes to keys written once that the last read does not show.
+    """Return the acknowledged write-once keys that the final read does not show.
 
-    The checker would find them too; this says it in plain words.
+    The linearizability checker would also find them, but with a less readable message.
     """
     last_read = {
         operation.key: operation.value

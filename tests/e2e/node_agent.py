@@ -1,7 +1,7 @@
-"""Signals to containers, from a pod with the machine's process ids on every machine.
+"""Send signals to containers through a DaemonSet in the host's PID namespace.
 
-This works on any Kubernetes, with any container runtime, and without tools in the image under
-test. The namespace needs Pod Security `privileged`, so it is not the one under test.
+This works with any container runtime and needs no tools in the image under test. It runs in a
+separate, `privileged` namespace.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -14,8 +14,6 @@ _LABELS = {"app.kubernetes.io/name": "raftkv-e2e-agent"}
 
 
 class NodeAgent:
-    """The DaemonSet and what it is asked for."""
-
     def __init__(self, kubectl: Kubectl, namespace: str, image: str) -> None:
         self._kubectl = kubectl
         self._namespace = namespace
@@ -28,12 +26,12 @@ class NodeAgent:
 
     def _require_running(self) -> None:
         status = self._kubectl.get("daemonset", "agent", "-n", self._namespace).get("status", {})
-        wanted = status.get("desiredNumberScheduled", 0)
-        if not wanted or status.get("numberReady") != wanted:
-            raise NotYetError(f"{status.get('numberReady', 0)} of {wanted}")
+        expected = status.get("desiredNumberScheduled", 0)
+        if not expected or status.get("numberReady") != expected:
+            raise NotYetError(f"{status.get('numberReady', 0)} of {expected}")
 
     def kill(self, *pods: JsonObject, container: str) -> None:
-        """Send SIGKILL to the main process of ``container`` in each pod, all at once."""
+        """Send SIGKILL to the main process of ``container`` in all pods concurrently."""
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda pod: self.signal(pod, container, "SIGKILL"), pods))
 

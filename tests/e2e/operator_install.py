@@ -1,7 +1,4 @@
-"""Ways to install the operator, and to make it die at a named point.
-
-Called by `Suite`. The two ways are those of the README: the Helm chart and the plain manifest.
-"""
+"""Install the operator with Helm or the plain manifest, and arm its crash points."""
 
 from pathlib import Path
 
@@ -52,11 +49,11 @@ class OperatorInstall:
         self.wait_running()
 
     def install_second(self, namespace: str, *options: str) -> None:
-        """One more release; its Lease is another one."""
+        """Install a second release, which has its own Lease."""
         self._install(_SECOND_RELEASE, namespace, "--set", "crds.install=false", *options)
 
     def uninstall_second(self, namespace: str) -> None:
-        """Take it away again."""
+        """Uninstall the second release."""
         self._helm(
             "uninstall", _SECOND_RELEASE, "--ignore-not-found", "--wait", "--timeout=60s",
             namespace=namespace,
@@ -96,9 +93,9 @@ class OperatorInstall:
         ).splitlines()
 
     def arm(self, point: str) -> None:
-        """Restart the operator so that it dies, as by SIGKILL, whenever it reaches ``point``.
+        """Restart the operator with the crash point ``point`` armed.
 
-        It may be there before it is ready, so either will do.
+        It may crash before it becomes ready, so either outcome ends the wait.
         """
         self._set_environment(f"{_CRASH_AT}={point}")
 
@@ -112,7 +109,7 @@ class OperatorInstall:
         wait_until(f"the operator is to die at {point}", require_armed, seconds=70)
 
     def disarm(self) -> None:
-        """Restart the operator as it should be."""
+        """Restart the operator without a crash point."""
         self._set_environment(f"{_CRASH_AT}-")
         self._wait_rolled_out()
 
@@ -143,7 +140,7 @@ class OperatorInstall:
         wait_until("the operator is gone", self._require_gone, seconds=60)
 
     def scale(self, replicas: int) -> None:
-        """Run so many, of which the Lease lets one act."""
+        """Scale the operator's Deployment."""
         count = f"--replicas={replicas}"
         self._kubectl("scale", "deployment", "-n", NAMESPACE, "-l", _SELECTOR, count)
 

@@ -1,13 +1,10 @@
-"""One RaftKVCluster under test: what the user applies and sees, and what its nodes say.
-
-Called by the scenarios. Talks to the API server by kubectl, to the nodes through the client pod.
-"""
+"""A RaftKVCluster under test, accessed through kubectl and the client pod."""
 
 import json
 from collections.abc import Sequence
 from typing import Any
 
-from tests.e2e.client import Answer, Client
+from tests.e2e.client import Client, Response
 from tests.e2e.kubectl import E2EError, JsonObject, Kubectl, NotYetError, wait_until
 
 CLIENT_PORT = 7400
@@ -59,7 +56,7 @@ class RaftCluster:
         wait_until("the pods are gone", self._require_no_pods, seconds=seconds)
 
     def discard(self) -> None:
-        """Delete it and its claims, without waiting: nothing of it is needed any more."""
+        """Delete the cluster and its claims without waiting."""
         where = ("-n", self.namespace, "--wait=false")
         self.kubectl("delete", "raftkvcluster", self.name, *where)
         self.kubectl("delete", "pvc", "-l", self.selector, *where)
@@ -74,11 +71,7 @@ class RaftCluster:
         return status
 
     def cluster_id(self) -> str:
-        """The id in the status.
-
-        Raises:
-            E2EError: there is none yet.
-        """
+        """Return the cluster ID. Raise E2EError if there is none yet."""
         cluster_id = self.status().get("clusterID")
         if not isinstance(cluster_id, str):
             raise E2EError(f"{self.name} has no status.clusterID")
@@ -87,8 +80,8 @@ class RaftCluster:
     def wait_condition(
         self, kind: str, status: str, reason: str | None = None, *, seconds: float
     ) -> JsonObject:
-        """Wait for a condition that was set for the present spec."""
-        wanted = f"{self.name} {kind}={status}" + (f" ({reason})" if reason else "")
+        """Wait for a condition that reflects the current generation."""
+        expected = f"{self.name} {kind}={status}" + (f" ({reason})" if reason else "")
 
         def require_condition() -> JsonObject:
             item = self.object()
@@ -103,13 +96,13 @@ class RaftCluster:
             entry: JsonObject = found
             return entry
 
-        return wait_until(wanted, require_condition, seconds=seconds)
+        return wait_until(expected, require_condition, seconds=seconds)
 
     # ---- pods and nodes ---------------------------------------------------------------------
 
     @property
     def selector(self) -> str:
-        """What selects the pods and claims of its members."""
+        """The label selector of the members' pods and claims."""
         labels = {"name": "raftkv", "instance": self.name, "component": "node"}
         return ",".join(f"app.kubernetes.io/{key}={value}" for key, value in labels.items())
 
@@ -127,35 +120,27 @@ class RaftCluster:
         return self.kubectl.get("statefulset", self.name, "-n", self.namespace)
 
     def pod_url(self, pod: str, port: int = CLIENT_PORT) -> str:
-        """Where one node answers: its own DNS name."""
+        """Return the URL of one node."""
         return f"http://{pod}.{self.name}-peers.{self.namespace}.svc:{port}"
 
     def node_status(self, pod: str) -> JsonObject:
-        """What a node says of itself.
-
-        Raises:
-            NotYetError: it does not answer.
-        """
-        answer = self.client.request("GET", f"{self.pod_url(pod)}/v1/status", timeout_seconds=2)
-        if answer.status != 200:
-            raise NotYetError(f"{pod} answers {answer.status} {answer.body[:100]}")
-        status: JsonObject = json.loads(answer.body)
+        """Return a node's status. Raise NotYetError if it does not respond."""
+        response = self.client.request("GET", f"{self.pod_url(pod)}/v1/status", timeout_seconds=2)
+        if response.status != 200:
+            raise NotYetError(f"{pod} answers {response.status} {response.body[:100]}")
+        status: JsonObject = json.loads(response.body)
         return status
 
     def node_cluster(self, pod: str) -> JsonObject:
-        """The configuration as a node knows it.
-
-        Raises:
-            NotYetError: it does not answer.
-        """
-        answer = self.client.request("GET", f"{self.pod_url(pod)}/v1/cluster", timeout_seconds=2)
-        if answer.status != 200:
-            raise NotYetError(f"{pod} answers {answer.status} {answer.body[:100]}")
-        found: JsonObject = json.loads(answer.body)
+        """Return a node's configuration. Raise NotYetError if it does not respond."""
+        response = self.client.request("GET", f"{self.pod_url(pod)}/v1/cluster", timeout_seconds=2)
+        if response.status != 200:
+            raise NotYetError(f"{pod} answers {response.status} {response.body[:100]}")
+        found: JsonObject = json.loads(response.body)
         return found
 
     def leader(self) -> str:
-        """The pod that leads, as most nodes say."""
+        """Return the leader that most nodes report."""
 
         def require_leader() -> str:
             statuses = [self.node_status(pod["metadata"]["name"]) for pod in self.pods()]
@@ -168,12 +153,12 @@ class RaftCluster:
 
         def require_settled() -> None:
             pods = self.pods()
-            wanted = int(self.object()["spec"]["replicas"])
+            expected = int(self.object()["spec"]["replicas"])
             ready = [pod["metadata"]["name"] for pod in pods if is_ready(pod)]
-            if len(ready) != wanted or len(pods) != wanted:
-                raise NotYetError(f"{len(ready)} of {wanted} pods are ready")
+            if len(ready) != expected or len(pods) != expected:
+                raise NotYetError(f"{len(ready)} of {expected} pods are ready")
             statuses = [self.node_status(name) for name in ready]
-            leader = _agreed_leader(statuses, wanted)
+            leader = _agreed_leader(statuses, expected)
             cluster_ids = {status["cluster_id"] for status in statuses}
             if len(cluster_ids) != 1 or None in cluster_ids:
                 raise E2EError(f"the nodes of {self.name} know the clusters {cluster_ids}")
@@ -181,7 +166,7 @@ class RaftCluster:
                 raise NotYetError(f"states {[status['state'] for status in statuses]}")
             reported = self.status()
             seen = (reported.get("leader"), reported.get("readyReplicas"))
-            if seen != (leader, wanted):
+            if seen != (leader, expected):
                 raise NotYetError(f"the status says leader and ready {seen}, the nodes {leader}")
 
         wait_until(f"{self.name} is settled", require_settled, seconds=seconds)
@@ -210,34 +195,34 @@ class RaftCluster:
 
     def put(self, key: str, value: str) -> None:
         """Write through the client Service, from the client pod."""
-        answer = self._request("PUT", key, value)
-        if answer.status not in (200, 201):
-            raise E2EError(f"PUT {key}: {answer.status} {answer.body}")
+        response = self._request("PUT", key, value)
+        if response.status not in (200, 201):
+            raise E2EError(f"PUT {key}: {response.status} {response.body}")
 
     def get(self, key: str) -> str | None:
         """Read through the client Service; None when there is no such key."""
-        answer = self._request("GET", key)
-        if answer.status == 404 and "x-raftkv-revision" in answer.headers:
+        response = self._request("GET", key)
+        if response.status == 404 and "x-raftkv-revision" in response.headers:
             return None
-        if answer.status != 200:
-            raise E2EError(f"GET {key}: {answer.status} {answer.body}")
-        return answer.body
+        if response.status != 200:
+            raise E2EError(f"GET {key}: {response.status} {response.body}")
+        return response.body
 
-    def _request(self, method: str, key: str, body: str = "") -> Answer:
-        """Ask the Service; each machine learns of a new one or of its new pods a moment later."""
+    def _request(self, method: str, key: str, body: str = "") -> Response:
+        """Send a request to the Service, retrying until its endpoints have propagated."""
 
-        def require_connection() -> Answer:
-            answer = self.client.request(method, f"{self.endpoint}/v1/kv/{key}", body)
-            # Refused, or no route: by what the machine rejects calls to a Service without pods.
-            if answer.status == 0 and "ClientConnectorError" in answer.body:
-                raise NotYetError(answer.body)
-            return answer
+        def require_connection() -> Response:
+            response = self.client.request(method, f"{self.endpoint}/v1/kv/{key}", body)
+            # A Service without endpoints causes "connection refused" or "no route".
+            if response.status == 0 and "ClientConnectorError" in response.body:
+                raise NotYetError(response.body)
+            return response
 
         return wait_until(f"{self.endpoint} accepts connections", require_connection, seconds=5)
 
 
 def is_ready(pod: JsonObject) -> bool:
-    """Whether the pod is Ready and not on its way out."""
+    """Return whether the pod is Ready and not terminating."""
     conditions = pod["status"].get("conditions", [])
     return "deletionTimestamp" not in pod["metadata"] and any(
         entry["type"] == "Ready" and entry["status"] == "True" for entry in conditions
@@ -245,15 +230,15 @@ def is_ready(pod: JsonObject) -> bool:
 
 
 def restart_count(pod: JsonObject) -> int:
-    """How often the pod's containers were started again."""
+    """Return the pod's restart count."""
     return sum(status["restartCount"] for status in pod["status"].get("containerStatuses", []))
 
 
-def _agreed_leader(statuses: Sequence[JsonObject], wanted: int | None = None) -> str:
-    """The name of the one leader that ``wanted`` nodes, or else a majority, speak of."""
+def _agreed_leader(statuses: Sequence[JsonObject], expected: int | None = None) -> str:
+    """Return the leader that the given number of nodes, or a majority, agree on."""
     leaders = [status["name"] for status in statuses if status["role"] == "leader"]
     names = [status["leader_name"] for status in statuses]
     for leader in leaders:
-        if names.count(leader) >= (wanted or len(statuses) // 2 + 1):
+        if names.count(leader) >= (expected or len(statuses) // 2 + 1):
             return str(leader)
     raise NotYetError(f"roles {[status['role'] for status in statuses]}, leaders named {names}")

@@ -1,4 +1,4 @@
-"""What a scenario showed, and the table at the end."""
+"""Scenario results and the summary table."""
 
 from dataclasses import dataclass, field
 

@@ -1,4 +1,4 @@
-"""One behaviour to show on a real cluster."""
+"""The definition of an end-to-end scenario."""
 
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,9 +1,7 @@
-"""What the scenarios share: namespaces, the operator, the client pod and the cluster `demo`.
+"""Resources that the scenarios share: namespaces, the operator, clients and the cluster `demo`.
 
-Everything is made when first needed, so that any scenario can run alone, and taken away by
-`close`. Namespaces of their own: the clusters under test (Pod Security `restricted`), the clients,
-the operator, the agents (`privileged`). A Kubernetes with RaftKV of its own is refused and left
-alone.
+Each is created on first use, so that any scenario can run alone, and removed by `close`. The suite
+refuses to run on a Kubernetes that has its own RaftKV installation.
 """
 
 from collections.abc import Collection
@@ -16,7 +14,7 @@ from tests.e2e import admission
 from tests.e2e.admission import Admission
 from tests.e2e.client import Client
 from tests.e2e.kubectl import E2EError, JsonObject, Kubectl
-from tests.e2e.load import Load, judge
+from tests.e2e.load import Load, verify
 from tests.e2e.node_agent import NodeAgent
 from tests.e2e.operator_install import CRD, OperatorInstall
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
@@ -31,9 +29,9 @@ LOST_NAMESPACE = "raftkv-e2e-lost"  # deleted by a scenario
 SECOND_NAMESPACE = "raftkv-e2e-second"  # of a second operator
 COPY_NAMESPACE = "raftkv-e2e-copy"  # where copied volumes come up
 CLOSED_NAMESPACE = "raftkv-e2e-closed"  # denies all traffic
-REWRITTEN_NAMESPACE = "raftkv-e2e-rewritten"  # a webhook changes what is made there
-OPENSHIFT_NAMESPACE = "raftkv-e2e-openshift"  # has users of its own
-QUOTA_NAMESPACE = "raftkv-e2e-quota"  # takes few pods
+REWRITTEN_NAMESPACE = "raftkv-e2e-rewritten"  # mutated by a webhook
+OPENSHIFT_NAMESPACE = "raftkv-e2e-openshift"  # has its own user ID range
+QUOTA_NAMESPACE = "raftkv-e2e-quota"  # has a small pod quota
 _NAMESPACES = {
     CLUSTERS_NAMESPACE: "restricted",
     CLIENT_NAMESPACE: "restricted",
@@ -74,11 +72,7 @@ class Suite:
     # ---- life ---------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Refuse a Kubernetes that is in use, and clear what an earlier run left.
-
-        Raises:
-            E2EError: RaftKV is installed here, and not by these tests.
-        """
+        """Clean up after an earlier run. Raise E2EError if RaftKV was installed by others."""
         for name in _NAMESPACES:
             found = self.kubectl.find("namespace", name)
             if found is not None and _MARK not in (found["metadata"].get("labels") or {}):
@@ -93,7 +87,7 @@ class Suite:
         self.close()
 
     def close(self) -> None:
-        """Take everything away again. Bounded: a namespace that hangs is an error."""
+        """Remove everything. A namespace that hangs is an error."""
         admission.remove(self.kubectl)
         self.operator.uninstall_chart()
         for name in _NAMESPACES:
@@ -137,7 +131,7 @@ class Suite:
 
     @cached_property
     def admission(self) -> Admission:
-        """The running webhook, which nobody is sent to yet."""
+        """The running webhook, not yet registered for any namespace."""
         self.create_namespace(AGENT_NAMESPACE)
         webhook = Admission(self.kubectl, AGENT_NAMESPACE, self.image)
         webhook.start()
@@ -161,7 +155,7 @@ class Suite:
         self._is_operator_installed = False
 
     def need_demo(self) -> RaftCluster:
-        """The cluster `demo`, settled, as the scenarios share it; made if need be."""
+        """Return the shared, settled cluster `demo`, creating it if needed."""
         self.need_operator()
         demo = self.cluster("demo")
         if self.kubectl.find("raftkvcluster", "demo", "-n", CLUSTERS_NAMESPACE) is None:
@@ -191,11 +185,11 @@ class Suite:
         )
 
     def stop_load(self) -> Load:
-        """End the load, enter it in the table and judge its history."""
+        """Stop the load, record it in the table and check its history."""
         load = self.client.stop_load()
         self.row.loads.append(load)
         try:
-            judge(load)
+            verify(load)
         except E2EError as error:
             path = _BUILD / f"e2e-{self.row.name}.json"
             _BUILD.mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""Which `kubectl get` goes by plain HTTP, and where to."""
+"""Translation of `kubectl get` arguments to API paths."""
 
 import pytest
 
@@ -21,5 +21,5 @@ from tests.e2e.api_proxy import path_of
         (("pods", "-n", "a", "--show-labels"), None),
     ],
 )  # fmt: skip
-def test_what_can_be_asked_without_kubectl(args: tuple[str, ...], path: str | None) -> None:
+def test_api_path_of_kubectl_arguments(args: tuple[str, ...], path: str | None) -> None:
     assert path_of(args) == path

@@ -1,14 +1,14 @@
-"""What is said of a load: its rate, its pauses, and what several pods saw together."""
+"""Load statistics: rate, gaps and combined histories."""
 
 import pytest
 
 from tests.e2e.kubectl import E2EError
 from tests.e2e.load import (
     Load,
-    judge,
     require_full_load,
     require_no_failures,
     require_short_gaps,
+    verify,
 )
 from tests.e2e.pods.client_pod import LoadResult
 from tests.linearizability.history import Certainty, Kind, Operation
@@ -53,12 +53,12 @@ def test_pods_with_clocks_of_their_own_do_not() -> None:
     assert len(load.histories()) == 2
 
 
-def test_silence_at_the_begin_and_at_the_end_is_a_gap() -> None:
+def test_silence_at_the_start_and_end_is_a_gap() -> None:
     assert Load([result(4, 5)], connections=8).longest_gap_seconds == 5.0
     assert Load([result()], connections=8).longest_gap_seconds == 10.0
 
 
-def test_gaps_after_a_mark_are_told_apart() -> None:
+def test_gaps_after_a_mark_are_counted_separately() -> None:
     load = Load([result(1, 2, 3, 9, marks=(3.5,))], connections=8)
     assert load.longest_gap_seconds == 6.0
     assert load.longest_gap_before_mark_seconds == 1.0
@@ -90,6 +90,6 @@ def test_a_stale_read_of_another_pod_is_found() -> None:
     )
     stale = Operation(100, "k", Kind.GET, 5, 6, existed=True, value="a", mod_revision=1, revision=2)
     with pytest.raises(E2EError, match="contradicts itself"):
-        judge(Load([result(history=writes), result(history=(stale,))], connections=16))
+        verify(Load([result(history=writes), result(history=(stale,))], connections=16))
     unanswered = Operation(100, "k", Kind.GET, 5, certainty=Certainty.UNKNOWN)
-    judge(Load([result(history=writes), result(history=(unanswered,))], connections=16))
+    verify(Load([result(history=writes), result(history=(unanswered,))], connections=16))

@@ -1,4 +1,4 @@
-"""The load tells the truth: what is sent again, what stays open, what is lost."""
+"""The workload records retries, unknown outcomes and lost writes correctly."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 
 from tests.e2e.kubectl import E2EError
-from tests.e2e.load import Load, judge
+from tests.e2e.load import Load, verify
 from tests.e2e.pods.client_pod import LoadResult
 from tests.e2e.pods.workload import Settings, Workload, _session
 from tests.linearizability.history import Certainty, Kind, Operation
@@ -17,7 +17,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class FakeStore:
-    """A correct store of one process, with an answer of its own for chosen requests."""
+    """A correct single-process store with injectable responses."""
 
     def __init__(self) -> None:
         self.values: dict[str, tuple[bytes, int]] = {}
@@ -47,10 +47,10 @@ class FakeStore:
         else:
             self.revision += 1
             self.values[key] = ((value if method == "POST" else b"") + body, self.revision)
-        said = {"revision": self.revision, "deleted": int(existed)}
+        output = {"revision": self.revision, "deleted": int(existed)}
         headers = {"X-RaftKV-Revision": str(self.revision)}
         status = 200 if existed or method == "DELETE" else 201
-        return web.json_response(said, status=status, headers=headers)
+        return web.json_response(output, status=status, headers=headers)
 
 
 @asynccontextmanager
@@ -105,10 +105,10 @@ async def test_a_correct_store_passes() -> None:
     load = await run_load(store, writes=200)
     assert load.sent_count == len(load.history) == len(store.requests)
     assert (load.failed_count, load.retried_count) == (0, 0)
-    judge(result_of(load))
+    verify(result_of(load))
 
 
-async def test_what_certainly_had_no_effect_is_sent_again() -> None:
+async def test_request_without_effect_is_retried() -> None:
     store = FakeStore()
     refused: list[str] = []
 
@@ -124,16 +124,16 @@ async def test_what_certainly_had_no_effect_is_sent_again() -> None:
     assert len(dropped) == load.retried_count == load.failed_count == 1
     again = [item for item in load.history if item.argument == dropped[0].argument]
     assert [item.certainty for item in again] == [Certainty.NOT_COMMITTED, Certainty.KNOWN]
-    judge(result_of(load))
+    verify(result_of(load))
 
 
 @pytest.mark.parametrize("is_broken", [True, False], ids=["broken-connection", "504-unknown"])
-async def test_a_write_without_an_answer_is_sent_once_and_stays_open(is_broken: bool) -> None:
+async def test_write_without_a_response_is_sent_once_and_stays_open(is_broken: bool) -> None:
     store = FakeStore()
     lost: list[str] = []
 
     def lose_one_put(request: web.Request) -> web.StreamResponse | None:
-        # Not the first, so that the connection is one that was kept.
+        # Not the first request, so that the connection is a reused one.
         if request.method != "PUT" or lost or len(store.requests) < 20:
             return None
         lost.append(store.requests[-1][1])
@@ -148,11 +148,11 @@ async def test_a_write_without_an_answer_is_sent_once_and_stays_open(is_broken: 
     assert [item.certainty for item in open_writes] == [Certainty.UNKNOWN]
     assert open_writes[0].return_ns is None
     assert load.retried_count == 0
-    judge(result_of(load))
+    verify(result_of(load))
 
 
 @pytest.mark.parametrize("is_gone", [True, False], ids=["no-connection", "503-not-committed"])
-async def test_a_second_try_that_fails_says_nothing_of_the_first(is_gone: bool) -> None:
+async def test_failed_retry_leaves_the_first_attempt_open(is_gone: bool) -> None:
     requests = []
 
     async def handle(request):
@@ -180,7 +180,7 @@ async def test_a_refused_request_fails_the_run() -> None:
     )
     load = await run_load(store, writes=20)
     with pytest.raises(E2EError, match=r"refused: .*400 malformed"):
-        judge(result_of(load))
+        verify(result_of(load))
 
 
 def test_a_lost_write_is_named() -> None:
@@ -188,7 +188,7 @@ def test_a_lost_write_is_named() -> None:
     read = Operation(0, "t/ledger/0/1", Kind.GET, 3, 4, existed=False, revision=1)
     load = Workload(Settings("", ""), history=[put, read])
     with pytest.raises(E2EError, match=r"1 acknowledged writes are lost.*ledger/0/1"):
-        judge(result_of(load))
+        verify(result_of(load))
 
 
 def test_a_stale_read_is_found() -> None:
@@ -198,4 +198,4 @@ def test_a_stale_read_is_found() -> None:
         Operation(1, "k", Kind.GET, 5, 6, existed=True, value="a", mod_revision=1, revision=2),
     ]
     with pytest.raises(E2EError, match="contradicts itself"):
-        judge(result_of(Workload(Settings("", ""), history=history)))
+        verify(result_of(Workload(Settings("", ""), history=history)))

@@ -31,11 +31,11 @@ def follow(world: World, path: Path) -> None:
     except (OSError, ValueError):
         told = {}
     if told.get("is_refusing"):
-        world.kubernetes.refusals[REFUSED] = RefusedError(403, "Forbidden", "no such right")
+        world.kubernetes.rejections[REFUSED] = RefusedError(403, "Forbidden", "no such right")
         if world.kubernetes.get("services", "demo") is not None:
             world.kubernetes.remove("services", "demo")
     else:
-        world.kubernetes.refusals.pop(REFUSED, None)
+        world.kubernetes.rejections.pop(REFUSED, None)
     if told.get("is_silent"):
         world.nodes.silent |= {pod["metadata"]["name"] for pod in world.kubernetes.of("pods")}
     else:

@@ -7,5 +7,5 @@ from tests.operator.world import World, new_world
 
 @pytest.fixture
 async def world() -> AsyncIterator[World]:
-    async with new_world() as made:
-        yield made
+    async with new_world() as result:
+        yield result

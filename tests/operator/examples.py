@@ -1,17 +1,14 @@
-"""Values that the operator's tests share: a cluster, its pods, and what its nodes say.
-
-The default world is `demo` in the namespace `default`: three pods whose nodes answer.
-"""
+"""Test data: the cluster `demo` in the namespace `default`, its pods and node responses."""
 
 from typing import Any
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import (
-    AuthorityRecord,
     BootstrapMember,
     BootstrapRecord,
+    CaRecord,
     Cluster,
-    Status,
+    ClusterStatus,
     TlsMode,
     TlsStatus,
     parse_cluster,
@@ -25,7 +22,7 @@ from raftkv_operator.model.observed import (
     PodView,
 )
 from raftkv_operator.planner.plan import Plan, plan
-from raftkv_operator.resources import Wanted, desired_objects
+from raftkv_operator.resources import Targets, desired_objects
 from raftkv_operator.resources.stateful_set import template_hash
 
 UID = "11111111-1111-1111-1111-111111111111"
@@ -53,8 +50,8 @@ def body(*, name: str = "demo", status: JsonObject | None = None, **spec: Any) -
     }
 
 
-def cluster(*, status: Status | None = None, name: str = "demo", **spec: Any) -> Cluster:
-    """The same, parsed."""
+def cluster(*, status: ClusterStatus | None = None, name: str = "demo", **spec: Any) -> Cluster:
+    """Return a parsed RaftKVCluster."""
     parsed = parse_cluster(body(name=name, **spec))
     return Cluster(
         name=parsed.name,
@@ -63,12 +60,12 @@ def cluster(*, status: Status | None = None, name: str = "demo", **spec: Any) ->
         generation=parsed.generation,
         is_deleting=False,
         spec=parsed.spec,
-        status=status or Status(),
+        status=status or ClusterStatus(),
     )
 
 
 def member_id(ordinal: int, *, life: int = 0) -> str:
-    """The id of the node on a pod's volume; another ``life`` is another volume."""
+    """Return a member ID. A different ``life`` stands for a different volume."""
     return f"{life:08x}{ordinal:08x}"
 
 
@@ -84,17 +81,15 @@ def record(voters: int = 3, *, adopted: bool = False) -> BootstrapRecord:
     )
 
 
-def recorded(voters: int = 3, *, adopted: bool = False, **status: Any) -> Status:
+def recorded(voters: int = 3, *, adopted: bool = False, **status: Any) -> ClusterStatus:
     """The status right after the record was written."""
-    return Status(cluster_id=CLUSTER_ID, bootstrap=record(voters, adopted=adopted), **status)
+    return ClusterStatus(cluster_id=CLUSTER_ID, bootstrap=record(voters, adopted=adopted), **status)
 
 
-def encrypted(**more: Any) -> Status:
-    """The status of a cluster whose members speak TLS alone."""
-    authority = AuthorityRecord(secret="demo-ca-0a1b2c3d", certificate="PEM\n", at=NOW)
-    tls = TlsStatus(
-        mode=TlsMode.OPTIONAL, step=3, since=NOW, secret=authority.secret, authorities=(authority,)
-    )
+def encrypted(**more: Any) -> ClusterStatus:
+    """Return the status of a cluster whose members accept only TLS."""
+    ca = CaRecord(secret="demo-ca-0a1b2c3d", certificate="PEM\n", at=NOW)
+    tls = TlsStatus(mode=TlsMode.OPTIONAL, step=3, since=NOW, secret=ca.secret, authorities=(ca,))
     return recorded(tls=tls, **more)
 
 
@@ -159,7 +154,7 @@ def pod(
     trouble: str | None = None,
     template: str | None = None,
 ) -> PodView:
-    """A pod; without ``status`` its node does not answer."""
+    """Return a pod. Without ``status``, its node does not respond."""
     return PodView(
         name=f"demo-{ordinal}",
         ordinal=ordinal,
@@ -177,12 +172,12 @@ def pod(
 
 
 def empty_pods(count: int = 3) -> tuple[PodView, ...]:
-    """Pods whose nodes say that their volume is empty."""
+    """Return pods with empty volumes."""
     return tuple(pod(ordinal, node(ordinal)) for ordinal in range(count))
 
 
 def running_pods(count: int = 3, *, leader: int = 0) -> tuple[PodView, ...]:
-    """Pods of a formed cluster; the leader tells of the members."""
+    """Return the pods of a formed cluster."""
     return tuple(
         pod(
             ordinal,
@@ -194,43 +189,40 @@ def running_pods(count: int = 3, *, leader: int = 0) -> tuple[PodView, ...]:
 
 
 def live(item: JsonObject) -> JsonObject:
-    """An object as it lives: with a uid."""
+    """Add a UID, as the API server does."""
     uid = STATEFUL_SET_UID if item["kind"] == "StatefulSet" else f"uid-{item['kind']}"
     return {**item, "metadata": {**item["metadata"], "uid": uid}}
 
 
 def live_objects(
-    wanted_cluster: Cluster, *, without: tuple[str, ...] = (), replicas: int | None = None
+    subject: Cluster, *, without: tuple[str, ...] = (), replicas: int | None = None
 ) -> dict[ObjectKey, JsonObject]:
-    """Every object as the operator made it for ``wanted_cluster``, except kinds ``without``."""
-    bootstrap = wanted_cluster.status.bootstrap
-    voters = wanted_cluster.spec.replicas if bootstrap is None else len(bootstrap.members)
-    wanted = Wanted(
+    """Return all objects that the operator would create, except the kinds in ``without``."""
+    bootstrap = subject.status.bootstrap
+    voters = subject.spec.replicas if bootstrap is None else len(bootstrap.members)
+    targets = Targets(
         replicas=voters if replicas is None else replicas,
         voters=voters,
         operator_namespace="raftkv-system",
         has_pod_monitors=False,
     )
-    items = map(live, desired_objects(wanted_cluster, wanted))
+    items = map(live, desired_objects(subject, targets))
     return {key_of(item): item for item in items if item["kind"] not in without}
 
 
 def observed(
-    wanted_cluster: Cluster,
+    subject: Cluster,
     pods: tuple[PodView, ...],
     *,
     is_serving: bool = False,
     objects: dict[ObjectKey, JsonObject] | None = None,
 ) -> Observed:
-    """What a pass sees: all objects in order, the client Service only with ``is_serving``."""
-    seen = dict(live_objects(wanted_cluster) if objects is None else objects)
+    """Return an observation without drift. The client Service exists only if ``is_serving``."""
+    seen = dict(live_objects(subject) if objects is None else objects)
     if not is_serving:
-        seen.pop(ObjectKey("Service", wanted_cluster.name), None)
+        seen.pop(ObjectKey("Service", subject.name), None)
     return Observed(objects=seen, pods=pods)
 
 
-def make_plan(wanted_cluster: Cluster, seen: Observed) -> Plan:
-    """The plan for what was seen."""
-    return plan(
-        wanted_cluster, seen, operator_namespace="raftkv-system", new_cluster_id=NEW_CLUSTER_ID
-    )
+def make_plan(subject: Cluster, seen: Observed) -> Plan:
+    return plan(subject, seen, operator_namespace="raftkv-system", new_cluster_id=NEW_CLUSTER_ID)

@@ -1,8 +1,8 @@
-"""A Kubernetes API server in memory, over real HTTP, as far as the operator can tell.
+"""An in-memory Kubernetes API server, served over HTTP.
 
-It has what kmock 0.8 leaves out and what the operator's safety rests on: apply creates, a
-resourceVersion or uid that is out of date is a conflict, the status is a subresource of its own,
-watches follow, and a StatefulSet gets its pods when the test says so.
+Unlike kmock 0.8, it implements what the operator's safety depends on: server-side apply,
+resourceVersion and UID preconditions, the status subresource and watches. Tests run its controllers
+explicitly.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ import msgspec
 from aiohttp import web
 
 from raftkv_operator.model import names
-from raftkv_operator.model.objects import JsonObject, Kind
+from raftkv_operator.model.objects import JsonObject, ResourceKind
 from raftkv_operator.resources import (
     CLAIM,
     ENDPOINT_SLICE,
@@ -32,7 +32,7 @@ from raftkv_operator.resources import (
     SECRET,
 )
 
-LEASE = Kind("coordination.k8s.io/v1", "Lease", "leases")
+LEASE = ResourceKind("coordination.k8s.io/v1", "Lease", "leases")
 KINDS = (*OWNED_KINDS, JOB, POD, CLAIM,
          ENDPOINT_SLICE, EVENT, LEASE, SECRET, names.CLUSTER_KIND)  # fmt: skip
 ISSUER = "https://kubernetes.default.svc.cluster.local"
@@ -41,7 +41,7 @@ Key = tuple[str, str, str]  # plural, namespace, name
 
 
 class RefusedError(Exception):
-    """An answer that is not a success; ``field`` is the one that an invalid object has wrong."""
+    """An error response. ``field`` names the invalid field, if any."""
 
     def __init__(self, code: int, reason: str, message: str, *, field: str = "") -> None:
         super().__init__(message)
@@ -51,23 +51,23 @@ class RefusedError(Exception):
 
 
 class FakeKubernetes:
-    """The objects, their history, and what was asked of the server."""
+    """The stored objects, their history and the request log."""
 
     def __init__(self) -> None:
         self.objects: dict[Key, JsonObject] = {}
         self.history: list[tuple[int, str, str, JsonObject]] = []  # version, plural, type, object
         self.requests: list[str] = []  # "METHOD plural/name", writes only
-        self.refusals: dict[str, RefusedError] = {}  # by the same text, until removed
-        self.absent = {POD_MONITOR.plural}  # kinds that the API server does not know
+        self.rejections: dict[str, RefusedError] = {}  # keyed like `requests`
+        self.absent = {POD_MONITOR.plural}  # kinds whose CRD is not installed
         self.was_asked_for_absent = asyncio.Event()
         self.pod_network = "10.0.0."
-        self.stuck_slices: set[str] = set()  # Services whose slices do not follow
+        self.stuck_slices: set[str] = set()  # Services whose slices are not updated
         self.on_claim_gone: Callable[[str], None] = lambda _pod: None
-        self.refused_pods: dict[str, str] = {}  # that a quota or an admission plugin refuses: why
-        self.broken_classes: set[str] = set()  # storage classes that make no volume
-        self.stuck_volumes: set[str] = set()  # claims whose volumes do not follow
-        self.webhook: Callable[[JsonObject], None] = lambda _item: None  # changes what is applied
-        self.signing_key = "k1"  # of the tokens that are made from now on
+        self.refused_pods: dict[str, str] = {}  # rejection messages, by pod name
+        self.broken_classes: set[str] = set()  # storage classes that provision nothing
+        self.stuck_volumes: set[str] = set()  # claims that are never resized
+        self.webhook: Callable[[JsonObject], None] = lambda _item: None  # mutates applied objects
+        self.signing_key = "k1"  # signs new tokens
         self.published_keys = ["k1"]
         self.now = lambda: datetime.now(UTC)
         self._version = 0
@@ -84,13 +84,13 @@ class FakeKubernetes:
         """All objects of a kind."""
         return [item for (kind, _, _), item in sorted(self.objects.items()) if kind == plural]
 
-    def listed(self, kind: Kind, namespace: str, selector: str) -> list[JsonObject]:
-        """What a list answers: copies."""
+    def listed(self, kind: ResourceKind, namespace: str, selector: str) -> list[JsonObject]:
+        """Return copies of the matching objects."""
         found = [item for item in self.of(kind.plural) if _matches(item, namespace, selector)]
         return msgspec.json.decode(msgspec.json.encode(found))  # far quicker than deepcopy
 
     def put(self, plural: str, item: JsonObject, *, is_spec_changed: bool = True) -> JsonObject:
-        """Store ``item`` whatever was there; returns the stored copy."""
+        """Store ``item`` unconditionally and return the stored copy."""
         metadata = item["metadata"]
         key = (plural, metadata["namespace"], metadata["name"])
         before = self.objects.get(key)
@@ -102,14 +102,14 @@ class FakeKubernetes:
             generation = before["metadata"].get("generation", 0) if before else 0
             stored["metadata"]["generation"] = generation + 1
         self.objects[key] = stored
-        self._tell(plural, "MODIFIED" if before else "ADDED", stored)
+        self._notify(plural, "MODIFIED" if before else "ADDED", stored)
         return stored
 
     def remove(self, plural: str, name: str, namespace: str = "default") -> None:
         """Remove an object, and with it what it owns, as garbage collection does."""
         item = self.objects.pop((plural, namespace, name))
         self._version += 1
-        self._tell(plural, "DELETED", item)
+        self._notify(plural, "DELETED", item)
         for (kind, where, owned), other in list(self.objects.items()):
             owners = other["metadata"].get("ownerReferences") or ()
             if any(owner["uid"] == item["metadata"]["uid"] for owner in owners):
@@ -117,10 +117,10 @@ class FakeKubernetes:
                     self.remove(kind, owned, where)
 
     def run_stateful_sets(self) -> None:
-        """Make and remove pods so that each StatefulSet has its replicas (Parallel, OnDelete)."""
+        """Act as the StatefulSet controller (Parallel, OnDelete)."""
         for stateful_set in self.of("statefulsets"):
             metadata, spec = stateful_set["metadata"], stateful_set["spec"]
-            wanted = {f"{metadata['name']}-{i}": i for i in range(spec["replicas"])}
+            expected = {f"{metadata['name']}-{i}": i for i in range(spec["replicas"])}
             for pod in self.of("pods"):
                 owners = pod["metadata"].get("ownerReferences")
                 if not owners and _fits(stateful_set, pod):
@@ -128,10 +128,10 @@ class FakeKubernetes:
                     self.put("pods", pod, is_spec_changed=False)
                 elif owners and owners[0]["uid"] != metadata["uid"]:
                     continue
-                if pod["metadata"]["name"] not in wanted:
+                if pod["metadata"]["name"] not in expected:
                     self.remove("pods", pod["metadata"]["name"])
             self._finish_claims()
-            for name, ordinal in wanted.items():
+            for name, ordinal in expected.items():
                 if self.get("persistentvolumeclaims", f"data-{name}") is None:
                     self.put("persistentvolumeclaims", _claim(stateful_set, name))
                 if self.get("pods", name) is None and name in self.refused_pods:
@@ -143,7 +143,7 @@ class FakeKubernetes:
         self._finish_claims()
 
     def run_jobs(self) -> None:
-        """One pod for each Job, which only waits: the test says what becomes of it."""
+        """Create one pod per Job. The test decides how it ends."""
         for job in self.of("jobs"):
             name = f"{job['metadata']['name']}-x7k2p"
             if self.get("pods", name) is None:
@@ -167,7 +167,7 @@ class FakeKubernetes:
         self.put("events", event)
 
     def _finish_claims(self) -> None:
-        """Volumes follow what is asked for, and a deleted claim goes when its pod is gone."""
+        """Bind and resize claims, and remove deleted ones once their pod is gone."""
         for claim in self.of("persistentvolumeclaims"):
             name = claim["metadata"]["name"]
             capacity = claim["spec"]["resources"]["requests"]
@@ -183,7 +183,7 @@ class FakeKubernetes:
                 self.on_claim_gone(pod)
 
     def run_endpoint_slices(self) -> None:
-        """One slice for each Service, with its labels; pods that are not ready stay in it, so."""
+        """Maintain one EndpointSlice per Service, including unready pods."""
         for service in self.of("services"):
             metadata, spec = service["metadata"], service["spec"]
             if "selector" not in spec or metadata["name"] in self.stuck_slices:
@@ -231,18 +231,18 @@ class FakeKubernetes:
                     self.requests.append(text + (f"/{subresource}" if subresource else ""))
                 self._asked.set()
                 for refused in (text, f"{request.method} {kind.plural}"):
-                    if refused in self.refusals:
-                        raise self.refusals[refused]
+                    if refused in self.rejections:
+                        raise self.rejections[refused]
             if subresource == "token":
                 return web.json_response(self._token(f"{namespace}:{name}", body["spec"]))
-            answer = self._call(request, kind, (namespace, name, subresource), body)
+            result = self._call(request, kind, (namespace, name, subresource), body)
         except RefusedError as error:
             status = {"kind": "Status", "message": str(error), "reason": error.reason}
             status["details"] = error.details
             return web.json_response({**status, "code": error.code}, status=error.code)
-        return web.json_response(answer)
+        return web.json_response(result)
 
-    def _check_known(self, kind: Kind, method: str) -> None:
+    def _check_known(self, kind: ResourceKind, method: str) -> None:
         if kind == SECRET and method != "POST":
             raise RefusedError(403, "Forbidden", "secrets is forbidden")
         if kind.plural in self.absent:
@@ -250,13 +250,13 @@ class FakeKubernetes:
             raise RefusedError(404, "NotFound", "the server could not find the resource")
 
     def _call(
-        self, request: web.Request, kind: Kind, place: tuple[str, str, str], body: Any
+        self, request: web.Request, kind: ResourceKind, place: tuple[str, str, str], body: Any
     ) -> JsonObject:
         namespace, name, subresource = place
         key = (kind.plural, namespace, name)
         live = self.objects.get(key)
         if request.method == "POST":
-            return self._create(kind, namespace, body, is_tried="dryRun" in request.query)
+            return self._create(kind, namespace, body, is_dry_run="dryRun" in request.query)
         if request.method == "PATCH" and "merge" in request.content_type:
             return self._merge(kind, live, body)
         if request.method == "PATCH":
@@ -282,19 +282,19 @@ class FakeKubernetes:
         return {"kind": "Status", "status": "Success"}
 
     def _create(
-        self, kind: Kind, namespace: str, body: JsonObject, *, is_tried: bool
+        self, kind: ResourceKind, namespace: str, body: JsonObject, *, is_dry_run: bool
     ) -> JsonObject:
         if (kind.plural, namespace, body["metadata"]["name"]) in self.objects:
             raise RefusedError(409, "AlreadyExists", "the name is taken")
-        return body if is_tried else self.put(kind.plural, body)
+        return body if is_dry_run else self.put(kind.plural, body)
 
     def _signing_keys(self) -> JsonObject:
-        if "GET jwks" in self.refusals:
-            raise self.refusals["GET jwks"]
+        if "GET jwks" in self.rejections:
+            raise self.rejections["GET jwks"]
         return {"keys": [{"kid": key} for key in self.published_keys]}
 
     def _token(self, account: str, spec: JsonObject) -> JsonObject:
-        """A token that says what a real one says; its signature is the name of the key."""
+        """Issue a token with realistic claims. Its signature is the key's name."""
         expires = self.now() + timedelta(seconds=spec["expirationSeconds"])
         claims = {
             "iss": ISSUER,
@@ -311,18 +311,18 @@ class FakeKubernetes:
             owners = item["metadata"].get("ownerReferences") or []
             item["metadata"]["ownerReferences"] = [each for each in owners if each["uid"] != uid]
 
-    def _merge(self, kind: Kind, live: JsonObject | None, body: JsonObject) -> JsonObject:
+    def _merge(self, kind: ResourceKind, live: JsonObject | None, body: JsonObject) -> JsonObject:
         if live is None:
             raise RefusedError(404, "NotFound", f"{kind.plural} not found")
         _check_uid(live, body)
         return self.put(kind.plural, _merged(live, body))
 
     def _apply(
-        self, kind: Kind, live: JsonObject | None, body: JsonObject, *, is_forced: bool
+        self, kind: ResourceKind, live: JsonObject | None, body: JsonObject, *, is_forced: bool
     ) -> JsonObject:
-        """Server-side apply by the only manager there is: what it left out is kept.
+        """Simplified server-side apply, which never removes fields.
 
-        What has no owner is taken to be another manager's.
+        An object without an owner is treated as another manager's.
         """
         if live is not None and not is_forced and not live["metadata"].get("ownerReferences"):
             raise RefusedError(409, "Conflict", "conflict with another field manager")
@@ -337,7 +337,7 @@ class FakeKubernetes:
         return self.put(kind.plural, item)
 
     def _replace(
-        self, kind: Kind, live: JsonObject, body: JsonObject, subresource: str
+        self, kind: ResourceKind, live: JsonObject, body: JsonObject, subresource: str
     ) -> JsonObject:
         if body["metadata"]["resourceVersion"] != live["metadata"]["resourceVersion"]:
             raise RefusedError(409, "Conflict", "the object has been modified")
@@ -346,7 +346,7 @@ class FakeKubernetes:
             return self.put(kind.plural, changed, is_spec_changed=False)
         return self.put(kind.plural, {**body, "status": live.get("status")})
 
-    def _list(self, request: web.Request, kind: Kind, namespace: str) -> JsonObject:
+    def _list(self, request: web.Request, kind: ResourceKind, namespace: str) -> JsonObject:
         items = [
             {name: value for name, value in item.items() if name not in {"apiVersion", "kind"}}
             for item in self.of(kind.plural)
@@ -355,13 +355,15 @@ class FakeKubernetes:
         ]
         return {"items": items, "metadata": {"resourceVersion": str(self._version)}}
 
-    async def _watch(self, request: web.Request, kind: Kind, namespace: str) -> web.StreamResponse:
+    async def _watch(
+        self, request: web.Request, kind: ResourceKind, namespace: str
+    ) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
         selector = request.query.get("labelSelector", "")
         seen = int(request.query["resourceVersion"])
         while True:
-            changed = self._changed  # before looking: each change has an event of its own
+            changed = self._changed  # read first, so that no change is missed
             for version, plural, change, item in list(self._after(seen)):
                 seen = version
                 if plural == kind.plural and _matches(item, namespace, selector):
@@ -372,12 +374,12 @@ class FakeKubernetes:
     def _after(self, version: int) -> Iterator[tuple[int, str, str, JsonObject]]:
         return (entry for entry in self.history if entry[0] > version)
 
-    def _tell(self, plural: str, change: str, item: JsonObject) -> None:
+    def _notify(self, plural: str, change: str, item: JsonObject) -> None:
         self.history.append((self._version, plural, change, copy.deepcopy(item)))
-        told, self._changed = self._changed, asyncio.Event()
-        told.set()
+        previous, self._changed = self._changed, asyncio.Event()
+        previous.set()
 
-    def _parse(self, path: str) -> tuple[Kind | None, str, str, str]:
+    def _parse(self, path: str) -> tuple[ResourceKind | None, str, str, str]:
         """Kind, namespace, name and subresource of a path; no kind: discovery."""
         for kind in KINDS:
             root = f"/apis/{kind.api_version}" if "/" in kind.api_version else "/api/v1"
@@ -392,7 +394,7 @@ class FakeKubernetes:
         return None, "", "", ""
 
     def _discovery(self, path: str) -> JsonObject:
-        """What there is, as kopf asks for it."""
+        """Serve API discovery for kopf."""
         if path == "/api":
             return {"kind": "APIVersions", "versions": ["v1"]}
         if path == "/apis":
@@ -405,8 +407,8 @@ class FakeKubernetes:
             and kind.plural not in self.absent
             for resource in _resources(kind)
         ]
-        if path == "/api/v1":  # kopf waits until it has seen this one, and never asks for it
-            namespaces = _resources(Kind("v1", "Namespace", "namespaces"))
+        if path == "/api/v1":  # kopf waits to discover this resource, but never requests it
+            namespaces = _resources(ResourceKind("v1", "Namespace", "namespaces"))
             resources += [{**item, "namespaced": False} for item in namespaces]
         if not resources:
             raise RefusedError(404, "NotFound", f"{path} not found")
@@ -419,7 +421,7 @@ def _group(api_version: str) -> JsonObject:
     return {"name": name, "versions": [served], "preferredVersion": served}
 
 
-def _resources(kind: Kind) -> list[JsonObject]:
+def _resources(kind: ResourceKind) -> list[JsonObject]:
     verbs = ["get", "list", "watch", "create", "update", "patch", "delete"]
     whole: JsonObject = {
         "name": kind.plural,
@@ -435,22 +437,22 @@ def _resources(kind: Kind) -> list[JsonObject]:
 
 def _matches(item: JsonObject, namespace: str, selector: str) -> bool:
     labels = item["metadata"].get("labels") or {}
-    wanted = [part.split("=", 1) for part in selector.split(",") if part]
+    expected = [part.split("=", 1) for part in selector.split(",") if part]
     return namespace in ("", item["metadata"]["namespace"]) and all(
-        labels.get(key) == value for key, value in wanted
+        labels.get(key) == value for key, value in expected
     )
 
 
 def _has_fields(item: JsonObject, selector: str) -> bool:
     for part in filter(None, selector.split(",")):
-        path, _, wanted = part.partition("=")
-        if reduce(lambda value, name: value.get(name, {}), path.split("."), item) != wanted:
+        path, _, expected = part.partition("=")
+        if reduce(lambda value, name: value.get(name, {}), path.split("."), item) != expected:
             return False
     return True
 
 
 def _check_uid(live: JsonObject, body: JsonObject) -> None:
-    """A patch has no precondition: another uid is an attempt to change what cannot change."""
+    """A patch has no preconditions, so a wrong UID is reported as an immutable field."""
     if body["metadata"].get("uid", live["metadata"]["uid"]) != live["metadata"]["uid"]:
         raise RefusedError(422, "Invalid", "field is immutable", field="metadata.uid")
 
@@ -469,9 +471,9 @@ def _fits(stateful_set: JsonObject, pod: JsonObject) -> bool:
     return _selects(stateful_set["spec"]["selector"]["matchLabels"], pod)
 
 
-def _selects(wanted: JsonObject, pod: JsonObject) -> bool:
+def _selects(expected: JsonObject, pod: JsonObject) -> bool:
     labels: JsonObject = pod["metadata"].get("labels") or {}
-    return bool(wanted.items() <= labels.items())
+    return bool(expected.items() <= labels.items())
 
 
 def _slice(service: JsonObject, name: str, endpoints: list[JsonObject]) -> JsonObject:

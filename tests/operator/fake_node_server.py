@@ -16,7 +16,7 @@ _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class _Server:
-    """The calls that a creation and scaling up need."""
+    """Serves the requests needed for bootstrap and scale-up."""
 
     def __init__(self, nodes: FakeNodes, ip: str) -> None:
         self._nodes = nodes

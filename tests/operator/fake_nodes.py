@@ -1,7 +1,7 @@
-"""Nodes in memory: volumes by pod, and the configuration of the cluster that they form.
+"""In-memory nodes: their volumes and the cluster configuration.
 
-Changes of the membership are checked as nodes check them. What a node would refuse since it costs
-the quorum is an AssertionError here: the operator must not even ask.
+Membership changes are validated as real nodes do. A request that would break the quorum raises
+AssertionError, because the operator must never send one.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,7 +13,7 @@ from tests.operator.fake_tls import FakeTls
 
 
 class Volume:
-    """What one claim holds."""
+    """The contents of one claim."""
 
     def __init__(self, member_id: str) -> None:
         self.member_id = member_id
@@ -23,7 +23,7 @@ class Volume:
 
 
 class FakeCluster:
-    """The configuration of one cluster, as its leader has it."""
+    """The leader's configuration of one cluster."""
 
     def __init__(self, members: Sequence[BootstrapTarget]) -> None:
         self.voters = {member.id: member.name for member in members}
@@ -35,7 +35,7 @@ class FakeCluster:
 
 
 class FakeNodes:
-    """The `Nodes` of the cluster `demo`: pod `demo-N` answers at 10.0.0.(N+1)."""
+    """The `Nodes` of the cluster `demo`. Pod `demo-N` has the address 10.0.0.(N+1)."""
 
     def __init__(self, pod_uid: Callable[[str], str | None], tls: FakeTls | None = None) -> None:
         self.tls = tls
@@ -43,42 +43,41 @@ class FakeNodes:
         self.volumes: dict[str, Volume] = {}
         self.formed: dict[str, FakeCluster] = {}
         self.silent: set[str] = set()
-        self.broken: set[str] = set()  # uids of pods that never run; the next ones may
+        self.broken: set[str] = set()  # UIDs of pods that never start
         self.lagging: set[str] = set()  # pods of learners that do not catch up
         self.starting: set[str] = set()  # pods whose nodes have not read their volumes yet
         self.bootstraps: list[tuple[str, str]] = []  # pod, cluster id
         self.leaderless_seconds = 0.0  # of every node that has no leader
         self.log_ends: dict[str, int] = {}  # the last index, by pod; else 0
-        self.asked = 0  # how often any node was asked for its status or its cluster
-        self.calls: list[str] = []  # every change that was made
+        self.asked = 0  # number of status and configuration requests
+        self.calls: list[str] = []  # log of all changes
         self._pod_uid = pod_uid
         self._made = 0
 
     def lose_volume(self, pod: str) -> None:
-        """The pod's next life starts on an empty volume."""
+        """Give the pod an empty volume."""
         self.volumes.pop(pod, None)
 
     def clusters(self) -> set[str]:
-        """The ids of all clusters that any volume knows."""
+        """Return the cluster IDs on all volumes."""
         return {volume.cluster_id for volume in self.volumes.values() if volume.cluster_id}
 
     def voters(self) -> list[str]:
-        """The pods that vote in the only cluster."""
+        """Return the voters' pod names."""
         (cluster,) = self.formed.values()
         return sorted(cluster.voters.values())
 
     def has_quorum(self) -> bool:
-        """Whether the only cluster has one."""
         (cluster,) = self.formed.values()
         return self._has_quorum(list(cluster.voters))
 
     def is_well(self) -> bool:
-        """Whether every voter and learner of the only cluster answers, and nobody is to vote."""
+        """Return whether all voters are alive and there are no learners."""
         (cluster,) = self.formed.values()
         return not cluster.learners and all(map(self._is_alive, cluster.voters))
 
     def is_ready(self, pod: str) -> bool:
-        """What the pod's readiness probe says."""
+        """Return the result of the pod's readiness probe."""
         volume = self.volumes.get(pod)
         uid = self._pod_uid(pod)
         if volume is None or uid is None or pod in self.silent | self.starting:
@@ -95,12 +94,11 @@ class FakeNodes:
     # ---- Nodes ------------------------------------------------------------------------------
 
     def through(self, channel: Channel | None) -> "FakeNodes":
-        """See `Nodes`. One pass is made at a time."""
+        """Storing the channel is safe because passes never overlap."""
         self._channel = channel
         return self
 
     async def status(self, ip: str) -> NodeStatus:
-        """See `Nodes`."""
         self.asked += 1
         pod, volume = self._at(ip)
         if pod in self.starting:
@@ -130,11 +128,10 @@ class FakeNodes:
             removed=volume.is_removed,
             seconds_since_leader=self.leaderless_seconds if leader is None else 0.0,
             last_log_index=self.log_ends.get(pod, 0),
-            tls=None if self.tls is None else self.tls.said_by(pod),
+            tls=None if self.tls is None else self.tls.status_of(pod),
         )
 
     async def cluster(self, ip: str) -> NodeCluster:
-        """See `Nodes`."""
         self.asked += 1
         _, volume = self._at(ip)
         cluster = self._led(volume)
@@ -166,7 +163,7 @@ class FakeNodes:
         return "leader" if member_id == cluster.leader else "follower"
 
     async def bootstrap(self, ip: str, cluster_id: str, members: Sequence[BootstrapTarget]) -> None:
-        """See `Nodes`. The other members learn of the cluster from the founder."""
+        """Bootstrap the cluster on all listed members."""
         pod, volume = self._at(ip)
         ids = {member.id for member in members}
         if volume.member_id not in ids:
@@ -188,7 +185,6 @@ class FakeNodes:
         *,
         rejoins: bool = False,
     ) -> None:
-        """See `Nodes`."""
         cluster = self._change(ip, cluster_id, config_index)
         assert rejoins is (member.id in cluster.removed)
         if member.id in cluster.removed and not rejoins:
@@ -206,7 +202,7 @@ class FakeNodes:
                 volume.is_removed = False
 
     async def recover(self, ip: str, cluster_id: str, new_cluster_id: str) -> None:
-        """See `Nodes`. The node starts anew at once, under another id."""
+        """Restart the node immediately in a new cluster, with a new member ID."""
         pod, volume = self._at(ip)
         if volume.cluster_id != cluster_id:
             raise NodeRefusedError("421: another cluster", status=421)
@@ -220,7 +216,6 @@ class FakeNodes:
         self.calls.append(f"recover {pod}")
 
     async def promote(self, ip: str, cluster_id: str, config_index: int, member_id: str) -> None:
-        """See `Nodes`."""
         cluster = self._change(ip, cluster_id, config_index)
         name = self._take_learner(cluster, member_id)
         assert name not in cluster.voters.values()
@@ -231,7 +226,7 @@ class FakeNodes:
     async def replace(
         self, ip: str, cluster_id: str, config_index: int, member_id: str, by: str
     ) -> None:
-        """See `Nodes`. The joint configuration is over at once."""
+        """Replace a voter, completing the joint configuration immediately."""
         cluster = self._change(ip, cluster_id, config_index)
         assert self._has_quorum(list(cluster.voters))
         name = self._take_learner(cluster, by)
@@ -242,7 +237,6 @@ class FakeNodes:
         self._changed(cluster, f"replace {name}")
 
     async def remove(self, ip: str, cluster_id: str, config_index: int, member_id: str) -> None:
-        """See `Nodes`."""
         cluster = self._change(ip, cluster_id, config_index)
         assert member_id != cluster.leader, "the leader cannot be removed"
         if member_id in cluster.learners:
@@ -253,11 +247,10 @@ class FakeNodes:
         cluster.removed.add(member_id)
         self._changed(cluster, f"remove {name}")
         for pod, volume in self.volumes.items():
-            # One that is switched off does not hear of it.
+            # A node that is down does not learn of its removal.
             volume.is_removed |= volume.member_id == member_id and pod not in self.silent
 
     async def transfer(self, ip: str, cluster_id: str, member_id: str) -> None:
-        """See `Nodes`."""
         cluster = self._change(ip, cluster_id, None)
         assert self._is_alive(member_id)
         cluster.leader = member_id
@@ -265,7 +258,6 @@ class FakeNodes:
         self.calls.append(f"transfer {cluster.voters[member_id]}")
 
     async def drain(self, ip: str, cluster_id: str, *, is_draining: bool) -> None:
-        """See `Nodes`."""
         pod, volume = self._at(ip)
         assert volume.cluster_id == cluster_id
         volume.draining_pod = self._pod_uid(pod) if is_draining else None
@@ -299,7 +291,7 @@ class FakeNodes:
         if pod in self.silent or self._pod_uid(pod) in self.broken | {None}:
             raise NodeError(f"{ip} does not answer")
         if self.tls is not None:
-            self.tls.hear(pod, self._channel)
+            self.tls.accept(pod, self._channel)
         if pod not in self.volumes:
             self._made += 1
             self.volumes[pod] = Volume(f"{self._made:016x}")

@@ -1,7 +1,7 @@
-"""What nodes make of the authority and the access file that their pods mount.
+"""Simulates how nodes use their mounted CA and access file.
 
-Every two pods must be able to talk to each other at every moment: a step too far, or an authority
-that somebody does not trust yet, is an AssertionError here.
+Raises AssertionError whenever two pods could not communicate, because of a skipped step or an
+untrusted CA.
 """
 
 import json
@@ -9,7 +9,7 @@ from itertools import permutations
 from typing import Any
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import AuthorityRecord
+from raftkv_operator.model.api import CaRecord
 from raftkv_operator.model.errors import NodeError, NodeRefusedError, NodeWithoutTlsError
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.observed import NodeTls
@@ -20,11 +20,11 @@ from tests.operator.fake_kubernetes import FakeKubernetes
 
 
 class Process:
-    """One run of a node: what it loaded at its start, and what it heard since."""
+    """A node process: the CA that it started with, and its current access file."""
 
     def __init__(self, pod: JsonObject, issuer: str | None) -> None:
         self.uid = pod["metadata"]["uid"]
-        self.issuer = issuer  # fingerprint; None: it was given no authority, or is too old
+        self.issuer = issuer  # fingerprint; None without a CA or with an old image
         self.access: JsonObject = {}
 
     @property
@@ -35,11 +35,11 @@ class Process:
     def trusts(self) -> tuple[str, ...]:
         end = "-----END CERTIFICATE-----\n"
         parts = self.access.get("authorities", "").split(end)[:-1]
-        records = (AuthorityRecord(secret="", certificate=part + end, at="") for part in parts)
+        records = (CaRecord(secret="", certificate=part + end, at="") for part in parts)
         return tuple(map(fingerprint, records))
 
-    def is_heard_by(self, other: "Process") -> bool:
-        """Whether a connection to ``other`` comes about."""
+    def can_connect_to(self, other: "Process") -> bool:
+        """Return whether a connection to ``other`` succeeds."""
         if self.step < 2:
             return other.step < 3
         return other.step > 0 and self.issuer in other.trusts and other.issuer in self.trusts
@@ -50,8 +50,8 @@ class FakeTls:
 
     def __init__(self, kubernetes: FakeKubernetes) -> None:
         self._kubernetes = kubernetes
-        self.old_images: set[str] = set()  # that know neither an authority nor the access file
-        self.deaf: set[str] = set()  # pods that the access file does not reach any more
+        self.old_images: set[str] = set()  # images without TLS support
+        self.deaf: set[str] = set()  # pods whose access file is not updated
         self.plain_clients = 0
         self._processes: dict[str, Process] = {}
         self._away: set[str] = set()
@@ -60,9 +60,9 @@ class FakeTls:
     # ---- what the world does ----------------------------------------------------------------
 
     def run(self, away: set[str]) -> set[str]:
-        """Start nodes, hand out the file, connect; returns the uids of pods that cannot start.
+        """Start nodes, update access files and connect. Return the UIDs of pods that cannot start.
 
-        Who was ``away`` comes back with what it heard last.
+        A pod that was ``away`` returns with its previous access file.
         """
         deaf = self.deaf | self._away | away
         self._away = set(away)
@@ -88,13 +88,13 @@ class FakeTls:
         links: dict[tuple[str, str], bool] = {}
         for one, other in permutations(alive, 2):
             pair = (one.uid, other.uid)
-            assert one.is_heard_by(other), f"steps {one.step} and {other.step} cannot talk"
+            assert one.can_connect_to(other), f"steps {one.step} and {other.step} cannot talk"
             links[pair] = self._links.get(pair, one.step >= 2)
         self._links = links
         return stuck
 
     def _can_mount(self, pod: JsonObject) -> bool:
-        """Else its containers are never made, and Kubernetes says that it makes them."""
+        """Return whether all Secrets exist. Otherwise the pod stays in ContainerCreating."""
         for volume in pod["spec"].get("volumes") or ():
             secret = volume.get("secret")
             if secret and self._kubernetes.get("secrets", secret["secretName"]) is None:
@@ -107,13 +107,13 @@ class FakeTls:
 
     def _issuer(self, pod: JsonObject) -> str | None:
         (container,) = pod["spec"]["containers"]
-        told = {item["name"]: item.get("value") for item in container["env"]}
-        if "RAFTKV_AUTHORITY" not in told or container["image"] in self.old_images:
+        env = {item["name"]: item.get("value") for item in container["env"]}
+        if "RAFTKV_AUTHORITY" not in env or container["image"] in self.old_images:
             return None
         (volume,) = [item for item in pod["spec"]["volumes"] if item["name"] == "authority"]
         secret = self._kubernetes.get("secrets", volume["secret"]["secretName"])
         assert secret is not None
-        record = AuthorityRecord(secret="", certificate=secret["stringData"]["ca.crt"], at="")
+        record = CaRecord(secret="", certificate=secret["stringData"]["ca.crt"], at="")
         return fingerprint(record)
 
     def _file(self) -> Any:
@@ -123,8 +123,8 @@ class FakeTls:
 
     # ---- what nodes do ----------------------------------------------------------------------
 
-    def said_by(self, pod: str) -> NodeTls | None:
-        """`tls` in the pod's status."""
+    def status_of(self, pod: str) -> NodeTls | None:
+        """Return `tls` of the node's status."""
         process = self._processes.get(pod)
         if process is None or process.issuer is None:
             return None
@@ -138,8 +138,8 @@ class FakeTls:
             plain_clients=self.plain_clients,
         )
 
-    def hear(self, pod: str, channel: Channel | None) -> None:
-        """A call of the operator on the admin port, which must be one that this node takes."""
+    def accept(self, pod: str, channel: Channel | None) -> None:
+        """Accept or reject a request of the operator on the admin port."""
         process = self._processes.get(pod)
         if process is None or process.issuer is None:
             if channel is not None:
@@ -150,7 +150,7 @@ class FakeTls:
                 raise NodeError("takes TLS alone")
             return
         assert process.step > 0
-        if process.step == 3:  # below it no token is looked at
+        if process.step == 3:  # earlier steps do not check tokens
             self._check_token(process.access, channel.token)
 
     @staticmethod

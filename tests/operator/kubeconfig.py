@@ -1,4 +1,4 @@
-"""A kubeconfig whose user logs in by a plugin, as those of most clouds do."""
+"""A kubeconfig with an exec login plugin, as most clouds use."""
 
 import json
 from pathlib import Path
@@ -12,7 +12,7 @@ _API_VERSION = "client.authentication.k8s.io/v1"
 class Kubeconfig:
     """The file, and the token that its plugin hands out."""
 
-    def __init__(self, directory: Path, server: str, authority: Authority, **cluster: str) -> None:
+    def __init__(self, directory: Path, server: str, ca: Authority, **cluster: str) -> None:
         self.path = directory / "kubeconfig"
         self._credentials = directory / "credentials.json"
         plugin = {
@@ -21,7 +21,7 @@ class Kubeconfig:
             "args": [str(self._credentials)],
             "interactiveMode": "Never",
         }
-        place = {"server": server, "certificate-authority": str(authority.cert), **cluster}
+        place = {"server": server, "certificate-authority": str(ca.cert), **cluster}
         content = {
             "apiVersion": "v1",
             "kind": "Config",
@@ -33,6 +33,10 @@ class Kubeconfig:
         self.path.write_text(json.dumps(content))
 
     def hand_out(self, token: str) -> None:
-        """What the plugin answers from now on."""
-        answer = {"apiVersion": _API_VERSION, "kind": "ExecCredential", "status": {"token": token}}
-        self._credentials.write_text(json.dumps(answer))
+        """Set the token that the plugin returns."""
+        credential = {
+            "apiVersion": _API_VERSION,
+            "kind": "ExecCredential",
+            "status": {"token": token},
+        }
+        self._credentials.write_text(json.dumps(credential))

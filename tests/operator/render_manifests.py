@@ -1,7 +1,7 @@
-"""Render what is generated: the CRD from its Python types, the plain manifests from the chart.
+"""Generate the CRD from the Python types, and the plain manifest from the chart.
 
-`make manifests` writes them, `test_manifests.py` compares them. Without Helm the comparison falls
-back on a digest of the chart's sources, which is stored in the manifest itself.
+`make manifests` writes them and `test_manifests.py` checks them. Without Helm, the check uses a
+digest of the chart that is stored in the manifest.
 """
 
 import argparse
@@ -26,10 +26,9 @@ _DIGEST_MARK = "# Digest of the chart's sources: "
 
 
 def crd_yaml() -> str:
-    """The CustomResourceDefinition as it stands in the chart and in manifests/."""
     text = yaml.safe_dump(build_crd(), sort_keys=False, width=100)
     return (
-        "# Made from operator/raftkv_operator/model/api.py by `make manifests`. Do not edit.\n"
+        "# Generated from operator/raftkv_operator/model/api.py by `make manifests`. Do not edit.\n"
         + text
     )
 
@@ -58,7 +57,7 @@ def has_helm() -> bool:
 
 
 def render_chart(*options: str, release: str = "raftkv") -> str:
-    """What Helm makes of the chart."""
+    """Run `helm template`."""
     command = ["helm", "template", release, str(CHART), "--namespace", NAMESPACE, *options]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
@@ -89,7 +88,7 @@ def install_yaml() -> str:
 
 
 def main() -> int:
-    """Write the files, or say which are out of date."""
+    """Write the files, or list those that are out of date."""
     parser = argparse.ArgumentParser(description=main.__doc__)
     parser.add_argument("--write", action="store_true", help="write instead of comparing")
     is_writing = parser.parse_args().write
@@ -104,13 +103,13 @@ def main() -> int:
     return int(bool(outdated) and not is_writing)
 
 
-def _update(wanted: dict[Path, str], *, is_writing: bool) -> list[Path]:
+def _update(contents: dict[Path, str], *, is_writing: bool) -> list[Path]:
     outdated = [
-        path for path, text in wanted.items() if not path.exists() or path.read_text() != text
+        path for path, text in contents.items() if not path.exists() or path.read_text() != text
     ]
     if is_writing:
         for path in outdated:
-            path.write_text(wanted[path])
+            path.write_text(contents[path])
     return outdated
 
 

@@ -1,7 +1,6 @@
-"""Changes of a formed cluster, each with what must come of it, and how such a cluster is looked at.
+"""Operations on a formed cluster, each with its expected result.
 
-The fake nodes fail the test when a needed voter would be removed; the world does when the operator
-takes the quorum away.
+The fakes fail the test if the operator removes a needed voter or breaks the quorum.
 """
 
 from collections.abc import Callable
@@ -11,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkv_operator.model.api import AuthorityRecord
+from raftkv_operator.model.api import CaRecord
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.planner.encryption import fingerprint
 from tests.operator.world import CrashError, Operator, World
@@ -47,12 +46,12 @@ def reasons(world: World) -> list[str]:
     return [item["reason"] for item in world.kubernetes.of("events")]
 
 
-def at_rest(world: World, voters: int) -> None:
-    """``voters`` voters, as many pods, nothing under way and nothing wrong."""
-    wanted = [f"demo-{ordinal}" for ordinal in range(voters)]
+def assert_settled(world: World, voters: int) -> None:
+    """Assert a healthy, settled cluster of ``voters`` members."""
+    expected = [f"demo-{ordinal}" for ordinal in range(voters)]
     status = world.status()
-    assert world.nodes.voters() == pods(world) == wanted
-    assert [member["name"] for member in status["members"]] == wanted
+    assert world.nodes.voters() == pods(world) == expected
+    assert [member["name"] for member in status["members"]] == expected
     assert status["readyReplicas"] == voters
     assert world.condition("Available") == ("True", "Serving")
     assert world.condition("Degraded") == ("False", "Healthy")
@@ -70,7 +69,7 @@ def message(world: World, kind: str) -> str:
 
 
 class Scenario:
-    """A settled cluster, what is changed, and what must come of it."""
+    """An initial spec, a change, and the expected result."""
 
     def __init__(
         self,
@@ -102,9 +101,9 @@ def lose_volume(*lost: str) -> Callable[[World], None]:
     return change
 
 
-def rest(voters: int, **more: Callable[[World], bool]) -> Callable[[World], None]:
+def settled(voters: int, **more: Callable[[World], bool]) -> Callable[[World], None]:
     def expect(world: World) -> None:
-        at_rest(world, voters)
+        assert_settled(world, voters)
         for name, check in more.items():
             assert check(world), name
 
@@ -131,7 +130,7 @@ def delete_claims(world: World, *ordinals: int) -> None:
 
 
 def machine_lost(world: World) -> None:
-    """demo-2's node is powered off: nothing answers, and Kubernetes says so for an hour."""
+    """Power off demo-2's machine, which Kubernetes has reported as unready for an hour."""
     world.nodes.silent.add("demo-2")
     pod = world.kubernetes.get("pods", "demo-2")
     assert pod is not None
@@ -156,7 +155,7 @@ def broken_pod(world: World) -> None:
 
 
 def owned(world: World) -> bool:
-    """Whether all claims go with the cluster."""
+    """Return whether all claims are owned by the cluster."""
     claims = world.kubernetes.of("persistentvolumeclaims")
     return all(claim["metadata"].get("ownerReferences") for claim in claims)
 
@@ -186,22 +185,22 @@ def grown(world: World) -> bool:
 
 
 def encrypted(world: World, *, step: int = 3) -> bool:
-    """Whether the record and every node say so, and no link is older than that."""
-    said = [world.tls.said_by(pod) for pod in pods(world)]
+    """Return whether the status, all nodes and all connections are at this TLS step."""
+    states = [world.tls.status_of(pod) for pod in pods(world)]
     if step == 0:
-        return world.status()["tls"]["step"] == 0 and said == [None, None, None]
-    (authority,) = world.status()["tls"]["authorities"]
-    trusted = (fingerprint(msgspec.convert(authority, AuthorityRecord)),)
+        return world.status()["tls"]["step"] == 0 and states == [None, None, None]
+    (ca,) = world.status()["tls"]["authorities"]
+    trusted = (fingerprint(msgspec.convert(ca, CaRecord)),)
     return world.status()["tls"]["step"] == step and all(
         item is not None
         and (item.step, item.plain_links) == (step, 0)
         and (item.issued_by, item.authorities) == (*trusted, trusted)
-        for item in said
+        for item in states
     )
 
 
 def lose_secret(world: World) -> None:
-    """Somebody deletes it, and a pod that must start anew cannot."""
+    """Delete the CA's Secret and restart a pod, which then cannot start."""
     (secret,) = world.kubernetes.of("secrets")
     world.kubernetes.remove("secrets", secret["metadata"]["name"])
     world.kubernetes.remove("pods", "demo-1")
@@ -209,52 +208,54 @@ def lose_secret(world: World) -> None:
 
 OPTIONAL = {"tls": {"mode": "Optional"}}
 DISABLED = {"tls": {"mode": "Disabled"}}
-# Longer than members, machines or clients are waited for.
+# Longer than any wait in a TLS change.
 TEN_MINUTES = timedelta(minutes=11)
 
 SCENARIOS = {
-    "up": Scenario({}, apply(replicas=5), rest(5)),
+    "up": Scenario({}, apply(replicas=5), settled(5)),
     "down": Scenario(
         {"replicas": 5},
         apply(replicas=3),
-        rest(3, kept=lambda world: len(claims(world)) == 5),
+        settled(3, kept=lambda world: len(claims(world)) == 5),
     ),
-    "to-one": Scenario({}, apply(replicas=1), rest(1)),
+    "to-one": Scenario({}, apply(replicas=1), settled(1)),
     "up-onto-a-kept-claim": Scenario(
         {},
         apply(replicas=3),
-        rest(3, kept=lambda world: len(world.nodes.volumes) == 3),
+        settled(3, kept=lambda world: len(world.nodes.volumes) == 3),
         then={"replicas": 2},
     ),
     "scaled-claims-deleted": Scenario(
         {"replicas": 5, "storage": {"whenScaled": "Delete"}},
         apply(replicas=3),
-        rest(3, deleted=lambda world: claims(world) == [f"data-demo-{i}" for i in range(3)]),
+        settled(3, deleted=lambda world: claims(world) == [f"data-demo-{i}" for i in range(3)]),
     ),
     "image": Scenario(
-        {}, apply(image="raftkv:2"), rest(3, image=lambda world: images(world) == {"raftkv:2"})
+        {}, apply(image="raftkv:2"), settled(3, image=lambda world: images(world) == {"raftkv:2"})
     ),
-    "restart": Scenario({}, apply(restartAt="2026-11-21T10:00:00Z"), rest(3)),
+    "restart": Scenario({}, apply(restartAt="2026-11-21T10:00:00Z"), settled(3)),
     "image-of-one": Scenario(
         {"replicas": 1},
         apply(image="raftkv:2"),
-        rest(1, image=lambda world: images(world) == {"raftkv:2"}),
+        settled(1, image=lambda world: images(world) == {"raftkv:2"}),
     ),
     "image-and-up": Scenario(
         {},
         apply(image="raftkv:2", replicas=5),
-        rest(5, image=lambda world: images(world) == {"raftkv:2"}),
+        settled(5, image=lambda world: images(world) == {"raftkv:2"}),
     ),
     "volume-lost": Scenario(
         {},
         lose_volume("demo-1"),
-        rest(3, told=lambda world: "MemberReplaced" in reasons(world)),
+        settled(3, reported=lambda world: "MemberReplaced" in reasons(world)),
     ),
-    "two-of-five-volumes-lost": Scenario({"replicas": 5}, lose_volume("demo-1", "demo-4"), rest(5)),
-    "machine-lost": Scenario({"nodeFailure": {"replaceAfter": "10m"}}, machine_lost, rest(3)),
-    "broken-pod-cured": Scenario({}, broken_pod, rest(3)),
+    "two-of-five-volumes-lost": Scenario(
+        {"replicas": 5}, lose_volume("demo-1", "demo-4"), settled(5)
+    ),
+    "machine-lost": Scenario({"nodeFailure": {"replaceAfter": "10m"}}, machine_lost, settled(3)),
+    "broken-pod-cured": Scenario({}, broken_pod, settled(3)),
     "owned-claims": Scenario(
-        {}, apply(storage={"whenDeleted": "Delete"}, replicas=4), rest(4, owned=owned)
+        {}, apply(storage={"whenDeleted": "Delete"}, replicas=4), settled(4, owned=owned)
     ),
     "switched-off": Scenario(
         {
@@ -267,27 +268,27 @@ SCENARIOS = {
             networkPolicy={"enabled": False},
             podDisruptionBudget={"enabled": False},
         ),
-        rest(3, gone=lambda world: switched(world) == []),
+        settled(3, gone=lambda world: switched(world) == []),
         knows_pod_monitors=True,
     ),
     "hibernate": Scenario({}, apply(replicas=0), asleep),
     "encrypt": Scenario(
-        DISABLED, apply(**OPTIONAL), rest(3, encrypted=encrypted), idle=TEN_MINUTES
+        DISABLED, apply(**OPTIONAL), settled(3, encrypted=encrypted), idle=TEN_MINUTES
     ),
     "decrypt": Scenario(
         OPTIONAL,
         apply(**DISABLED),
-        rest(3, plain=lambda world: encrypted(world, step=0)),
+        settled(3, plain=lambda world: encrypted(world, step=0)),
         idle=TEN_MINUTES,
     ),
     "another-authority": Scenario(
         OPTIONAL,
         apply(tls={"mode": "Optional", "rotateAt": "2026-11-21T10:00:00Z"}),
-        rest(3, made=lambda world: len(world.kubernetes.of("secrets")) > 1),
+        settled(3, result=lambda world: len(world.kubernetes.of("secrets")) > 1),
         idle=TEN_MINUTES,
     ),
-    "authority-lost": Scenario(OPTIONAL, lose_secret, rest(3), idle=TEN_MINUTES),
-    "growth": Scenario({}, apply(storage={"size": "2Gi"}), rest(3, grown=grown)),
+    "authority-lost": Scenario(OPTIONAL, lose_secret, settled(3), idle=TEN_MINUTES),
+    "growth": Scenario({}, apply(storage={"size": "2Gi"}), settled(3, grown=grown)),
 }
 
 
@@ -296,9 +297,9 @@ async def play(
     scenario: Scenario,
     crash_at: str | None = None,
     *,
-    meanwhile: dict[str, Any] | None = None,
+    new_spec: dict[str, Any] | None = None,
 ) -> Operator:
-    """The scenario; with ``crash_at``, a new operator goes on, perhaps with another spec."""
+    """Run a scenario. After a crash at ``crash_at``, a new operator finishes it."""
     world.idle = scenario.idle
     if scenario.knows_pod_monitors:
         world.kubernetes.absent.clear()
@@ -313,9 +314,9 @@ async def play(
         with pytest.raises(CrashError):
             await world.settle(operator)
         operator = world.operator()
-    if meanwhile is not None:
-        world.apply_cluster(**meanwhile)
+    if new_spec is not None:
+        world.apply_cluster(**new_spec)
     await world.settle(operator)
-    if meanwhile is None:
+    if new_spec is None:
         scenario.expect(world)
     return operator

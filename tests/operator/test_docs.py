@@ -1,6 +1,5 @@
 """The docs explain every field, condition, reason, column and metric that users can see."""
 
-import ast
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import Any
 from raftkv_operator.controller.metrics import Metrics
 from raftkv_operator.model.api import ConditionType
 from raftkv_operator.model.crd import PRINTER_COLUMNS, build_crd
+from raftkv_operator.model.reasons import Reason
 
 ROOT = Path(__file__).parent.parent.parent
 PAGE = (ROOT / "docs" / "kubernetes.md").read_text()
@@ -26,22 +26,6 @@ def fields(schema: dict[str, Any], path: str) -> Iterator[str]:
         yield from fields(inner, f"{path}.{name}")
 
 
-def reasons() -> set[str]:
-    """The constant reasons in the source: of problems, of waits and of judgements."""
-    found = set()
-    positions = {"Problem": 0, "Waiting": 0, "_true": 1, "_false": 1}
-    for path in (ROOT / "operator" / "raftkv_operator").rglob("*.py"):
-        source = path.read_text()
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
-                position = positions.get(node.func.id)
-                if position is not None and len(node.args) > position:
-                    reason = node.args[position]
-                    if isinstance(reason, ast.Constant):
-                        found.add(str(reason.value))
-    return found
-
-
 def test_every_field_of_the_spec_is_documented() -> None:
     paths = list(fields(SPEC, "spec"))
     assert len(paths) > 25
@@ -56,8 +40,7 @@ def test_no_field_is_documented_that_does_not_exist() -> None:
 
 def test_every_condition_and_reason_is_documented() -> None:
     assert [kind.value for kind in ConditionType if f"| {kind.value} |" not in PAGE] == []
-    assert len(reasons()) > 20
-    assert [reason for reason in sorted(reasons()) if f"`{reason}`" not in PAGE] == []
+    assert [reason for reason in Reason if f"`{reason}`" not in PAGE] == []
 
 
 def test_every_column_is_documented() -> None:

@@ -1,4 +1,4 @@
-"""The command: clear refusals, and crash points that exist and kill."""
+"""The command line and the crash points."""
 
 import os
 import signal
@@ -13,14 +13,14 @@ from click.testing import CliRunner
 from raftkv_operator.controller.failpoints import Failpoints, crash_points
 from raftkv_operator.controller.metrics import Metrics, build_app
 from raftkv_operator.main import main
-from raftkv_operator.model.api import ReplacementRecord, Status
+from raftkv_operator.model.api import ClusterStatus, ReplacementRecord
 from raftkv_operator.planner.actions import (
     Action,
     AddLearner,
     Apply,
     Bootstrap,
     Call,
-    CreateAuthority,
+    CreateCa,
     Delete,
     DeleteClaim,
     DiscardPod,
@@ -53,7 +53,7 @@ CALL = Call(ip="10.0.0.1", cluster_id="c", config_index=1)
 EXAMPLES: tuple[Action, ...] = (
     RecordHibernation(record().members),
     RecordReplacement((ReplacementRecord(pod="demo-0", member_id="a", at="2026-11-21T10:00:00Z"),)),
-    CreateAuthority(secret="demo-ca-0a1b2c3d", certificate="PEM", key="PEM"),
+    CreateCa(secret="demo-ca-0a1b2c3d", certificate="PEM", key="PEM"),
     RecordTls(TLS, "every member is ready for it"),
     AddLearner(call=CALL, pod="demo-3", member_id="a"),
     PromoteLearner(call=CALL, pod="demo-3", member_id="a"),
@@ -77,7 +77,7 @@ EXAMPLES: tuple[Action, ...] = (
     Bootstrap(record(), "demo-0", "10.0.0.1"),
     Recover(record(), "demo-0", "10.0.0.1"),
     PostEvent("n", "Normal", "Serving", "text"),
-    WriteStatus(Status()),
+    WriteStatus(ClusterStatus()),
 )
 
 
@@ -119,7 +119,7 @@ def test_armed_point_kills_the_process() -> None:
         (["--no-such-flag"], "No such option"),
     ],
 )
-def test_wrong_option_is_refused_in_one_sentence(options: list[str], sentence: str) -> None:
+def test_invalid_option_is_a_usage_error(options: list[str], sentence: str) -> None:
     before = signal.getsignal(signal.SIGTERM)
     result = CliRunner().invoke(main, options)
     signal.signal(signal.SIGTERM, before)
@@ -140,7 +140,7 @@ def run_operator(**environment: str) -> "subprocess.CompletedProcess[str]":
     )
 
 
-def test_no_access_to_kubernetes_is_one_sentence() -> None:
+def test_missing_kubeconfig_is_reported_without_a_traceback() -> None:
     result = run_operator(KUBECONFIG="/nonexistent/config")
     assert result.returncode == 1
     assert "Error: no access to Kubernetes is configured" in result.stderr

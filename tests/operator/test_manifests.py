@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from raftkv.server.settings import Flags, resolve
-from raftkv_operator.model.api import Spec, Status, parse_cluster
+from raftkv_operator.model.api import ClusterStatus, Spec, parse_cluster
 from raftkv_operator.model.crd import build_crd
 from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS, config_map
 from tests.operator import render_manifests as rendered
@@ -19,7 +19,7 @@ from tests.operator.examples import cluster
 NEEDS_HELM = pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
 
 
-def test_crd_in_the_chart_is_made_of_the_types() -> None:
+def test_crd_is_generated_from_the_types() -> None:
     assert rendered.CRD_IN_CHART.read_text() == rendered.crd_yaml()
     assert rendered.CRD.read_text() == rendered.crd_yaml()
 
@@ -30,7 +30,7 @@ def test_uninstalling_the_chart_keeps_the_crd() -> None:
 
 
 def test_install_manifest_was_rendered_from_this_chart() -> None:
-    """Holds without Helm too: `make manifests` was forgotten if this fails."""
+    """Works without Helm. Run `make manifests` if this fails."""
     assert rendered.stored_digest() == rendered.chart_digest()
 
 
@@ -52,19 +52,19 @@ ROOT = build_crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
 
 
 @pytest.mark.parametrize("bound", ["minimum", "maximum"])
-def test_a_node_starts_with_every_timing_that_the_crd_lets_through(bound: str) -> None:
+def test_node_accepts_every_timing_that_the_crd_allows(bound: str) -> None:
     raft = ROOT["properties"]["spec"]["properties"]["raft"]["properties"]
     timing = {name: raft[name][bound] for name in ("heartbeatIntervalMs", "electionTimeoutMs")}
-    told = config_map.settings(cluster(raft=timing))
+    settings = config_map.settings(cluster(raft=timing))
     flags = Flags(
         data=Path("data"),
-        heartbeat_ms=int(told["RAFTKV_HEARTBEAT_MS"]),
-        election_ms=int(told["RAFTKV_ELECTION_MS"]),
+        heartbeat_ms=int(settings["RAFTKV_HEARTBEAT_MS"]),
+        election_ms=int(settings["RAFTKV_ELECTION_MS"]),
     )
     assert resolve(flags, "demo-0").election_ms == timing["electionTimeoutMs"]
 
 
-def test_nested_defaults_stand_in_the_outer_default() -> None:
+def test_nested_defaults_are_repeated_in_the_outer_default() -> None:
     for path, schema in schemas(ROOT["properties"]["spec"]):
         inner = {
             name: part["default"]
@@ -76,16 +76,16 @@ def test_nested_defaults_stand_in_the_outer_default() -> None:
 
 
 def test_api_server_adds_nothing_to_a_status() -> None:
-    """Or it would differ from what the operator wrote, and be written for ever.
+    """Status defaults would cause endless writes.
 
-    Only where there is none yet: the object must not count as ready.
+    The only default is for a missing status, so that a new object is not considered ready.
     """
     status = ROOT["properties"]["status"]
     assert status["default"] == {"observedGeneration": -1}
     assert [path for path, schema in schemas(status) if path and "default" in schema] == []
 
 
-def test_schema_is_closed_but_for_what_belongs_to_kubernetes() -> None:
+def test_schema_is_closed_except_for_kubernetes_types() -> None:
     is_open = {
         path for path, schema in schemas(ROOT) if "x-kubernetes-preserve-unknown-fields" in schema
     }
@@ -101,7 +101,7 @@ def test_schema_is_closed_but_for_what_belongs_to_kubernetes() -> None:
 def test_every_field_of_the_types_is_in_the_schema() -> None:
     spec, status = ROOT["properties"]["spec"], ROOT["properties"]["status"]
     assert set(spec["properties"]) == set(Spec.__struct_encode_fields__)
-    assert set(status["properties"]) == set(Status.__struct_encode_fields__)
+    assert set(status["properties"]) == set(ClusterStatus.__struct_encode_fields__)
     assert spec["required"] == ["image"]
 
 
@@ -129,8 +129,8 @@ def one(kind: str, name: str | None = None) -> dict[str, Any]:
     return dict(item)
 
 
-def test_rights_hold_no_wildcard_and_let_nobody_read_secrets() -> None:
-    """`patch`, `delete` and `update` answer with the object, as `get`, `list` and `watch` do."""
+def test_rbac_has_no_wildcards_and_cannot_read_secrets() -> None:
+    """`patch`, `delete` and `update` return the object, so they count as reads."""
     for kind in ("ClusterRole", "Role"):
         for rule in one(kind)["rules"]:
             granted = [*rule["apiGroups"], *rule["resources"], *rule["verbs"]]
@@ -140,7 +140,7 @@ def test_rights_hold_no_wildcard_and_let_nobody_read_secrets() -> None:
                 assert (rule["resources"], rule["verbs"]) == (["secrets"], ["create"])
 
 
-def test_operator_may_ask_for_tokens_of_its_own_account_alone() -> None:
+def test_operator_may_request_tokens_only_for_its_own_account() -> None:
     account = one("Deployment")["spec"]["template"]["spec"]["serviceAccountName"]
     rules = [
         rule
@@ -220,7 +220,7 @@ def test_chart_passes_helms_own_checks() -> None:
 
 @NEEDS_HELM
 def test_scraped_metrics_keep_the_namespace_of_their_cluster() -> None:
-    """Else Prometheus writes the operator's own namespace over it, and alerts name that."""
+    """Otherwise Prometheus overwrites the label with the operator's namespace."""
     text = rendered.render_chart("--set", "serviceMonitor.enabled=true")
     (monitor,) = [
         item
@@ -235,7 +235,7 @@ def test_scraped_metrics_keep_the_namespace_of_their_cluster() -> None:
 @pytest.mark.parametrize(
     "option", ["imagee.tag=1", "image.pullPolicy=Sometimes", "log.level=loud", "watchNamespaces=a"]
 )
-def test_value_that_cannot_be_right_is_refused(option: str) -> None:
+def test_invalid_value_is_rejected(option: str) -> None:
     with pytest.raises(subprocess.CalledProcessError) as refused:
         rendered.render_chart("--set", option)
     assert "values don't meet the specifications of the schema" in refused.value.stderr
@@ -248,26 +248,26 @@ def deployment(*options: str) -> dict[str, Any]:
 
 
 @NEEDS_HELM
-def test_chart_can_be_a_part_of_another() -> None:
-    """`condition: raftkv-operator.enabled` makes Helm hand the value on."""
+def test_chart_can_be_a_dependency() -> None:
+    """With `condition: raftkv-operator.enabled`, Helm passes that value to the chart."""
     assert deployment("--set", "enabled=true")
 
 
 @NEEDS_HELM
-def test_labels_of_users_are_added_and_replace_none_of_ours() -> None:
-    """Network policies and the Service select by ours; a key that is there twice is refused."""
-    made = deployment(
+def test_user_labels_do_not_override_ours() -> None:
+    """Network policies and the Service select by our labels, and duplicate keys are invalid."""
+    result = deployment(
         "--set", "commonLabels.team=a,commonLabels.tier=x,podLabels.team=b",
         "--set", r"podLabels.app\.kubernetes\.io/name=mine",
     )  # fmt: skip
-    pod = made["spec"]["template"]["metadata"]["labels"]
-    assert made["metadata"]["labels"]["team"] == "a"
+    pod = result["spec"]["template"]["metadata"]["labels"]
+    assert result["metadata"]["labels"]["team"] == "a"
     assert (pod["team"], pod["tier"]) == ("b", "x")
     assert pod["app.kubernetes.io/name"] == "raftkv-operator"
 
 
 @NEEDS_HELM
-def test_what_platforms_ask_for_reaches_the_operators_pod() -> None:
+def test_platform_settings_reach_the_operator_pod() -> None:
     values = {
         "image": {"repository": "registry.example/raftkv", "tag": "1", "digest": f"sha256:{0:064}"},
         "imagePullSecrets": [{"name": "pull"}],
@@ -309,14 +309,14 @@ def test_operator_pod_meets_the_restricted_standard_and_is_probed() -> None:
     assert security["allowPrivilegeEscalation"] is False
     assert security["capabilities"] == {"drop": ["ALL"]}
     assert {"livenessProbe", "readinessProbe"} <= set(container)
-    # A busy machine may need minutes for what takes seconds elsewhere.
+    # Startup can take minutes on a busy machine.
     startup = container["startupProbe"]
     assert startup["periodSeconds"] * startup["failureThreshold"] >= 300
     assert set(container["resources"]) == {"requests"}  # a CPU limit would only slow it
 
 
 def test_the_notes_can_be_pasted() -> None:
-    """A here-document ends at its word only where the line begins."""
+    """A here-document's terminator must start its line."""
     notes = (rendered.CHART / "templates" / "NOTES.txt").read_text().splitlines()
     assert any(line.endswith("<<'YAML'") for line in notes)
     assert "YAML" in notes

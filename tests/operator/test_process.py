@@ -1,7 +1,4 @@
-"""The real operator as a process, killed by its crash points; API server and nodes are fakes.
-
-Kubernetes' controllers are played by the test. What needs a real API server is in tests/e2e.
-"""
+"""The operator as a real process, killed at crash points, with a fake API server and nodes."""
 
 import asyncio
 import os
@@ -25,8 +22,8 @@ from tests.operator.world import World, new_world
 
 pytestmark = pytest.mark.process
 
-_TURN_SECONDS = 0.05  # of the controllers
-_PATIENCE_SECONDS = 90.0  # of the test, on a loaded machine
+_TURN_SECONDS = 0.05  # interval of the fake controllers
+_PATIENCE_SECONDS = 90.0  # generous, for a loaded machine
 _TOKEN = "hunter2"
 
 
@@ -39,7 +36,7 @@ class Real:
 
     @asynccontextmanager
     async def operator(self, *options: str) -> AsyncIterator[asyncio.subprocess.Process]:
-        """A process of the operator, at an end when the context is left."""
+        """Run an operator process for the duration of the context."""
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "raftkv_operator", "--namespaces", "default",
             "--identity", "one", "--metrics-addr", "127.0.0.1:0", *options,
@@ -54,7 +51,7 @@ class Real:
             await process.wait()
 
     async def until(self, what: str, fact: Callable[[], bool]) -> None:
-        """Play the controllers until ``fact`` holds."""
+        """Run the fake controllers until ``fact`` holds."""
         try:
             async with asyncio.timeout(_PATIENCE_SECONDS):
                 while not fact():
@@ -92,15 +89,15 @@ async def new_real(tmp_path: Path, pods: int) -> AsyncIterator[Real]:
     async with new_world() as world:
         kubernetes: FakeKubernetes = world.kubernetes
         kubernetes.pod_network = network
-        authority = Authority(tmp_path / "ca")
-        issued = authority.issue("kubernetes")
+        ca = Authority(tmp_path / "ca")
+        issued = ca.issue("kubernetes")
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(issued.cert, issued.key)
         app = kubernetes.build_app()
         app.middlewares.append(_require_login)
         server = TestServer(app)
         await server.start_server(ssl=tls)
-        kubeconfig = Kubeconfig(tmp_path, str(server.make_url("")).rstrip("/"), authority)
+        kubeconfig = Kubeconfig(tmp_path, str(server.make_url("")).rstrip("/"), ca)
         kubeconfig.hand_out(_TOKEN)
         try:
             async with serving_nodes(world.nodes, network, pods):
@@ -121,7 +118,7 @@ async def _require_login(
 async def test_real_process_killed_again_and_again_forms_one_cluster(
     tmp_path: Path,
 ) -> None:
-    """Founding, with a change of the spec in between; each process goes on where the last died."""
+    """Bootstrap and scale up. Each process resumes where the previous one was killed."""
     async with new_real(tmp_path, pods=4) as real:
         real.world.apply_cluster()
         for point in ("after:apply-statefulset", "after:record-bootstrap", "after:bootstrap"):
@@ -140,4 +137,4 @@ async def test_real_process_killed_again_and_again_forms_one_cluster(
         assert {cluster_id for _, cluster_id in real.world.nodes.bootstraps} == {recorded}
         lease = real.world.kubernetes.get("leases", LEASE_NAME)
         assert lease is not None
-        assert lease["spec"]["holderIdentity"] == ""  # given back
+        assert lease["spec"]["holderIdentity"] == ""  # released

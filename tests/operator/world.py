@@ -1,6 +1,6 @@
-"""An operator in a world of its own: a fake Kubernetes over HTTP, fake nodes, and a fixed clock.
+"""The test harness: operators, a fake Kubernetes, fake nodes and a controlled clock.
 
-`World.settle` runs passes, and pods in between, until nothing more is done.
+`World.settle` alternates controllers and reconcile passes until nothing changes.
 """
 
 import ssl
@@ -19,14 +19,14 @@ from raftkv_operator.controller.failpoints import Failpoints
 from raftkv_operator.controller.metrics import Metrics
 from raftkv_operator.controller.reconcile import Reconciler
 from raftkv_operator.controller.repair_limit import RepairLimit
-from raftkv_operator.kube.api_client import Access
+from raftkv_operator.kube.api_client import ApiClient
 from raftkv_operator.kube.clusters import ClusterKey, Clusters
 from raftkv_operator.kube.endpoints import Endpoints
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model.errors import NotFoundError, OperatorError
 from raftkv_operator.model.names import LABEL_COMPONENT
-from raftkv_operator.model.objects import JsonObject, Kind, labels_of
+from raftkv_operator.model.objects import JsonObject, ResourceKind, labels_of
 from raftkv_operator.nodes.credentials import Identity, ServiceAccount
 from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS
 from tests.operator.examples import body
@@ -36,13 +36,13 @@ from tests.operator.fake_tls import FakeTls
 
 KEY = ClusterKey("default", "demo")
 _TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-_STEPS = ("add ", "promote ", "replace ", "remove ")  # of the membership: one a pass
+_STEPS = ("add ", "promote ", "replace ", "remove ")  # membership changes, at most one per pass
 _PASSES_MAX = 200
-_PATIENCE_SECONDS = 4.0  # longer than the operator waits for anything that it does not see
+_PATIENCE_SECONDS = 4.0  # longer than any of the operator's short waits
 
 
 class CrashError(BaseException):
-    """The operator died here. Not an Exception: nothing in the operator may survive it."""
+    """A simulated crash. Derived from BaseException so that the operator cannot catch it."""
 
 
 class CrashingFailpoints(Failpoints):
@@ -69,18 +69,15 @@ class OpenGate:
         self.is_open = True
 
 
-class Looker(Kube):
-    """Lists without HTTP, since every round of every scenario lists every kind.
-
-    `test_watch.py` and `test_kube.py` hold the same calls over HTTP.
-    """
+class DirectLister(Kube):
+    """Lists objects without HTTP, for speed. `test_watch.py` and `test_rest.py` cover HTTP."""
 
     def __init__(self, kubernetes: FakeKubernetes) -> None:  # no connection: none is used
         self._kubernetes = kubernetes
 
     @override
     async def list(
-        self, kind: Kind, namespace: str | None, *, selector: str = "", fields: str = ""
+        self, kind: ResourceKind, namespace: str | None, *, selector: str = "", fields: str = ""
     ) -> tuple[list[JsonObject], str]:
         if kind.plural in self._kubernetes.absent:
             raise NotFoundError(f"{kind.plural} is not known")
@@ -88,7 +85,7 @@ class Looker(Kube):
 
 
 class Operator:
-    """One operator process: its own caches and view, none of which survive it."""
+    """One operator process, with its own caches."""
 
     def __init__(self, world: "World", name: str, own_namespace: str) -> None:
         kube, nodes = world.kube, world.nodes
@@ -99,7 +96,7 @@ class Operator:
         self.metrics = Metrics()
         self._kubernetes = world.kubernetes
         kinds = (*OWNED_KINDS, *WATCHED_KINDS)
-        self.caches = Caches(world.looker, kinds, ["default"], lambda _namespace, _name: None)
+        self.caches = Caches(world.lister, kinds, ["default"], lambda _namespace, _name: None)
         self._drawn = 0
         self._reconciler = Reconciler(
             kube=kube,
@@ -155,16 +152,16 @@ class World:
     def __init__(self, kubernetes: FakeKubernetes, kube: Kube) -> None:
         self.kubernetes = kubernetes
         self.kube = kube
-        self.api_requests: list[str] = []  # the verbs of all that was asked, reads too
+        self.api_requests: list[str] = []  # the verb of every request, including reads
         kube.on_request = self.api_requests.append
-        self.looker = Looker(kubernetes)
+        self.lister = DirectLister(kubernetes)
         self.tls = FakeTls(kubernetes)
         self.nodes = FakeNodes(self._pod_uid, self.tls)
         kubernetes.on_claim_gone = self.nodes.lose_volume
         self.now = datetime(2026, 11, 21, 10, tzinfo=UTC)
         kubernetes.now = lambda: self.now
-        self.idle = timedelta()  # how far the day goes on while nothing happens
-        self.may_lose_quorum = False  # whether the test takes it, and not the operator
+        self.idle = timedelta()  # how far the wall clock advances while nothing happens
+        self.may_lose_quorum = False  # set if the test itself breaks the quorum
         self._operators = 0
 
     def operator(self, own_namespace: str = "raftkv-system") -> Operator:
@@ -211,7 +208,7 @@ class World:
             quiet_rounds += 1
             if quiet_rounds == 2:
                 return
-            self.wait(*operators)  # for nothing else they may wait
+            self.wait(*operators)
         raise OperatorError(
             f"not settled: {self.kubernetes.requests[-20:]} {self.nodes.calls[-9:]}"
         )
@@ -223,7 +220,7 @@ class World:
         self.now += self.idle
 
     async def step(self, *operators: Operator) -> None:
-        """A second: Kubernetes makes pods and slices, then each operator passes once."""
+        """Simulate one second: run Kubernetes' controllers, then one pass of each operator."""
         self.kubernetes.run_stateful_sets()
         self.nodes.broken |= self.tls.run(self.nodes.silent | self.nodes.starting)
         self.kubernetes.run_jobs()
@@ -241,7 +238,7 @@ class World:
                 assert self._is_asleep() or self.nodes.has_quorum(), self.kubernetes.requests[-5:]
 
     def sync_readiness(self) -> None:
-        """The probes' answers, as the kubelets write them."""
+        """Write the readiness probe results to the pods."""
         for pod in self.kubernetes.of("pods"):
             name = pod["metadata"]["name"]
             if labels_of(pod).get(LABEL_COMPONENT) != "node":
@@ -256,7 +253,7 @@ class World:
         return len(self.kubernetes.requests), len(nodes.bootstraps), len(nodes.calls)
 
     def _has_spare_quorum(self) -> bool:
-        """Whether there is a quorum of three voters or more, which the operator must not take."""
+        """Return whether a cluster of three or more has a quorum, which must then be kept."""
         formed = list(self.nodes.formed.values())
         return len(formed) == 1 and len(formed[0].voters) > 2 and self.nodes.has_quorum()
 
@@ -267,15 +264,15 @@ class World:
 
 @asynccontextmanager
 async def new_world() -> AsyncIterator[World]:
-    """A world, and the HTTP server in it."""
+    """Start a world and its HTTP server."""
     kubernetes = FakeKubernetes()
     server = TestServer(kubernetes.build_app())
     await server.start_server()
     configuration = Configuration(host=str(server.make_url("")).rstrip("/"))
     try:
-        # The client reads all certificates of the machine, which costs more than a scenario.
+        # Loading the system's CA certificates takes longer than a whole scenario.
         with patch.object(ssl, "create_default_context", lambda *_, **__: _TLS):
-            access = Access(configuration)
+            access = ApiClient(configuration)
         async with Kube(access) as kube:
             yield World(kubernetes, kube)
     finally:

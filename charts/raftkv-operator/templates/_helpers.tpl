@@ -1,4 +1,4 @@
-{{- /* Short enough for a Service that is called after it. */ -}}
+{{- /* Truncated to leave space for the metrics Service's suffix. */ -}}
 {{- define "raftkv-operator.fullname" -}}
 {{- $name := .Values.nameOverride | default "raftkv-operator" -}}
 {{- if .Values.fullnameOverride -}}
@@ -20,7 +20,7 @@
 {{ .Values.image.repository }}{{ with .Values.image.tag }}:{{ . }}{{ end }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end -}}
 
-{{- /* What the network policies of the clusters let in, and what selects the operator's pods. */ -}}
+{{- /* Selects the operator's pods, also in the clusters' network policies. */ -}}
 {{- define "raftkv-operator.selector" -}}
 app.kubernetes.io/name: raftkv-operator
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -32,18 +32,18 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 
-{{- /* Ours go before the user's: a label that selects must not be replaced. */ -}}
+{{- /* Our labels take precedence, because selectors depend on them. */ -}}
 {{- define "raftkv-operator.labels" -}}
 {{- toYaml (merge (include "raftkv-operator.ownLabels" . | fromYaml) .Values.commonLabels) -}}
 {{- end -}}
 
-{{- /* The same with those of one object: (list $ .Values.podLabels) */ -}}
+{{- /* The common labels plus those of one object: (list $ .Values.podLabels) */ -}}
 {{- define "raftkv-operator.labelsAnd" -}}
 {{- toYaml (merge (include "raftkv-operator.ownLabels" (first .) | fromYaml) (last .) (first .).Values.commonLabels) -}}
 {{- end -}}
 
-{{- /* The rights in each namespace that is served. No wildcard, no exec. Secrets are created and never read:
-       patch and delete would answer with what is in them. */ -}}
+{{- /* Permissions in each watched namespace. Secrets can only be created: patch and delete would
+       return their contents. */ -}}
 {{- define "raftkv-operator.rules" -}}
 - apiGroups: [raftkv.io]
   resources: [raftkvclusters]
@@ -51,7 +51,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 - apiGroups: [raftkv.io]
   resources: [raftkvclusters/status]
   verbs: [update]
-# Owner references that block the owner's deletion need this where that is enforced.
+# Needed for blockOwnerDeletion where OwnerReferencesPermissionEnforcement is enabled.
 - apiGroups: [raftkv.io]
   resources: [raftkvclusters/finalizers]
   verbs: [update]

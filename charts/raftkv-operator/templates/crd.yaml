@@ -1,6 +1,6 @@
 {{- if .Values.crds.install }}
-{{- /* It outlives its release, and Helm refuses to install what is another's. So a release under another
-       name leaves it alone if it is the same. */ -}}
+{{- /* The CRD outlives its release, and Helm refuses to adopt another release's objects. A release with
+       a different name therefore skips the CRD if it is identical. */ -}}
 {{- $crd := .Files.Get "files/raftkvclusters.yaml" }}
 {{- $name := ($crd | fromYaml).metadata.name }}
 {{- $live := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" $name | default dict }}

@@ -7,7 +7,7 @@ metadata:
   name: {{ include "raftkv-operator.fullname" $ }}-dashboard-{{ base $path | trimSuffix ".json" }}
   namespace: {{ $.Release.Namespace }}
   labels:
-    # Grafana's sidecar loads what has this label.
+    # Grafana's sidecar loads ConfigMaps with this label.
     grafana_dashboard: "1"
     {{- include "raftkv-operator.labels" $ | nindent 4 }}
   {{- with $.Values.dashboards.annotations }}

@@ -25,7 +25,7 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 20
       securityContext:
-        # The image names a user; OpenShift puts one of the namespace in its place.
+        # The image sets the user, so that OpenShift can override it.
         runAsNonRoot: true
         seccompProfile:
           type: RuntimeDefault
@@ -64,13 +64,13 @@ spec:
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-            # No emptyDir: `kubectl drain` and the cluster autoscaler would shrink from it.
+            # No emptyDir: `kubectl drain` and the cluster autoscaler would refuse to evict the pod.
             - name: TMPDIR
               value: /dev/shm
           ports:
             - name: metrics
               containerPort: 8080
-          # On a busy machine the start takes long: the liveness probe would end it again and again.
+          # Startup is slow on a busy machine, and the liveness probe would keep killing it.
           startupProbe:
             httpGet:
               path: /livez

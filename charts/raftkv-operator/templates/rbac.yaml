@@ -1,5 +1,5 @@
 {{- $fullname := include "raftkv-operator.fullname" . }}
-# The Leases by which one operator of a release acts at a time: its own, and the one of older operators.
+# Leader election: this release's Lease, and the common one that older operators use.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -15,7 +15,7 @@ rules:
     resources: [leases]
     resourceNames: [raftkv-operator, raftkv-operator.{{ .Release.Name }}]
     verbs: [get, update]
-  # By tokens of its own account, one for each cluster, the operator shows the nodes who it is.
+  # The operator authenticates to each cluster with a separate token of its own account.
   - apiGroups: [""]
     resources: [serviceaccounts/token]
     resourceNames: [{{ include "raftkv-operator.serviceAccountName" . }}]

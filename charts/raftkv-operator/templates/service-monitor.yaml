@@ -13,6 +13,6 @@ spec:
   endpoints:
     - port: metrics
       path: /metrics
-      # The label namespace is that of the cluster, not of the operator's pod.
+      # Keep the namespace label of the cluster instead of the operator's.
       honorLabels: true
 {{- end }}

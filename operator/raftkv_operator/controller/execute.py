@@ -1,8 +1,7 @@
-"""Perform actions, one after the other.
+"""Perform the planner's actions in order.
 
-Called by `controller.reconcile`. Decides nothing. What an action found to be different from
-what its pass had seen is an error here and a new look in the next pass. An object that the API
-server refuses is reported and does not hold back the others; any other failure ends the pass.
+A failed precondition ends the pass, and the next pass observes again. An object that the API server
+rejects is reported without blocking the others. Any other failure ends the pass.
 """
 
 import logging
@@ -31,13 +30,14 @@ from raftkv_operator.model.errors import (
     RejectedError,
 )
 from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.nodes.client import BootstrapTarget, Channel, Nodes
 from raftkv_operator.planner.actions import (
     Action,
     AddLearner,
     Apply,
     Bootstrap,
-    CreateAuthority,
+    CreateCa,
     Delete,
     DeleteClaim,
     DiscardPod,
@@ -61,7 +61,7 @@ from raftkv_operator.planner.actions import (
     WriteStatus,
     describe,
 )
-from raftkv_operator.planner.led_cluster import Problem
+from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.resources import CLAIM, EVENT, JOB, OWNED_KINDS, POD, SECRET, STATEFUL_SET
 
 logger = logging.getLogger(__name__)
@@ -70,16 +70,14 @@ _OWNED = {kind.name: kind for kind in OWNED_KINDS}
 
 
 class Outcome(Struct, kw_only=True):
-    """What became of a list of actions; filled while they are performed."""
+    """The result of executing a list of actions."""
 
     performed: list[Action] = []
-    problems: list[Problem] = []  # what the user should know
-    is_stale: bool = False  # it stopped because the pass had seen something outdated
+    problems: list[Fault] = []
+    is_stale: bool = False  # execution stopped because the observed state was outdated
 
 
 class Executor:
-    """Performs actions with the clients it is given."""
-
     def __init__(
         self,
         *,
@@ -107,7 +105,7 @@ class Executor:
         now: datetime,
         channel: Channel | None = None,
     ) -> Outcome:
-        """Perform ``actions`` for the cluster read as ``body``, with its nodes by ``channel``."""
+        """Perform ``actions`` for the cluster object ``body``, reaching nodes over ``channel``."""
         outcome = Outcome()
         nodes = self._nodes.through(channel)
         has_refusal = False
@@ -125,13 +123,13 @@ class Executor:
             try:
                 await self._perform(body, action, nodes, now)
             except (ConflictError, NotFoundError) as error:
-                logger.info("%s/%s: seen too late: %s", *cluster_key(body), error)
+                logger.info("%s/%s: stale observation: %s", *cluster_key(body), error)
                 await self._refresh(body)
                 outcome.is_stale = True
                 break
             except (KubeError, NodeError) as error:
-                if isinstance(error, NodeRefusedError) and error.is_passing:
-                    logger.info("%s/%s: not now: %s", *cluster_key(body), error)
+                if isinstance(error, NodeRefusedError) and error.is_transient:
+                    logger.info("%s/%s: will retry: %s", *cluster_key(body), error)
                     outcome.is_stale = True
                     break
                 logger.warning("%s/%s: %s failed: %s", *cluster_key(body), action.point, error)
@@ -158,10 +156,10 @@ class Executor:
         namespace = body["metadata"]["namespace"]
         match action:
             case Apply(item=item, live_uid=live_uid):
-                answer = await self._kube.apply(_OWNED[item["kind"]], item, live_uid=live_uid)
+                result = await self._kube.apply(_OWNED[item["kind"]], item, live_uid=live_uid)
                 cache = self._caches.of(item["kind"], namespace)
                 assert cache is not None
-                cache.put(answer, applied=item)
+                cache.put(result, applied=item)
             case Delete(kind=kind, name=name, uid=uid):
                 await self._kube.delete(_OWNED[kind], namespace, name, uid=uid)
             case ReplacePod(name=name, uid=uid) | StopPod(name=name, uid=uid):
@@ -170,7 +168,7 @@ class Executor:
                 await self._kube.delete(POD, namespace, name, uid=uid, is_forced=True)
             case DeleteClaim() | GrowClaim() | OwnClaim() | OrphanStatefulSet():
                 await self._change_storage(namespace, action)
-            case CreateAuthority() | StartRestore():
+            case CreateCa() | StartRestore():
                 await self._create(body, action)
             case RecordBootstrap() | RecordHibernation() | RecordReplacement() | RecordTls():
                 await self._record(body, action)
@@ -184,7 +182,7 @@ class Executor:
             ):
                 await self._change_members(body, action, nodes)
             case Bootstrap() | Recover():
-                await self._found(body, action, nodes)
+                await self._bootstrap(body, action, nodes)
             case PostEvent():
                 await self._post_event(body, action, now)
             case WriteStatus(status=status):
@@ -197,7 +195,7 @@ class Executor:
         body: JsonObject,
         action: RecordBootstrap | RecordHibernation | RecordReplacement | RecordTls,
     ) -> None:
-        """Write what must be known before something is done, into the status that was read."""
+        """Write a record to the status, before the action that depends on it."""
         values: dict[str, object]
         match action:
             case RecordBootstrap(record=record):
@@ -223,7 +221,7 @@ class Executor:
         | SetDrain,
         nodes: Nodes,
     ) -> None:
-        """Each names the configuration it is for, so that of two operators only one gets it."""
+        """Send a membership request. Preconditions stop two operators from both succeeding."""
         match action:
             case AddLearner(call=call, rejoins=rejoins):
                 member = _target(cluster_key(body), action.pod, action.member_id)
@@ -241,7 +239,7 @@ class Executor:
             case SetDrain(ip=ip, cluster_id=cluster_id):
                 status = await nodes.status(ip)
                 if (status.name, status.member_id) != (action.pod, action.member_id):
-                    raise ConflictError(f"{ip} is {status.name} {status.member_id} by now")
+                    raise ConflictError(f"{ip} now belongs to {status.name} {status.member_id}")
                 await nodes.drain(ip, cluster_id, is_draining=action.is_draining)
             case _:
                 assert_never(action)
@@ -249,7 +247,7 @@ class Executor:
     async def _change_storage(
         self, namespace: str, action: DeleteClaim | GrowClaim | OwnClaim | OrphanStatefulSet
     ) -> None:
-        """Each depends on the uid that was seen: another object of that name is left alone."""
+        """Change a claim or the StatefulSet, provided that its UID still matches."""
         name, uid = action.name, action.uid
         match action:
             case DeleteClaim():
@@ -267,16 +265,16 @@ class Executor:
             case _:
                 assert_never(action)
 
-    async def _create(self, body: JsonObject, action: CreateAuthority | StartRestore) -> None:
-        """What is made once, and never changed."""
-        if isinstance(action, CreateAuthority):
-            await self._create_authority(body, action)
+    async def _create(self, body: JsonObject, action: CreateCa | StartRestore) -> None:
+        """Create an immutable object."""
+        if isinstance(action, CreateCa):
+            await self._create_ca(body, action)
             return
         with suppress(ConflictError):
             await self._kube.create(JOB, action.job)
 
-    async def _create_authority(self, body: JsonObject, action: CreateAuthority) -> None:
-        """Goes with the cluster. Another object of that name would be a collision of hashes."""
+    async def _create_ca(self, body: JsonObject, action: CreateCa) -> None:
+        """Create the CA's Secret, owned by the cluster."""
         metadata = body["metadata"]
         secret = {
             "apiVersion": SECRET.api_version,
@@ -294,13 +292,13 @@ class Executor:
         await self._kube.create(SECRET, secret)
 
     async def _write_status(self, body: JsonObject, status: JsonObject) -> None:
-        """Replace the status of exactly the object that was read (its resourceVersion)."""
+        """Replace the status, conditional on the resourceVersion of ``body``."""
         item = {**body, "status": status}
-        answer = await self._kube.replace(names.CLUSTER_KIND, item, subresource="status")
-        self._clusters.put(answer)
+        result = await self._kube.replace(names.CLUSTER_KIND, item, subresource="status")
+        self._clusters.put(result)
 
-    async def _found(self, body: JsonObject, action: Bootstrap | Recover, nodes: Nodes) -> None:
-        """Read the record again, see that the pod is the founder, then call it."""
+    async def _bootstrap(self, body: JsonObject, action: Bootstrap | Recover, nodes: Nodes) -> None:
+        """Verify the bootstrap record and the first member's identity, then send the request."""
         key = cluster_key(body)
         current = await self._kube.get(names.CLUSTER_KIND, key.namespace, key.name)
         is_same = current["metadata"]["uid"] == body["metadata"]["uid"]
@@ -309,7 +307,7 @@ class Executor:
         founder = action.record.members[0]
         status = await nodes.status(action.ip)
         if (status.name, status.member_id) != (founder.pod, founder.member_id):
-            raise ConflictError(f"{action.ip} is {status.name} {status.member_id} by now")
+            raise ConflictError(f"{action.ip} now belongs to {status.name} {status.member_id}")
         if isinstance(action, Recover):
             assert status.cluster_id is not None
             await nodes.recover(action.ip, status.cluster_id, action.record.cluster_id)
@@ -318,7 +316,7 @@ class Executor:
         await nodes.bootstrap(action.ip, action.record.cluster_id, members)
 
     async def _post_event(self, body: JsonObject, action: PostEvent, now: datetime) -> None:
-        """Post under the deterministic name; that it is there already is success."""
+        """Post an Event. An existing Event with the same name counts as success."""
         metadata = body["metadata"]
         time = now.strftime("%Y-%m-%dT%H:%M:%SZ")
         event = {
@@ -349,11 +347,11 @@ class Executor:
         except ConflictError:
             logger.debug("event %s was posted before", action.name)
         except KubeError as error:
-            # An Event is a courtesy: what it tells is in the status as well.
+            # Events are best effort; the status has the same information.
             logger.warning("event %s was not posted: %s", action.reason, error)
 
     async def _refresh(self, body: JsonObject) -> None:
-        """Read the cluster anew, rather than fail again until the watch has caught up."""
+        """Read the cluster again instead of failing until the watch catches up."""
         key = cluster_key(body)
         try:
             self._clusters.put(await self._kube.get(names.CLUSTER_KIND, *key))
@@ -375,35 +373,35 @@ def _starts_pods(action: Apply) -> bool:
 
 
 def _is_about_the_object(action: Action, error: Exception) -> bool:
-    """Whether only this object is refused, so that the others are worth a try."""
+    """Return whether only this object was rejected, so that the other actions can proceed."""
     is_object = isinstance(action, Apply | Delete | GrowClaim | OwnClaim)
     return is_object and isinstance(error, RejectedError | ForbiddenError)
 
 
-def _contested(action: Apply) -> Problem:
+def _contested(action: Apply) -> Fault:
     kind, name = action.item["kind"], action.item["metadata"]["name"]
-    return Problem(
-        "Contested",
+    return Fault(
+        Reason.CONTESTED,
         f"{kind} {name} was changed again soon after it was repaired; it is repaired at most "
         f"every {REPAIR_INTERVAL_SECONDS:g} s. Does another operator or controller manage it?",
     )
 
 
-def _problem(action: Action, error: Exception) -> Problem:
-    """What the user reads about a failed action."""
+def _problem(action: Action, error: Exception) -> Fault:
+    """Describe a failed action for the status."""
     if isinstance(action, GrowClaim) and isinstance(error, RejectedError | ForbiddenError):
-        return Problem(
-            "StorageResize", f"{action.name} cannot be changed to {action.size}: {error}"
+        return Fault(
+            Reason.STORAGE_RESIZE, f"{action.name} cannot be changed to {action.size}: {error}"
         )
-    if isinstance(action, CreateAuthority) and isinstance(error, RejectedError | ForbiddenError):
-        text = f"not allowed to {describe(action)}: {error}; with tls.mode Disabled none is needed"
-        return Problem("Forbidden", text)
+    if isinstance(action, CreateCa) and isinstance(error, RejectedError | ForbiddenError):
+        text = f"not allowed to {describe(action)}: {error}; no CA is needed with tls.mode Disabled"
+        return Fault(Reason.FORBIDDEN, text)
     match error:
         case RejectedError():
-            return Problem("InvalidSpec", f"Kubernetes refuses to {describe(action)}: {error}")
+            return Fault(Reason.INVALID_SPEC, f"Kubernetes refuses to {describe(action)}: {error}")
         case ForbiddenError():
-            return Problem("Forbidden", f"not allowed to {describe(action)}: {error}")
+            return Fault(Reason.FORBIDDEN, f"not allowed to {describe(action)}: {error}")
         case NodeError():
-            return Problem("NodeRefused", f"could not {describe(action)}: {error}")
+            return Fault(Reason.NODE_REFUSED, f"could not {describe(action)}: {error}")
         case _:
-            return Problem("KubernetesError", f"could not {describe(action)}: {error}")
+            return Fault(Reason.KUBERNETES_ERROR, f"could not {describe(action)}: {error}")

@@ -1,7 +1,6 @@
-"""Named places where a test can make the operator die as if by SIGKILL.
+"""Crash points at which a test can kill the operator.
 
-`execute` passes ``before:<action>`` and ``after:<action>``; the names derive from the actions.
-Without ``RAFTKV_OPERATOR_CRASH_AT`` nothing is ever armed.
+There is one before and one after each action. None is armed without ``RAFTKV_OPERATOR_CRASH_AT``.
 """
 
 import os
@@ -11,26 +10,23 @@ from raftkv_operator.planner.actions import action_points
 
 
 def crash_points() -> tuple[str, ...]:
-    """Every name that can be armed."""
     return tuple(f"{side}:{point}" for point in action_points() for side in ("before", "after"))
 
 
 class Failpoints:
-    """At most one armed point."""
+    """Holds at most one armed crash point."""
 
     def __init__(self, crash_at: str | None = None) -> None:
-        """Arm ``crash_at``.
-
-        Raises:
-            ValueError: there is no such point; a typo must not make a test pass.
-        """
+        """Arm ``crash_at``. An unknown name raises ValueError, so a typo cannot pass a test."""
         if crash_at is not None and crash_at not in crash_points():
-            raise ValueError(f"no crash point {crash_at!r}; there are: {', '.join(crash_points())}")
+            raise ValueError(
+                f"no crash point {crash_at!r}; choose from: {', '.join(crash_points())}"
+            )
         self._crash_at = crash_at
 
     def reach(self, point: str) -> None:
-        """Die here if armed: no cleanup, no buffered answer, as in a power cut."""
+        """Exit without any cleanup if ``point`` is armed."""
         if point == self._crash_at:
             os.kill(os.getpid(), signal.SIGKILL)
-            # The first process of a container is deaf to its own SIGKILL.
+            # PID 1 of a container ignores its own SIGKILL.
             os._exit(128 + signal.SIGKILL)

@@ -1,7 +1,4 @@
-"""The operator's own metrics and its liveness, on one small HTTP listener.
-
-Called by `reconcile` (counts) and `main` (serves). Labels are namespaces and names of clusters.
-"""
+"""The operator's Prometheus metrics and liveness endpoint."""
 
 from importlib.metadata import version
 
@@ -18,7 +15,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.process_collector import ProcessCollector
 
 from raftkv_operator.kube.clusters import ClusterKey
-from raftkv_operator.model.api import Cluster, ConditionStatus, ConditionType, Status
+from raftkv_operator.model.api import Cluster, ClusterStatus, ConditionStatus, ConditionType
 from raftkv_operator.model.objects import seconds_of
 from raftkv_operator.planner.backups import Freshness
 
@@ -26,33 +23,33 @@ _LABELS = ("namespace", "name")
 
 
 class Metrics:
-    """All metrics, in a registry of their own."""
-
     def __init__(self) -> None:
-        disable_created_metrics()  # type: ignore[no-untyped-call]  # series that nobody graphs
+        disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
         build_info = Gauge(
             "raftkv_operator_build_info",
-            "Always 1; the label tells.",
+            "Always 1, labelled with the operator's version.",
             ["version"],
             registry=self.registry,
         )
         build_info.labels(version("raftkv")).set(1)
         self.reconcile_total = Counter(
-            "raftkv_operator_reconcile_total", "Passes over a cluster.", registry=self.registry
+            "raftkv_operator_reconcile_total", "Reconcile passes.", registry=self.registry
         )
         self.reconcile_errors_total = Counter(
             "raftkv_operator_reconcile_errors_total",
-            "Passes that ended in an error.",
+            "Reconcile passes that failed.",
             registry=self.registry,
         )
         self.reconcile_seconds = Histogram(
-            "raftkv_operator_reconcile_seconds", "Duration of a pass.", registry=self.registry
+            "raftkv_operator_reconcile_seconds",
+            "Duration of a reconcile pass.",
+            registry=self.registry,
         )
         self._api_requests = Counter(
             "raftkv_operator_api_requests_total",
-            "Requests to the API server, without those of kopf's one watch.",
+            "Requests to the API server, excluding kopf's watch.",
             ["verb"],
             registry=self.registry,
         )
@@ -70,13 +67,13 @@ class Metrics:
         )
         self._fault_tolerance = Gauge(
             "raftkv_operator_cluster_fault_tolerance",
-            "Voters that may still be lost.",
+            "How many more voters can fail.",
             _LABELS,
             registry=self.registry,
         )
         self._replicas = Gauge(
             "raftkv_operator_cluster_replicas",
-            "Voters that the spec asks for; 0: hibernated.",
+            "Desired number of voters; 0 while hibernated.",
             _LABELS,
             registry=self.registry,
         )
@@ -88,43 +85,40 @@ class Metrics:
         )
         self._backup_verified = Gauge(
             "raftkv_operator_backup_verified_timestamp_seconds",
-            "When the newest backup was verified; before the first one: when backups were set up.",
+            "When the latest backup was verified, or when backups were enabled if there is none.",
             _LABELS,
             registry=self.registry,
         )
         self._backup_interval = Gauge(
             "raftkv_operator_backup_interval_seconds",
-            "At most so long after it the next one is due.",
+            "Longest interval between two scheduled backups.",
             _LABELS,
             registry=self.registry,
         )
         self._archive_gap = Gauge(
             "raftkv_operator_archive_gap_timestamp_seconds",
-            "Since when changes are not in the archive; absent while they are.",
+            "When continuous archiving stopped. Absent while it is running.",
             _LABELS,
             registry=self.registry,
         )
         self._failed_passes = Gauge(
             "raftkv_operator_cluster_failed_passes",
-            "Passes over the cluster that failed since the last one that did not.",
+            "Consecutive failed reconcile passes.",
             _LABELS,
             registry=self.registry,
         )
 
     def count_api_request(self, verb: str) -> None:
-        """The API server is asked something."""
         self._api_requests.labels(verb).inc()
 
     def count_failed_pass(self, key: ClusterKey) -> None:
-        """A pass ended in an error, or could not do all it wanted."""
         self._failed_passes.labels(*key).inc()
 
     def report_good_pass(self, key: ClusterKey) -> None:
-        """A pass did all it wanted, which may be to wait."""
         self._failed_passes.labels(*key).set(0)
 
-    def report(self, cluster: Cluster, status: Status, backups: Freshness | None) -> None:
-        """Show the status of a cluster, and how new its backups are."""
+    def report(self, cluster: Cluster, status: ClusterStatus, backups: Freshness | None) -> None:
+        """Update a cluster's gauges from its status."""
         labels = (cluster.namespace, cluster.name)
         available = status.condition(ConditionType.AVAILABLE)
         is_ready = available is not None and available.status is ConditionStatus.TRUE
@@ -148,7 +142,7 @@ class Metrics:
         else:
             self._archive_gap.labels(*labels).set(seconds_of(gap.since))
 
-    def forget(self, key: ClusterKey) -> None:
+    def discard(self, key: ClusterKey) -> None:
         """Drop the series of a deleted cluster."""
         _remove(
             key,
@@ -170,7 +164,7 @@ def _remove(cluster: tuple[str, str], *gauges: Gauge) -> None:
 
 
 def build_app(metrics: Metrics) -> web.Application:
-    """``/metrics`` and ``/livez``; that the loop answers is all that liveness means here."""
+    """Serve ``/metrics`` and ``/livez``. Liveness only means that the event loop responds."""
 
     async def serve_metrics(_request: web.Request) -> web.Response:
         return web.Response(

@@ -1,8 +1,8 @@
-"""Read everything that one pass needs, once, into an `Observed`.
+"""Read everything that one reconcile pass needs into an `Observed`.
 
-Called by `controller.reconcile`. Objects and pods come from the watch caches; an object that
-should exist but is not cached is asked for, since a foreign one carries no label of ours.
-Nodes are asked in parallel and by IP; an answer under another name is no answer.
+Objects come from the watch caches. An expected object that is not cached is fetched directly,
+because a foreign object with the same name lacks the operator's labels. Nodes are queried
+concurrently by IP, and a response under a different name is discarded.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from datetime import datetime
 
 from raftkv_operator.kube.clusters import ClusterKey
 from raftkv_operator.kube.endpoints import Endpoints, Routing
-from raftkv_operator.kube.pod_failures import Refusals
+from raftkv_operator.kube.pod_failures import PodFailures
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names, pod_status
@@ -20,8 +20,8 @@ from raftkv_operator.model.api import Cluster, TlsMode
 from raftkv_operator.model.errors import NodeError, NodeWithoutTlsError, NotFoundError
 from raftkv_operator.model.objects import (
     JsonObject,
-    Kind,
     ObjectKey,
+    ResourceKind,
     annotations_of,
     controller_of,
     is_controlled_by,
@@ -63,38 +63,34 @@ async def observe(
     caches: Caches,
     nodes: Nodes,
     endpoints: Endpoints,
-    refusals: Refusals,
+    pod_failures: PodFailures,
     identity: Identity,
     secrets: Secrets,
     now: datetime,
     assigns_users: bool = False,
     cluster_domain: str = "cluster.local",
 ) -> Observed:
-    """Look at the objects, pods, claims and nodes of ``cluster``.
-
-    Raises:
-        KubeError: an object could not be read; then nothing is known for sure.
-    """
+    """Read the cluster's objects, pods, claims and nodes. Raise KubeError if a read fails."""
     pod_monitors = caches.of(POD_MONITOR.name, cluster.namespace)
     assert pod_monitors is not None
     if cluster.spec.monitoring.pod_monitor and not pod_monitors.is_served:
-        pod_monitors.look_for_kind()
+        pod_monitors.check_kind()
     objects = await _objects(cluster, kube, caches)
     stateful_set = objects.get(ObjectKey(STATEFUL_SET.name, names.stateful_set(cluster.name)))
     pods = _pods(cluster, caches, stateful_set)
-    routing = endpoints.look(
+    routing = endpoints.update(
         ClusterKey(cluster.namespace, cluster.name), pods, _slices(cluster, caches)
     )
-    answers = await asyncio.gather(*(_ask_status(nodes, pod) for pod in pods))
-    statuses = [answer if isinstance(answer, NodeStatus) else None for answer in answers]
+    responses = await asyncio.gather(*(_read_status(nodes, pod) for pod in pods))
+    statuses = [response if isinstance(response, NodeStatus) else None for response in responses]
     configs = await asyncio.gather(
         *(
-            _ask_cluster(nodes, pod, status)
-            for pod, status in zip(pods, _whom_to_ask(statuses), strict=True)
+            _read_cluster(nodes, pod, status)
+            for pod, status in zip(pods, _config_sources(statuses), strict=True)
         )
     )
     claims = await _claims(cluster, kube, caches)
-    troubles = [await _trouble(pod, claims, refusals, now) for pod in pods]
+    troubles = [await _trouble(pod, claims, pod_failures, now) for pod in pods]
     is_encrypted = cluster.tls_mode is not TlsMode.DISABLED
     keys = await identity.keys(cluster, now) if is_encrypted else None
     return Observed(
@@ -107,14 +103,14 @@ async def observe(
                 config=config,
                 routing=routing[pod["metadata"]["uid"]],
                 trouble=trouble,
-                is_plain=isinstance(answer, NodeWithoutTlsError),
+                is_plain=isinstance(response, NodeWithoutTlsError),
                 now=now,
             )
-            for pod, answer, status, config, trouble in zip(
-                pods, answers, statuses, configs, troubles, strict=True
+            for pod, response, status, config, trouble in zip(
+                pods, responses, statuses, configs, troubles, strict=True
             )
         ),
-        refused=await _refused(cluster, stateful_set, pods, refusals, now),
+        refused=await _refused(cluster, stateful_set, pods, pod_failures, now),
         applied=_applied(cluster, caches, objects),
         has_pod_monitors=pod_monitors.is_served,
         assigns_users=assigns_users,
@@ -126,15 +122,15 @@ async def observe(
         cluster_domain=cluster_domain,
         tokens=keys if isinstance(keys, TokenKeys) else None,
         tokens_refused=keys if isinstance(keys, str) else None,
-        is_authority_lost=await secrets.is_gone(cluster, now, is_awaited=any(troubles)),
+        is_ca_lost=await secrets.is_gone(cluster, now, is_awaited=any(troubles)),
     )
 
 
-def _is_never_made(cluster: Cluster, kind: Kind) -> bool:
-    """Whether no pass over this spec makes such an object: then nobody's need be looked for.
+def _is_never_created(cluster: Cluster, kind: ResourceKind) -> bool:
+    """Return whether this spec never needs the kind, so that fetching it can be skipped.
 
-    A single voter has no disruption budget, whether it runs or sleeps. Asking for one
-    in each pass would be all that an idle cluster costs the API server.
+    A single voter has no disruption budget. Without this check, an idle cluster would cost one API
+    request per pass.
     """
     if kind != POD_DISRUPTION_BUDGET:
         return False
@@ -146,7 +142,7 @@ def _is_never_made(cluster: Cluster, kind: Kind) -> bool:
 
 
 async def _claims(cluster: Cluster, kube: Kube, caches: Caches) -> dict[str, JsonObject]:
-    """The volume claims of the cluster's pods, by name."""
+    """Return the claims of the cluster's pods, by name."""
     cache = caches.of(CLAIM.name, cluster.namespace)
     assert cache is not None
     claims = {
@@ -156,7 +152,7 @@ async def _claims(cluster: Cluster, kube: Kube, caches: Caches) -> dict[str, Jso
     }
     for member in cluster.status.hibernated:
         name = names.claim(member.pod)
-        if name not in claims:  # it may be there without our labels: restored by hand
+        if name not in claims:  # a manually restored claim may lack our labels
             with suppress(NotFoundError):
                 claims[name] = await kube.get(CLAIM, cluster.namespace, name)
     return claims
@@ -169,7 +165,7 @@ def _slices(cluster: Cluster, caches: Caches) -> list[JsonObject]:
 
 
 async def _objects(cluster: Cluster, kube: Kube, caches: Caches) -> dict[ObjectKey, JsonObject]:
-    """The live objects under the names of the cluster's children, whoever owns them."""
+    """Return the live objects with the names that the cluster uses, regardless of owner."""
     objects: dict[ObjectKey, JsonObject] = {}
     for kind in OWNED_KINDS:
         cache = caches.of(kind.name, cluster.namespace)
@@ -180,7 +176,7 @@ async def _objects(cluster: Cluster, kube: Kube, caches: Caches) -> dict[ObjectK
         key = ObjectKey(kind.name, name)
         cache = caches.of(kind.name, cluster.namespace)
         assert cache is not None
-        if key in objects or not cache.is_served or _is_never_made(cluster, kind):
+        if key in objects or not cache.is_served or _is_never_created(cluster, kind):
             continue
         try:
             objects[key] = await kube.get(kind, cluster.namespace, name)
@@ -203,9 +199,9 @@ def _applied(
 
 
 def _pods(cluster: Cluster, caches: Caches, stateful_set: JsonObject | None) -> list[JsonObject]:
-    """The pods of the live StatefulSet, or those it is about to adopt, by ordinal.
+    """Return the StatefulSet's pods by ordinal.
 
-    While a StatefulSet is made anew around its pods, they have no owner.
+    This includes pods without an owner, which exist while the StatefulSet is being recreated.
     """
     cache = caches.of(POD.name, cluster.namespace)
     assert cache is not None
@@ -231,39 +227,41 @@ def _component(cluster: Cluster, caches: Caches, component: str) -> tuple[JsonOb
 
 
 async def _trouble(
-    pod: JsonObject, claims: dict[str, JsonObject], refusals: Refusals, now: datetime
+    pod: JsonObject, claims: dict[str, JsonObject], pod_failures: PodFailures, now: datetime
 ) -> str | None:
-    """Why the pod does not run, by its own status, or by what was told of its volume."""
+    """Explain why a pod is not running, from its status or from Events."""
     found = pod_status.trouble(pod)
     if found is None and pod_status.is_starting(pod):
         return "starting"
     if found is None and pod.get("status", {}).get("phase") == "Pending":
         return "Pending"
-    if found is None or is_deleting(pod) or not pod_status.is_on_its_way(pod):
+    if found is None or is_deleting(pod) or not pod_status.is_pending(pod):
         return found
     claim = claims.get(names.claim(pod["metadata"]["name"]))
-    told = await refusals.of_waiting(pod, claim, now)
-    return found if told is None else f"{found}: {told}"
+    explanation = await pod_failures.of_waiting(pod, claim, now)
+    return found if explanation is None else f"{found}: {explanation}"
 
 
 async def _refused(
     cluster: Cluster,
     stateful_set: JsonObject | None,
     pods: list[JsonObject],
-    refusals: Refusals,
+    pod_failures: PodFailures,
     now: datetime,
 ) -> dict[str, str]:
-    """Pods that the StatefulSet should have and has not, as far as it is told why."""
+    """Return the StatefulSet's missing pods and the reasons, where known."""
     if stateful_set is None or not is_controlled_by(stateful_set, cluster.uid):
         return {}
     present = {pod["metadata"]["name"] for pod in pods}
-    wanted = (names.pod(cluster.name, i) for i in range(stateful_set["spec"].get("replicas") or 0))
-    missing = [name for name in wanted if name not in present]
-    return await refusals.of_missing(stateful_set, missing, now)
+    expected = (
+        names.pod(cluster.name, i) for i in range(stateful_set["spec"].get("replicas") or 0)
+    )
+    missing = [name for name in expected if name not in present]
+    return await pod_failures.of_missing(stateful_set, missing, now)
 
 
-async def _ask_status(nodes: Nodes, pod: JsonObject) -> NodeStatus | NodeWithoutTlsError | None:
-    """What the node in ``pod`` says of itself; None when it does not answer by its own name."""
+async def _read_status(nodes: Nodes, pod: JsonObject) -> NodeStatus | NodeWithoutTlsError | None:
+    """Query a node's status. Return None if it fails or another node responds."""
     ip = pod.get("status", {}).get("podIP")
     if ip is None:
         return None
@@ -276,20 +274,19 @@ async def _ask_status(nodes: Nodes, pod: JsonObject) -> NodeStatus | NodeWithout
         logger.debug("%s at %s: %s", name, ip, error)
         return None
     if status.name != name:
-        logger.warning("%s was asked at %s, but %s answered", name, ip, status.name)
+        logger.warning("expected %s at %s, but %s responded", name, ip, status.name)
         return None
     if status.member_id == UNKNOWN_ID:
-        # It starts. Taken for an answer, its volume would look like another one.
+        # The node is still starting. Its placeholder ID would be mistaken for a lost volume.
         logger.debug("%s has not read its volume yet", name)
         return None
     return status
 
 
-def _whom_to_ask(statuses: list[NodeStatus | None]) -> list[NodeStatus | None]:
-    """For each pod, its status if its configuration is worth asking for, else None.
+def _config_sources(statuses: list[NodeStatus | None]) -> list[NodeStatus | None]:
+    """Select the nodes whose configuration to read, replacing the others with None.
 
-    The leaders if there are any (two, for a moment, after an election); else every node that
-    belongs to a cluster.
+    These are the leaders (briefly two after an election), or all members if there is none.
     """
     leaders = [
         status if status is not None and status.leader == status.member_id else None
@@ -303,7 +300,7 @@ def _whom_to_ask(statuses: list[NodeStatus | None]) -> list[NodeStatus | None]:
     ]
 
 
-async def _ask_cluster(
+async def _read_cluster(
     nodes: Nodes, pod: JsonObject, status: NodeStatus | None
 ) -> NodeCluster | None:
     if status is None:

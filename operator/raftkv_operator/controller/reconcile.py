@@ -1,11 +1,8 @@
-"""One pass over one cluster: observe -> plan -> execute -> status. The only orchestrator.
+"""One reconcile pass over one cluster: observe, plan, execute, then report.
 
-Called by the work queue, for one cluster at a time. Level-triggered: what woke it is not known and
-does not matter, and nothing is remembered from pass to pass.
-
-1. Nothing happens on a stale view: the caches must follow their watches, the Lease must be held.
-2. Observe objects, pods and nodes. 3. Plan, purely. 4. Execute, in order.
-5. Write the status and post Events, only where they differ from the last.
+Passes are level-triggered: they do not know what triggered them and keep no state. A pass runs only
+while the caches are in sync and the Lease is held. The status and Events are written only if they
+changed.
 """
 
 import logging
@@ -18,14 +15,15 @@ from raftkv_operator.controller.observe import observe
 from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key
 from raftkv_operator.kube.endpoints import Endpoints
 from raftkv_operator.kube.lease import Gate
-from raftkv_operator.kube.pod_failures import Refusals
+from raftkv_operator.kube.pod_failures import PodFailures
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Status, parse_cluster, parse_status, to_json
+from raftkv_operator.model.api import ClusterStatus, parse_cluster, parse_status, to_json
 from raftkv_operator.model.errors import InvalidSpecError, NotFoundError
 from raftkv_operator.model.objects import JsonObject
-from raftkv_operator.nodes.ca import Secrets, make_authority
+from raftkv_operator.model.reasons import Reason
+from raftkv_operator.nodes.ca import Secrets, generate_ca
 from raftkv_operator.nodes.client import Nodes
 from raftkv_operator.nodes.credentials import Identity
 from raftkv_operator.planner.actions import (
@@ -37,13 +35,13 @@ from raftkv_operator.planner.actions import (
     WriteStatus,
 )
 from raftkv_operator.planner.backups import freshness
-from raftkv_operator.planner.encryption import needs_authority
+from raftkv_operator.planner.encryption import needs_ca
 from raftkv_operator.planner.plan import plan
 from raftkv_operator.status.report import build_status, events_between, invalid_status
 
 logger = logging.getLogger(__name__)
 
-NOT_READY_SECONDS = 1.0  # until the caches and the Lease are looked at again
+NOT_READY_SECONDS = 1.0  # retry interval while the caches or the Lease are not ready
 STALE_SECONDS = 0.5
 FAILED_SECONDS = 5.0
 
@@ -51,8 +49,6 @@ _RECORDS = (RecordBootstrap, RecordHibernation, RecordReplacement, RecordTls)
 
 
 class Reconciler:
-    """Everything a pass needs; holds no state of its own."""
-
     def __init__(
         self,
         *,
@@ -75,7 +71,7 @@ class Reconciler:
         self._caches = caches
         self._nodes = nodes
         self._endpoints = endpoints
-        self._refusals = Refusals(kube)
+        self._pod_failures = PodFailures(kube)
         self._secrets = Secrets(kube)
         self._identity = identity
         self._clusters = clusters
@@ -89,10 +85,9 @@ class Reconciler:
         self._cluster_domain = cluster_domain
 
     async def reconcile(self, key: ClusterKey) -> float | None:
-        """Make one pass; returns when to look again in seconds, None for the usual resync.
+        """Run one pass. Return the delay until the next, or None for the periodic resync.
 
-        Raises:
-            KubeError: something could not be read; nothing was done.
+        Raises KubeError, before changing anything, if a read fails.
         """
         body = self._clusters.get(key)
         if body is None:
@@ -105,7 +100,7 @@ class Reconciler:
                 return await self._pass(body)
             except Exception:
                 self._metrics.count_failed_pass(key)
-                raise  # the queue counts it, and tries again
+                raise  # the work queue logs the error and retries
 
     async def _pass(self, body: JsonObject) -> float | None:
         now = self._now()
@@ -113,10 +108,10 @@ class Reconciler:
             cluster = parse_cluster(body)
         except InvalidSpecError as error:
             await self._report_invalid(body, str(error), now)
-            self._metrics.report_good_pass(cluster_key(body))  # there is nothing it could do
+            self._metrics.report_good_pass(cluster_key(body))  # only the user can correct the spec
             return None
         if cluster.is_deleting:
-            return None  # owner references do the rest
+            return None  # garbage collection deletes the owned objects
         channel = await self._identity.channel(cluster, now)
         observed = await observe(
             cluster,
@@ -124,16 +119,16 @@ class Reconciler:
             caches=self._caches,
             nodes=self._nodes.through(channel),
             endpoints=self._endpoints,
-            refusals=self._refusals,
+            pod_failures=self._pod_failures,
             identity=self._identity,
             secrets=self._secrets,
             now=now,
             assigns_users=self._assigns_users,
             cluster_domain=self._cluster_domain,
         )
-        authority = None
-        if needs_authority(cluster, observed):
-            authority = make_authority(
+        ca = None
+        if needs_ca(cluster, observed):
+            ca = generate_ca(
                 cluster.name, cluster.namespace, cluster_domain=self._cluster_domain, now=now
             )
         planned = plan(
@@ -141,7 +136,7 @@ class Reconciler:
             observed,
             operator_namespace=self._operator_namespace,
             new_cluster_id=self._new_cluster_id(),
-            new_authority=authority,
+            new_ca=ca,
         )
         if planned.actions and not await self._is_current(body):
             return STALE_SECONDS if cluster_key(body) in self._clusters else None
@@ -149,55 +144,60 @@ class Reconciler:
         if outcome.is_stale:
             return STALE_SECONDS
         if any(isinstance(item, _RECORDS) for item in outcome.performed):
-            return 0.0  # a record is acted on only after it was read again
+            return 0.0  # act on a record only after reading it back
         failures = tuple(outcome.problems)
         status = build_status(cluster, observed, planned, failures, _rfc3339(now))
         self._metrics.report(cluster, status, freshness(cluster, observed))
         if not await self._report(body, cluster.status, status, now):
             return STALE_SECONDS
-        is_refused = any(item.reason != "StorageResize" for item in outcome.problems)
+        is_refused = any(item.reason != Reason.STORAGE_RESIZE for item in outcome.problems)
         if not is_refused:
             self._metrics.report_good_pass(cluster_key(body))
-        if outcome.problems and all(item.reason == "StorageResize" for item in outcome.problems):
-            return None if planned.wait is None else planned.wait.seconds  # asked again, but seldom
+        if outcome.problems and all(
+            item.reason == Reason.STORAGE_RESIZE for item in outcome.problems
+        ):
+            # retry a rejected resize slowly
+            return None if planned.wait is None else planned.wait.seconds
         if outcome.problems:
             self._metrics.reconcile_errors_total.inc()
             self._metrics.count_failed_pass(cluster_key(body))
             return FAILED_SECONDS
         if planned.actions:
-            return STALE_SECONDS  # see what they led to
+            return STALE_SECONDS  # observe the results soon
         return None if planned.wait is None else planned.wait.seconds
 
     async def _is_current(self, body: JsonObject) -> bool:
-        """Whether the cluster still exists and wants what was read; remember it if not.
+        """Check with the API server that the cluster still exists and has the same spec.
 
-        A watch that had to list anew tells nothing of what vanished meanwhile. Acting for a
-        deleted cluster would start its pods again, on the claims it left. And a watch may lag:
-        who pauses a cluster, or thinks better of a change, must not see the operator go on.
+        kopf's watch misses deletions that happen while it reconnects, and acting for a deleted
+        cluster would restart its pods. The watch may also lag behind a user who pauses the cluster
+        or reverts a change.
         """
         key = cluster_key(body)
         try:
             live = await self._kube.get(names.CLUSTER_KIND, *key)
         except NotFoundError:
-            logger.info("%s/%s was deleted while nobody watched", *key)
+            logger.info("%s/%s was deleted while the watch was down", *key)
             self._clusters.remove(key)
-            self._metrics.forget(key)
-            self._endpoints.forget(key)
+            self._metrics.discard(key)
+            self._endpoints.discard(key)
             return False
-        return not self._clusters.put(live)  # if it changed, the next pass is about that one
+        return not self._clusters.put(live)
 
     async def _report_invalid(self, body: JsonObject, message: str, now: datetime) -> None:
-        """A spec that cannot be read: say so and change nothing."""
+        """Report an invalid spec in the status, and change nothing else."""
         try:
             last = parse_status(body)
         except InvalidSpecError:
-            last = Status()
+            last = ClusterStatus()
         generation = body["metadata"].get("generation", 0)
         status = invalid_status(last, generation, message, _rfc3339(now))
         await self._report(body, last, status, now)
 
-    async def _report(self, body: JsonObject, last: Status, status: Status, now: datetime) -> bool:
-        """Post what changed and write the status if it differs; False when it was outdated."""
+    async def _report(
+        self, body: JsonObject, last: ClusterStatus, status: ClusterStatus, now: datetime
+    ) -> bool:
+        """Post Events and write the status if it changed. Return False on a conflict."""
         if to_json(status) == (body.get("status") or {}):
             return True
         uid = body["metadata"]["uid"]

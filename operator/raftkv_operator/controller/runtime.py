@@ -1,8 +1,8 @@
-"""The running operator: everything is wired here, with kopf at the edge.
+"""Wire up and run the operator.
 
-Called by `raftkv_operator.main`. kopf only tells which RaftKVClusters there are: one `on.event`
-handler feeds our own queue. No daemon, no timer, hence no finalizer: a deletion works with the
-operator gone. Peering is off; the Leases decide who acts.
+kopf is used only to watch RaftKVClusters: one `on.event` handler feeds the work queue. Without
+daemons or timers it adds no finalizer, so clusters can be deleted while the operator is down.
+Leases replace kopf's peering.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ from raftkv_operator.controller.metrics import Metrics, build_app
 from raftkv_operator.controller.reconcile import Reconciler
 from raftkv_operator.controller.repair_limit import RepairLimit
 from raftkv_operator.controller.work_queue import WorkQueue
-from raftkv_operator.kube.api_client import Access, find_access
+from raftkv_operator.kube.api_client import ApiClient, load_api_client
 from raftkv_operator.kube.clusters import ClusterKey, Clusters, cluster_key
 from raftkv_operator.kube.endpoints import Endpoints
 from raftkv_operator.kube.lease import leases_of
@@ -46,19 +46,19 @@ from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS
 logger = logging.getLogger(__name__)
 
 _API_WAIT_SECONDS = 2.0
-_SEARCHED = re.compile(r"^search\b.*?\ssvc\.(\S+)", re.MULTILINE)
-# Of the SecurityContextConstraints, by which each namespace has users of its own.
+_SEARCH_DOMAIN = re.compile(r"^search\b.*?\ssvc\.(\S+)", re.MULTILINE)
+# The API group of SecurityContextConstraints, which assign user IDs per namespace.
 _OPENSHIFT_GROUP = "security.openshift.io"
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """The options of the command."""
+    """The parsed command-line options."""
 
-    namespaces: tuple[str, ...]  # empty: all
-    own_namespace: str | None  # None: the operator runs outside of Kubernetes
+    namespaces: tuple[str, ...]  # empty for all
+    own_namespace: str | None  # None if the operator runs outside Kubernetes
     lease_namespace: str
-    assigns_users: bool | None  # whether the platform chooses the pods' users; None: look
-    release: str | None  # None: one operator at a time acts for the Lease's namespace
+    assigns_users: bool | None  # whether the platform assigns user IDs; None to detect it
+    release: str | None  # None for a single active operator per Lease namespace
     identity: str
     metrics_host: str
     metrics_port: int
@@ -66,13 +66,13 @@ class Settings(Struct, frozen=True, kw_only=True):
 
 
 async def operate(settings: Settings, failpoints: Failpoints) -> None:
-    """Wire everything and run until a signal; then stop in order and give the Lease back."""
+    """Run until a signal arrives, then shut down and release the Leases."""
     _allow_open_files()
     metrics = Metrics()
     async with AsyncExitStack() as stack:
-        access = await find_access()
+        access = await load_api_client()
         kube = await stack.enter_async_context(Kube(access))
-        # Connections of their own: no crowd of calls may hold up the renewal of a Lease.
+        # A separate connection pool, so that other requests cannot delay a Lease renewal.
         lease_kube = await stack.enter_async_context(Kube(access))
         kube.on_request = lease_kube.on_request = metrics.count_api_request
         await _serve_metrics(stack, metrics, settings)
@@ -94,7 +94,7 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
                 queue.wake(ClusterKey(namespace, name))
 
         def wake_all() -> None:
-            for key in clusters.keys():  # noqa: SIM118 - a method of ours, not a dict's
+            for key in clusters.keys():  # noqa: SIM118 - not a dict
                 queue.wake(key)
 
         kinds = (*OWNED_KINDS, *WATCHED_KINDS)
@@ -148,30 +148,30 @@ async def operate(settings: Settings, failpoints: Failpoints) -> None:
                 return
             clusters.remove(key)
             queue.remove(key)
-            metrics.forget(key)
-            endpoints.forget(key)
+            metrics.discard(key)
+            endpoints.discard(key)
 
         await _follow_clusters(settings, access, follow, background)
 
 
 def _allow_open_files() -> None:
-    """Each watch is a connection. The usual limit of 1024 is for programs that call select()."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):  # macOS: unlimited, but less than that
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    """Raise the open file limit. Each watch needs a connection, and 1024 may be too few."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):  # macOS reports an unlimited maximum but rejects it
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def _cluster_domain() -> str:
-    """What the names of Services end with: a pod's resolver searches there."""
+    """Read the cluster's DNS domain from the resolver's search path."""
     with suppress(OSError):
-        matched = _SEARCHED.search(Path("/etc/resolv.conf").read_text(encoding="utf-8"))
+        matched = _SEARCH_DOMAIN.search(Path("/etc/resolv.conf").read_text(encoding="utf-8"))
         if matched is not None:
             return matched[1]
     return "cluster.local"
 
 
 async def _wait_for_api(kube: Kube) -> None:
-    """Wait for the API server and the CustomResourceDefinition; kopf looks for it only once."""
+    """Wait for the API server and the CRD, because kopf checks for the CRD only once."""
     while True:
         try:
             if await kube.knows(names.CLUSTER_KIND):
@@ -197,7 +197,7 @@ async def _cancel_all(tasks: list[asyncio.Task[None]]) -> None:
 
 
 class _Backoffs:
-    """kopf's waits after a failed request: for ever, at most 3 s apart for the first minutes."""
+    """kopf's retry delays: unlimited retries, at most 3 s apart for the first ten minutes."""
 
     def __iter__(self) -> Iterator[float]:
         yield from (0.2, 0.5, 1.0, 2.0)
@@ -207,29 +207,29 @@ class _Backoffs:
 
 async def _follow_clusters(
     settings: Settings,
-    access: Access,
+    access: ApiClient,
     follow: Callable[[str, JsonObject], None],
     background: list[asyncio.Task[None]],
 ) -> None:
-    """Run kopf until a signal, or until a background task dies of a bug.
+    """Run kopf until a signal arrives or a background task fails.
 
-    ``follow`` is called with each change of a RaftKVCluster and with the object.
+    ``follow`` receives the type and the object of each RaftKVCluster event.
     """
     registry = kopf.OperatorRegistry()
 
-    is_again = False
+    is_retry = False
 
     @kopf.on.login(registry=registry)
     async def login(**_: Any) -> kopf.AiohttpSession:  # noqa: ANN401 - kopf's protocol
-        nonlocal is_again
-        if is_again:  # we were refused, and kopf asks at once
+        nonlocal is_retry
+        if is_retry:  # kopf retries a rejected login immediately
             await asyncio.sleep(_API_WAIT_SECONDS)
-        is_again = True
+        is_retry = True
         session = access.open_session(connections_max=0)  # kopf closes it
         return kopf.AiohttpSession(server=access.server, aiohttp_session=session)
 
     @kopf.on.event(names.GROUP, names.VERSION, names.CLUSTER_KIND.plural, registry=registry)
-    async def hand_on(event: kopf.RawEvent, **_: Any) -> None:  # noqa: ANN401 - kopf's protocol
+    async def forward(event: kopf.RawEvent, **_: Any) -> None:  # noqa: ANN401 - kopf's protocol
         follow(str(event["type"]), cast("JsonObject", event["object"]))
 
     kopf_settings = kopf.OperatorSettings()
@@ -247,7 +247,7 @@ async def _follow_clusters(
             registry=registry,
             settings=kopf_settings,
             standalone=True,
-            # Left out, kopf asks for the user's name, which a bare number in a pod has not.
+            # By default kopf looks up the user name, which fails for a numeric user ID.
             identity=settings.identity,  # type: ignore[arg-type]  # a private NewType of str
             clusterwide=not settings.namespaces,
             namespaces=settings.namespaces,

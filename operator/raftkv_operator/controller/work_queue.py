@@ -1,8 +1,7 @@
-"""The queue between what happens and what is done: one task per cluster, wakes coalesced.
+"""The work queue: one task per cluster, with coalesced wake-ups.
 
-Fed by the watches, calls the reconciler. A cluster is never processed twice at once; any number of
-wakes while a pass runs cause one more. Without a wake each cluster is looked at after a jittered
-interval.
+A cluster is never processed concurrently. Any number of wake-ups during a pass cause one more pass.
+Without wake-ups, each cluster is reconciled at a jittered interval.
 """
 
 import asyncio
@@ -19,12 +18,12 @@ COALESCE_SECONDS = 0.1
 _BACKOFF_MIN_SECONDS = 1.0
 _BACKOFF_MAX_SECONDS = 30.0
 
-# One pass: when to look again in seconds, None for the usual resync.
+# Runs one pass and returns the delay until the next, or None for the periodic resync.
 Process = Callable[[ClusterKey], Awaitable[float | None]]
 
 
 class WorkQueue:
-    """Tasks by cluster. Must be used inside a running loop."""
+    """Runs one task per cluster. Requires a running event loop."""
 
     def __init__(
         self,
@@ -42,7 +41,7 @@ class WorkQueue:
         self._tasks: dict[ClusterKey, asyncio.Task[None]] = {}
 
     def wake(self, key: ClusterKey) -> None:
-        """Have ``key`` processed soon."""
+        """Schedule a pass for ``key``."""
         if key not in self._tasks:
             self._wakes[key] = asyncio.Event()
             self._tasks[key] = asyncio.create_task(
@@ -51,7 +50,7 @@ class WorkQueue:
         self._wakes[key].set()
 
     def remove(self, key: ClusterKey) -> None:
-        """Stop processing ``key``; a pass that runs is broken off."""
+        """Stop processing ``key``, cancelling a running pass."""
         self._wakes.pop(key, None)
         task = self._tasks.pop(key, None)
         if task is not None:
@@ -77,7 +76,7 @@ class WorkQueue:
                 delay = self._backoff_seconds(failures)
                 failures += 1
                 self._on_error()
-            except Exception:  # a bug met by one cluster must not stop the others
+            except Exception:  # a bug in one cluster's pass must not stop the others
                 logger.exception("%s/%s: this is a bug in the operator", *key)
                 delay = self._backoff_seconds(failures)
                 failures += 1
@@ -87,7 +86,7 @@ class WorkQueue:
             try:
                 async with asyncio.timeout(delay):
                     await wake.wait()
-                    # A change rarely comes alone: a pod's start is a dozen of them.
+                    # Events come in bursts: starting a pod produces about a dozen.
                     await asyncio.sleep(COALESCE_SECONDS)
             except TimeoutError:
                 pass

@@ -1,7 +1,7 @@
-"""The way to the API server: where it is, whose certificates we trust, and who we are to it.
+"""The Kubernetes API client: server address, trusted CAs and credentials.
 
-Found once, by `operate`. Every connection to the API server is opened here, kopf's too: so all
-trust the same authorities, and none goes on with credentials that ran out.
+All connections to the API server, including kopf's, are opened here, so that they trust the same
+CAs and renew expired credentials.
 """
 
 import asyncio
@@ -23,22 +23,18 @@ from raftkv_operator.model.errors import KubeError, describe_error
 
 logger = logging.getLogger(__name__)
 
-# An object has up to 1.5 MB, and a watch tells it on one line.
+# An object can be 1.5 MB, and a watch sends it as one line.
 _LINE_MAX_BYTES = 1 << 21
-# Between two readings of credentials that are refused: a login plugin may ask far away.
+# Minimum interval between credential renewals, since a login plugin may be slow.
 _RENEWAL_SECONDS = 10.0
 
 
-async def find_access() -> "Access":
-    """Access as the pod's service account, or as KUBECONFIG says.
-
-    Raises:
-        KubeError: neither is configured.
-    """
+async def load_api_client() -> "ApiClient":
+    """Load the in-cluster configuration or KUBECONFIG. Raise KubeError if neither works."""
     configuration = Configuration()
     try:
         config.load_incluster_config(client_configuration=configuration)
-        return Access(configuration)
+        return ApiClient(configuration)
     except config.ConfigException:
         pass
     files = os.environ.get("KUBECONFIG") or "~/.kube/config"
@@ -50,21 +46,21 @@ async def find_access() -> "Access":
 
     try:
         await read_files()
-        return Access(configuration, renew=read_files)
-    except Exception as error:  # whatever stands in a file, its reader stumbles over it somehow
+        return ApiClient(configuration, renew=read_files)
+    except Exception as error:  # a malformed kubeconfig can raise any exception type
         text = f"no access to Kubernetes is configured: {files}: {describe_error(error)}"
         raise KubeError(text) from error
 
 
-class Access:
-    """Opens sessions with one API server."""
+class ApiClient:
+    """Opens authenticated sessions to one API server."""
 
     def __init__(
         self, configuration: Configuration, *, renew: Callable[[], Awaitable[None]] | None = None
     ) -> None:
-        """``renew`` reads the credentials anew into ``configuration``, running a login plugin."""
-        # Authorities without key identifiers are common (older EKS and GKE, plain `openssl req`).
-        # Python 3.13 refuses them unless told otherwise; kubectl and curl take them.
+        """``renew`` reloads the credentials into ``configuration``, running any login plugin."""
+        # CAs without key identifiers are common (older EKS and GKE, plain `openssl req`). Python
+        # 3.13 rejects them by default, but kubectl and curl accept them.
         configuration.disable_strict_ssl_verification = True
         self.server: Final[str] = configuration.host
         self._configuration = configuration
@@ -75,28 +71,25 @@ class Access:
         self._renewing = asyncio.Lock()
 
     def open_session(self, *, connections_max: int) -> aiohttp.ClientSession:
-        """A pool of its own with so many connections at most, 0: any number. The caller closes it.
-
-        Must be called inside a running loop.
-        """
+        """Open a session with its own connection pool (0 for no limit). The caller closes it."""
         return aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=connections_max, ssl=self._tls),
             headers={hdrs.USER_AGENT: f"raftkv-operator/{__version__}"},
-            middlewares=(self._identify,),
+            middlewares=(self._authenticate,),
             proxy=self._configuration.proxy,
             read_bufsize=_LINE_MAX_BYTES,
             trust_env=True,
         )
 
     async def authorization(self) -> str | None:
-        """What we show the API server in a header; None: a certificate, or nothing."""
-        shown: str | None = await self._configuration.get_api_key_with_prefix("BearerToken")
-        return shown
+        """Return the Authorization header, or None if no token is configured."""
+        header: str | None = await self._configuration.get_api_key_with_prefix("BearerToken")
+        return header
 
-    async def _identify(
+    async def _authenticate(
         self, request: aiohttp.ClientRequest, send: ClientHandlerType
     ) -> aiohttp.ClientResponse:
-        """Send a request with our credentials; once more when those had run out."""
+        """Send a request with credentials, retrying once if they had expired."""
         if self._configuration.tls_server_name:
             request.server_hostname = self._configuration.tls_server_name
         renewals = self._renewals
@@ -104,12 +97,12 @@ class Access:
         response = await send(request)
         if response.status != 401 or not await self._has_renewed_since(renewals):
             return response
-        response.close()  # with its connection, which may have shown a certificate that ran out
+        response.close()  # also closes the connection, whose client certificate may be expired
         await self._add_credentials(request)
         return await send(request)
 
     async def _add_credentials(self, request: aiohttp.ClientRequest) -> None:
-        try:  # a service account's token is read again each minute
+        try:  # a ServiceAccount token is reloaded every minute
             authorization = await self.authorization()
         except (config.ConfigException, OSError) as error:
             raise aiohttp.ClientConnectionError(f"no credentials: {error}") from error
@@ -117,10 +110,10 @@ class Access:
             request.headers[hdrs.AUTHORIZATION] = authorization
 
     async def _has_renewed_since(self, renewals: int) -> bool:
-        """Whether the credentials are newer than those of the time of so many ``renewals``."""
+        """Renew the credentials if allowed. Return whether they changed since ``renewals``."""
         async with self._renewing:
             if self._renewals != renewals:
-                return True  # another request was refused, too, and was faster
+                return True  # a concurrent request already renewed them
             if self._renew is None or time.monotonic() < self._renewed_at + _RENEWAL_SECONDS:
                 return False
             self._renewed_at = time.monotonic()
@@ -130,7 +123,7 @@ class Access:
                     self._tls.load_cert_chain(
                         self._configuration.cert_file, self._configuration.key_file
                     )
-            except Exception as error:  # noqa: BLE001 - as in `find_access`
+            except Exception as error:  # noqa: BLE001 - as in `load_api_client`
                 logger.warning("credentials were not renewed: %s", describe_error(error))
                 return False
             self._renewals += 1

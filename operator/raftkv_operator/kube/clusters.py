@@ -1,7 +1,6 @@
-"""The RaftKVClusters as last seen, raw: fed by the edge's watch and by our own writes.
+"""A cache of RaftKVCluster objects, updated by kopf's watch and by the operator's own writes.
 
-Called by `main` (writes), `reconcile` and `execute` (read, and write back what the API server
-answered). Raw, because replacing a status needs the whole object with its resourceVersion.
+Objects are kept unparsed, because a status update needs the whole object and its resourceVersion.
 """
 
 from typing import NamedTuple
@@ -10,14 +9,11 @@ from raftkv_operator.model.objects import JsonObject
 
 
 class ClusterKey(NamedTuple):
-    """Which cluster."""
-
     namespace: str
     name: str
 
 
 def cluster_key(body: JsonObject) -> ClusterKey:
-    """The key of a RaftKVCluster."""
     return ClusterKey(body["metadata"]["namespace"], body["metadata"]["name"])
 
 
@@ -34,28 +30,25 @@ class Clusters:
         return len(self._bodies)
 
     def keys(self) -> list[ClusterKey]:
-        """All clusters there are now."""
         return list(self._bodies)
 
     def get(self, key: ClusterKey) -> JsonObject | None:
-        """The latest body, or None when the cluster is gone."""
         return self._bodies.get(key)
 
     def put(self, body: JsonObject) -> bool:
-        """Store ``body``; say whether more than the status or bookkeeping changed.
+        """Store ``body``. Return whether its UID, generation or deletion timestamp changed.
 
-        Our own status writes come back through the watch and must not wake us.
+        The operator's own status writes come back through the watch and must not trigger a pass.
         """
         key = cluster_key(body)
         before = self._bodies.get(key)
         self._bodies[key] = body
-        return before is None or _wish(before) != _wish(body)
+        return before is None or _spec_version(before) != _spec_version(body)
 
     def remove(self, key: ClusterKey) -> None:
-        """Forget a deleted cluster."""
         self._bodies.pop(key, None)
 
 
-def _wish(body: JsonObject) -> tuple[object, ...]:
+def _spec_version(body: JsonObject) -> tuple[object, ...]:
     metadata = body["metadata"]
     return metadata["uid"], metadata.get("generation"), metadata.get("deletionTimestamp")

@@ -1,10 +1,8 @@
-"""Since when clients are routed to a pod, or no longer are: read from the EndpointSlices.
+"""Track how long each pod has been in, or out of, the client Service's EndpointSlices.
 
-Asked by `observe` in each pass. What the proxies of all machines route to is in the EndpointSlices
-of the client Service, and a pod's readiness reaches them a moment later; how late, nobody can tell
-from the pod. A slice does not say since when an address is in it, so that is kept
-here, from the first pass that saw it. A new operator knows nothing and so waits once more: this
-memory can make it slower, and never too fast.
+Readiness reaches the EndpointSlices after an unknown delay, and slices have no timestamps, so the
+time of the first observation is kept in memory. A restarted operator starts counting again, which
+can only make it wait longer.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -17,7 +15,7 @@ from raftkv_operator.model.objects import JsonObject, labels_of
 
 
 class Routing(Struct, frozen=True):
-    """Whether clients are routed to a pod, and for how long that was seen."""
+    """Whether a pod receives traffic, and how long that has been observed."""
 
     is_routed: bool = False
     seconds: float = 0.0
@@ -25,20 +23,20 @@ class Routing(Struct, frozen=True):
 
 class _Seen(Struct, frozen=True):
     is_routed: bool
-    since: float  # by the monotonic clock, in seconds
+    since: float  # monotonic seconds
 
 
 class Endpoints:
-    """What was last seen of each pod, by cluster and by the pod's uid."""
+    """The last observed routing, by cluster and pod UID."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._seen: dict[ClusterKey, dict[str, _Seen]] = {}
 
-    def look(
+    def update(
         self, key: ClusterKey, pods: Iterable[JsonObject], slices: Iterable[JsonObject]
     ) -> Mapping[str, Routing]:
-        """The routing of each of ``pods`` by its uid; ``slices`` are all that the cluster has."""
+        """Record the cluster's current ``slices``, and return each pod's routing by UID."""
         now = self._monotonic()
         known = self._seen.get(key, {})
         routed = routed_to(key.name, slices)
@@ -52,15 +50,14 @@ class Endpoints:
         self._seen[key] = current
         return {uid: Routing(seen.is_routed, now - seen.since) for uid, seen in current.items()}
 
-    def forget(self, key: ClusterKey) -> None:
-        """Drop what is known of a deleted cluster."""
+    def discard(self, key: ClusterKey) -> None:
         self._seen.pop(key, None)
 
 
 def routed_to(cluster: str, slices: Iterable[JsonObject]) -> set[str]:
-    """Uids of pods, and addresses, that the client Service routes to.
+    """Return the pod UIDs and addresses that the client Service routes to.
 
-    The headless Service is none of them: it names every pod, ready or not.
+    The headless Service is ignored, because it lists unready pods too.
     """
     service = names.client_service(cluster)
     routed: set[str] = set()
@@ -68,7 +65,7 @@ def routed_to(cluster: str, slices: Iterable[JsonObject]) -> set[str]:
         if labels_of(item).get(names.LABEL_SERVICE) != service:
             continue
         for endpoint in item.get("endpoints") or ():
-            # Left out means ready, by the definition of the field.
+            # The API defines an absent value as ready.
             if (endpoint.get("conditions") or {}).get("ready") is False:
                 continue
             routed.update(endpoint.get("addresses") or ())

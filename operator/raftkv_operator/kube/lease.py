@@ -1,8 +1,7 @@
-"""Leases let one operator of a release act at a time.
+"""Leader election with Kubernetes Leases: one active operator per release.
 
-Run by `operate`; asked by `execute` before every action. They keep two operators from working
-against each other; they are not what keeps the data safe, since a paused process may believe in an
-expired Lease: that is done by the preconditions of the actions themselves.
+Leases keep operators from working against each other, but data safety does not depend on them,
+since a paused process can act on an expired Lease. Each action has its own preconditions for that.
 """
 
 import asyncio
@@ -15,28 +14,28 @@ from typing import Protocol
 
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model.errors import ConflictError, KubeError, NotFoundError
-from raftkv_operator.model.objects import JsonObject, Kind
+from raftkv_operator.model.objects import JsonObject, ResourceKind
 
 logger = logging.getLogger(__name__)
 
-LEASE = Kind("coordination.k8s.io/v1", "Lease", "leases")
+LEASE = ResourceKind("coordination.k8s.io/v1", "Lease", "leases")
 LEASE_NAME = "raftkv-operator"
 DURATION_SECONDS = 15
 RETRY_SECONDS = 3.0
-# Stop acting before the others may start: a renewal that is in flight must not count.
+# Stop acting this long before the Lease expires, to allow for requests in flight.
 _MARGIN_SECONDS = 5.0
 
-# The holder that all operators with a Lease of their own share.
+# The identity under which all per-release operators hold the common Lease.
 JOINT_HOLDER = "each-release-has-its-own-lease"
 _JOINT_DURATION_SECONDS = 30
 
 
 class Gate(Protocol):
-    """Whether actions may be performed now."""
+    """Controls whether the operator may perform actions."""
 
     @property
     def is_open(self) -> bool:
-        """True while they may."""
+        """Whether actions are allowed now."""
 
 
 class Lease:
@@ -52,7 +51,7 @@ class Lease:
         name: str = LEASE_NAME,
         duration_seconds: int = DURATION_SECONDS,
     ) -> None:
-        """``identity`` names the pod: a restarted container takes its own Lease over at once."""
+        """``identity`` is the pod name, so a restarted container regains its Lease immediately."""
         self._kube = kube
         self._namespace = namespace
         self._name = name
@@ -60,19 +59,18 @@ class Lease:
         self._duration_seconds = duration_seconds
         self._monotonic = monotonic
         self._held_until = float("-inf")
-        # As this process wrote it last: renewed without another look, unless somebody changed it.
+        # The Lease as last written by this process, which saves a read before each renewal.
         self._own: JsonObject | None = None
-        # Another holder's renewal as last seen, and when: its clock is not compared with ours.
+        # Another holder's last renewal and when it was observed. Clocks are never compared.
         self._seen: tuple[object, float] = (None, float("-inf"))
-        self._holder = ""  # at the last look
+        self._holder = ""
 
     @property
     def is_open(self) -> bool:
-        """True while the Lease is held."""
         return self._monotonic() < self._held_until
 
     async def run(self) -> None:
-        """Take the Lease when it is free and renew it, until cancelled; then give it back."""
+        """Acquire and renew the Lease until cancelled, then release it."""
         try:
             while True:
                 await self._take_or_renew()
@@ -82,16 +80,16 @@ class Lease:
 
     async def _take_or_renew(self) -> None:
         was_open, last_holder = self.is_open, self._holder
-        asked_at = self._monotonic()
+        requested_at = self._monotonic()
         try:
             is_taken = await self.try_take()
         except ConflictError:
-            return  # someone wrote it at the same time: the next look tells who
+            return  # a concurrent write; the next attempt shows who won
         except KubeError as error:
             logger.warning("lease %s: %s", self._name, error)
             return
         if is_taken:
-            self._held_until = asked_at + self._duration_seconds - _MARGIN_SECONDS
+            self._held_until = requested_at + self._duration_seconds - _MARGIN_SECONDS
             if not was_open:
                 logger.info("holding the lease %s as %s", self._name, self._identity)
         else:
@@ -100,14 +98,13 @@ class Lease:
                 logger.warning("waiting for the lease %s: %s holds it", self._name, self._holder)
 
     async def try_take(self) -> bool:
-        """Take or renew the Lease once; False while someone else holds it.
+        """Acquire or renew the Lease. Return False if another process holds it.
 
-        Raises:
-            KubeError: nobody knows.
+        Raises KubeError if the outcome is unknown.
         """
         own, self._own = self._own, None
         if own is not None:
-            with suppress(ConflictError, NotFoundError):  # touched or deleted: looked at again
+            with suppress(ConflictError, NotFoundError):  # modified or deleted: read it again
                 await self._write(self._kube.replace, own)
                 return True
         try:
@@ -123,7 +120,7 @@ class Lease:
         return True
 
     def _is_expired(self, spec: JsonObject) -> bool:
-        """Whether the holder was seen not to renew for the duration that it promised."""
+        """Return whether the holder was observed not to renew for the whole lease duration."""
         now = self._monotonic()
         renewal = (spec.get("holderIdentity"), spec.get("renewTime"))
         if renewal != self._seen[0]:
@@ -133,7 +130,7 @@ class Lease:
 
     async def _write(
         self,
-        write: Callable[[Kind, JsonObject], Awaitable[JsonObject]],
+        write: Callable[[ResourceKind, JsonObject], Awaitable[JsonObject]],
         live: JsonObject,
         holder: str | None = None,
     ) -> None:
@@ -153,7 +150,7 @@ class Lease:
         self._holder = self._identity
 
     async def _release(self) -> None:
-        """Let a successor start at once instead of after the duration."""
+        """Release the Lease, so that a successor need not wait for it to expire."""
         if not self.is_open or self._identity == JOINT_HOLDER:
             return
         self._held_until = float("-inf")
@@ -163,7 +160,7 @@ class Lease:
             if (live.get("spec") or {}).get("holderIdentity") == self._identity:
                 await self._write(self._kube.replace, live, holder="")
         except KubeError as error:
-            logger.info("lease %s was not given back: %s", self._name, error)
+            logger.info("lease %s was not released: %s", self._name, error)
 
 
 class Leases:
@@ -174,7 +171,6 @@ class Leases:
 
     @property
     def is_open(self) -> bool:
-        """True while all are held."""
         return all(lease.is_open for lease in self.all)
 
 
@@ -186,11 +182,10 @@ def leases_of(
     identity: str,
     monotonic: Callable[[], float],
 ) -> Leases:
-    """What an operator must hold to act.
+    """Return the Leases that an operator must hold.
 
-    Operators of several releases in a namespace each serve clusters of their own, so each release
-    has a Lease. Older operators, and those that are told of no release, know one Lease for all. The
-    others hold that one jointly, so that none of these acts beside them.
+    Each release has its own Lease. Older operators, and those without a release name, use one
+    common Lease. Per-release operators hold that one jointly, which keeps the others inactive.
     """
     common = partial(Lease, kube, namespace=namespace, monotonic=monotonic)
     if release is None:

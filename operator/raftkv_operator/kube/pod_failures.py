@@ -1,8 +1,7 @@
-"""Why a pod does not come to life, where neither the pod nor its StatefulSet says so.
+"""Explain from Warning Events why a pod is not created or does not start.
 
-Asked by `observe`. A pod that a quota, a LimitRange or an admission webhook refuses is never made,
-a volume that nobody provisions or attaches leaves its pod waiting: only Warning Events tell. They
-are read while something is missing, and no more often than every few seconds.
+Rejections by a quota, LimitRange or admission webhook, and volumes that are never provisioned or
+attached, appear only in Events. Events are read only while a pod is missing or waiting.
 """
 
 import re
@@ -17,12 +16,12 @@ from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.pod_status import STARTING_SECONDS
 from raftkv_operator.resources import EVENT
 
-# "create Pod demo-0 in StatefulSet demo failed error: ...", and with "Claim data-demo-0" before it.
+# "create Pod demo-0 in StatefulSet demo failed error: ...", possibly after "Claim data-demo-0".
 _FAILED_CREATE = re.compile(r"Pod (\S+) in StatefulSet \S+ failed error: (.*)", re.DOTALL)
-_ASK_SECONDS = 5.0
-# A pod that is restarted is missing for a moment, and old Events would explain it wrongly.
+_CACHE_SECONDS = 5.0
+# A restarting pod is briefly missing, and old Events would give a wrong explanation.
 _MISSING_SECONDS = 1.0
-_FORGET_SECONDS = 60.0
+_EXPIRE_SECONDS = 60.0
 _TEXT_MAX = 400
 
 
@@ -31,28 +30,28 @@ class _Missing(Struct):
     seen: datetime
 
 
-class _Asked(Struct, frozen=True):
+class _Cached(Struct, frozen=True):
     at: datetime
     events: list[JsonObject]  # newest first
 
 
-class Refusals:
-    """What Events told lately, by the uid of the object that they are about."""
+class PodFailures:
+    """Reads and briefly caches Warning Events, by the UID of the involved object."""
 
     def __init__(self, kube: Kube) -> None:
         self._kube = kube
-        self._asked: dict[str, _Asked] = {}
+        self._cache: dict[str, _Cached] = {}
         self._missing: dict[tuple[str, str], _Missing] = {}  # by the StatefulSet's uid and the pod
 
     async def of_missing(
         self, stateful_set: JsonObject, missing: Iterable[str], now: datetime
     ) -> dict[str, str]:
-        """For each pod that ``stateful_set`` does not make the reason, as far as it is told."""
+        """Return the reason why each of the ``missing`` pods was not created, where known."""
         metadata = stateful_set["metadata"]
         self._missing = {
             key: item
             for key, item in self._missing.items()
-            if (now - item.seen).total_seconds() < _FORGET_SECONDS
+            if (now - item.seen).total_seconds() < _EXPIRE_SECONDS
         }
         seconds: dict[str, float] = {}
         for name in missing:
@@ -60,13 +59,13 @@ class Refusals:
             item.seen = now
             seconds[name] = (now - item.since).total_seconds()
         found = {
-            name: f"Kubernetes makes no pod: see kubectl describe statefulset {metadata['name']}"
+            name: f"the pod was not created: see kubectl describe statefulset {metadata['name']}"
             for name in seconds
             if seconds[name] >= STARTING_SECONDS
         }
         if max(seconds.values(), default=0.0) < _MISSING_SECONDS:
             return found
-        for event in reversed(await self._warnings(stateful_set, now)):  # the newest has the word
+        for event in reversed(await self._warnings(stateful_set, now)):  # the latest Event wins
             matched = _FAILED_CREATE.search(str(event.get("message", "")))
             if matched is not None and seconds.get(matched[1], 0.0) >= _MISSING_SECONDS:
                 found[matched[1]] = matched[2][:_TEXT_MAX]
@@ -75,7 +74,7 @@ class Refusals:
     async def of_waiting(
         self, pod: JsonObject, claim: JsonObject | None, now: datetime
     ) -> str | None:
-        """Why a pod that exists waits for its volume or its sandbox; None: nothing is told."""
+        """Return why a pod is waiting for its volume or sandbox, if an Event explains it."""
         if claim is not None and claim.get("status", {}).get("phase") == "Pending":
             events = await self._warnings(claim, now)
         elif _age_seconds(pod, now) > STARTING_SECONDS:
@@ -85,14 +84,14 @@ class Refusals:
         return str(events[0].get("message", ""))[:_TEXT_MAX] if events else None
 
     async def _warnings(self, item: JsonObject, now: datetime) -> list[JsonObject]:
-        """The Warning Events about ``item``; none when they may not be read."""
+        """Return the Warning Events about ``item``, or none if they cannot be read."""
         uid, namespace = item["metadata"]["uid"], item["metadata"]["namespace"]
-        self._asked = {
-            key: asked
-            for key, asked in self._asked.items()
-            if (now - asked.at).total_seconds() < _ASK_SECONDS
+        self._cache = {
+            key: cached
+            for key, cached in self._cache.items()
+            if (now - cached.at).total_seconds() < _CACHE_SECONDS
         }
-        if uid not in self._asked:
+        if uid not in self._cache:
             try:
                 events, _ = await self._kube.list(
                     EVENT, namespace, fields=f"involvedObject.uid={uid},type=Warning"
@@ -100,8 +99,8 @@ class Refusals:
             except KubeError:
                 events = []
             events.sort(key=_last_time, reverse=True)
-            self._asked[uid] = _Asked(now, events)
-        return self._asked[uid].events
+            self._cache[uid] = _Cached(now, events)
+        return self._cache[uid].events
 
 
 def _last_time(event: JsonObject) -> str:

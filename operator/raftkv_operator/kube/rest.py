@@ -1,8 +1,7 @@
-"""The Kubernetes API, spoken in plain JSON.
+"""REST operations on Kubernetes objects, with HTTP errors mapped to `model/errors.py`.
 
-Owns the URLs and the translation of refusals into `model.errors`. Called by `observe`,
-`execute`, `watch` and `lease`. Retries nothing: the next pass is the retry. Every call but a watch
-is limited to 10 s, so that a view never grows old while somebody waits.
+Nothing is retried here; the next reconcile pass is the retry. Every request except a watch times
+out after 10 s, so that observations cannot become stale within a pass.
 """
 
 import json
@@ -11,7 +10,7 @@ from typing import Any
 
 import aiohttp
 
-from raftkv_operator.kube.api_client import Access
+from raftkv_operator.kube.api_client import ApiClient
 from raftkv_operator.model import names
 from raftkv_operator.model.errors import (
     ConflictError,
@@ -22,11 +21,11 @@ from raftkv_operator.model.errors import (
     RejectedError,
     describe_error,
 )
-from raftkv_operator.model.objects import JsonObject, Kind
+from raftkv_operator.model.objects import JsonObject, ResourceKind
 
 CALL_TIMEOUT_SECONDS = 10.0
-_CALLS_MAX = 100  # at the same time; others wait for their turn
-# The API server ends a watch after this time; the client notices a dead connection a little later.
+_CALLS_MAX = 100  # concurrent requests; further ones are queued
+# The API server ends a watch after this time. The client times out a little later.
 WATCH_SECONDS = 240
 _WATCH_GRACE_SECONDS = 15
 
@@ -45,10 +44,10 @@ _ERRORS: dict[int, type[KubeError]] = {
 class Kube:
     """Connections to one API server. Use as an async context manager, or call `close`."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: ApiClient) -> None:
         self._server = access.server
         self._calls = access.open_session(connections_max=_CALLS_MAX)
-        # Each watch holds a connection for as long as it lasts: never one that a call waits for.
+        # Watches hold their connections, so they get a separate pool that cannot starve requests.
         self._watches = access.open_session(connections_max=0)
         #: Called with the verb of each request: get, watch, create, update, patch or delete.
         self.on_request: Callable[[str], None] = lambda _verb: None
@@ -60,39 +59,34 @@ class Kube:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections."""
         await self._calls.close()
         await self._watches.close()
 
     # ---- reading --------------------------------------------------------------------------
 
-    async def get(self, kind: Kind, namespace: str, name: str) -> JsonObject:
-        """The object; raises NotFoundError when there is none."""
+    async def get(self, kind: ResourceKind, namespace: str, name: str) -> JsonObject:
         return await self._call("GET", _path(kind, namespace, name))
 
     async def list(
-        self, kind: Kind, namespace: str | None, *, selector: str = "", fields: str = ""
+        self, kind: ResourceKind, namespace: str | None, *, selector: str = "", fields: str = ""
     ) -> tuple[list[JsonObject], str]:
-        """All objects that match, and the resourceVersion to watch from.
+        """Return the matching objects and the resourceVersion to watch from.
 
-        ``namespace`` None means all; ``selector`` is of labels. Items get the apiVersion and kind
-        that lists leave out.
+        A ``namespace`` of None means all. The apiVersion and kind, which lists omit, are added.
         """
         selectors = {"labelSelector": selector, "fieldSelector": fields}
         query = {name: value for name, value in selectors.items() if value}
-        answer = await self._call("GET", _path(kind, namespace), query=query)
+        result = await self._call("GET", _path(kind, namespace), query=query)
         stamp = {"apiVersion": kind.api_version, "kind": kind.name}
-        items = [{**stamp, **item} for item in answer.get("items") or ()]
-        return items, str(answer["metadata"]["resourceVersion"])
+        items = [{**stamp, **item} for item in result.get("items") or ()]
+        return items, str(result["metadata"]["resourceVersion"])
 
     async def watch(
-        self, kind: Kind, namespace: str | None, *, since: str, selector: str = ""
+        self, kind: ResourceKind, namespace: str | None, *, since: str, selector: str = ""
     ) -> AsyncIterator[JsonObject]:
-        """The changes after the resourceVersion ``since``, until the API server ends the watch.
+        """Yield changes after the resourceVersion ``since`` until the server ends the watch.
 
-        Raises:
-            GoneError: ``since`` is too old; list again.
-            KubeError: the connection broke.
+        Raises GoneError if ``since`` is too old, and KubeError if the connection fails.
         """
         query = {
             "watch": "true",
@@ -119,16 +113,16 @@ class Kube:
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise KubeError(f"watching {kind.plural}: {describe_error(error)}") from error
 
-    async def knows(self, kind: Kind) -> bool:
-        """Whether the API server serves this kind."""
+    async def knows(self, kind: ResourceKind) -> bool:
+        """Return whether the API server serves this kind."""
         try:
-            answer = await self._call("GET", _root(kind))
+            result = await self._call("GET", _root(kind))
         except NotFoundError:
             return False
-        return any(item["name"] == kind.plural for item in answer.get("resources") or ())
+        return any(item["name"] == kind.plural for item in result.get("resources") or ())
 
     async def has_group(self, group: str) -> bool:
-        """Whether there is an API group of this name, be its server up or not."""
+        """Return whether the API group is registered, even if its server is down."""
         try:
             await self._call("GET", f"/apis/{group}")
         except NotFoundError:
@@ -136,14 +130,13 @@ class Kube:
         return True
 
     async def signing_keys(self) -> JsonObject:
-        """The public keys of ServiceAccount tokens, as a JWK set."""
+        """Return the public keys for ServiceAccount tokens as a JWK set."""
         return await self._call("GET", "/openid/v1/jwks")
 
-    async def is_taken(self, kind: Kind, namespace: str, name: str) -> bool:
-        """Whether there is an object of this name, for who may create but not read it.
+    async def is_taken(self, kind: ResourceKind, namespace: str, name: str) -> bool:
+        """Check whether an object exists with a dry-run create, which needs no read permission.
 
-        Raises:
-            KubeError: anything else speaks against a new one.
+        Raises KubeError if the create is rejected for any other reason.
         """
         item = {
             "apiVersion": kind.api_version,
@@ -159,16 +152,13 @@ class Kube:
     # ---- writing --------------------------------------------------------------------------
 
     async def apply(
-        self, kind: Kind, item: JsonObject, *, live_uid: str | None = None
+        self, kind: ResourceKind, item: JsonObject, *, live_uid: str | None = None
     ) -> JsonObject:
         """Apply server-side as the operator's field manager.
 
-        With ``live_uid`` the object must still be the one with this uid, and contested fields are
-        taken over. Without, it is to be created: an object that somebody else made since it was
-        looked for must not be taken over.
-
-        Raises:
-            ConflictError: the object is another, or somebody else's.
+        With ``live_uid``, the object must still have that UID, and conflicting fields are forced.
+        Without it, the object is new, and one created concurrently by another manager must not be
+        taken over. Raises ConflictError in both cases.
         """
         metadata = item["metadata"]
         body = item
@@ -185,8 +175,8 @@ class Kube:
             content_type="application/apply-patch+yaml",
         )
 
-    async def create(self, kind: Kind, item: JsonObject) -> JsonObject:
-        """Create; raises ConflictError when the name is taken."""
+    async def create(self, kind: ResourceKind, item: JsonObject) -> JsonObject:
+        """Create an object. Raise ConflictError if the name exists."""
         query = {"fieldManager": names.FIELD_MANAGER}
         path = _path(kind, item["metadata"]["namespace"])
         return await self._call("POST", path, query=query, body=item)
@@ -194,32 +184,30 @@ class Kube:
     async def request_token(
         self, namespace: str, account: str, audience: str, *, seconds: int
     ) -> JsonObject:
-        """A token of a ServiceAccount for ``audience``: ``token`` and ``expirationTimestamp``."""
+        """Request a ServiceAccount token. Return its ``token`` and ``expirationTimestamp``."""
         path = f"/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token"
         body = {
             "apiVersion": "authentication.k8s.io/v1",
             "kind": "TokenRequest",
             "spec": {"audiences": [audience], "expirationSeconds": seconds},
         }
-        answer = await self._call("POST", path, body=body)
-        status: JsonObject = answer["status"]
+        result = await self._call("POST", path, body=body)
+        status: JsonObject = result["status"]
         return status
 
-    async def replace(self, kind: Kind, item: JsonObject, *, subresource: str = "") -> JsonObject:
-        """Replace the object or its subresource.
-
-        Raises:
-            ConflictError: it changed since its resourceVersion.
-        """
+    async def replace(
+        self, kind: ResourceKind, item: JsonObject, *, subresource: str = ""
+    ) -> JsonObject:
+        """Replace an object or subresource. Raise ConflictError if it has changed."""
         metadata = item["metadata"]
         path = _path(kind, metadata["namespace"], metadata["name"], subresource)
         query = {"fieldManager": names.FIELD_MANAGER}
         return await self._call("PUT", path, query=query, body=item)
 
     async def merge(
-        self, kind: Kind, namespace: str, name: str, change: JsonObject, *, uid: str
+        self, kind: ResourceKind, namespace: str, name: str, change: JsonObject, *, uid: str
     ) -> JsonObject:
-        """Merge ``change`` into the object, if it still is the one with this uid."""
+        """Merge-patch an object if its UID still matches."""
         metadata = {**(change.get("metadata") or {}), "uid": uid}
         return await self._call(
             "PATCH",
@@ -231,7 +219,7 @@ class Kube:
 
     async def delete(
         self,
-        kind: Kind,
+        kind: ResourceKind,
         namespace: str,
         name: str,
         *,
@@ -239,10 +227,9 @@ class Kube:
         propagation: str = "Background",
         is_forced: bool = False,
     ) -> None:
-        """Delete the object if it still is the one with this uid; absence is success.
+        """Delete an object if its UID still matches. A missing object is not an error.
 
-        ``propagation`` Orphan leaves what it owns. ``is_forced`` does not wait for a machine to
-        confirm that a pod ended.
+        ``is_forced`` skips the grace period and the kubelet's confirmation.
         """
         body: JsonObject = {
             "apiVersion": "v1",
@@ -279,19 +266,19 @@ class Kube:
                 timeout=aiohttp.ClientTimeout(total=CALL_TIMEOUT_SECONDS),
             ) as response:
                 await _raise_for_status(response)
-                answer: JsonObject = await response.json(content_type=None)
-                return answer
+                result: JsonObject = await response.json(content_type=None)
+                return result
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             text = f"{method} {path}: {describe_error(error)}"
             raise KubeError(text) from error
 
 
-def _root(kind: Kind) -> str:
+def _root(kind: ResourceKind) -> str:
     prefix = "/apis" if "/" in kind.api_version else "/api"
     return f"{prefix}/{kind.api_version}"
 
 
-def _path(kind: Kind, namespace: str | None, name: str = "", subresource: str = "") -> str:
+def _path(kind: ResourceKind, namespace: str | None, name: str = "", subresource: str = "") -> str:
     parts = [_root(kind)]
     if namespace is not None:
         parts += ["namespaces", namespace]
@@ -304,18 +291,18 @@ async def _raise_for_status(response: aiohttp.ClientResponse) -> None:
         return
     text = await response.text()
     try:
-        answer: Any = json.loads(text)
+        result: Any = json.loads(text)
     except ValueError:
-        answer = None
-    status = answer if isinstance(answer, dict) else {"message": text[:500]}
+        result = None
+    status = result if isinstance(result, dict) else {"message": text[:500]}
     raise _error_of(response.status, status)
 
 
 def _error_of(code: int, status: JsonObject) -> KubeError:
-    """The error for a Status object, with the API server's own sentence."""
+    """Convert a Status object to an exception with the API server's message."""
     message = str(status.get("message") or f"HTTP status {code}")
     kind = _ERRORS.get(code, KubeError)
     causes = (status.get("details") or {}).get("causes") or ()
     if any(cause.get("field") == "metadata.uid" for cause in causes):
-        kind = ConflictError  # a patch for an object that was made anew: "field is immutable"
+        kind = ConflictError  # patching a recreated object fails with "field is immutable"
     return kind(message, code=code, reason=str(status.get("reason", "")))

@@ -1,9 +1,8 @@
-"""The objects that the operator owns, kept current by one list and watch per kind and namespace.
+"""Watch caches of the operator's objects, one per kind and namespace.
 
-Called by `operate`, which runs the watches, and by `observe`, which reads. A label selector on the
-server keeps everyone else's objects out: kopf could not. Invariant: a cache that lost its watch
-says so by `is_current`, and no pass acts on it until it has listed again. A kind that is not every
-API server's (PodMonitor) may come and go while the operator runs: its cache is then empty.
+They use a server-side label selector, which kopf does not support. A cache that has lost its watch
+clears `is_current`, and no pass runs until it has listed again. The cache of an optional kind
+(PodMonitor) is empty while its CRD is not installed.
 """
 
 import asyncio
@@ -14,7 +13,7 @@ from collections.abc import Callable, Iterable
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
 from raftkv_operator.model.errors import ForbiddenError, GoneError, KubeError, NotFoundError
-from raftkv_operator.model.objects import JsonObject, Kind, labels_of
+from raftkv_operator.model.objects import JsonObject, ResourceKind, labels_of
 from raftkv_operator.model.observed import Applied
 from raftkv_operator.resources import OPTIONAL_KINDS
 
@@ -22,12 +21,12 @@ logger = logging.getLogger(__name__)
 
 _BACKOFF_MIN_SECONDS = 0.2
 _BACKOFF_MAX_SECONDS = 3.0
-# Rights come back when somebody gives them; a namespace that was deleted takes them for good.
+# Missing permissions need a human, and are permanent if the namespace was deleted.
 _FORBIDDEN_MAX_SECONDS = 60.0
-# How often an absent kind is looked for when no cluster asks for it.
+# How often to check for a missing CRD that no cluster needs.
 _ABSENT_SECONDS = 300.0
 
-# Called with the namespace and the cluster that an object belongs to.
+# Called with the namespace and name of the cluster that owns a changed object.
 Wake = Callable[[str, str], None]
 
 
@@ -37,59 +36,58 @@ class Cache:
     def __init__(
         self,
         kube: Kube,
-        kind: Kind,
+        kind: ResourceKind,
         namespace: str | None,
         wake: Wake,
         *,
         on_served: Callable[[], None] | None = None,
     ) -> None:
-        """``on_served`` marks a kind that may be absent; it is called whenever it appears."""
+        """``on_served`` marks the kind as optional, and is called whenever its CRD appears."""
         self.kind = kind
         self.namespace = namespace
         self.is_current = False
         self.is_served = on_served is None  # whether the API server knows the kind
         self._on_served = on_served
-        self._is_wanted = asyncio.Event()
+        self._is_requested = asyncio.Event()
         self._kube = kube
         self._wake = wake
         self._items: dict[tuple[str, str], JsonObject] = {}
         self._applied: dict[tuple[str, str], Applied] = {}
 
     def get(self, namespace: str, name: str) -> JsonObject | None:
-        """The object, or None."""
         return self._items.get((namespace, name))
 
     def of_cluster(self, namespace: str, cluster: str) -> list[JsonObject]:
-        """The objects that carry the cluster's instance label."""
+        """Return the objects that have the cluster's instance label."""
         return [
             item
             for (where, _), item in sorted(self._items.items())
             if where == namespace and labels_of(item).get(names.LABEL_INSTANCE) == cluster
         ]
 
-    def put(self, answer: JsonObject, *, applied: JsonObject) -> None:
-        """Take over the answer to our own write, ahead of the watch."""
-        key = (answer["metadata"]["namespace"], answer["metadata"]["name"])
-        self._items[key] = answer
-        self._applied[key] = Applied(applied, answer)
+    def put(self, result: JsonObject, *, applied: JsonObject) -> None:
+        """Store the result of the operator's own write, ahead of the watch event."""
+        key = (result["metadata"]["namespace"], result["metadata"]["name"])
+        self._items[key] = result
+        self._applied[key] = Applied(applied, result)
 
     def last_applied(self, namespace: str, name: str) -> Applied | None:
-        """What this operator applied last to the object, if it lives."""
+        """Return the last apply by this process, if the object still exists."""
         if (namespace, name) not in self._items:
             self._applied.pop((namespace, name), None)
         return self._applied.get((namespace, name))
 
     async def run(self) -> None:
-        """List, watch, and list again when the watch is lost; until cancelled."""
+        """List and watch until cancelled, listing again whenever the watch is lost."""
         backoff_seconds = _BACKOFF_MIN_SECONDS
         while True:
             backoff_max_seconds = _BACKOFF_MAX_SECONDS
-            self._is_wanted.clear()
+            self._is_requested.clear()
             try:
                 since = await self.list()
                 backoff_seconds = _BACKOFF_MIN_SECONDS
                 if since is None:
-                    await self._wait_until_wanted()
+                    await self._wait_until_requested()
                     continue
                 await self._watch(since)
             except GoneError:
@@ -103,19 +101,19 @@ class Cache:
             await asyncio.sleep(backoff_seconds * random.uniform(0.5, 1.0))  # noqa: S311
             backoff_seconds = min(backoff_seconds * 2, backoff_max_seconds)
 
-    def look_for_kind(self) -> None:
-        """Have an absent kind looked for soon: a cluster asks for it."""
-        self._is_wanted.set()
+    def check_kind(self) -> None:
+        """Check for a missing CRD now, because a cluster needs it."""
+        self._is_requested.set()
 
-    async def _wait_until_wanted(self) -> None:
+    async def _wait_until_requested(self) -> None:
         try:
             async with asyncio.timeout(_ABSENT_SECONDS):
-                await self._is_wanted.wait()
+                await self._is_requested.wait()
         except TimeoutError:
             return
 
     async def list(self) -> str | None:
-        """Read all objects anew; returns the resourceVersion to watch from, None: no such kind."""
+        """Reload all objects. Return the resourceVersion, or None if the kind is not served."""
         try:
             items, since = await self._kube.list(
                 self.kind, self.namespace, selector=names.MANAGED_BY_SELECTOR
@@ -132,14 +130,14 @@ class Cache:
             (item["metadata"]["namespace"], item["metadata"]["name"]): item for item in items
         }
         self.is_current = True
-        # Also those that vanished while nobody watched.
+        # Include objects that were deleted while the watch was down.
         self._wake_owners([*before.values(), *items])
         if self._on_served is not None and not was_served:
             self._on_served()
         return since
 
     async def _watch(self, since: str) -> None:
-        """Follow changes; a watch that the server ends in good order is simply continued."""
+        """Apply watch events, resuming whenever the server ends the watch normally."""
         while True:
             async for change in self._kube.watch(
                 self.kind, self.namespace, since=since, selector=names.MANAGED_BY_SELECTOR
@@ -172,16 +170,13 @@ class Caches:
     def __init__(
         self,
         kube: Kube,
-        kinds: Iterable[Kind],
+        kinds: Iterable[ResourceKind],
         namespaces: Iterable[str],
         wake: Wake,
         *,
         wake_all: Callable[[], None] = lambda: None,
     ) -> None:
-        """No namespaces: the whole of Kubernetes is watched.
-
-        ``wake_all`` is called when a kind appears that the API server did not have before.
-        """
+        """Empty ``namespaces`` means all. ``wake_all`` is called when an optional CRD appears."""
         scopes: list[str | None] = list(namespaces) or [None]
         self._caches = {
             scope: {
@@ -201,16 +196,16 @@ class Caches:
         self._to_follow: asyncio.Queue[dict[str, Cache]] = asyncio.Queue()
 
     async def run(self) -> None:
-        """Run the caches of the namespaces that `follow` names, until cancelled."""
+        """Run the caches of the namespaces passed to `follow`, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 for cache in (await self._to_follow.get()).values():
                     tasks.create_task(cache.run(), name=cache.kind.plural)
 
     def follow(self, namespace: str) -> None:
-        """Keep the caches of ``namespace`` current from now on: there is a cluster in it.
+        """Start watching a namespace that contains a cluster.
 
-        Of a hundred namespaces few have one, and each costs ten connections.
+        Namespaces are watched lazily, because each one costs about ten connections.
         """
         scope = None if self._is_clusterwide else namespace
         if scope not in self._followed:
@@ -218,17 +213,16 @@ class Caches:
             self._to_follow.put_nowait(self._caches[scope])
 
     def all(self) -> list[Cache]:
-        """Every cache."""
         return [cache for kinds in self._caches.values() for cache in kinds.values()]
 
     def of(self, kind: str, namespace: str) -> Cache | None:
-        """The cache that holds ``kind`` in ``namespace``; None when it is not watched."""
+        """Return the cache for ``kind`` in ``namespace``, or None if it is not watched."""
         return self._of_namespace(namespace).get(kind)
 
     def are_current(self, namespace: str) -> bool:
-        """Whether all caches that hold objects of ``namespace`` follow their watches.
+        """Return whether all caches for ``namespace`` are in sync.
 
-        Another namespace does not count: it may be gone, and our rights in it with it.
+        Other namespaces are ignored: one may have been deleted, along with our permissions in it.
         """
         return all(cache.is_current for cache in self._of_namespace(namespace).values())
 

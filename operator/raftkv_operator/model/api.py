@@ -1,9 +1,7 @@
-"""The custom resource as Python types: the source of the CRD's schema, defaults and rules.
+"""The custom resource as Python types, from which `crd.py` generates the CRD.
 
-`model.crd` turns these types into the CustomResourceDefinition; a test keeps the chart's
-copy equal. Everyone else gets a `Cluster` from `parse_cluster`. No I/O.
-
-A CEL rule belongs to the class whose object it judges, and says its reason to a person.
+Class docstrings and field descriptions appear in `kubectl explain`. Each CEL rule belongs to the
+class that it validates.
 """
 
 import re
@@ -18,7 +16,7 @@ from raftkv_operator.model.objects import JsonObject, is_deleting
 
 
 class Rule(NamedTuple):
-    """A CEL rule of the CRD."""
+    """A CEL validation rule and its error message."""
 
     rule: str
     message: str
@@ -32,7 +30,7 @@ Quantity = int | str  # as in Kubernetes: `cpu: 1` and `cpu: 100m`
 
 
 class _Value(Struct, frozen=True, kw_only=True, rename="camel"):
-    """Shape shared by the types below: immutable, camelCase in JSON."""
+    """Base class of the API types: immutable, camelCase in JSON."""
 
     rules: ClassVar[tuple[Rule, ...]] = ()
 
@@ -41,47 +39,47 @@ class _Value(Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class Retention(StrEnum):
-    """What becomes of a volume claim that is no longer used."""
+    """Whether a volume claim is deleted when it is no longer used."""
 
     RETAIN = "Retain"
     DELETE = "Delete"
 
 
-def _judged_by(*rules: Rule) -> dict[str, object]:
-    """The schema's part with which a field is judged by itself."""
+def _validated_by(*rules: Rule) -> dict[str, object]:
+    """Return the schema extension that validates a single field."""
     return {"x-kubernetes-validations": [rule._asdict() for rule in rules]}
 
 
 class StorageSpec(_Value, frozen=True, kw_only=True):
-    """Where the nodes keep their data, and how much of it."""
+    """Persistent storage of the nodes."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
         Rule(
-            # At the worst moment there are store, log, and a snapshot beside the one it replaces.
+            # Peak usage is the store, the log, and both the old and the new snapshot.
             "!has(self.quota) || !isQuantity(self.quota) || quantity(self.size).compareTo("
             "quantity('200Mi').add(quantity(self.quota)).add(quantity(self.quota))"
             ".add(quantity(self.quota)).add(quantity(self.quota))) >= 0",
-            "storage.quota is too large for storage.size: a volume needs room for four times the "
-            "quota and 200Mi, or it runs full",
+            "storage.quota is too large for storage.size: the volume must hold four times the "
+            "quota plus 200Mi",
         ),
     )
 
     size: Annotated[Size, Meta(description="Size of each node's volume. May only grow.")] = "1Gi"
     storage_class_name: Annotated[
-        str | None, Meta(description="Storage class; left out: the default one. Immutable.")
+        str | None, Meta(description="Storage class. Uses the default class if unset. Immutable.")
     ] = None
     when_scaled: Annotated[
-        Retention, Meta(description="The claim of a member that was scaled away.")
+        Retention, Meta(description="Whether to keep a member's claim after a scale-down.")
     ] = Retention.RETAIN
     when_deleted: Annotated[
-        Retention, Meta(description="All claims, when this object is deleted.")
+        Retention, Meta(description="Whether to keep the claims when the cluster is deleted.")
     ] = Retention.RETAIN
     quota: Annotated[
         Annotated[
             str,
             Meta(
                 max_length=32,
-                extra_json_schema=_judged_by(
+                extra_json_schema=_validated_by(
                     Rule(
                         f"self.matches(r'{QUANTITY_PATTERN}') && quantity(self).compareTo("
                         "quantity('1Mi')) >= 0 && quantity(self).compareTo(quantity('32Gi')) <= 0",
@@ -92,9 +90,9 @@ class StorageSpec(_Value, frozen=True, kw_only=True):
         ]
         | None,
         Meta(
-            description="Quota of the store: beyond this size of keys and values, only what makes "
-            "room is accepted. Left out: what the volume bears, 2Gi at most. A change restarts the "
-            "pods one by one."
+            description="Maximum size of the store. Above it, only writes that free space are "
+            "accepted. Defaults to what fits on the volume, at most 2Gi. Changing it triggers a "
+            "rolling restart."
         ),
     ] = None
     history_retention: Annotated[
@@ -102,26 +100,25 @@ class StorageSpec(_Value, frozen=True, kw_only=True):
             str,
             Meta(
                 max_length=32,
-                extra_json_schema=_judged_by(
+                extra_json_schema=_validated_by(
                     Rule(
                         f"self.matches(r'{DURATION_PATTERN}') && size(self) > 1 && "
                         "duration(self) >= duration('1s') && duration(self) <= duration('168h')",
-                        "must be a time from 1s to 168h, such as 10m or 1h30m",
+                        "must be a duration from 1s to 168h, such as 10m or 1h30m",
                     )
                 ),
             ),
         ]
         | None,
         Meta(
-            description="How long the history is kept: replaced and removed values can be read and "
-            "watched for this time, such as 10m, which is the default. A change restarts the pods "
-            "one by one."
+            description="How long overwritten and deleted values can still be read and watched. "
+            "Defaults to 10m. Changing it triggers a rolling restart."
         ),
     ] = None
 
 
 class ResourcesSpec(_Value, frozen=True, kw_only=True):
-    """Resources of each node's container. No CPU limit by default: throttling costs elections."""
+    """Container resources. There is no default CPU limit, because throttling causes elections."""
 
     requests: dict[str, Quantity] = field(
         default_factory=lambda: {"cpu": "100m", "memory": "128Mi"}
@@ -130,30 +127,28 @@ class ResourcesSpec(_Value, frozen=True, kw_only=True):
 
 
 class RaftSpec(_Value, frozen=True, kw_only=True):
-    """Timing of the consensus."""
+    """Raft timing and snapshot settings."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
         Rule(
             "self.electionTimeoutMs >= 3 * self.heartbeatIntervalMs",
             "raft.electionTimeoutMs must be at least 3 times raft.heartbeatIntervalMs: "
-            "with less, a single late heartbeat starts an election",
+            "otherwise a single late heartbeat starts an election",
         ),
     )
 
     heartbeat_interval_ms: Annotated[
-        int, Meta(ge=10, le=10_000, description="Between a leader's heartbeats.")
+        int, Meta(ge=10, le=10_000, description="Interval between the leader's heartbeats.")
     ] = 80
     election_timeout_ms: Annotated[
-        int, Meta(ge=50, le=60_000, description="Silence after which a follower campaigns.")
+        int, Meta(ge=50, le=60_000, description="Time without a heartbeat before an election.")
     ] = 300
     snapshot_min_bytes: Annotated[
-        Size, Meta(description="A node makes a snapshot when its log has grown by so much.")
+        Size, Meta(description="Log growth that triggers a snapshot.")
     ] = "64Mi"
 
 
 class ServiceType(StrEnum):
-    """How the client Service is reached."""
-
     CLUSTER_IP = "ClusterIP"
     NODE_PORT = "NodePort"
     LOAD_BALANCER = "LoadBalancer"
@@ -179,33 +174,32 @@ class PodTemplateSpec(_Value, frozen=True, kw_only=True):
 
 
 class PodDisruptionBudgetSpec(_Value, frozen=True, kw_only=True):
-    """Whether evictions are limited to what the quorum can spare."""
+    """Limits evictions so that the cluster keeps its quorum."""
 
     enabled: bool = True
 
 
 class NodeFailureSpec(_Value, frozen=True, kw_only=True):
-    """What to do about a pod that is lost with its machine."""
+    """How to handle a pod whose machine has failed."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
         Rule(
-            # A null that the user wrote is there; `dyn` lets the type checker compare with it.
+            # `has` is true for an explicit null; `dyn` allows the comparison with null.
             "!has(self.replaceAfter) || dyn(self.replaceAfter) == null || "
             "duration(self.replaceAfter) >= duration('10s')",
-            "nodeFailure.replaceAfter must be at least 10s: a machine that is only slow to answer "
-            "keeps its member",
+            "nodeFailure.replaceAfter must be at least 10s, so that a slow machine is not replaced",
         ),
     )
 
     replace_after: Annotated[
         Annotated[str, Meta(pattern=DURATION_PATTERN, min_length=2, max_length=32)] | None,
-        Meta(description="Replace the member after this time, such as 10m; null only reports."),
+        Meta(description="Replace the member after this duration, such as 10m. Never if unset."),
     ] = None
     max_per_hour: Annotated[int, Meta(ge=1, le=60)] = 1
 
 
 def duration_seconds(text: str) -> float:
-    """The seconds in a duration such as ``1h30m``, which fits `DURATION_PATTERN`."""
+    """Convert a duration that matches `DURATION_PATTERN`, such as ``1h30m``, to seconds."""
     units = {"h": 3600, "m": 60, "s": 1}
     return float(
         sum(int(number) * units[unit] for number, unit in re.findall(r"(\d+)([hms])", text))
@@ -213,7 +207,7 @@ def duration_seconds(text: str) -> float:
 
 
 class NetworkPolicySpec(_Value, frozen=True, kw_only=True):
-    """Who may connect. Empty lists allow everyone; peers and admin calls are always limited."""
+    """Ingress rules. An empty list allows all sources. Peer and admin ports are always limited."""
 
     enabled: bool = True
     client_from: Annotated[
@@ -225,8 +219,6 @@ class NetworkPolicySpec(_Value, frozen=True, kw_only=True):
 
 
 class ImagePullPolicy(StrEnum):
-    """As in a container."""
-
     ALWAYS = "Always"
     IF_NOT_PRESENT = "IfNotPresent"
     NEVER = "Never"
@@ -242,7 +234,7 @@ _STORE_URL = Annotated[
     str,
     Meta(
         max_length=1024,
-        extra_json_schema=_judged_by(
+        extra_json_schema=_validated_by(
             Rule(
                 "self.matches('^(s3|gs|az|pvc)://[^/]+(/.*)?$')",
                 "must be s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or "
@@ -254,28 +246,28 @@ _STORE_URL = Annotated[
 
 
 class StoreAccess(_Value, frozen=True, kw_only=True):
-    """Who may use the store of backups."""
+    """Credentials for the backup storage."""
 
     secret_name: Annotated[
         str | None,
         Meta(
-            description="A Secret with the credentials of the store. Its keys become environment "
-            "variables, such as AWS_ACCESS_KEY_ID, and files in /etc/raftkv/backup."
+            description="A Secret with storage credentials. Its keys are exposed as environment "
+            "variables, such as AWS_ACCESS_KEY_ID, and as files in /etc/raftkv/backup."
         ),
     ] = None
     service_account_name: Annotated[
-        str | None, Meta(description="Instead of a Secret: who the cloud takes the pods for.")
+        str | None, Meta(description="ServiceAccount of the pods, for workload identity.")
     ] = None
 
 
 class BackupSpec(StoreAccess, frozen=True, kw_only=True):
-    """Copies of the whole store. Each is restored for a try before it counts."""
+    """Scheduled backups. Each backup is verified by a test restore."""
 
     to: Annotated[
         _STORE_URL,
         Meta(
             description="s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER, or "
-            "pvc://CLAIM/FOLDER for a volume claim of this namespace."
+            "pvc://CLAIM/FOLDER for a volume claim in this namespace."
         ),
     ]
     schedule: Annotated[
@@ -283,43 +275,43 @@ class BackupSpec(StoreAccess, frozen=True, kw_only=True):
             str,
             Meta(
                 max_length=100,
-                extra_json_schema=_judged_by(
+                extra_json_schema=_validated_by(
                     Rule(
                         r"self.matches('^(@[a-z]+( [0-9hms]+)?|\\S+( +\\S+){4})$')",
-                        "must be a schedule as of a CronJob, such as '17 3 * * *'",
+                        "must be a cron schedule, such as '17 3 * * *'",
                     )
                 ),
             ),
         ]
         | None,
-        Meta(description="As in a CronJob, in UTC. Left out: daily, soon after three."),
+        Meta(description="Cron schedule in UTC. Defaults to daily between 03:00 and 04:00."),
     ] = None
     keep: Annotated[
-        int, Meta(ge=1, le=10_000, description="How many verified backups are kept.")
+        int, Meta(ge=1, le=10_000, description="Number of verified backups to keep.")
     ] = 14
     continuous: Annotated[
         bool,
         Meta(
-            description="Keep every change between two backups, too, so that any moment can be "
-            "restored. That takes a pod that runs all the time."
+            description="Archive every change continuously, for point-in-time recovery. Runs one "
+            "additional pod."
         ),
     ] = False
 
 
 class RestoreSpec(StoreAccess, frozen=True, kw_only=True):
-    """Read only when the cluster is founded; may stay for ever. Data that is found wins."""
+    """The backup to bootstrap from. Ignored if the volumes already hold data."""
 
     source: Annotated[
         _STORE_URL,
         Meta(
-            description="Where the backups of a cluster are, of which the newest verified one is "
-            "taken, such as s3://BUCKET/FOLDER/NAMESPACE/NAME; or the URL of one of them."
+            description="A cluster's backup folder, such as s3://BUCKET/FOLDER/NAMESPACE/NAME, to "
+            "restore its latest verified backup; or the URL of one backup."
         ),
     ] = field(name="from")
     before: Annotated[
         str | None,
         Meta(
-            description="Restore the state of this moment. Left out: the newest.",
+            description="The point in time to restore. Defaults to the latest state.",
             extra_json_schema={"format": "date-time"},
         ),
     ] = None
@@ -332,7 +324,7 @@ class MonitoringSpec(_Value, frozen=True, kw_only=True):
 
 
 class TlsMode(StrEnum):
-    """Whether members and the operator speak TLS, and whether clients must."""
+    """Whether members and the operator use TLS, and whether clients must."""
 
     OPTIONAL = "Optional"
     REQUIRED = "Required"
@@ -340,7 +332,7 @@ class TlsMode(StrEnum):
 
 
 class TlsSpec(_Value, frozen=True, kw_only=True):
-    """Encryption. The operator makes the authority, and the nodes renew their certificates."""
+    """TLS settings. The operator creates a CA, and the nodes renew their own certificates."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
         Rule(
@@ -352,16 +344,16 @@ class TlsSpec(_Value, frozen=True, kw_only=True):
     mode: Annotated[
         TlsMode | None,
         Meta(
-            description="Optional: members speak TLS, clients may. Required: clients must as well. "
-            "Disabled: plain HTTP. Left out: Optional for a new cluster, and as it is for one that "
-            "runs. A change of a running cluster restarts the pods one by one."
+            description="Optional: members use TLS and clients may. Required: clients must use "
+            "TLS. Disabled: plain HTTP. If unset, a new cluster uses Optional and an existing one "
+            "is unchanged. Enabling or disabling TLS triggers a rolling restart."
         ),
     ] = None
     secret_name: Annotated[
         str,
         Meta(
-            description="A Secret with tls.crt and tls.key, for clients that come by other names "
-            "than those of the Services.",
+            description="A Secret with tls.crt and tls.key, served to clients that connect by a "
+            "name other than those of the Services.",
             pattern=r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$",
             max_length=253,
         ),
@@ -369,14 +361,14 @@ class TlsSpec(_Value, frozen=True, kw_only=True):
     rotate_at: Annotated[
         str,
         Meta(
-            description="A new value makes a new authority, while the cluster serves.",
+            description="Change this value to rotate the CA without downtime.",
             extra_json_schema={"format": "date-time"},
         ),
     ] = ""
 
 
-class Role(StrEnum):
-    """What a grant allows; each role includes those before it."""
+class GrantRole(StrEnum):
+    """The access level of a grant. Each role includes the previous ones."""
 
     READ = "read"
     WRITE = "write"
@@ -384,7 +376,7 @@ class Role(StrEnum):
 
 
 class Grant(_Value, frozen=True, kw_only=True):
-    """What one ServiceAccount, or the holder of one token, may do."""
+    """The permissions of one ServiceAccount or static token."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
         Rule(
@@ -393,14 +385,14 @@ class Grant(_Value, frozen=True, kw_only=True):
         ),
         Rule(
             "self.role != 'admin' || !has(self.prefix) || size(self.prefix) == 0",
-            "the role admin is for the whole cluster: leave out its prefix",
+            "the admin role applies to the whole cluster and cannot have a prefix",
         ),
     )
 
     service_account: Annotated[
         str,
         Meta(
-            description="Its name, or namespace/name.",
+            description="A ServiceAccount, as name or namespace/name.",
             pattern=r"^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?[a-z0-9]([-.a-z0-9]*[a-z0-9])?$",
             max_length=317,
         ),
@@ -408,44 +400,44 @@ class Grant(_Value, frozen=True, kw_only=True):
     token_sha256: Annotated[
         str,
         Meta(
-            description='Of a token made elsewhere: printf %s "$TOKEN" | sha256sum.',
+            description='Hash of a static token: printf %s "$TOKEN" | sha256sum.',
             pattern=r"^[0-9a-fA-F]{64}$",
             max_length=64,
         ),
     ] = field(default="", name="tokenSHA256")
-    role: Role
+    role: GrantRole
     prefix: Annotated[
-        str, Meta(description="Only keys that begin with this. Left out: all.", max_length=1024)
+        str, Meta(description="Limits the grant to keys with this prefix.", max_length=1024)
     ] = ""
 
 
 class Audit(StrEnum):
-    """What the nodes' audit log tells beside refusals."""
+    """What the audit log records in addition to rejected requests."""
 
     CHANGES = "Changes"
     WRITES = "Writes"
 
 
 class Spec(_Value, frozen=True, kw_only=True):
-    """What the user wants."""
+    """The desired state of the cluster."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
         Rule(
             "!has(self.access) || dyn(self.access) == null || "
             "(has(self.tls) && has(self.tls.mode) && self.tls.mode != 'Disabled')",
-            "access needs tls.mode Optional or Required: without TLS others can read the tokens",
+            "access needs tls.mode Optional or Required, or tokens would be sent in clear text",
         ),
     )
 
     replicas: Annotated[
         int,
         Meta(
-            description="Voters, 0 to 9. 0 stops the pods and keeps the data.",
-            extra_json_schema=_judged_by(
+            description="Number of voters, 0 to 9. 0 stops the pods and keeps the data.",
+            extra_json_schema=_validated_by(
                 Rule(
                     "self >= 0 && self <= 9",
-                    "replicas must be between 0 (hibernate) and 9: more voters make every write "
-                    "slower and protect no better",
+                    "replicas must be between 0 (hibernate) and 9: more voters only make writes "
+                    "slower",
                 )
             ),
         ),
@@ -459,7 +451,7 @@ class Spec(_Value, frozen=True, kw_only=True):
     restart_at: Annotated[
         str | None,
         Meta(
-            description="A new value is a rolling restart.",
+            description="Change this value to trigger a rolling restart.",
             extra_json_schema={"format": "date-time"},
         ),
     ] = None
@@ -468,7 +460,7 @@ class Spec(_Value, frozen=True, kw_only=True):
     network_policy: NetworkPolicySpec = field(default_factory=NetworkPolicySpec)
     image_pull_policy: Annotated[
         ImagePullPolicy | None,
-        Meta(description="Left out: Always for the tag latest, else IfNotPresent."),
+        Meta(description="Defaults to Always for the tag latest, otherwise IfNotPresent."),
     ] = None
     image_pull_secrets: list[LocalObjectReference] = field(default_factory=list)
     monitoring: MonitoringSpec = MonitoringSpec()
@@ -477,45 +469,45 @@ class Spec(_Value, frozen=True, kw_only=True):
     accept_loss: Annotated[
         Annotated[str, Meta(max_length=100)] | None,
         Meta(
-            description="After a majority was lost for good: what status.recovery says, to go on "
-            "with what is left. Does nothing later."
+            description="After a permanent loss of quorum, set this to status.recovery.accept to "
+            "recover from a surviving member. The value has no effect afterwards."
         ),
     ] = None
     tls: TlsSpec = TlsSpec()
     access: Annotated[
         Annotated[list[Grant], Meta(max_length=256)] | None,
         Meta(
-            description="Who may do what; everyone then needs a token. Left out: whom the network "
-            "policy lets in may do everything."
+            description="Access grants. If set, every client must authenticate. If unset, any "
+            "client that the network policy admits has full access."
         ),
     ] = None
     audit: Annotated[
         Audit | None,
         Meta(
-            description="What the nodes log beside refused requests. Changes: who changes or "
-            "copies the cluster, which is the default. Writes: who writes keys, too. A change "
-            "restarts the pods one by one."
+            description="What the audit log records in addition to rejected requests. Changes "
+            "(the default): administrative operations and backups. Writes: also key writes. "
+            "Changing it triggers a rolling restart."
         ),
     ] = None
-    paused: Annotated[bool, Meta(description="Observe and report, change nothing.")] = False
+    paused: Annotated[bool, Meta(description="Update the status, but change nothing.")] = False
 
 
 # ---- status ---------------------------------------------------------------------------------
 
 
 class _StatusValue(_Value, frozen=True, kw_only=True, omit_defaults=True):
-    """A part of the status: absent rather than null."""
+    """Base class of the status types, which omit default values."""
 
 
 class BootstrapMember(_StatusValue, frozen=True, kw_only=True):
-    """One of the first members: a pod and the id that its volume had at that time."""
+    """A member, identified by its pod and the member ID stored on its volume."""
 
     pod: str
     member_id: str = field(name="memberID")
 
 
 class ReplacementRecord(_StatusValue, frozen=True, kw_only=True):
-    """A member that was given up, and what its pod and claim were then."""
+    """A member that is being replaced, with the UIDs of the pod and claim to delete."""
 
     pod: str
     member_id: str = field(name="memberID")
@@ -525,25 +517,25 @@ class ReplacementRecord(_StatusValue, frozen=True, kw_only=True):
 
 
 class BootstrapRecord(_StatusValue, frozen=True, kw_only=True):
-    """Written before the bootstrap call, so that a repeated call is the same call."""
+    """Recorded before bootstrapping, which makes the bootstrap request idempotent."""
 
     cluster_id: str = field(name="clusterID")
     members: tuple[BootstrapMember, ...]
-    adopted: Annotated[bool, Meta(description="True when the nodes already were this cluster.")] = (
+    adopted: Annotated[bool, Meta(description="The cluster already existed on the volumes.")] = (
         False
     )
-    restored: Annotated[bool, Meta(description="True when the first member gets a backup.")] = False
+    restored: Annotated[bool, Meta(description="The cluster is restored from a backup.")] = False
     recovered_from: Annotated[
         str | None,
-        Meta(description="The cluster that lost its majority, and of which this is a survivor."),
+        Meta(description="ID of the cluster that this one replaced after a loss of quorum."),
     ] = None
     given_up: Annotated[
         tuple[ReplacementRecord, ...], Meta(description="The other members of that cluster.")
     ] = ()
 
 
-class AuthorityRecord(_StatusValue, frozen=True, kw_only=True):
-    """An authority that clients trust. Its key is in the Secret, which only the nodes read."""
+class CaRecord(_StatusValue, frozen=True, kw_only=True):
+    """A CA that clients trust. Its key is in a Secret that only the nodes read."""
 
     secret: str
     certificate: str
@@ -551,31 +543,31 @@ class AuthorityRecord(_StatusValue, frozen=True, kw_only=True):
     retired_at: Annotated[
         str | None,
         Meta(
-            description="Since when members trust it no more.",
+            description="When members stopped trusting this CA.",
             extra_json_schema={"format": "date-time"},
         ),
     ] = None
 
 
 class TlsStatus(_StatusValue, frozen=True, kw_only=True):
-    """Where encryption stands."""
+    """The progress of the TLS rollout."""
 
     mode: TlsMode
     step: Annotated[
         int,
         Meta(
-            description="What members are told: 0 plain, 1 take both and connect plain, 2 take "
-            "both and connect by TLS, 3 TLS alone."
+            description="Peer connections. 0: plain text. 1: accept both, connect in plain text. "
+            "2: accept both, connect with TLS. 3: TLS only."
         ),
     ]
     since: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
     secret: Annotated[
-        str | None, Meta(description="Of the authority that certificates are made from.")
+        str | None, Meta(description="The Secret of the CA that issues certificates.")
     ] = None
-    authorities: tuple[AuthorityRecord, ...] = ()
-    rotated_at: Annotated[str | None, Meta(description="The last tls.rotateAt that was heard.")] = (
-        None
-    )
+    authorities: tuple[CaRecord, ...] = ()
+    rotated_at: Annotated[
+        str | None, Meta(description="The last tls.rotateAt that was handled.")
+    ] = None
     plain_clients: Annotated[
         int | None,
         Meta(
@@ -586,7 +578,7 @@ class TlsStatus(_StatusValue, frozen=True, kw_only=True):
 
 
 class MemberRole(StrEnum):
-    """What a member does; Unknown while no leader tells."""
+    """A member's Raft role; Unknown while there is no leader."""
 
     LEADER = "Leader"
     FOLLOWER = "Follower"
@@ -613,7 +605,7 @@ class MemberStatus(_StatusValue, frozen=True, kw_only=True):
 
 
 class OperationStatus(_StatusValue, frozen=True, kw_only=True):
-    """A change that takes several steps."""
+    """A multi-step operation in progress."""
 
     type: str
     step: str
@@ -622,7 +614,7 @@ class OperationStatus(_StatusValue, frozen=True, kw_only=True):
 
 
 class VerifiedBackup(_StatusValue, frozen=True, kw_only=True):
-    """A backup that was restored for a try."""
+    """A backup that passed a test restore."""
 
     at: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
     url: str
@@ -631,19 +623,19 @@ class VerifiedBackup(_StatusValue, frozen=True, kw_only=True):
 
 
 class BackupFailure(_StatusValue, frozen=True, kw_only=True):
-    """Why there is none."""
+    """A failed backup."""
 
     at: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
     message: str
 
 
 class ArchiveGap(_StatusValue, frozen=True, kw_only=True):
-    """Why changes between two backups are not kept now."""
+    """An interruption of continuous archiving."""
 
     since: Annotated[
         str,
         Meta(
-            description="Up to when the archive reaches.",
+            description="The time up to which the archive is complete.",
             extra_json_schema={"format": "date-time"},
         ),
     ]
@@ -651,7 +643,7 @@ class ArchiveGap(_StatusValue, frozen=True, kw_only=True):
 
 
 class BackupStatus(_StatusValue, frozen=True, kw_only=True):
-    """What is known of backups."""
+    """The state of backups and continuous archiving."""
 
     last_verified: VerifiedBackup | None = None
     last_failure: BackupFailure | None = None
@@ -659,17 +651,17 @@ class BackupStatus(_StatusValue, frozen=True, kw_only=True):
 
 
 class RecoveryStatus(_StatusValue, frozen=True, kw_only=True):
-    """What could be had after a majority was lost."""
+    """The recovery that is possible after a loss of quorum."""
 
-    source: Annotated[str, Meta(description="The pod that knows most.")] = field(name="from")
+    source: Annotated[str, Meta(description="The pod with the most recent log.")] = field(
+        name="from"
+    )
     lost: tuple[str, ...] = ()
-    accept: Annotated[str, Meta(description="What to write into spec.acceptLoss.")]
+    accept: Annotated[str, Meta(description="The value to set in spec.acceptLoss.")]
     message: str
 
 
 class ConditionType(StrEnum):
-    """What is reported as conditions."""
-
     READY = "Ready"
     AVAILABLE = "Available"
     PROGRESSING = "Progressing"
@@ -683,8 +675,6 @@ class ConditionType(StrEnum):
 
 
 class ConditionStatus(StrEnum):
-    """Kubernetes spells booleans as words."""
-
     TRUE = "True"
     FALSE = "False"
     UNKNOWN = "Unknown"
@@ -701,12 +691,11 @@ class Condition(_StatusValue, frozen=True, kw_only=True):
     observed_generation: int | None = None
 
 
-class Status(_StatusValue, frozen=True, kw_only=True):
-    """What the operator saw last.
+class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
+    """The observed state of the cluster.
 
-    What is read back to decide: `bootstrap`, `clusterID`, `hibernated`, `replacements` and `tls`,
-    which are records; and while no leader tells, `members`. `operation` only says what was
-    announced.
+    The planner reads `bootstrap`, `clusterID`, `hibernated`, `replacements` and `tls` back as its
+    persistent state, and `members` while there is no leader.
     """
 
     observed_generation: int | None = None
@@ -718,37 +707,36 @@ class Status(_StatusValue, frozen=True, kw_only=True):
     ready_replicas: int | None = None
     selector: str | None = None
     fault_tolerance: Annotated[
-        int | None, Meta(description="Voters that may still be lost; absent while unknown.")
+        int | None, Meta(description="How many more voters can fail. Absent if unknown.")
     ] = None
     storage_size: Annotated[
         Annotated[str, Meta(max_length=64)] | None,
-        Meta(description="Of the largest volume as far as it was asked for; 0: there is none yet."),
+        Meta(description="Provisioned size of the largest claim, or 0 if none is bound."),
     ] = None
     members: tuple[MemberStatus, ...] = ()
     hibernated: Annotated[
         tuple[BootstrapMember, ...],
-        Meta(description="Whose pods are stopped; waking starts exactly those."),
+        Meta(description="The members to start when the cluster wakes up."),
     ] = ()
     replacements: Annotated[
         tuple[ReplacementRecord, ...],
-        Meta(description="Members given up with their machines within the last hour."),
+        Meta(description="Members replaced after a machine failure in the last hour."),
     ] = ()
     backup: BackupStatus | None = None
     recovery: RecoveryStatus | None = None
     tls: TlsStatus | None = None
     operation: OperationStatus | None = None
-    plan: Annotated[tuple[str, ...], Meta(description="What the operator does next.")] = ()
-    blocked_by: Annotated[str | None, Meta(description="What the plan waits for.")] = None
+    plan: Annotated[tuple[str, ...], Meta(description="The operator's next steps.")] = ()
+    blocked_by: Annotated[str | None, Meta(description="What the plan is waiting for.")] = None
     conditions: tuple[Condition, ...] = ()
 
     def condition(self, kind: ConditionType) -> Condition | None:
-        """The condition of this type, if reported."""
         return next((item for item in self.conditions if item.type == kind), None)
 
 
 # ---- the object -----------------------------------------------------------------------------
 
-# The API server judges these on the whole object, where metadata.name can be seen.
+# Validated on the whole object, where metadata.name is visible.
 ROOT_RULES = (
     Rule(
         "self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$') && "
@@ -758,7 +746,7 @@ ROOT_RULES = (
     ),
     Rule(
         "!self.metadata.name.endsWith('-peers')",
-        "the name must not end in '-peers': another cluster's headless service may be named so",
+        "the name must not end in '-peers': it could collide with a headless Service",
     ),
     Rule(
         "!has(oldSelf.status) || !has(oldSelf.status.clusterID) || (has(self.status) && "
@@ -767,7 +755,7 @@ ROOT_RULES = (
         "self.status.bootstrap.recoveredFrom == oldSelf.status.clusterID)))",
         "status.clusterID cannot be changed once it is set",
     ),
-    # What no volume has yet may be corrected: a mistyped size or class, a growth that was refused.
+    # Size and class can be corrected until a volume has been provisioned with them.
     Rule(
         "quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 || "
         "(has(oldSelf.status) && has(oldSelf.status.storageSize) && "
@@ -780,13 +768,13 @@ ROOT_RULES = (
         "(has(self.spec.storage.storageClassName) == has(oldSelf.spec.storage.storageClassName) && "
         "(!has(self.spec.storage.storageClassName) || "
         "self.spec.storage.storageClassName == oldSelf.spec.storage.storageClassName))",
-        "storage.storageClassName cannot be changed: existing volumes stay where they are",
+        "storage.storageClassName cannot be changed: existing volumes cannot be moved",
     ),
 )
 
 
 class Cluster(Struct, frozen=True, kw_only=True):
-    """A RaftKVCluster as read: the identity, the wish and the last report."""
+    """A parsed RaftKVCluster."""
 
     name: str
     namespace: str
@@ -794,13 +782,13 @@ class Cluster(Struct, frozen=True, kw_only=True):
     generation: int
     is_deleting: bool
     spec: Spec
-    status: Status
+    status: ClusterStatus
 
     @property
     def tls_mode(self) -> TlsMode:
-        """What the spec says, else how the cluster is; a new one takes both.
+        """The effective TLS mode.
 
-        One that was founded without a record of TLS goes on without, until somebody asks.
+        If the spec has none, a new cluster uses Optional and an existing one keeps its mode.
         """
         if self.spec.tls.mode is not None:
             return self.spec.tls.mode
@@ -810,28 +798,28 @@ class Cluster(Struct, frozen=True, kw_only=True):
 
     @property
     def tls(self) -> TlsStatus | None:
-        """What the pods are given for TLS; None: nothing, and their template is as ever."""
+        """The TLS state for the pods, or None if they have no CA."""
         recorded = self.status.tls
         return None if recorded is None or recorded.secret is None else recorded
 
     @property
-    def speaks_tls(self) -> bool:
-        """Whether every member takes TLS: then all may rely on it, and clients be held to it."""
+    def uses_tls(self) -> bool:
+        """Whether every member accepts TLS, so that it can be required of clients."""
         return self.tls is not None and self.tls.step > 1
 
 
 def parse_cluster(body: JsonObject) -> Cluster:
-    """The cluster in ``body``.
+    """Parse a RaftKVCluster object.
 
     Raises:
-        InvalidSpecError: the spec does not fit the types. The API server refuses such objects, so
-            this means an older or hand-edited CRD.
+        InvalidSpecError: The spec does not match the types, which means that the installed CRD
+            is outdated or was edited.
     """
     metadata = body["metadata"]
     try:
         spec = msgspec.convert(body.get("spec") or {}, Spec)
     except msgspec.ValidationError as error:
-        raise InvalidSpecError(f"spec does not fit this operator: {error}") from error
+        raise InvalidSpecError(f"spec is not valid for this operator version: {error}") from error
     return Cluster(
         name=metadata["name"],
         namespace=metadata["namespace"],
@@ -843,19 +831,15 @@ def parse_cluster(body: JsonObject) -> Cluster:
     )
 
 
-def parse_status(body: JsonObject) -> Status:
-    """The status in ``body``; an empty one when there is none.
-
-    Raises:
-        InvalidSpecError: someone wrote a status that does not fit the types.
-    """
+def parse_status(body: JsonObject) -> ClusterStatus:
+    """Parse the status, which may be absent. Raise InvalidSpecError if it is malformed."""
     try:
-        return msgspec.convert(body.get("status") or {}, Status)
+        return msgspec.convert(body.get("status") or {}, ClusterStatus)
     except msgspec.ValidationError as error:
-        raise InvalidSpecError(f"status does not fit this operator: {error}") from error
+        raise InvalidSpecError(f"status is not valid for this operator version: {error}") from error
 
 
 def to_json(value: Struct) -> JsonObject:
-    """The JSON form of any value of this module, such that it equals what is read back."""
-    # Not `to_builtins`: it keeps tuples, which equal no list of the API server's answer.
+    """Convert an API value to JSON that compares equal to what the API server returns."""
+    # `to_builtins` would keep tuples, which never equal the lists in a response.
     return msgspec.json.decode(msgspec.json.encode(value), type=JsonObject)

@@ -1,8 +1,7 @@
-"""The CustomResourceDefinition, made from the types of `raftkv_operator.model.api`.
+"""Generate the CustomResourceDefinition from the types in `api.py` (`make manifests`).
 
-Called by the script that renders the chart's copy and by the test that keeps the two equal; the
-running operator does not need it. Nested defaults are written out in the outer default: with
-`default: {}` a rule that reads a nested default makes the whole CRD invalid.
+Nested defaults are repeated in the enclosing default: with `default: {}`, a rule that reads a
+nested default makes the whole CRD invalid.
 """
 
 import hashlib
@@ -14,11 +13,11 @@ import msgspec
 from msgspec import inspect
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import ROOT_RULES, Rule, Spec, Status
+from raftkv_operator.model.api import ROOT_RULES, ClusterStatus, Rule, Spec
 from raftkv_operator.model.objects import JsonObject
 
 _READY = '.status.conditions[?(@.type=="Ready")]'
-# Name, type and path; at last, whether only `-o wide` shows it.
+# Name, type, JSON path, and whether the column is shown only with `-o wide`.
 PRINTER_COLUMNS = (
     ("Replicas", "integer", ".spec.replicas", False),
     ("Ready", "integer", ".status.readyReplicas", False),
@@ -33,7 +32,6 @@ PRINTER_COLUMNS = (
 
 
 def build_crd() -> JsonObject:
-    """The complete CustomResourceDefinition."""
     kind = names.CLUSTER_KIND
     spec = _spec()
     digest = hashlib.sha256(json.dumps(spec, sort_keys=True).encode()).hexdigest()[:16]
@@ -42,7 +40,7 @@ def build_crd() -> JsonObject:
         "kind": "CustomResourceDefinition",
         "metadata": {
             "name": f"{kind.plural}.{names.GROUP}",
-            # An uninstall leaves the clusters serving; a reinstall finds them again.
+            # Uninstalling the chart must leave existing clusters running.
             "annotations": {"helm.sh/resource-policy": "keep", f"{names.GROUP}/schema": digest},
             "labels": {names.LABEL_NAME: "raftkv-operator"},
         },
@@ -92,7 +90,6 @@ def _spec() -> JsonObject:
 
 
 def root_schema() -> JsonObject:
-    """The schema of the whole object."""
     return {
         "type": "object",
         "description": "A replicated key-value store: Raft nodes on persistent volumes.",
@@ -103,20 +100,20 @@ def root_schema() -> JsonObject:
             "kind": {"type": "string"},
             "metadata": {"type": "object"},
             "spec": schema_of(Spec),
-            # Until the operator has seen an object, the API server says so: a `status` that is not
-            # there would count as ready for `helm install --wait`, Flux and Argo CD.
-            "status": {**schema_of(Status), "default": {"observedGeneration": -1}},
+            # Without a default status, `helm install --wait`, Flux and Argo CD would consider a new
+            # object ready before the operator has seen it.
+            "status": {**schema_of(ClusterStatus), "default": {"observedGeneration": -1}},
         },
     }
 
 
 def schema_of(kind: type[msgspec.Struct]) -> JsonObject:
-    """The structural schema of a type of `raftkv_operator.model.api`."""
+    """Return the structural schema of an API type."""
     return _schema(inspect.type_info(kind))
 
 
 def _schema(info: inspect.Type) -> JsonObject:
-    """Translate one node of msgspec's description of a type."""
+    """Translate a msgspec type description to OpenAPI."""
     match info:
         case inspect.Metadata():
             return {**_schema(info.type), **(info.extra_json_schema or {})}
@@ -150,12 +147,11 @@ def _schema(info: inspect.Type) -> JsonObject:
 
 
 def _struct_schema(info: inspect.StructType) -> JsonObject:
-    """An object with its fields, defaults and rules."""
     schema: JsonObject = {"type": "object"}
     if info.cls.__doc__:
         schema["description"] = cleandoc(info.cls.__doc__)
-    # What the types leave out when it is a default, the API server must not fill in: a status that
-    # is read back would never equal the one that was written.
+    # If the API server filled in defaults that the type omits, the stored status would never equal
+    # the written one.
     with_defaults = not info.cls.__struct_config__.omit_defaults
     schema["properties"] = {
         item.encode_name: _field_schema(item, with_default=with_defaults) for item in info.fields
@@ -170,7 +166,7 @@ def _struct_schema(info: inspect.StructType) -> JsonObject:
 
 
 def _field_schema(item: inspect.Field, *, with_default: bool) -> JsonObject:
-    """One field; an empty default says nothing and is left out."""
+    """Return the schema of a field, omitting an empty default."""
     schema = _schema(item.type)
     default = _default(item) if with_default else None
     if default is not None and default not in ({}, [], ""):
@@ -181,7 +177,7 @@ def _field_schema(item: inspect.Field, *, with_default: bool) -> JsonObject:
 
 
 def _default(item: inspect.Field) -> object:
-    """The default as JSON, with the nested defaults written out."""
+    """Return the field's default as JSON, including nested defaults."""
     if item.default is not msgspec.NODEFAULT:
         value = item.default
     elif item.default_factory is not msgspec.NODEFAULT:
@@ -192,7 +188,7 @@ def _default(item: inspect.Field) -> object:
 
 
 def _without_none(value: object) -> object:
-    """Objects without the members that are None or empty: absence is their default."""
+    """Remove None and empty values recursively."""
     if isinstance(value, dict):
         pruned = {name: _without_none(item) for name, item in value.items()}
         return {name: item for name, item in pruned.items() if item not in (None, {}, [], "")}
@@ -200,12 +196,12 @@ def _without_none(value: object) -> object:
 
 
 def _union_schema(info: inspect.UnionType) -> JsonObject:
-    """``T | None`` is nullable; ``int | str`` is a Kubernetes quantity."""
+    """Map ``T | None`` to a nullable type and ``int | str`` to a Kubernetes quantity."""
     others = [item for item in info.types if not isinstance(item, inspect.NoneType)]
     if len(others) == 1:
         schema = _schema(others[0])
-        # The words of an enum would have to include null. Where null is no value, the API server
-        # drops it, which means the same.
+        # A nullable enum would have to list null. The API server drops a null that is not allowed,
+        # which has the same effect.
         return schema if "enum" in schema else {**schema, "nullable": True}
     return {
         "anyOf": [{"type": "integer"}, {"type": "string"}],

@@ -1,7 +1,4 @@
-"""Kubernetes objects as plain JSON: the few questions that everyone asks of them.
-
-Called by every other module. Holds no knowledge of any one kind, and does no I/O.
-"""
+"""Helpers for Kubernetes objects in their JSON form."""
 
 import re
 from datetime import UTC, datetime
@@ -20,8 +17,8 @@ _FACTORS = {
 }
 
 
-class Kind(NamedTuple):
-    """A kind that the operator reads or writes, with what its URL needs."""
+class ResourceKind(NamedTuple):
+    """A Kubernetes resource type, with the parts needed to build its URL."""
 
     api_version: str  # "apps/v1"; "v1" is the core group
     name: str  # "StatefulSet"
@@ -29,34 +26,31 @@ class Kind(NamedTuple):
 
 
 class ObjectKey(NamedTuple):
-    """One object within the cluster's namespace."""
+    """Identifies an object within the cluster's namespace."""
 
     kind: str
     name: str
 
 
 def key_of(item: JsonObject) -> ObjectKey:
-    """The kind and name of ``item``."""
     return ObjectKey(item["kind"], item["metadata"]["name"])
 
 
 def labels_of(item: JsonObject) -> dict[str, str]:
-    """The labels, never None."""
     return item["metadata"].get("labels") or {}
 
 
 def annotations_of(item: JsonObject) -> dict[str, str]:
-    """The annotations, never None."""
     return item["metadata"].get("annotations") or {}
 
 
 def is_deleting(item: JsonObject) -> bool:
-    """Whether deletion was asked for, but finalizers or a grace period hold the object."""
+    """Return whether the object is terminating."""
     return "deletionTimestamp" in item["metadata"]
 
 
 def controller_of(item: JsonObject) -> JsonObject | None:
-    """The owner reference that says ``controller: true``, if any."""
+    """Return the owner reference with ``controller: true``, if any."""
     for reference in item["metadata"].get("ownerReferences") or ():
         if reference.get("controller"):
             return dict(reference)
@@ -64,13 +58,13 @@ def controller_of(item: JsonObject) -> JsonObject | None:
 
 
 def is_controlled_by(item: JsonObject, uid: str) -> bool:
-    """Whether the object's controller is the one with this uid (a name may be used again)."""
+    """Check the object's controller by UID, since names can be reused."""
     controller = controller_of(item)
     return controller is not None and controller.get("uid") == uid
 
 
 def quantity(text: str) -> Decimal | None:
-    """The value of a Kubernetes quantity, or None when it is none that we know."""
+    """Parse a Kubernetes quantity. Return None if it is invalid."""
     matched = _QUANTITY.fullmatch(text)
     if matched is None:
         return None
@@ -79,10 +73,10 @@ def quantity(text: str) -> Decimal | None:
 
 
 def seconds_of(time: str) -> float:
-    """A time as the API server writes it, in seconds since the epoch."""
+    """Convert an RFC 3339 timestamp to Unix time."""
     return datetime.fromisoformat(time).timestamp()
 
 
 def time_text(seconds: float) -> str:
-    """The same the other way round."""
+    """Convert Unix time to an RFC 3339 timestamp."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

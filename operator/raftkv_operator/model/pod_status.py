@@ -1,81 +1,80 @@
-"""What Kubernetes says of a pod: does it run, why not, and is its machine gone.
+"""Interpret a pod's status: whether it runs, why not, and whether its machine has failed.
 
-Called by `observe`. Pure. A machine cannot be asked: the operator has no right to read nodes, and a
-connection that fails proves nothing. It is judged by what its kubelet no longer does.
+The operator may not read Node objects, and a failed connection proves nothing, so a machine failure
+is inferred from the kubelet's inactivity.
 """
 
 import re
 
 from raftkv_operator.model.objects import JsonObject, is_deleting, seconds_of
 
-# Kubernetes gives a container so long to start (the startup probe); it may read a large log.
+# The limit of the startup probe. Replaying a large log can take this long.
 _START_SECONDS = 600.0
-# The scheduler's words for: the volume is on a machine that is no longer there.
+# The scheduler's message when a volume is bound to a machine that no longer exists.
 _BOUND_ELSEWHERE = re.compile(r"volume('s)? node affinity", re.IGNORECASE)
 
-# A volume is provisioned and a machine found within this time, if all is well.
+# Provisioning and scheduling normally finish within this time.
 STARTING_SECONDS = 10.0
-# What `trouble` says of a pod that is only on its way.
-_PASSING_TROUBLES = ("ContainerCreating", "PodInitializing")
+# Waiting reasons of a pod that is starting normally.
+_STARTING_REASONS = ("ContainerCreating", "PodInitializing")
 # The exit code after a signal is 128 plus its number.
-_SIGNALS = {137: "killed", 143: "asked to stop"}
+_SIGNALS = {137: "killed", 143: "terminated"}
 
 
-def is_on_its_way(pod: JsonObject) -> bool:
-    """Whether no container has begun yet: it waits for a machine, its volume or its network."""
+def is_pending(pod: JsonObject) -> bool:
+    """Return whether the pod is still waiting for scheduling, volumes or its network."""
     waiting = [container.get("state", {}).get("waiting") for container in _containers(pod)]
-    return all(item is not None and item.get("reason") in _PASSING_TROUBLES for item in waiting)
+    return all(item is not None and item.get("reason") in _STARTING_REASONS for item in waiting)
 
 
 def is_stuck(pod: JsonObject, now_seconds: float) -> bool:
-    """Whether Kubernetes has been telling for a while why the pod does not run."""
+    """Return whether the pod has been failing to start for longer than `STARTING_SECONDS`."""
     created = pod["metadata"].get("creationTimestamp")
     age = 0.0 if created is None else now_seconds - seconds_of(created)
-    return age > STARTING_SECONDS and trouble(pod) not in (None, *_PASSING_TROUBLES)
+    return age > STARTING_SECONDS and trouble(pod) not in (None, *_STARTING_REASONS)
 
 
 def is_ready(pod: JsonObject) -> bool:
-    """Whether its readiness probe succeeds."""
     condition = _condition(pod, "Ready")
     return condition is not None and condition["status"] == "True"
 
 
 def trouble(pod: JsonObject) -> str | None:
-    """Why the pod does not run, in Kubernetes' words; None when it does."""
+    """Return Kubernetes' reason why the pod is not running, or None if it is."""
     for container in _containers(pod):
         waiting = container.get("state", {}).get("waiting")
         if waiting is not None:
             last = container.get("lastState", {}).get("terminated")
             if last is not None and waiting.get("reason") == "CrashLoopBackOff":
-                return f"CrashLoopBackOff: {how_it_ended(last)}"
-            return _sentence(waiting)
+                return f"CrashLoopBackOff: {describe_exit(last)}"
+            return _describe(waiting)
         terminated = container.get("state", {}).get("terminated")
         if terminated is not None:
-            return how_it_ended(terminated)
+            return describe_exit(terminated)
     condition = _condition(pod, "PodScheduled")
     if condition is not None and condition["status"] == "False":
-        return _sentence(condition)
+        return _describe(condition)
     return None
 
 
-def how_it_ended(terminated: JsonObject) -> str:
-    """The exit code of a container, with its meaning if the program did not choose it."""
+def describe_exit(terminated: JsonObject) -> str:
+    """Describe a container's exit code, and the signal if it was killed."""
     code = terminated.get("exitCode", 0)
     cause = "out of memory" if terminated.get("reason") == "OOMKilled" else _SIGNALS.get(code)
     return f"exited with code {code}" + (f": {cause}" if cause else "")
 
 
 def is_starting(pod: JsonObject) -> bool:
-    """Whether a container runs and has not answered its startup probe yet."""
+    """Return whether a container has yet to pass its startup probe."""
     return any(container.get("started") is False for container in _containers(pod))
 
 
 def lost_seconds(pod: JsonObject, now_seconds: float) -> float:
-    """For how long the pod has been without a machine that could run it; 0: it has one.
+    """Return how long the pod's machine has been down, or 0 if it is up.
 
-    That is: unready although no container of it tells a reason, so that nobody looks after it; or
-    to be deleted, and still there after its grace period; or unschedulable since its volume is on
-    a machine that is gone. A pod that is only restarted, or that reads a large log, is none.
+    A machine counts as down if the pod is unready without any container reporting a reason, is
+    still terminating after its grace period, or is unschedulable because its volume is on a missing
+    machine. A pod that restarts or replays a large log does not count.
     """
     if is_ready(pod):
         return 0.0
@@ -86,7 +85,7 @@ def lost_seconds(pod: JsonObject, now_seconds: float) -> float:
     unready = _condition(pod, "Ready")
     seconds = 0.0 if unready is None else _seconds_since(unready, now_seconds)
     if is_deleting(pod):
-        # The time at which the grace period ends, not the one at which it began.
+        # deletionTimestamp is the end of the grace period, not its start.
         ends = seconds_of(pod["metadata"]["deletionTimestamp"])
         return seconds if now_seconds > ends else 0.0
     if trouble(pod) is not None:
@@ -104,17 +103,17 @@ def _condition(pod: JsonObject, kind: str) -> JsonObject | None:
 
 
 def _seconds_since(condition: JsonObject, now_seconds: float) -> float:
-    """Since the condition's last transition; 0 when that is not told."""
+    """Return the time since the condition's last transition, or 0 if unknown."""
     changed = condition.get("lastTransitionTime")
     if not changed:
         return 0.0
     return max(0.0, now_seconds - seconds_of(changed))
 
 
-def _sentence(state: JsonObject) -> str:
-    """Reason and message, without the parts that change from try to try."""
+def _describe(state: JsonObject) -> str:
+    """Format a reason and message, omitting the parts that change with each attempt."""
     reason = str(state.get("reason", ""))
-    # "CrashLoopBackOff: back-off 5m0s restarting ..." would rewrite the status with each try.
+    # "back-off 5m0s restarting ..." would cause a status write on each attempt.
     if reason in {"CrashLoopBackOff", "ImagePullBackOff"} or not state.get("message"):
         return reason
     return f"{reason}: {state['message']}"

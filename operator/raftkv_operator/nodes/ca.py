@@ -1,8 +1,7 @@
-"""A cluster's own certificate authority, from which its nodes make their certificates.
+"""Generate a cluster's CA, from which the nodes issue their own certificates.
 
-Made by `reconcile`, since it takes randomness; the planner gets it as a value. The key goes into a
-Secret that the operator may create and cannot read, and is forgotten after that. A thief of it can
-pose as this cluster and as nobody else.
+The key is stored in a Secret that the operator can create but not read. Name constraints limit a
+stolen key to impersonating this one cluster.
 """
 
 from datetime import datetime, timedelta
@@ -18,23 +17,21 @@ from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster
 from raftkv_operator.model.errors import KubeError
-from raftkv_operator.planner.actions import CreateAuthority
+from raftkv_operator.planner.actions import CreateCa
 from raftkv_operator.resources import SECRET
 
-# The Secret of a cluster is asked for so often, and sooner when a pod waits for something.
-_ASK_SECONDS = 600.0
-_ASK_SOON_SECONDS = 10.0
+# How often to check that the Secret exists: normally, and while a pod fails to start.
+_CHECK_SECONDS = 600.0
+_CHECK_SOON_SECONDS = 10.0
 
-_YEARS = timedelta(days=3652)
+_LIFETIME = timedelta(days=3652)
 _CLOCK_SKEW = timedelta(hours=1)
 
 
-def make_authority(
-    cluster: str, namespace: str, *, cluster_domain: str, now: datetime
-) -> CreateAuthority:
-    """A new authority for the names of one cluster, valid for ten years."""
+def generate_ca(cluster: str, namespace: str, *, cluster_domain: str, now: datetime) -> CreateCa:
+    """Generate a CA for one cluster's names, valid for ten years."""
     key = ec.generate_private_key(ec.SECP256R1())
-    # The moment tells it from the one before it. A common name has 64 characters at most.
+    # The timestamp distinguishes successive CAs. A common name is limited to 64 characters.
     subject = x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, namespace),
@@ -67,15 +64,15 @@ def make_authority(
         .public_key(public)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - _CLOCK_SKEW)
-        .not_valid_after(now + _YEARS)
+        .not_valid_after(now + _LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.NameConstraints(permitted, None), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
         .sign(key, hashes.SHA256())
     )
-    return CreateAuthority(
-        secret=names.authority_secret(cluster, certificate.fingerprint(hashes.SHA256()).hex()),
+    return CreateCa(
+        secret=names.ca_secret(cluster, certificate.fingerprint(hashes.SHA256()).hex()),
         certificate=certificate.public_bytes(serialization.Encoding.PEM).decode(),
         key=key.private_bytes(
             serialization.Encoding.PEM,
@@ -85,32 +82,32 @@ def make_authority(
     )
 
 
-class _Asked(Struct, frozen=True):
+class _Check(Struct, frozen=True):
     at: datetime
     is_gone: bool
 
 
 class Secrets:
-    """Whether the Secrets that pods mount are still there: asked without reading them."""
+    """Checks that CA Secrets still exist, without permission to read them."""
 
     def __init__(self, kube: Kube) -> None:
         self._kube = kube
-        self._asked: dict[tuple[str, str], _Asked] = {}  # by namespace and name
+        self._checks: dict[tuple[str, str], _Check] = {}  # by namespace and name
 
     async def is_gone(self, cluster: Cluster, now: datetime, *, is_awaited: bool) -> bool:
-        """Whether pods of ``cluster`` cannot start any more; ``is_awaited``: one does not."""
+        """Return whether the CA's Secret was deleted. ``is_awaited``: a pod fails to start."""
         if cluster.tls is None or cluster.tls.secret is None:
             return False
         key = (cluster.namespace, cluster.tls.secret)
-        known = self._asked.get(key)
-        patience = timedelta(seconds=_ASK_SOON_SECONDS if is_awaited else _ASK_SECONDS)
-        if known is not None and now - known.at < patience:
+        known = self._checks.get(key)
+        interval = timedelta(seconds=_CHECK_SOON_SECONDS if is_awaited else _CHECK_SECONDS)
+        if known is not None and now - known.at < interval:
             return known.is_gone
         try:
             is_gone = not await self._kube.is_taken(SECRET, *key)
         except KubeError:
-            return False  # it does not let us make one: that says nothing
-        old = now - timedelta(seconds=2 * _ASK_SECONDS)
-        self._asked = {name: item for name, item in self._asked.items() if item.at > old}
-        self._asked[key] = _Asked(now, is_gone)
+            return False  # a rejected dry run proves nothing
+        old = now - timedelta(seconds=2 * _CHECK_SECONDS)
+        self._checks = {name: item for name, item in self._checks.items() if item.at > old}
+        self._checks[key] = _Check(now, is_gone)
         return is_gone

@@ -1,7 +1,7 @@
-"""The nodes' HTTP API, as far as the operator uses it: who are you, who are the members, be others.
+"""A client for the nodes' admin API. It never retries.
 
-Called by `observe` and `execute`. A pod is reached by its IP, which may by now be another pod's:
-callers compare the name and the id in the answer. Retries nothing.
+Pods are addressed by IP, and an IP may have been reassigned, so callers must check the name and
+member ID in the response.
 """
 
 import ssl
@@ -22,17 +22,17 @@ from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.observed import NodeCluster, NodeStatus
 
 CALL_TIMEOUT_SECONDS = 2.0
-# A change is answered when it is committed: the node's own deadline is 5 s.
+# A change returns once it is committed. The node's own deadline is 5 s.
 CHANGE_TIMEOUT_SECONDS = 8.0
 
-# OpenSSL's words for an answer that is no TLS at all.
-_ANSWERS_WITHOUT_TLS = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"})
+# OpenSSL's error reasons for a response that is not TLS.
+_NOT_TLS_REASONS = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"})
 
-_Answer = TypeVar("_Answer")
+_Response = TypeVar("_Response")
 
 
 class BootstrapTarget(msgspec.Struct, frozen=True):
-    """One member in the bootstrap call, or a learner to be added."""
+    """A member in a bootstrap or add-learner request."""
 
     id: str
     name: str
@@ -41,30 +41,30 @@ class BootstrapTarget(msgspec.Struct, frozen=True):
 
 
 class Channel(msgspec.Struct, frozen=True):
-    """How the nodes of one cluster are spoken to by TLS."""
+    """The TLS settings and credentials for one cluster's nodes."""
 
     context: ssl.SSLContext
-    host: str  # that each of their certificates names
+    host: str  # a name in every node's certificate
     token: str | None
 
 
 class Nodes(Protocol):
-    """What the operator asks of nodes. Every call raises NodeError without a usable answer."""
+    """The node API that the operator uses. Every call raises NodeError on failure."""
 
     def through(self, channel: Channel | None) -> "Nodes":
-        """The same calls, made in this way; None: without TLS."""
+        """Return a client that uses ``channel``, or plain HTTP if it is None."""
 
     async def status(self, ip: str) -> NodeStatus:
-        """What the node at ``ip`` says of itself."""
+        """Return the node's status."""
 
     async def cluster(self, ip: str) -> NodeCluster:
-        """The configuration that the node at ``ip`` acts on."""
+        """Return the node's current configuration."""
 
     async def bootstrap(self, ip: str, cluster_id: str, members: Sequence[BootstrapTarget]) -> None:
-        """Found the cluster on the node at ``ip``; the same call again changes nothing."""
+        """Bootstrap the cluster on this node. Idempotent."""
 
     async def recover(self, ip: str, cluster_id: str, new_cluster_id: str) -> None:
-        """Let the node at ``ip`` leave a cluster without a majority, and begin a new one."""
+        """Start a new cluster from this node's data after a loss of quorum."""
 
     async def add_learner(
         self,
@@ -75,34 +75,32 @@ class Nodes(Protocol):
         *,
         rejoins: bool = False,
     ) -> None:
-        """Add ``member`` without a vote. This and the next three depend on ``config_index``.
+        """Add a non-voting member. ``rejoins``: it is a former member that kept its volume.
 
-        ``rejoins``: it was removed before, and still has the volume that it left with.
-
-        Raises:
-            NodeRefusedError: another configuration is in force, or the change is not allowed now.
+        Like all membership changes, raises NodeRefusedError if the configuration is no longer
+        ``config_index`` or the change is not allowed now.
         """
 
     async def promote(self, ip: str, cluster_id: str, config_index: int, member_id: str) -> None:
-        """Let a learner vote."""
+        """Promote a learner to a voter."""
 
     async def replace(
         self, ip: str, cluster_id: str, config_index: int, member_id: str, by: str
     ) -> None:
-        """Let the learner ``by`` vote in the place of the voter ``member_id``."""
+        """Replace the voter ``member_id`` with the learner ``by``."""
 
     async def remove(self, ip: str, cluster_id: str, config_index: int, member_id: str) -> None:
-        """Remove a member for good."""
+        """Remove a member."""
 
     async def transfer(self, ip: str, cluster_id: str, member_id: str) -> None:
-        """Hand leadership to ``member_id``."""
+        """Transfer leadership to ``member_id``."""
 
     async def drain(self, ip: str, cluster_id: str, *, is_draining: bool) -> None:
-        """Start or undo the drain of the node at ``ip``."""
+        """Drain or undrain the node."""
 
 
 class HttpNodes:
-    """`Nodes` over HTTP, on the port that only the operator may reach."""
+    """The HTTP implementation of `Nodes`. The caller owns and closes the session."""
 
     def __init__(
         self,
@@ -111,30 +109,24 @@ class HttpNodes:
         port: int = names.ADMIN_PORT,
         channel: Channel | None = None,
     ) -> None:
-        """The caller keeps and closes ``session``."""
         self._session = session
         self._port = port
         self._channel = channel
 
     def through(self, channel: Channel | None) -> "HttpNodes":
-        """See `Nodes`."""
         return HttpNodes(self._session, port=self._port, channel=channel)
 
     async def status(self, ip: str) -> NodeStatus:
-        """See `Nodes`."""
         return _decode(await self._call("GET", ip, "/v1/status"), NodeStatus)
 
     async def cluster(self, ip: str) -> NodeCluster:
-        """See `Nodes`."""
         return _decode(await self._call("GET", ip, "/v1/cluster"), NodeCluster)
 
     async def bootstrap(self, ip: str, cluster_id: str, members: Sequence[BootstrapTarget]) -> None:
-        """See `Nodes`."""
         body = {"cluster_id": cluster_id, "members": msgspec.to_builtins(members)}
         await self._call("POST", ip, "/v1/cluster/bootstrap", body)
 
     async def recover(self, ip: str, cluster_id: str, new_cluster_id: str) -> None:
-        """See `Nodes`."""
         body = {"cluster_id": new_cluster_id}
         await self._change("POST", ip, "/v1/cluster/recover", cluster_id, body=body)
 
@@ -147,36 +139,30 @@ class HttpNodes:
         *,
         rejoins: bool = False,
     ) -> None:
-        """See `Nodes`."""
         body = {**msgspec.to_builtins(member), "promote": "manual", "rejoin": rejoins}
         await self._change(
             "POST", ip, "/v1/cluster/members", cluster_id, config_index=config_index, body=body
         )
 
     async def promote(self, ip: str, cluster_id: str, config_index: int, member_id: str) -> None:
-        """See `Nodes`."""
         path = f"/v1/cluster/members/{member_id}/promote"
         await self._change("POST", ip, path, cluster_id, config_index=config_index)
 
     async def replace(
         self, ip: str, cluster_id: str, config_index: int, member_id: str, by: str
     ) -> None:
-        """See `Nodes`."""
         path = f"/v1/cluster/members/{member_id}/replace"
         await self._change("POST", ip, path, cluster_id, config_index=config_index, body={"by": by})
 
     async def remove(self, ip: str, cluster_id: str, config_index: int, member_id: str) -> None:
-        """See `Nodes`."""
         path = f"/v1/cluster/members/{member_id}"
         await self._change("DELETE", ip, path, cluster_id, config_index=config_index)
 
     async def transfer(self, ip: str, cluster_id: str, member_id: str) -> None:
-        """See `Nodes`."""
         body = {"target": member_id}
         await self._change("POST", ip, "/v1/cluster/leader", cluster_id, body=body)
 
     async def drain(self, ip: str, cluster_id: str, *, is_draining: bool) -> None:
-        """See `Nodes`."""
         method = "POST" if is_draining else "DELETE"
         await self._change(method, ip, "/v1/maintenance/drain", cluster_id)
 
@@ -224,9 +210,9 @@ class HttpNodes:
             ) as response:
                 content = await response.read()
         except aiohttp.ClientConnectorError as error:
-            if getattr(error.os_error, "reason", "") in _ANSWERS_WITHOUT_TLS:
-                raise NodeWithoutTlsError(f"{method} {path}: answered without TLS") from error
-            # aiohttp's own text names objects of this process.
+            if getattr(error.os_error, "reason", "") in _NOT_TLS_REASONS:
+                raise NodeWithoutTlsError(f"{method} {path}: responded without TLS") from error
+            # aiohttp's own message contains object addresses.
             raise NodeError(f"{method} {path}: {describe_error(error.os_error)}") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise NodeError(f"{method} {path}: {describe_error(error)}") from error
@@ -235,8 +221,8 @@ class HttpNodes:
         return content
 
 
-class _Problem(msgspec.Struct):
-    """What the operator reads of a node's problem document."""
+class _ErrorBody(msgspec.Struct):
+    """The fields of a node's error response that the operator uses."""
 
     detail: str = ""
     reason: str = ""
@@ -244,17 +230,17 @@ class _Problem(msgspec.Struct):
 
 def _refusal(what: str, status: int, content: bytes) -> NodeRefusedError:
     try:
-        problem = msgspec.json.decode(content, type=_Problem)
+        problem = msgspec.json.decode(content, type=_ErrorBody)
     except ValueError:
-        problem = _Problem()
+        problem = _ErrorBody()
     text = problem.detail or content[:500].decode(errors="replace")
     return NodeRefusedError(
-        f"{what} answered {status}: {text}", status=status, reason=problem.reason
+        f"{what} returned {status}: {text}", status=status, reason=problem.reason
     )
 
 
-def _decode(content: bytes, kind: type[_Answer]) -> _Answer:
+def _decode(content: bytes, kind: type[_Response]) -> _Response:
     try:
         return msgspec.json.decode(content, type=kind)
     except ValueError as error:
-        raise NodeError(f"the answer is not one of a RaftKV node: {error}") from error
+        raise NodeError(f"the response is not from a RaftKV node: {error}") from error

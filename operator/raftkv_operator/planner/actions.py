@@ -1,7 +1,7 @@
-"""Everything the operator can do, as values: made by the planner, performed by `execute`.
+"""The actions that the planner returns and the executor performs.
 
-Each action has a ``point``: its name in logs, in errors and as a crash point. Tests kill the
-operator ``before:`` and ``after:`` each of them, so a new action is a new pair of crash points.
+Each action has a ``point``: its name in logs and as a crash point. Tests kill the operator
+``before:`` and ``after:`` each one.
 """
 
 import sys
@@ -12,8 +12,8 @@ from msgspec import Struct
 from raftkv_operator.model.api import (
     BootstrapMember,
     BootstrapRecord,
+    ClusterStatus,
     ReplacementRecord,
-    Status,
     TlsStatus,
     to_json,
 )
@@ -27,20 +27,19 @@ else:
 
 
 class Apply(Struct, frozen=True):
-    """Apply an object of ours server-side; ``live_uid`` is the one it changes, None creates it."""
+    """Server-side apply an object. ``live_uid`` is the object to update, or None to create it."""
 
     item: JsonObject
     live_uid: str | None
-    starts: str | None = None  # the pod of a member to be, which a larger StatefulSet makes
+    starts: str | None = None  # the pod that a StatefulSet scale-up creates
 
     @property
     def point(self) -> str:
-        """Such as ``apply-statefulset``."""
         return "start-pod" if self.starts else f"apply-{self.item['kind'].lower()}"
 
 
 class Delete(Struct, frozen=True):
-    """Delete an object of ours that is no longer wanted, if it still is the one with this uid."""
+    """Delete an owned object if its UID still matches."""
 
     kind: str
     name: str
@@ -48,12 +47,11 @@ class Delete(Struct, frozen=True):
 
     @property
     def point(self) -> str:
-        """Such as ``delete-networkpolicy``."""
         return f"delete-{self.kind.lower()}"
 
 
 class ReplacePod(Struct, frozen=True):
-    """Delete a pod that was started from an outdated template and serves nobody."""
+    """Delete an outdated pod that is not serving clients."""
 
     point: ClassVar[str] = "replace-pod"
 
@@ -62,20 +60,19 @@ class ReplacePod(Struct, frozen=True):
 
 
 class RecordBootstrap(Struct, frozen=True):
-    """Write the cluster id and the first members, if the object is still as it was read."""
+    """Record the cluster ID and initial members in the status."""
 
     record: BootstrapRecord
 
     @property
     def point(self) -> str:
-        """Name of the action."""
         if self.record.recovered_from is not None:
             return "record-recovery"
         return "record-adoption" if self.record.adopted else "record-bootstrap"
 
 
 class Bootstrap(Struct, frozen=True):
-    """Ask the founder to form exactly the recorded cluster; repeating it is harmless."""
+    """Ask the first member to bootstrap the recorded cluster. Idempotent."""
 
     point: ClassVar[str] = "bootstrap"
 
@@ -85,7 +82,7 @@ class Bootstrap(Struct, frozen=True):
 
 
 class Recover(Struct, frozen=True):
-    """Ask a survivor to begin the recorded cluster with all it has; repeating it is harmless."""
+    """Ask a surviving member to start the recorded cluster from its data. Idempotent."""
 
     point: ClassVar[str] = "recover"
 
@@ -95,7 +92,7 @@ class Recover(Struct, frozen=True):
 
 
 class StartRestore(Struct, frozen=True):
-    """Make the Job that sends a backup to the founder; one that is there already does it."""
+    """Create the restore Job unless it exists."""
 
     point: ClassVar[str] = "start-restore"
 
@@ -103,7 +100,7 @@ class StartRestore(Struct, frozen=True):
 
 
 class RecordHibernation(Struct, frozen=True):
-    """Write who the members are before their pods are stopped."""
+    """Record the members before their pods are stopped."""
 
     point: ClassVar[str] = "record-hibernation"
 
@@ -111,30 +108,30 @@ class RecordHibernation(Struct, frozen=True):
 
 
 class RecordReplacement(Struct, frozen=True):
-    """Write that a member is given up, with the uids of what will be deleted."""
+    """Record a member's replacement, with the UIDs of the objects to delete."""
 
     point: ClassVar[str] = "record-replacement"
 
-    records: tuple[ReplacementRecord, ...]  # all that are kept, this one last
+    records: tuple[ReplacementRecord, ...]  # all recent records, the new one last
 
 
-class CreateAuthority(Struct, frozen=True, kw_only=True):
-    """Create the Secret with a new authority, which the operator cannot read again."""
+class CreateCa(Struct, frozen=True, kw_only=True):
+    """Create the Secret of a new CA. The operator cannot read it afterwards."""
 
     point: ClassVar[str] = "create-authority"
 
     secret: str
-    certificate: str  # as PEM, like the key
+    certificate: str  # PEM, like the key
     key: str
 
     @override
     def __repr__(self) -> str:
-        """Without the key: actions may be logged."""
-        return f"CreateAuthority({self.secret!r})"
+        """Omit the key, because actions may be logged."""
+        return f"CreateCa({self.secret!r})"
 
 
 class RecordTls(Struct, frozen=True):
-    """Write how far encryption is: all that nodes are told of it is made from this."""
+    """Record the TLS state, from which the nodes' TLS configuration is built."""
 
     point: ClassVar[str] = "record-tls"
 
@@ -143,26 +140,26 @@ class RecordTls(Struct, frozen=True):
 
 
 class Call(Struct, frozen=True, kw_only=True):
-    """Where a call about the membership goes, and on what it depends."""
+    """The destination and precondition of a membership request."""
 
-    ip: str  # of the leader
+    ip: str  # the leader's address
     cluster_id: str
-    config_index: int  # If-Match: made only on the configuration that was seen
+    config_index: int  # sent as If-Match, so a stale request fails
 
 
 class AddLearner(Struct, frozen=True, kw_only=True):
-    """Make the node in a pod a member without a vote."""
+    """Add a pod's node as a non-voting member."""
 
     point: ClassVar[str] = "add-learner"
 
     call: Call
     pod: str
     member_id: str
-    rejoins: bool = False  # it was a member before, on the volume that it has now
+    rejoins: bool = False  # a former member that kept its volume
 
 
 class PromoteLearner(Struct, frozen=True, kw_only=True):
-    """Let a learner that has caught up vote."""
+    """Promote a learner that has caught up to a voter."""
 
     point: ClassVar[str] = "promote-learner"
 
@@ -172,18 +169,18 @@ class PromoteLearner(Struct, frozen=True, kw_only=True):
 
 
 class ReplaceMember(Struct, frozen=True, kw_only=True):
-    """Let a learner that has caught up vote in the place of a lost voter, in one joint step."""
+    """Replace a lost voter with a learner in one joint configuration change."""
 
     point: ClassVar[str] = "replace-member"
 
     call: Call
     pod: str
-    member_id: str  # of the voter that is lost
+    member_id: str  # the lost voter
     by: str  # the learner
 
 
 class RemoveMember(Struct, frozen=True, kw_only=True):
-    """Take a member out of the configuration, for good."""
+    """Remove a member from the configuration."""
 
     point: ClassVar[str] = "remove-member"
 
@@ -193,18 +190,18 @@ class RemoveMember(Struct, frozen=True, kw_only=True):
 
 
 class TransferLeader(Struct, frozen=True, kw_only=True):
-    """Hand leadership to another voter."""
+    """Transfer leadership to another voter."""
 
     point: ClassVar[str] = "transfer-leader"
 
-    ip: str  # of the leader
+    ip: str  # the leader's address
     cluster_id: str
-    pod: str  # that is to lead
+    pod: str  # the new leader
     member_id: str
 
 
 class SetDrain(Struct, frozen=True, kw_only=True):
-    """Take a node out of service, or put it back; it goes on running and voting."""
+    """Drain or undrain a node. A drained node keeps running and voting."""
 
     ip: str
     cluster_id: str
@@ -214,12 +211,11 @@ class SetDrain(Struct, frozen=True, kw_only=True):
 
     @property
     def point(self) -> str:
-        """Name of the action."""
         return "drain" if self.is_draining else "undrain"
 
 
 class StopPod(Struct, frozen=True, kw_only=True):
-    """Delete a drained pod, so that it starts again from the present template."""
+    """Delete a drained pod, so that it restarts from the current template."""
 
     point: ClassVar[str] = "stop-pod"
 
@@ -228,7 +224,7 @@ class StopPod(Struct, frozen=True, kw_only=True):
 
 
 class DiscardPod(Struct, frozen=True, kw_only=True):
-    """Delete a pod whose volume is given up; with its machine gone nobody confirms that."""
+    """Force-delete a pod. Its machine may be down and unable to confirm the deletion."""
 
     point: ClassVar[str] = "discard-pod"
 
@@ -237,7 +233,7 @@ class DiscardPod(Struct, frozen=True, kw_only=True):
 
 
 class DeleteClaim(Struct, frozen=True, kw_only=True):
-    """Delete the volume claim of a pod that is no member (any more)."""
+    """Delete a volume claim whose data is no longer needed."""
 
     point: ClassVar[str] = "delete-claim"
 
@@ -247,7 +243,7 @@ class DeleteClaim(Struct, frozen=True, kw_only=True):
 
 
 class GrowClaim(Struct, frozen=True, kw_only=True):
-    """Ask for a larger volume."""
+    """Request a larger volume."""
 
     point: ClassVar[str] = "grow-claim"
 
@@ -257,18 +253,18 @@ class GrowClaim(Struct, frozen=True, kw_only=True):
 
 
 class OwnClaim(Struct, frozen=True, kw_only=True):
-    """Say who may delete a claim: the cluster's own deletion, or nobody (`whenDeleted`)."""
+    """Set a claim's owner references according to `whenDeleted`."""
 
     point: ClassVar[str] = "own-claim"
 
     name: str
     uid: str
-    owners: tuple[JsonObject, ...]  # all owner references, afterwards
-    annotations: dict[str, str] = {}  # that are added
+    owners: tuple[JsonObject, ...]  # the complete new list
+    annotations: dict[str, str] = {}  # merged into the existing ones
 
 
 class OrphanStatefulSet(Struct, frozen=True, kw_only=True):
-    """Delete the StatefulSet and leave its pods: the next one, with larger claims, adopts them."""
+    """Delete the StatefulSet but keep its pods, which the next StatefulSet adopts."""
 
     point: ClassVar[str] = "orphan-statefulset"
 
@@ -277,7 +273,7 @@ class OrphanStatefulSet(Struct, frozen=True, kw_only=True):
 
 
 class PostEvent(Struct, frozen=True):
-    """Tell the user about a transition. The name is deterministic: posting again does nothing."""
+    """Post an Event. Its name is deterministic, so posting it twice has no effect."""
 
     point: ClassVar[str] = "post-event"
 
@@ -288,11 +284,11 @@ class PostEvent(Struct, frozen=True):
 
 
 class WriteStatus(Struct, frozen=True):
-    """Replace the status, if the object is still as it was read."""
+    """Replace the status if the object has not changed since it was read."""
 
     point: ClassVar[str] = "write-status"
 
-    status: Status
+    status: ClusterStatus
 
 
 Action = (
@@ -305,7 +301,7 @@ Action = (
     | StartRestore
     | RecordHibernation
     | RecordReplacement
-    | CreateAuthority
+    | CreateCa
     | RecordTls
     | AddLearner
     | PromoteLearner
@@ -323,25 +319,25 @@ Action = (
     | WriteStatus
 )
 
-# At most one of these is made in a pass.
+# A pass performs at most one of these.
 MEMBERSHIP_ACTIONS = (AddLearner, PromoteLearner, ReplaceMember, RemoveMember)
 
 
 def action_points() -> tuple[str, ...]:
-    """The points of all actions there are."""
-    of_several: dict[type, tuple[str, ...]] = {
+    """Return the points of all action types."""
+    multiple_points: dict[type, tuple[str, ...]] = {
         Apply: (*(f"apply-{kind.name.lower()}" for kind in OWNED_KINDS), "start-pod"),
         Delete: tuple(f"delete-{kind.name.lower()}" for kind in SWITCHED_KINDS),
         RecordBootstrap: ("record-adoption", "record-bootstrap", "record-recovery"),
         SetDrain: ("drain", "undrain"),
     }
     return tuple(
-        point for kind in get_args(Action) for point in of_several.get(kind) or (kind.point,)
+        point for kind in get_args(Action) for point in multiple_points.get(kind) or (kind.point,)
     )
 
 
 def describe(action: Action) -> str:
-    """One line for logs and for ``status.plan``."""
+    """Describe an action in one line, for logs and ``status.plan``."""
     match action:
         case Apply(starts=str(pod)):
             return f"start {pod}"
@@ -355,9 +351,9 @@ def describe(action: Action) -> str:
             members = ", ".join(member.pod for member in action.record.members)
             return f"{verb} cluster {action.record.cluster_id} of {members}"
         case Bootstrap():
-            return f"ask {action.pod} to found cluster {action.record.cluster_id}"
-        case CreateAuthority():
-            return "create a Secret with a new authority"
+            return f"ask {action.pod} to bootstrap cluster {action.record.cluster_id}"
+        case CreateCa():
+            return "create a Secret with a new CA"
         case RecordTls():
             return f"record TLS step {action.tls.step}: {action.why}"
         case StartRestore():
@@ -393,23 +389,23 @@ def _describe_member(
 ) -> str:
     match action:
         case Recover():
-            return f"let {action.pod} begin cluster {action.record.cluster_id} with all it has"
+            return f"start cluster {action.record.cluster_id} from the data of {action.pod}"
         case RecordHibernation():
             members = ", ".join(member.pod for member in action.members)
-            return f"record {members} for waking"
+            return f"record {members} before hibernating"
         case RecordReplacement():
-            return f"record that {action.records[-1].pod} is given up"
+            return f"record the replacement of {action.records[-1].pod}"
         case AddLearner():
-            what = "again, with the data that it kept" if action.rejoins else "as a learner"
+            what = "again, with its existing data" if action.rejoins else "as a learner"
             return f"add {action.pod} ({action.member_id}) {what}"
         case PromoteLearner():
             return f"promote {action.pod}"
         case ReplaceMember():
-            return f"let {action.pod} vote as {action.by} in the place of {action.member_id}"
+            return f"replace voter {action.member_id} with {action.by} in {action.pod}"
         case RemoveMember():
             return f"remove {action.pod} ({action.member_id})"
         case TransferLeader():
-            return f"hand leadership to {action.pod}"
+            return f"transfer leadership to {action.pod}"
         case _:
             assert_never(action)
 
@@ -428,7 +424,7 @@ def _describe_pod(
         case ReplacePod():
             return f"replace pod {action.name}, which runs an outdated template"
         case SetDrain():
-            return f"{'drain' if action.is_draining else 'put back'} {action.pod}"
+            return f"{'drain' if action.is_draining else 'undrain'} {action.pod}"
         case StopPod():
             return f"restart {action.name}"
         case DiscardPod():
@@ -440,6 +436,6 @@ def _describe_pod(
         case OwnClaim():
             return f"{'own' if action.owners else 'disown'} claim {action.name}"
         case OrphanStatefulSet():
-            return f"make StatefulSet {action.name} anew around its pods"
+            return f"recreate StatefulSet {action.name}, keeping its pods"
         case _:
             assert_never(action)

@@ -1,8 +1,7 @@
-"""What the pods of backups tell of them, and whether the cluster has one that is new enough.
+"""Derive the state of backups and restores from their pods.
 
-Called by the status and the conditions. Pure. A pod leaves one line of JSON as its last message;
-it is gone an hour later, so what it told is kept in the status. `resources/backup_job.py` makes
-the Jobs; `raftkv backup run`, which they run, also removes old backups.
+Each pod writes a JSON report as its termination message. Finished pods are deleted after an hour,
+so their results are kept in the status. `resources/backup_job.py` builds the workloads.
 """
 
 import json
@@ -20,13 +19,14 @@ from raftkv_operator.model.api import (
 )
 from raftkv_operator.model.objects import JsonObject, seconds_of, time_text
 from raftkv_operator.model.observed import Observed
-from raftkv_operator.model.pod_status import how_it_ended, is_ready, trouble
-from raftkv_operator.planner.led_cluster import Problem
+from raftkv_operator.model.pod_status import describe_exit, is_ready, trouble
+from raftkv_operator.model.reasons import Reason
+from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.resources import backup_job
 
 _HOUR = 3600.0
 _MESSAGE_MAX = 1000
-# The archive begins with a backup, which is restored for a try.
+# The archiver starts with a full backup and a test restore.
 _ARCHIVE_START_SECONDS = 600.0
 _MACROS = {
     "@hourly": _HOUR,
@@ -38,19 +38,19 @@ _MACROS = {
 
 
 class Freshness(Struct, frozen=True):
-    """How old the newest verified backup may be, and how old it is."""
+    """The time of the latest verified backup, and the expected interval."""
 
-    verified_seconds: float  # since the epoch; before the first one: when backups were asked for
-    interval_seconds: float  # at most between two of them
+    verified_seconds: float  # Unix time; before the first backup, when backups were enabled
+    interval_seconds: float  # the longest gap between two scheduled runs
 
     @property
     def overdue_seconds(self) -> float:
-        """The age at which two of them are missing."""
+        """The age at which two backups have been missed."""
         return 2 * self.interval_seconds
 
 
 def backup_status(cluster: Cluster, observed: Observed) -> BackupStatus | None:
-    """What is known of backups: from the pods that are there, and from before."""
+    """Merge the reports of existing backup pods into the recorded status."""
     if cluster.spec.backup is None:
         return None
     known = cluster.status.backup or BackupStatus()
@@ -75,12 +75,12 @@ def backup_status(cluster: Cluster, observed: Observed) -> BackupStatus | None:
 
 
 def is_archived(observed: Observed) -> bool:
-    """Whether every change is kept as it happens."""
+    """Return whether continuous archiving is running."""
     return any(map(is_ready, observed.archive_pods))
 
 
 def _archive_gap(cluster: Cluster, observed: Observed) -> ArchiveGap | None:
-    """Why changes are not kept, although they should be."""
+    """Return the interruption of continuous archiving, if there is one."""
     deployment = observed.get("Deployment", names.archive(cluster.name))
     if deployment is None or cluster.spec.replicas == 0 or is_archived(observed):
         return None
@@ -100,7 +100,7 @@ def _archive_gap(cluster: Cluster, observed: Observed) -> ArchiveGap | None:
 
 
 def _unavailable_since(deployment: JsonObject) -> str:
-    """As the API server writes it; empty: it does not say."""
+    """Return when the Deployment became unavailable, or an empty string if unknown."""
     conditions = deployment.get("status", {}).get("conditions") or ()
     since = deployment["metadata"].get("creationTimestamp") or ""
     found = (item["lastTransitionTime"] for item in conditions if item["type"] == "Available")
@@ -108,29 +108,29 @@ def _unavailable_since(deployment: JsonObject) -> str:
 
 
 def is_restoring(cluster: Cluster, observed: Observed, *, is_formed: bool) -> bool:
-    """Whether a Job may use the admin port of the first member.
+    """Return whether the restore Job needs the first member's admin port.
 
-    That is until its pod has seen the member serve, which it did not before it was formed.
+    It does until its pod exits, which is after the cluster has formed.
     """
     if cluster.spec.restore is None:
         return False
     return not is_formed or any(_ended(pod) is None for pod in observed.restore_pods)
 
 
-def restore_problems(cluster: Cluster, observed: Observed) -> list[Problem]:
-    """Why the backup that a new cluster begins with did not arrive yet, if somebody said so."""
+def restore_problems(cluster: Cluster, observed: Observed) -> list[Fault]:
+    """Return the reason why the restore failed, if it did."""
     if cluster.spec.restore is None:
-        text = "spec.restore is gone, and the cluster has nothing to begin with: put it back"
-        return [Problem("RestoreFailed", text)]
+        text = "spec.restore was removed before the restore finished: put it back"
+        return [Fault(Reason.RESTORE_FAILED, text)]
     ends = [ended for pod in observed.restore_pods if (ended := _ended(pod)) is not None]
     last = max(ends, key=lambda ended: str(ended.get("finishedAt")), default=None)
     if last is None or last.get("exitCode") == 0:
         return []
-    return [Problem("RestoreFailed", _reason(last, _report(last)))]
+    return [Fault(Reason.RESTORE_FAILED, _reason(last, _report(last)))]
 
 
 def freshness(cluster: Cluster, observed: Observed) -> Freshness | None:
-    """None: no backups are wanted now, or Kubernetes has no CronJob for them yet."""
+    """Return None if backups are disabled or the CronJob does not exist yet."""
     backup = cluster.spec.backup
     job = observed.get("CronJob", names.backup_job(cluster.name))
     if backup is None or job is None or cluster.spec.replicas == 0:
@@ -163,7 +163,7 @@ def longest_pause_seconds(schedule: str) -> float:
 
 
 def _ended(pod: JsonObject, *earlier: str) -> JsonObject | None:
-    """How its container ended; ``earlier``: or the one before, where it is started again."""
+    """Return the container's terminated state, also checking the states named in ``earlier``."""
     for container in pod.get("status", {}).get("containerStatuses") or ():
         for state in ("state", *earlier):
             ended = container.get(state, {}).get("terminated")
@@ -181,9 +181,9 @@ def _report(ended: JsonObject) -> JsonObject:
 
 
 def _reason(ended: JsonObject, report: JsonObject) -> str:
-    """Why it failed, in the words of whoever noticed."""
+    """Return the failure message from the report, the log tail or the exit code."""
     text = str(report.get("error") or ended.get("message") or "").strip()
     reason = ended.get("reason")
     if reason not in (None, "Error", "Completed"):
         text = f"{reason}: {text}" if text else str(reason)
-    return text[-_MESSAGE_MAX:] or how_it_ended(ended)
+    return text[-_MESSAGE_MAX:] or describe_exit(ended)

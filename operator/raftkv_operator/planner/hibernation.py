@@ -1,33 +1,33 @@
-"""`replicas: 0` and back: members are recorded, pods stopped, claims kept.
+"""Hibernate (`replicas: 0`) and wake up. Pods are stopped and claims are kept.
 
-Called by the planner. Pure. The members are recorded while a leader tells them;
-without one nobody knows which pods waking must start, so nothing is stopped.
+The members are recorded first, which needs a leader. Without that record the operator would not
+know which pods to start again.
 """
 
 from raftkv_operator.model.api import BootstrapMember, Cluster
 from raftkv_operator.model.observed import Observed
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import RecordHibernation
-from raftkv_operator.planner.led_cluster import Change, LedCluster, Operation, acting, waiting
-
-HIBERNATE = "Hibernate"
-WAKE = "Wake"
+from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, waiting
 
 
-def hibernate(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Change:
-    """The next step toward no pods at all; ``spec.replicas`` is 0."""
+def hibernate(cluster: Cluster, observed: Observed, led: LedCluster | None) -> Step:
+    """Return the next step toward stopping all pods."""
     if cluster.status.hibernated:
         left = [pod.name for pod in observed.pods]
         if not left:
-            return Change()
-        operation = Operation(HIBERNATE, "StopPods")
-        return waiting(operation, f"waiting for the end of {', '.join(left)}")
-    operation = Operation(HIBERNATE, "RecordMembers")
+            return Step()
+        operation = Operation(Reason.HIBERNATE, "StopPods")
+        return waiting(operation, f"waiting for {', '.join(left)} to stop")
+    operation = Operation(Reason.HIBERNATE, "RecordMembers")
     if led is None:
-        return waiting(operation, "waiting for a leader, who knows the members to be woken")
+        return waiting(
+            operation, "waiting for a leader, to record the members before stopping them"
+        )
     if led.view.voters_outgoing:
-        return waiting(operation, "waiting for the end of a replacement")
+        return waiting(operation, "waiting for a member replacement to finish")
     if not led.keeps_data_without(()):
-        reason = "too few claims would be left when the pods stop: others are being deleted"
+        reason = "too many claims are being deleted: stopping the pods would lose the data"
         return waiting(operation, reason, is_stuck=True)
     members = tuple(
         BootstrapMember(pod=member.name, member_id=member.id)
@@ -36,9 +36,9 @@ def hibernate(cluster: Cluster, observed: Observed, led: LedCluster | None) -> C
     return acting(operation, RecordHibernation(members), ahead=("stop all pods",))
 
 
-def wake(cluster: Cluster, led: LedCluster | None) -> Change | None:
-    """Exactly the recorded pods start; everything else waits for their quorum."""
+def wake(cluster: Cluster, led: LedCluster | None) -> Step | None:
+    """Wait until the recorded members have a quorum again."""
     if not cluster.status.hibernated or led is not None:
         return None
     pods = ", ".join(member.pod for member in cluster.status.hibernated)
-    return waiting(Operation(WAKE, "StartPods"), f"waiting for a quorum of {pods}")
+    return waiting(Operation(Reason.WAKE, "StartPods"), f"waiting for a quorum of {pods}")

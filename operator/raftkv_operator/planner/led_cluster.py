@@ -1,9 +1,7 @@
-"""A cluster with a leader that a majority follows, as every planned change looks at it.
+"""A cluster with a confirmed leader, and the types shared by all planner steps.
 
-The planner works it out once in a pass and hands it down to `hibernation`, `healing`, `rolling`,
-`scaling` and `storage`; what these answer is a `Change`. Pure. Nothing here is remembered between
-passes: where a change stands is read from the pods, the claims and the configuration that the
-leader tells.
+Nothing is kept between passes. The progress of an operation is derived from the pods, the claims
+and the leader's configuration.
 """
 
 from collections.abc import Collection
@@ -13,6 +11,7 @@ from msgspec import Struct
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster
 from raftkv_operator.model.observed import RUNNING, NodeCluster, NodeMember, Observed, PodView
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import (
     Action,
     AddLearner,
@@ -24,74 +23,73 @@ from raftkv_operator.planner.actions import (
 from raftkv_operator.planner.bootstrap import is_quorum
 
 POLL_SECONDS = 1.0
-# Entries behind the leader with which a member counts as caught up.
+# The largest lag at which a member counts as caught up.
 CAUGHT_UP_LAG_ENTRIES = 1000
-# Between a change of the EndpointSlices and the moment when every machine's proxy has heard of it.
+# Time for an EndpointSlice change to reach kube-proxy on every machine.
 ENDPOINTS_SECONDS = 3.0
 
 
-class Problem(Struct, frozen=True):
-    """Something the user must know: becomes the condition Degraded."""
+class Fault(Struct, frozen=True):
+    """A problem to report in the Degraded condition."""
 
-    reason: str
+    reason: Reason
     message: str
 
 
 class Wait(Struct, frozen=True):
-    """Look again after this time even if nothing wakes the operator."""
+    """A request to reconcile again after a delay, even without a watch event."""
 
     seconds: float
     reason: str
 
 
 class Operation(Struct, frozen=True):
-    """A change of several steps, and where it stands."""
+    """A multi-step operation and its current step."""
 
-    type: str
+    type: Reason
     step: str
     target: str | None = None  # a pod
 
 
-class Change(Struct, frozen=True, kw_only=True):
-    """What the change under way does in this pass, and what it waits for."""
+class Step(Struct, frozen=True, kw_only=True):
+    """The part of an operation that is done, or waited for, in this pass."""
 
     operation: Operation | None = None
     actions: tuple[Action, ...] = ()
-    ahead: tuple[str, ...] = ()  # what comes after, for people
+    ahead: tuple[str, ...] = ()  # descriptions of the later steps
     wait: Wait | None = None
-    problem: Problem | None = None
-    is_stuck: bool = False  # what it waits for may never come: a restart need not wait for it
+    problem: Fault | None = None
+    is_stuck: bool = False  # the wait may never end, so a rolling restart may proceed
 
 
 class LedCluster(Struct, frozen=True, kw_only=True):
-    """A cluster with a leader that a majority of its voters follows."""
+    """A cluster whose leader is followed by a majority of the voters."""
 
     cluster: Cluster
     observed: Observed
-    view: NodeCluster  # as that leader tells
+    view: NodeCluster  # the leader's configuration
     leader_ip: str
 
     @property
     def cluster_id(self) -> str:
-        """Of the recorded cluster."""
         assert self.view.cluster_id is not None
         return self.view.cluster_id
 
     @property
     def call(self) -> Call:
-        """For a change of the configuration that was seen."""
+        """A membership request that is conditional on the observed configuration."""
         return Call(
             ip=self.leader_ip, cluster_id=self.cluster_id, config_index=self.view.config_index
         )
 
     @property
     def voters(self) -> list[NodeMember]:
-        """Those who vote now, by ordinal."""
+        """The current voters, by ordinal."""
         return [member for member in self._by_ordinal() if member.id in self.view.voters]
 
     @property
     def learners(self) -> list[NodeMember]:
-        """Members without a vote, by ordinal."""
+        """The non-voting members, by ordinal."""
         voting = {*self.view.voters, *self.view.voters_outgoing}
         return [member for member in self._by_ordinal() if member.id not in voting]
 
@@ -103,22 +101,20 @@ class LedCluster(Struct, frozen=True, kw_only=True):
         return sorted(self.view.members, key=place)
 
     def pod_of(self, member: NodeMember) -> PodView | None:
-        """The pod in which this very member lives, if its node says so."""
+        """Return the member's pod, if the node in it reports the member's ID."""
         pod = self.observed.pod(member.name)
         is_it = pod is not None and pod.node is not None and pod.node.member_id == member.id
         return pod if is_it else None
 
     def is_healthy(self, member: NodeMember) -> bool:
-        """Whether the leader hears from it."""
         return self.view.is_healthy(member)
 
     def has_caught_up(self, member: NodeMember) -> bool:
-        """Whether the leader hears from it and it lacks little."""
         lag = 0 if member.id == self.view.leader else member.lag_entries
         return self.is_healthy(member) and lag is not None and lag <= CAUGHT_UP_LAG_ENTRIES
 
     def serves(self, member: NodeMember) -> bool:
-        """Whether it carries its share: heard of, caught up, clients routed to it for a while."""
+        """Return whether the member is healthy, caught up, and has been receiving traffic."""
         pod = self.pod_of(member)
         return (
             pod is not None
@@ -132,24 +128,26 @@ class LedCluster(Struct, frozen=True, kw_only=True):
         )
 
     def can_lose(self, leaving: NodeMember) -> bool:
-        """Whether the voters that the leader hears from are a quorum of those that are left."""
+        """Return whether the remaining voters would still have a healthy quorum."""
         left = [member for member in self.voters if member.id != leaving.id]
         healthy = [member.id for member in left if self.is_healthy(member)]
         return is_quorum(healthy, tuple(member.id for member in left))
 
     def keeps_data_without(self, leaving: Collection[NodeMember]) -> bool:
-        """Whether the claims of the other voters outlast their pods, so many that they can vote.
+        """Return whether a quorum of the remaining voters has claims that survive a restart.
 
-        A claim that was deleted is there for as long as its pod runs.
+        A deleted claim exists only until its pod stops.
         """
         left = [member for member in self.voters if member not in leaving]
-        lasting = [member.id for member in left if not self.observed.is_doomed(member.name)]
+        lasting = [
+            member.id for member in left if not self.observed.is_claim_terminating(member.name)
+        ]
         return is_quorum(lasting, tuple(member.id for member in left))
 
     # ---- actions that several changes share -------------------------------------------------
 
     def add_learner(self, pod: PodView) -> AddLearner:
-        """Make the node in ``pod`` a learner, under its old id if its volume was kept."""
+        """Add the pod's node as a learner, under its old ID if it kept its volume."""
         assert pod.node is not None
         member_id = pod.node.member_id
         return AddLearner(
@@ -160,11 +158,9 @@ class LedCluster(Struct, frozen=True, kw_only=True):
         )
 
     def remove(self, member: NodeMember) -> RemoveMember:
-        """Take ``member`` out."""
         return RemoveMember(call=self.call, pod=member.name, member_id=member.id)
 
     def drain(self, pod: PodView, *, is_draining: bool = True) -> SetDrain:
-        """Take the node in ``pod`` out of service, or put it back."""
         assert pod.node is not None
         assert pod.ip is not None
         return SetDrain(
@@ -175,9 +171,9 @@ class LedCluster(Struct, frozen=True, kw_only=True):
             is_draining=is_draining,
         )
 
-    def hand_over(self, leader: NodeMember) -> TransferLeader | None:
-        """Leadership to the voter that will stay longest; None when none can take it."""
-        for member in self.voters:  # the lowest ordinal leaves last
+    def transfer_leadership(self, leader: NodeMember) -> TransferLeader | None:
+        """Transfer leadership to the serving voter with the lowest ordinal, if any."""
+        for member in self.voters:  # a scale-down removes the lowest ordinal last
             if member.id != leader.id and self.serves(member):
                 return TransferLeader(
                     ip=self.leader_ip,
@@ -189,9 +185,9 @@ class LedCluster(Struct, frozen=True, kw_only=True):
 
 
 def confirmed_view(observed: Observed, cluster_id: str) -> NodeCluster | None:
-    """What the leader tells, if a majority of its voters said in this pass that they follow it.
+    """Return the leader's configuration if a majority of voters confirmed it in this pass.
 
-    A leader that was cut off may believe for a moment that it still leads.
+    A partitioned leader can briefly believe that it still leads.
     """
     view = observed.leader_view(cluster_id)
     if view is None:
@@ -208,7 +204,7 @@ def confirmed_view(observed: Observed, cluster_id: str) -> NodeCluster | None:
 
 
 def find_leader(cluster: Cluster, observed: Observed) -> LedCluster | None:
-    """The recorded cluster as its leader tells it; None while none is confirmed."""
+    """Return the recorded cluster, or None if it has no confirmed leader."""
     record = cluster.status.bootstrap
     view = None if record is None else confirmed_view(observed, record.cluster_id)
     if view is None:
@@ -221,20 +217,18 @@ def find_leader(cluster: Cluster, observed: Observed) -> LedCluster | None:
 
 def waiting(
     operation: Operation, reason: str, *, ahead: tuple[str, ...] = (), is_stuck: bool = False
-) -> Change:
-    """A change that does nothing in this pass."""
+) -> Step:
     wait = Wait(POLL_SECONDS, reason)
-    return Change(operation=operation, ahead=ahead, wait=wait, is_stuck=is_stuck)
+    return Step(operation=operation, ahead=ahead, wait=wait, is_stuck=is_stuck)
 
 
-def acting(operation: Operation, *actions: Action, ahead: tuple[str, ...] = ()) -> Change:
-    """A change that does something in this pass."""
-    return Change(operation=operation, actions=actions, ahead=ahead)
+def acting(operation: Operation, *actions: Action, ahead: tuple[str, ...] = ()) -> Step:
+    return Step(operation=operation, actions=actions, ahead=ahead)
 
 
 def why_not_serving(observed: Observed, name: str) -> str:
-    """What the pod ``name`` lacks, for people."""
-    silent = observed.why_silent(name)
+    """Explain why a pod is not serving clients."""
+    silent = observed.why_unresponsive(name)
     if silent is not None:
         return silent
     pod = observed.pod(name)
@@ -245,5 +239,5 @@ def why_not_serving(observed: Observed, name: str) -> str:
     if not pod.is_routed:
         return "not in the EndpointSlices yet"
     if pod.routing_seconds < ENDPOINTS_SECONDS:
-        return "just came into the EndpointSlices"
+        return "just added to the EndpointSlices"
     return "not caught up"

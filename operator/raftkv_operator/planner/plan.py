@@ -1,11 +1,11 @@
-"""The planner: what to do next, from what is wanted and what was seen.
+"""The planner's entry point: compute the next actions from the desired and the observed state.
 
-`plan` is pure: no I/O, no clock, no randomness, nothing remembered between passes. Where a change
-stands is derived from what is observed, so an operator that dies anywhere goes on from there.
+`plan` has no I/O, clock, randomness or memory. Progress is derived from observations, so the
+operator can crash at any point and resume.
 
-Order within a pass: nothing at all while paused, deleting or in conflict over a name; then objects
-in their order; then at most one step of forming the cluster, or of changing a formed one. No change
-is begun in a pass that has to repair the StatefulSet.
+A pass does nothing if the cluster is paused, being deleted or has a name conflict. Otherwise it
+repairs the owned objects, then takes at most one step of bootstrap or of an operation. No operation
+starts in a pass that repairs the StatefulSet.
 """
 
 from msgspec import Struct, structs
@@ -14,10 +14,11 @@ from raftkv_operator.model import names
 from raftkv_operator.model.api import BootstrapRecord, Cluster
 from raftkv_operator.model.objects import ObjectKey, is_controlled_by, key_of
 from raftkv_operator.model.observed import NodeCluster, NodeMember, Observed
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import (
     Action,
     Bootstrap,
-    CreateAuthority,
+    CreateCa,
     RecordBootstrap,
     ReplacePod,
     SetDrain,
@@ -38,21 +39,21 @@ from raftkv_operator.planner.bootstrap import (
     foreign_pods,
 )
 from raftkv_operator.planner.encryption import next_step
-from raftkv_operator.planner.healing import REPLACE_MEMBER, heal
+from raftkv_operator.planner.healing import heal
 from raftkv_operator.planner.hibernation import hibernate, wake
 from raftkv_operator.planner.led_cluster import (
-    Change,
+    Fault,
     LedCluster,
     Operation,
-    Problem,
+    Step,
     Wait,
     find_leader,
     waiting,
 )
-from raftkv_operator.planner.recovery import discard_rest, recover
+from raftkv_operator.planner.recovery import discard_old_members, recover
 from raftkv_operator.planner.repairs import name_conflict, removals, repairs
-from raftkv_operator.planner.rolling import ROLLING_RESTART, WAIT_FOR_POD, cure, roll
-from raftkv_operator.planner.scaling import SCALE_DOWN, newcomers, pods_wanted, scale_down, scale_up
+from raftkv_operator.planner.rolling import WAIT_FOR_POD, cure, roll
+from raftkv_operator.planner.scaling import desired_pods, newcomers, scale_down, scale_up
 from raftkv_operator.planner.storage import (
     claim_problems,
     empty_claims,
@@ -63,7 +64,7 @@ from raftkv_operator.planner.storage import (
     resizes,
     unfinished,
 )
-from raftkv_operator.resources import Wanted, backup_job, desired_objects
+from raftkv_operator.resources import Targets, backup_job, desired_objects
 from raftkv_operator.resources.access_config_map import tokens_in
 from raftkv_operator.resources.stateful_set import live_template_hash, template_hash
 
@@ -72,17 +73,17 @@ UNHEALTHY_WAIT_SECONDS = 3.0
 
 
 class Plan(Struct, frozen=True, kw_only=True):
-    """What one pass does, and what it cannot do."""
+    """The actions of one pass, and the problems that it cannot solve."""
 
     formation: Formation
     led: LedCluster | None = None
     actions: tuple[Action, ...] = ()
-    problems: tuple[Problem, ...] = ()
-    wait: Wait | None = None  # None: nothing is expected to change by itself
-    operation: Operation | None = None  # the change under way
-    ahead: tuple[str, ...] = ()  # what it does after this pass
-    held: tuple[str, ...] = ()  # what it does not do, since the cluster is paused
-    growing: str | None = None  # volumes that have not the size of the spec yet
+    problems: tuple[Fault, ...] = ()
+    wait: Wait | None = None  # None if no change is expected
+    operation: Operation | None = None
+    ahead: tuple[str, ...] = ()  # descriptions of the upcoming steps
+    held: tuple[str, ...] = ()  # steps skipped because the cluster is paused
+    growing: str | None = None  # describes volumes that are still smaller than the spec
 
 
 def plan(
@@ -91,30 +92,30 @@ def plan(
     *,
     operator_namespace: str | None,
     new_cluster_id: str,
-    new_authority: CreateAuthority | None = None,
+    new_ca: CreateCa | None = None,
 ) -> Plan:
-    """Decide the actions of one pass: none for a paused cluster.
+    """Compute the actions of one pass.
 
-    ``new_cluster_id`` is used only when a new cluster is recorded in this pass, ``new_authority``
-    only when one is needed (`encryption.needs_authority`).
+    ``new_cluster_id`` and ``new_ca`` are random values that the caller prepares. They are
+    used only if this pass records a new cluster or CA.
     """
     led = find_leader(cluster, observed)
-    whole = _plan_all(
+    unpaused = _plan_all(
         cluster,
         observed,
         led,
         operator_namespace=operator_namespace,
         new_cluster_id=new_cluster_id,
-        new_authority=new_authority,
+        new_ca=new_ca,
     )
     if not cluster.spec.paused:
-        return whole
+        return unpaused
     return Plan(
-        formation=whole.formation,
+        formation=unpaused.formation,
         led=led,
-        problems=whole.problems,
-        held=whole.ahead or tuple(map(describe, whole.actions)),
-        growing=whole.growing,
+        problems=unpaused.problems,
+        held=unpaused.ahead or tuple(map(describe, unpaused.actions)),
+        growing=unpaused.growing,
     )
 
 
@@ -125,25 +126,25 @@ def _plan_all(
     *,
     operator_namespace: str | None,
     new_cluster_id: str,
-    new_authority: CreateAuthority | None,
+    new_ca: CreateCa | None,
 ) -> Plan:
     formation = assess_formation(cluster, observed)
     if cluster.is_deleting:
         return Plan(formation=formation, problems=_problems(cluster, observed, led, formation))
     is_formed = isinstance(formation, Formed)
-    wanted = _wanted(cluster, observed, led, operator_namespace, is_formed=is_formed)
-    desired = desired_objects(cluster, wanted)
+    targets = _targets(cluster, observed, led, operator_namespace, is_formed=is_formed)
+    desired = desired_objects(cluster, targets)
     match name_conflict(cluster, observed, desired):
-        case Problem() as problem:
+        case Fault() as problem:
             wait = Wait(UNHEALTHY_WAIT_SECONDS, problem.message)
             return Plan(formation=formation, problems=(problem,), wait=wait)
         case Wait() as wait:
             return Plan(formation=formation, wait=wait)
         case None:
             pass
-    encryption = next_step(cluster, observed, led, new_authority, is_formed=is_formed)
+    encryption = next_step(cluster, observed, led, new_ca, is_formed=is_formed)
     if encryption is not None and encryption.actions:
-        # The objects are made from what it records.
+        # Record first, because the objects are built from the recorded state.
         return Plan(
             formation=formation,
             led=led,
@@ -151,27 +152,27 @@ def _plan_all(
             problems=_problems(cluster, observed, led, formation),
             operation=encryption.operation,
         )
-    # Their names are claimed from the start, but they are made only once the initial voters formed.
+    # These names are reserved from the start, but the objects are created only after bootstrap.
     later = {
         ObjectKey("Service", names.client_service(cluster.name)),
         ObjectKey("CronJob", names.backup_job(cluster.name)),
         ObjectKey("Deployment", names.archive(cluster.name)),
     }
     due = [item for item in desired if is_formed or key_of(item) not in later]
-    mended = repairs(observed, due)
-    template = None if is_formed or mended else new_template(cluster, observed, led)
-    anew = empty_claims(cluster, observed) if template is None else (template,)
-    change = Change()
+    repaired = repairs(observed, due)
+    template = None if is_formed or repaired else new_template(cluster, observed, led)
+    recreated = empty_claims(cluster, observed) if template is None else (template,)
+    change = Step()
     if is_formed:
-        change = _next_change(cluster, observed, led, wanted, new_cluster_id)
-    if change.operation is None and encryption is not None:  # it waits, while all else goes on
+        change = _next_change(cluster, observed, led, targets, new_cluster_id)
+    if change.operation is None and encryption is not None:  # waiting for TLS blocks nothing else
         change = structs.replace(encryption, actions=change.actions)
-    is_held = any(item.item["kind"] == "StatefulSet" for item in mended)
+    is_held = any(item.item["kind"] == "StatefulSet" for item in repaired)
     actions: list[Action] = [
-        *mended,
+        *repaired,
         *removals(cluster, observed, desired),
         *_pod_replacements(cluster, observed, is_formed=is_formed),
-        *anew,
+        *recreated,
         *_forming_step(cluster, observed, formation, new_cluster_id),
         *(() if is_held else change.actions),
     ]
@@ -192,31 +193,31 @@ def _plan_all(
 
 
 def voters_intended(cluster: Cluster, led: LedCluster | None) -> int:
-    """For the disruption budget: the smaller of the voters there are and those wanted."""
-    status, wanted = cluster.status, cluster.spec.replicas
+    """Return the voter count for the disruption budget: the lower of current and desired."""
+    status, targets = cluster.status, cluster.spec.replicas
     if status.bootstrap is None:
-        return wanted
+        return targets
     if led is not None:
         present = len(led.view.voters)
     else:
         present = sum(member.voter for member in status.members) or len(status.bootstrap.members)
-    return min(present, wanted) if wanted else present
+    return min(present, targets) if targets else present
 
 
-def _wanted(
+def _targets(
     cluster: Cluster,
     observed: Observed,
     led: LedCluster | None,
     operator_namespace: str | None,
     *,
     is_formed: bool,
-) -> Wanted:
+) -> Targets:
     live = observed.stateful_set(cluster.name)
     if live is not None and not is_controlled_by(live, cluster.uid):
         live = None
     access = names.access_config_map(cluster.name)
-    return Wanted(
-        replicas=pods_wanted(cluster, observed, led),
+    return Targets(
+        replicas=desired_pods(cluster, observed, led),
         voters=voters_intended(cluster, led),
         operator_namespace=operator_namespace,
         has_pod_monitors=observed.has_pod_monitors,
@@ -229,9 +230,9 @@ def _wanted(
 
 
 def _pod_replacements(cluster: Cluster, observed: Observed, *, is_formed: bool) -> list[Action]:
-    """Before there is a cluster, a corrected spec (a mistyped image) reaches the pods at once.
+    """Replace outdated pods before bootstrap, so that a corrected spec applies immediately.
 
-    While the first one waits for a backup, those that say that they are empty, or do not run.
+    During a restore, only pods that report an empty volume or fail to start are replaced.
     """
     record = cluster.status.bootstrap
     live = observed.stateful_set(cluster.name)
@@ -259,38 +260,45 @@ def _next_change(
     cluster: Cluster,
     observed: Observed,
     led: LedCluster | None,
-    wanted: Wanted,
+    targets: Targets,
     new_cluster_id: str,
-) -> Change:
-    """What this pass does for a cluster that is formed.
+) -> Step:
+    """Return this pass's work for a bootstrapped cluster.
 
-    One change at a time, and what was begun is finished first:
+    One operation runs at a time, and one in progress finishes first. In order of priority:
 
-    1. Hibernation, and waking: everything else waits for a quorum.
-    2. Without a leader: only pods that do not run and carry an outdated template are replaced. And
-       if the user accepts what is lost, a survivor begins a new cluster.
-    3. What that left behind. A replacement that is under way (joint), lost volumes, lost machines.
-    4. Learners on their way, then down, then up, to `spec.replicas`.
-    5. A rolling restart.
-    6. Claims: growth, owners, leftovers. These stand beside a change and hold nothing back.
+      1. Hibernating and waking up.
+      2. Without a leader: replace outdated pods that are not running, and recover from a
+         loss of quorum if the user has accepted it.
+      3. Clean up after a recovery, finish a joint change, replace lost volumes and machines.
+      4. Finish adding learners, scale down, scale up.
+      5. A rolling restart.
+      6. Claim maintenance, which runs alongside any operation.
     """
-    cures = cure(cluster, observed, led)
-    beside = _beside(cluster, observed, led)
+    replacements = cure(cluster, observed, led)
+    claim_actions = _claim_actions(cluster, observed, led)
     if cluster.spec.replicas == 0:
         change = hibernate(cluster, observed, led)
         if led is not None and change.is_stuck:
             change = heal(led) or roll(led) or change
-        return structs.replace(change, actions=(*change.actions, *beside))
+        return structs.replace(change, actions=(*change.actions, *claim_actions))
     if led is None:
-        change = recover(cluster, observed, new_cluster_id) or wake(cluster, led) or Change()
-        return structs.replace(change, actions=(*cures, *change.actions, *beside))
-    change = _membership(led, wanted) or Change()
+        change = recover(cluster, observed, new_cluster_id) or wake(cluster, led) or Step()
+        return structs.replace(change, actions=(*replacements, *change.actions, *claim_actions))
+    change = _membership(led, targets) or Step()
     if change.operation is None or change.is_stuck:
         change = roll(led) or change
-    if cures and not change.actions:
-        operation = change.operation or Operation(ROLLING_RESTART, "ReplacePod", cures[0].name)
+    if replacements and not change.actions:
+        operation = change.operation or Operation(
+            Reason.ROLLING_RESTART, "ReplacePod", replacements[0].name
+        )
         change = structs.replace(change, operation=operation)
-    actions: tuple[Action, ...] = (*_put_back(led, change), *cures, *change.actions, *beside)
+    actions: tuple[Action, ...] = (
+        *_undrain(led, change),
+        *replacements,
+        *change.actions,
+        *claim_actions,
+    )
     template = new_template(cluster, observed, led)
     is_free = change.operation is None or change.is_stuck
     if template is not None and is_free and not actions:
@@ -298,27 +306,27 @@ def _next_change(
     return structs.replace(change, actions=actions)
 
 
-def _membership(led: LedCluster, wanted: Wanted) -> Change | None:
+def _membership(led: LedCluster, targets: Targets) -> Step | None:
     if led.view.voters_outgoing:
-        operation = Operation(REPLACE_MEMBER, "LeaveJoint")
-        return waiting(operation, "waiting for the end of a replacement")
-    healing = discard_rest(led) or heal(led)
+        operation = Operation(Reason.REPLACE_MEMBER, "LeaveJoint")
+        return waiting(operation, "waiting for a member replacement to finish")
+    healing = discard_old_members(led) or heal(led)
     if healing is not None:
         return healing
     if newcomers(led):
-        return scale_up(led, wanted)
-    return scale_down(led) or scale_up(led, wanted)
+        return scale_up(led, targets)
+    return scale_down(led) or scale_up(led, targets)
 
 
-def _put_back(led: LedCluster, change: Change) -> tuple[SetDrain, ...]:
-    """Undo the drain of members that are to stay: the spec changed meanwhile.
+def _undrain(led: LedCluster, change: Step) -> tuple[SetDrain, ...]:
+    """Undrain members that are staying after all, because the spec changed.
 
-    A learner may be one that was drained, removed, and is wanted again in the same pod.
+    This includes a learner that was drained, removed and added again in the same pod.
     """
     operation = change.operation
     is_leaving = (
         operation is not None
-        and operation.type in (SCALE_DOWN, ROLLING_RESTART)
+        and operation.type in (Reason.SCALE_DOWN, Reason.ROLLING_RESTART)
         and operation.step != WAIT_FOR_POD
         and not change.is_stuck
     )
@@ -333,8 +341,10 @@ def _put_back(led: LedCluster, change: Change) -> tuple[SetDrain, ...]:
     )
 
 
-def _beside(cluster: Cluster, observed: Observed, led: LedCluster | None) -> tuple[Action, ...]:
-    """What claims need; a refusal of growth must not hold back anything, so it comes last."""
+def _claim_actions(
+    cluster: Cluster, observed: Observed, led: LedCluster | None
+) -> tuple[Action, ...]:
+    """Return the claim actions. Resizes come last, so that a rejected one blocks nothing."""
     if observed.stateful_set(cluster.name) is None:
         return ()
     spare = None if led is None else leftover(led)
@@ -348,16 +358,16 @@ def _beside(cluster: Cluster, observed: Observed, led: LedCluster | None) -> tup
 def _forming_step(
     cluster: Cluster, observed: Observed, formation: Formation, new_cluster_id: str
 ) -> tuple[Action, ...]:
-    """The one step that brings the cluster closer to existing."""
+    """Return the next bootstrap step."""
     live = observed.stateful_set(cluster.name)
     match formation:
         case Fresh() if live is not None and live_template_hash(live) != template_hash(cluster):
-            return ()  # the pods are made anew first, which takes no care now
+            return ()  # replace the pods first, while that is still free
         case Fresh(members=members):
             is_restored = cluster.spec.restore is not None
             record = BootstrapRecord(
                 cluster_id=new_cluster_id,
-                # The others join when the first one has the backup.
+                # The other members join after the first one is restored.
                 members=members[:1] if is_restored else members,
                 restored=is_restored,
             )
@@ -377,7 +387,7 @@ def _forming_step(
 
 
 def _restore(cluster: Cluster, observed: Observed, record: BootstrapRecord) -> tuple[Action, ...]:
-    """A Job does it. When it failed for good it is soon gone, and the next one is made."""
+    """Start the restore Job. A failed Job expires and is then created again."""
     restore = cluster.spec.restore
     if restore is None or observed.restore_pods:
         return ()
@@ -387,9 +397,9 @@ def _restore(cluster: Cluster, observed: Observed, record: BootstrapRecord) -> t
 
 
 def _wait(cluster: Cluster, observed: Observed, formation: Formation) -> Wait | None:
-    """When to look again, and what for. Pods wake the operator; what nodes say does not."""
+    """Return when to poll again and why. Node state, unlike pods, triggers no watch event."""
     match formation:
-        case Waiting(reason="Hibernated"):
+        case Waiting(reason=Reason.HIBERNATED):
             return None
         case Waiting(message=message) | Foreign(message=message) | TargetLost(message=message):
             return Wait(FORMING_WAIT_SECONDS, message)
@@ -404,18 +414,18 @@ def _wait(cluster: Cluster, observed: Observed, formation: Formation) -> Wait | 
             view = observed.leader_view(record.cluster_id)
             if view is None:
                 return Wait(FORMING_WAIT_SECONDS, "waiting for a leader")
-            # The heir of a lost member has its name: each is told once.
-            lacks = {member.name: _lacks(observed, view, member) for member in view.members}
-            told = ", ".join(f"{name} ({why})" for name, why in lacks.items() if why is not None)
-            return Wait(UNHEALTHY_WAIT_SECONDS, f"waiting for {told}") if told else None
+            # Keyed by name, so that a lost member and its replacement are listed once.
+            faults = {member.name: _member_fault(observed, view, member) for member in view.members}
+            listed = ", ".join(f"{name} ({why})" for name, why in faults.items() if why is not None)
+            return Wait(UNHEALTHY_WAIT_SECONDS, f"waiting for {listed}") if listed else None
 
 
-def _lacks(observed: Observed, view: NodeCluster, member: NodeMember) -> str | None:
-    """Why a member does not carry its share, for people; None: it does."""
+def _member_fault(observed: Observed, view: NodeCluster, member: NodeMember) -> str | None:
+    """Explain why a member is not fully working. Return None if it is."""
     pod = observed.pod(member.name)
     if pod is None or not pod.is_ready or pod.is_deleting:
-        return observed.why_silent(member.name) or "not ready"
-    return None if view.is_healthy(member) else "not heard by the leader"
+        return observed.why_unresponsive(member.name) or "not ready"
+    return None if view.is_healthy(member) else "no contact with the leader"
 
 
 # ---- problems -------------------------------------------------------------------------------
@@ -423,14 +433,14 @@ def _lacks(observed: Observed, view: NodeCluster, member: NodeMember) -> str | N
 
 def _problems(
     cluster: Cluster, observed: Observed, led: LedCluster | None, formation: Formation
-) -> tuple[Problem, ...]:
-    """What the spec asks for or the pods show that this pass cannot act on."""
-    problems: list[Problem] = []
+) -> tuple[Fault, ...]:
+    """Collect the problems that need the user's attention."""
+    problems: list[Fault] = []
     match formation:
         case Foreign(message=message):
-            problems.append(Problem("ForeignData", message))
+            problems.append(Fault(Reason.FOREIGN_DATA, message))
         case TargetLost(message=message):
-            problems.append(Problem("BootstrapTargetLost", message))
+            problems.append(Fault(Reason.BOOTSTRAP_TARGET_LOST, message))
         case Unconfirmed(record=record) if record.restored:
             problems += restore_problems(cluster, observed)
         case Formed():
@@ -440,21 +450,21 @@ def _problems(
             if foreign:
                 claims = ", ".join(names.claim(pod.name) for pod in foreign)
                 text = f"the claims {claims} hold data of another cluster"
-                problems.append(Problem("ForeignData", text))
+                problems.append(Fault(Reason.FOREIGN_DATA, text))
         case _:
             pass
     for name, why in observed.refused.items():
-        problems.append(Problem("PodRefused", f"{name} cannot be made: {why}"))
+        problems.append(Fault(Reason.POD_REFUSED, f"{name} cannot be created: {why}"))
     if not isinstance(formation, Formed):
         problems += [
-            Problem("PodNotRunning", f"{pod.name} does not run: {pod.trouble}")
+            Fault(Reason.POD_NOT_RUNNING, f"{pod.name} is not running: {pod.trouble}")
             for pod in observed.pods
             if observed.is_stuck(pod.name)
         ]
     if observed.tokens_refused and any(item.service_account for item in cluster.spec.access or ()):
-        text = f"access names ServiceAccounts, and nobody can check them: {observed.tokens_refused}"
-        problems.append(Problem("TokensUnavailable", text))
+        text = f"ServiceAccounts in spec.access cannot authenticate: {observed.tokens_refused}"
+        problems.append(Fault(Reason.TOKENS_UNAVAILABLE, text))
     if cluster.spec.monitoring.pod_monitor and not observed.has_pod_monitors:
-        text = "monitoring.podMonitor is set, but this Kubernetes does not know PodMonitors"
-        problems.append(Problem("PodMonitorUnknown", text))
+        text = "monitoring.podMonitor is set, but the PodMonitor CRD is not installed"
+        problems.append(Fault(Reason.POD_MONITOR_UNKNOWN, text))
     return tuple(problems)

@@ -1,15 +1,15 @@
-"""A majority that is lost for good: what a survivor could bring back, at what cost, and doing it.
+"""Recover from a permanent loss of quorum.
 
-Called by the planner and the status. Pure. Nobody but the user can know that machines never come
-back, so nothing happens until `spec.acceptLoss` repeats what `status.recovery` says:
+Only the user can know that machines will not return, so nothing happens until `spec.acceptLoss`
+matches `status.recovery.accept`.
 
-    offered     no leader for a minute, and members are left: the one with the newest log is named
-    accepted    a new cluster is recorded, with the uids of all that belongs to the other members
-                -> the survivor begins it with everything on its disk, and serves
-                -> claims and pods of the others are deleted, and they join as new members
+    offered     after a minute without a leader, name the member with the most recent log
+    accepted    record a new cluster, with the UIDs of the other members' pods and claims
+                -> the survivor starts it from its own data
+                -> the other claims and pods are deleted, and rejoin as new members
 
-The new cluster has another id, so members of the old one that come back cannot take part in it, and
-a consent that stays in a manifest never counts twice.
+The new cluster has a different ID. Old members that return therefore cannot join it, and an
+`acceptLoss` value left in a manifest never applies twice.
 """
 
 from msgspec import Struct
@@ -24,6 +24,7 @@ from raftkv_operator.model.api import (
 )
 from raftkv_operator.model.objects import is_deleting, time_text
 from raftkv_operator.model.observed import NodeCluster, NodeMember, NodeStatus, Observed, PodView
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import (
     Action,
     DeleteClaim,
@@ -32,33 +33,26 @@ from raftkv_operator.planner.actions import (
     Recover,
 )
 from raftkv_operator.planner.bootstrap import is_quorum, newest_view
-from raftkv_operator.planner.led_cluster import (
-    Change,
-    LedCluster,
-    Operation,
-    acting,
-    confirmed_view,
-)
+from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, confirmed_view
 
-RECOVER_QUORUM = "RecoverQuorum"
 _LEADERLESS_SECONDS_MIN = 60.0
 
 
 class Offer(Struct, frozen=True):
-    """The survivor that knows most, and who is lost."""
+    """A possible recovery: the survivor with the most recent log, and the lost members."""
 
     pod: PodView
     node: NodeStatus
     lost: tuple[NodeMember, ...]
-    others: tuple[NodeMember, ...]  # that answer too: they join the new cluster without their data
-    consent: str  # names the cluster and the end of the survivor's log
+    others: tuple[NodeMember, ...]  # other survivors, which rejoin without their data
+    consent: str  # identifies the cluster and the survivor's last log index
 
 
-# ---- what could be done ---------------------------------------------------------------------
+# ---- the offer ------------------------------------------------------------------------------
 
 
 def find_offer(cluster: Cluster, observed: Observed) -> Offer | None:
-    """What is left of a cluster without a majority; None: it has one, or may have it again."""
+    """Return the possible recovery, or None if the cluster has or may regain a quorum."""
     record = cluster.status.bootstrap
     view = None if record is None else newest_view(observed, record.cluster_id)
     if view is None or view.cluster_id is None or cluster.spec.replicas == 0:
@@ -73,7 +67,7 @@ def find_offer(cluster: Cluster, observed: Observed) -> Offer | None:
                 return None
             alive.append((member, pod, node))
         elif pod is not None and pod.node is None and pod.is_ready:
-            return None  # by its probe it serves, and only the operator does not reach it
+            return None  # the pod is ready, so only the operator cannot reach it
         else:
             lost.append(member)
     present = [member.id for member, _, _ in alive]
@@ -91,14 +85,14 @@ def find_offer(cluster: Cluster, observed: Observed) -> Offer | None:
 
 
 def recovery_status(cluster: Cluster, observed: Observed, *, is_led: bool) -> RecoveryStatus | None:
-    """The same for people, with the command. It says the same for as long as it is true."""
+    """Describe the possible recovery. The text stays the same while the offer does."""
     offer = None if is_led else find_offer(cluster, observed)
     if offer is None:
         return None
     before = cluster.status.recovery
     lost = tuple(member.name for member in offer.lost)
-    told = None if before is None else (before.source, before.lost, before.accept)
-    if told == (offer.pod.name, lost, offer.consent):
+    previous = None if before is None else (before.source, before.lost, before.accept)
+    if previous == (offer.pod.name, lost, offer.consent):
         return before
     return RecoveryStatus(
         source=offer.pod.name,
@@ -114,53 +108,53 @@ def _explain(cluster: Cluster, observed: Observed, offer: Offer, lost: tuple[str
     missing = node.known_commit_index - node.last_log_index
     known = f"{missing} entries are known to be lost" if missing > 0 else "No loss is known"
     if node.seconds_since_leader is None:
-        unknown = f"what was acknowledged before {name} started and never reached it"
+        unknown = f"writes acknowledged before {name} started that never reached it"
     else:
-        heard_at = time_text(observed.now_seconds - node.seconds_since_leader)
-        unknown = f"what was acknowledged after {heard_at}, when {name} last heard of a leader"
+        contact = time_text(observed.now_seconds - node.seconds_since_leader)
+        unknown = f"writes acknowledged after {contact}, the last leader contact of {name}"
     backup = None if cluster.status.backup is None else cluster.status.backup.last_verified
     newest = "" if backup is None else f" The newest backup has revision {backup.revision}."
     return (
-        f"The majority is lost: {', '.join(lost)}. If it comes back, nothing is lost: wait. If it "
-        "never will, first switch off its machines for good, for a majority of them would go on "
-        f"without you. Then: kubectl -n {cluster.namespace} patch rkv {cluster.name} --type merge "
-        f"-p '{patch}' This begins a new cluster with all that {name} has, which is revision "
-        f"{node.revision} or later. {known}. Not known: {unknown}.{newest}"
+        f"The majority is lost: {', '.join(lost)}. If these members can return, wait: no data is "
+        "lost. Otherwise shut their machines down permanently, or they could form a second "
+        f"cluster, and run: kubectl -n {cluster.namespace} patch rkv {cluster.name} --type merge "
+        f"-p '{patch}' This deletes the claims of all other members and starts a new cluster from "
+        f"{name}, at revision {node.revision} or later. {known}. Possibly lost: {unknown}.{newest}"
     )
 
 
-# ---- doing it -------------------------------------------------------------------------------
+# ---- recovery -------------------------------------------------------------------------------
 
 
-def recover(cluster: Cluster, observed: Observed, new_cluster_id: str) -> Change | None:
-    """The steps without a leader: record the new cluster, and let the survivor begin it."""
+def recover(cluster: Cluster, observed: Observed, new_cluster_id: str) -> Step | None:
+    """Record the new cluster, then have the survivor start it."""
     record = cluster.status.bootstrap
     assert record is not None
     founder = record.members[0]
     pod = observed.pod(founder.pod)
     if record.recovered_from is not None and pod is not None and pod.node is not None:
-        is_left = (pod.node.member_id, pod.node.cluster_id)
-        if is_left == (founder.member_id, record.recovered_from):
+        identity = (pod.node.member_id, pod.node.cluster_id)
+        if identity == (founder.member_id, record.recovered_from):
             back = confirmed_view(observed, record.recovered_from)
             if back is not None:
-                operation = Operation(RECOVER_QUORUM, "Return", pod.name)
-                return acting(operation, RecordBootstrap(_return(record, back)))
+                operation = Operation(Reason.RECOVER_QUORUM, "Return", pod.name)
+                return acting(operation, RecordBootstrap(_revert(record, back)))
             assert pod.ip is not None
-            operation = Operation(RECOVER_QUORUM, "BeginCluster", pod.name)
+            operation = Operation(Reason.RECOVER_QUORUM, "BeginCluster", pod.name)
             return acting(operation, Recover(record, pod.name, pod.ip))
     offer = find_offer(cluster, observed)
     if offer is None or cluster.spec.accept_loss != offer.consent:
         return None
-    operation = Operation(RECOVER_QUORUM, "Record", offer.pod.name)
+    operation = Operation(Reason.RECOVER_QUORUM, "Record", offer.pod.name)
     ahead = (
-        f"let {offer.pod.name} begin a new cluster with all it has",
-        *(f"add {member.name} anew" for member in (*offer.lost, *offer.others)),
+        f"start a new cluster from the data of {offer.pod.name}",
+        *(f"add {member.name} as a new member" for member in (*offer.lost, *offer.others)),
     )
     return acting(operation, RecordBootstrap(_record(observed, offer, new_cluster_id)), ahead=ahead)
 
 
-def _return(record: BootstrapRecord, view: NodeCluster) -> BootstrapRecord:
-    """The majority came back before anybody left it: its cluster is the recorded one again."""
+def _revert(record: BootstrapRecord, view: NodeCluster) -> BootstrapRecord:
+    """Record the old cluster again, because its quorum returned before the recovery."""
     assert view.cluster_id is not None
     voters = (member for member in view.members if member.id in view.voters)
     return BootstrapRecord(
@@ -172,7 +166,7 @@ def _return(record: BootstrapRecord, view: NodeCluster) -> BootstrapRecord:
 
 
 def _record(observed: Observed, offer: Offer, new_cluster_id: str) -> BootstrapRecord:
-    """What will be deleted is written down before anything is."""
+    """Record the objects to delete before deleting any of them."""
     given_up = []
     for member in (*offer.lost, *offer.others):
         pod = observed.pod(member.name)
@@ -196,10 +190,10 @@ def _record(observed: Observed, offer: Offer, new_cluster_id: str) -> BootstrapR
     )
 
 
-def discard_rest(led: LedCluster) -> Change | None:
-    """With the new cluster serving: what was recorded of the old one goes.
+def discard_old_members(led: LedCluster) -> Step | None:
+    """Delete the old members' claims and pods once the new cluster is serving.
 
-    The claim first, then the pod: the other order brings the old disk back.
+    The claim goes first. In the other order, the new pod would reuse it.
     """
     record = led.cluster.status.bootstrap
     assert record is not None
@@ -208,17 +202,17 @@ def discard_rest(led: LedCluster) -> Change | None:
         claim = led.observed.claims.get(names.claim(item.pod))
         is_old = claim is not None and claim["metadata"]["uid"] == item.claim_uid
         if claim is not None and is_old and not is_deleting(claim):
-            why = f"its cluster {record.recovered_from} is given up"
+            why = f"its cluster {record.recovered_from} was replaced by a recovery"
             name, uid = claim["metadata"]["name"], claim["metadata"]["uid"]
             actions.append(DeleteClaim(name=name, uid=uid, why=why))
         pod = led.observed.pod(item.pod)
-        if pod is not None and (pod.uid == item.pod_uid or _is_left(record, pod)):
+        if pod is not None and (pod.uid == item.pod_uid or _is_old_member(record, pod)):
             actions.append(DiscardPod(name=pod.name, uid=pod.uid))
-    return acting(Operation(RECOVER_QUORUM, "DiscardRest"), *actions) if actions else None
+    return acting(Operation(Reason.RECOVER_QUORUM, "DiscardRest"), *actions) if actions else None
 
 
-def _is_left(record: BootstrapRecord, pod: PodView) -> bool:
-    """Whether a member of the cluster that was given up answers there."""
+def _is_old_member(record: BootstrapRecord, pod: PodView) -> bool:
+    """Return whether the pod runs a member of the old cluster."""
     return (
         record.recovered_from is not None
         and pod.node is not None

@@ -1,8 +1,8 @@
-"""What keeps the cluster's objects as they should be: made, put right, deleted when switched off.
+"""Create missing objects, repair drift, and delete objects that the spec has disabled.
 
-Called by the planner. Pure. Judged from the watch cache: applying an object to learn whether it
-changed would cost a request per object and pass. The API server adds defaults, so a live object
-may hold more than was applied; it may not hold less, something else, or longer lists.
+Drift is detected from the watch cache, because applying every object would cost one request per
+object and pass. The API server adds defaults, so extra fields in a live object are not drift;
+missing fields, different values and longer lists are.
 """
 
 from raftkv_operator.model import names
@@ -17,26 +17,27 @@ from raftkv_operator.model.objects import (
     quantity,
 )
 from raftkv_operator.model.observed import Applied, Observed
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import Apply, Delete
-from raftkv_operator.planner.led_cluster import Problem, Wait
+from raftkv_operator.planner.led_cluster import Fault, Wait
 from raftkv_operator.resources import SWITCHED_KINDS
 
 _SWITCHED_KINDS = frozenset(kind.name for kind in SWITCHED_KINDS)
 _DELETION_SECONDS = 1.0
 
-# Maps that server-side apply replaces as a whole: an added key is drift there.
+# Maps that server-side apply replaces atomically, so an added key is drift.
 _ATOMIC_MAPS = frozenset({"selector", "matchLabels"})
-# Below these the API server spells quantities its own way ("1024Mi" becomes "1Gi").
+# Maps in which the API server normalizes quantities ("1024Mi" becomes "1Gi").
 _QUANTITY_MAPS = frozenset({"requests", "limits"})
 
 
 def name_conflict(
     cluster: Cluster, observed: Observed, desired: list[JsonObject]
-) -> Problem | Wait | None:
-    """Names that are taken, or that an earlier cluster of this name has not left yet.
+) -> Fault | Wait | None:
+    """Detect names that are taken by foreign objects or by a deleted cluster's objects.
 
-    Then nothing is touched: a forced apply would take over a user's Service, and garbage
-    collection delete it one day.
+    Nothing is changed in that case: a forced apply would take over a user's object, and garbage
+    collection would eventually delete it.
     """
     leaving: list[str] = []
     taken: list[str] = []
@@ -48,11 +49,11 @@ def name_conflict(
         is_predecessor = (
             owner.get("kind") == names.CLUSTER_KIND.name and owner.get("name") == cluster.name
         )
-        # An earlier cluster of this name was deleted; Kubernetes collects its objects.
+        # A deleted cluster's objects are about to be garbage-collected.
         (leaving if is_deleting(live) or is_predecessor else taken).append(f"{key.kind} {key.name}")
     if taken:
-        return Problem(
-            "NameConflict",
+        return Fault(
+            Reason.NAME_CONFLICT,
             f"{', '.join(taken)} exists and does not belong to this cluster; nothing was changed. "
             "Delete it, or give the cluster another name",
         )
@@ -72,28 +73,28 @@ def repairs(observed: Observed, due: list[JsonObject]) -> list[Apply]:
 
 
 def removals(cluster: Cluster, observed: Observed, desired: list[JsonObject]) -> list[Delete]:
-    """Delete what a setting switched off."""
-    wanted = {key_of(item) for item in desired}
+    """Delete owned objects that the spec has disabled."""
+    keys = {key_of(item) for item in desired}
     return [
         Delete(key.kind, key.name, live["metadata"]["uid"])
         for key, live in sorted(observed.objects.items())
         if key.kind in _SWITCHED_KINDS
-        and key not in wanted
+        and key not in keys
         and is_controlled_by(live, cluster.uid)
         and not is_deleting(live)
     ]
 
 
 def has_drifted(desired: JsonObject, live: JsonObject, last: Applied | None = None) -> bool:
-    """Whether applying ``desired`` would change ``live``.
+    """Return whether applying ``desired`` would change ``live``.
 
-    ``last`` is what was applied last: a webhook that made something else of it would do so again.
+    ``last`` is the previous apply. Changes that a webhook made to it do not count as drift.
     """
     if _is_covered(desired, live, within=""):
         return False
-    if last is None or _hash(last.item) != _hash(desired) or _uid(last.made) != _uid(live):
+    if last is None or _hash(last.item) != _hash(desired) or _uid(last.result) != _uid(live):
         return True
-    return not _is_covered(_as_made(desired, last.made), live, within="")
+    return not _is_covered(_as_stored(desired, last.result), live, within="")
 
 
 def _hash(item: JsonObject) -> str | None:
@@ -104,19 +105,19 @@ def _uid(item: JsonObject) -> object:
     return item["metadata"].get("uid")
 
 
-def _as_made(desired: JsonObject, made: JsonObject) -> JsonObject:
-    """What ``made`` has of the fields that were applied."""
+def _as_stored(desired: JsonObject, result: JsonObject) -> JsonObject:
+    """Return the values that ``result`` has for the fields of ``desired``."""
     return {
-        name: _as_made(value, made[name])
-        if isinstance(value, dict) and isinstance(made[name], dict) and name not in _ATOMIC_MAPS
-        else made[name]
+        name: _as_stored(value, result[name])
+        if isinstance(value, dict) and isinstance(result[name], dict) and name not in _ATOMIC_MAPS
+        else result[name]
         for name, value in desired.items()
-        if name in made
+        if name in result
     }
 
 
 def _is_covered(desired: object, live: object, *, within: str) -> bool:
-    """Whether ``live`` holds ``desired``; ``within`` is the name of the enclosing map."""
+    """Return whether ``live`` contains ``desired``. ``within`` names the enclosing map."""
     if isinstance(desired, dict):
         if not isinstance(live, dict):
             return False

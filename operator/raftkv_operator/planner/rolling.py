@@ -1,53 +1,52 @@
-"""Rolling restarts: a new image, new settings or a new `restartAt`, without a failed request.
+"""Rolling restarts that fail no requests.
 
-Called by the planner. Pure. A pod is outdated when the hash in its annotation is not
-that of the spec. Order: pods that do not run, at once; then followers; the leader last,
-after it handed leadership on. The next one only when all others serve again: in the
-EndpointSlices for a while, caught up, heard of by the leader.
+A pod is outdated if its template hash differs from the spec's. Pods that are not running are
+replaced immediately, then followers one at a time, and the leader last, after a leadership
+transfer. Each restart waits until all other voters are healthy, caught up and receiving traffic.
 """
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster
 from raftkv_operator.model.objects import annotations_of
 from raftkv_operator.model.observed import NodeMember, Observed, PodView
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import ReplacePod, StopPod
-from raftkv_operator.planner.encryption import holds_old_link
+from raftkv_operator.planner.encryption import has_plain_connection
 from raftkv_operator.planner.led_cluster import (
-    Change,
     LedCluster,
     Operation,
+    Step,
     acting,
     waiting,
     why_not_serving,
 )
 from raftkv_operator.resources.stateful_set import live_template_hash, template_hash
 
-ROLLING_RESTART = "RollingRestart"
-WAIT_FOR_POD = "WaitForPod"  # for one that is to serve again before the next is restarted
+WAIT_FOR_POD = "WaitForPod"
 
 
 def outdated_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
-    """Pods that the StatefulSet would make otherwise by now."""
+    """Return the pods that need a restart."""
     live = observed.stateful_set(cluster.name)
     current = template_hash(cluster)
     if live is None or live_template_hash(live) != current:
-        return []  # the template comes first: a pod that is stopped would return as it was
-    # `kubectl rollout restart statefulset` asks for the same as `restartAt`.
-    asked = annotations_of(live["spec"]["template"]).get(names.ANNOTATION_RESTARTED_AT)
+        return []  # update the template first, or a restarted pod would still be outdated
+    # `kubectl rollout restart statefulset` is equivalent to `restartAt`.
+    requested = annotations_of(live["spec"]["template"]).get(names.ANNOTATION_RESTARTED_AT)
     return [
         pod
         for pod in observed.pods
         if pod.template_hash != current
-        or (asked is not None and pod.restarted_at != asked)
-        or holds_old_link(cluster, observed, pod)
+        or (requested is not None and pod.restarted_at != requested)
+        or has_plain_connection(cluster, observed, pod)
     ]
 
 
 def cure(cluster: Cluster, observed: Observed, led: LedCluster | None) -> tuple[ReplacePod, ...]:
-    """Outdated pods that do not run: a corrected spec replaces them at once, also without quorum.
+    """Replace outdated pods that are not running. This needs no quorum.
 
-    Without a leader that is one that is neither ready nor answers; with one, also one
-    that is not ready and that the leader does not hear from, or that is no voter.
+    Without a leader, the pod must be unready and unresponsive. With one, it is enough that the pod
+    is unready and not a healthy voter.
     """
     needed = _needed(cluster, observed) if led is None else frozenset()
     return tuple(
@@ -56,16 +55,15 @@ def cure(cluster: Cluster, observed: Observed, led: LedCluster | None) -> tuple[
         if not pod.is_deleting
         and not pod.is_ready
         and pod.name not in needed
-        and (led is not None or not observed.is_doomed(pod.name))
-        and (pod.node is None or (led is not None and not _counts(led, pod)))
+        and (led is not None or not observed.is_claim_terminating(pod.name))
+        and (pod.node is None or (led is not None and not _is_healthy_voter(led, pod)))
     )
 
 
 def _needed(cluster: Cluster, observed: Observed) -> frozenset[str]:
-    """Pods that a leader hears from while too few answer us to be sure that it leads.
+    """Return the pods that an unconfirmed leader is in contact with.
 
-    If it does, they are its quorum, although we cannot reach them. Where a majority answers, the
-    others are not needed.
+    They may form its quorum even though the operator cannot reach them.
     """
     record = cluster.status.bootstrap
     view = None if record is None else observed.leader_view(record.cluster_id)
@@ -74,27 +72,27 @@ def _needed(cluster: Cluster, observed: Observed) -> frozenset[str]:
     return frozenset(member.name for member in view.members if view.is_healthy(member))
 
 
-def _counts(led: LedCluster, pod: PodView) -> bool:
-    """Whether the leader hears from a voter in this pod."""
+def _is_healthy_voter(led: LedCluster, pod: PodView) -> bool:
+    """Return whether the pod runs a healthy voter."""
     assert pod.node is not None
     return any(member.id == pod.node.member_id and led.is_healthy(member) for member in led.voters)
 
 
-def roll(led: LedCluster) -> Change | None:
-    """The next step of the restart."""
+def roll(led: LedCluster) -> Step | None:
+    """Return the next step of the rolling restart."""
     outdated = {pod.name for pod in outdated_pods(led.cluster, led.observed)}
     candidates = [member for member in led.voters if member.name in outdated]
-    strangers = [name for name in sorted(outdated) if name not in _names(candidates)]
+    non_voters = [name for name in sorted(outdated) if name not in _names(candidates)]
     if not outdated:
         return _wait_for_the_last(led)
     if not candidates:
-        # Pods of no voter serve nobody that could not be served elsewhere.
-        stranger = led.observed.pod(strangers[0])
-        assert stranger is not None
-        operation = Operation(ROLLING_RESTART, "RestartPod", stranger.name)
-        if stranger.is_deleting:
-            return waiting(operation, f"waiting for {stranger.name}: terminating")
-        return acting(operation, StopPod(name=stranger.name, uid=stranger.uid))
+        # Pods without a voter can be restarted in any order.
+        non_voter = led.observed.pod(non_voters[0])
+        assert non_voter is not None
+        operation = Operation(Reason.ROLLING_RESTART, "RestartPod", non_voter.name)
+        if non_voter.is_deleting:
+            return waiting(operation, f"waiting for {non_voter.name}: terminating")
+        return acting(operation, StopPod(name=non_voter.name, uid=non_voter.uid))
     target = _choose(led, candidates)
     ahead = tuple(f"restart {name}" for name in _order(led, candidates) if name != target.name)
     first = _announcement(led, target, ahead)
@@ -102,76 +100,78 @@ def roll(led: LedCluster) -> Change | None:
         return first
     for member in led.voters:
         if member.id != target.id and not led.serves(member):
-            operation = Operation(ROLLING_RESTART, WAIT_FOR_POD, member.name)
+            operation = Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, member.name)
             why = why_not_serving(led.observed, member.name)
             reason = f"waiting for {member.name} to serve again: {why}"
             return waiting(operation, reason, ahead=(f"restart {target.name}", *ahead))
     return _restart(led, target, ahead)
 
 
-def _restart(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Change:
-    """All others serve: hand over, drain, stop."""
+def _restart(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step:
+    """Transfer leadership, drain, then stop the pod. All other voters are serving."""
     pod = led.pod_of(target)
     then = (f"restart {target.name}", *ahead)
     if pod is None or pod.is_deleting:
-        operation = Operation(ROLLING_RESTART, "RestartPod", target.name)
+        operation = Operation(Reason.ROLLING_RESTART, "RestartPod", target.name)
         why = why_not_serving(led.observed, target.name)
         return waiting(operation, f"waiting for {target.name}: {why}", ahead=ahead)
-    if led.observed.is_doomed(target.name) and len(led.voters) < 3:
-        operation = Operation(ROLLING_RESTART, "RestartPod", target.name)
+    if led.observed.is_claim_terminating(target.name) and len(led.voters) < 3:
+        operation = Operation(Reason.ROLLING_RESTART, "RestartPod", target.name)
         reason = (
-            f"the claim of {target.name} is being deleted, and its data would go with the pod: "
+            f"the claim of {target.name} is being deleted, and a restart would lose its data: "
             "scale up to 3 first"
         )
         return waiting(operation, reason, ahead=ahead, is_stuck=True)
     if target.id == led.view.leader and len(led.voters) > 1:
-        operation = Operation(ROLLING_RESTART, "TransferLeader", target.name)
-        transfer = led.hand_over(target)
+        operation = Operation(Reason.ROLLING_RESTART, "TransferLeader", target.name)
+        transfer = led.transfer_leadership(target)
         if transfer is None:
-            return waiting(operation, f"no voter can lead in the place of {target.name}")
+            return waiting(operation, f"no voter can take over leadership from {target.name}")
         return acting(operation, transfer, ahead=then)
     if not pod.is_draining:
-        return acting(Operation(ROLLING_RESTART, "Drain", target.name), led.drain(pod), ahead=then)
+        return acting(
+            Operation(Reason.ROLLING_RESTART, "Drain", target.name), led.drain(pod), ahead=then
+        )
     stop = StopPod(name=pod.name, uid=pod.uid)
-    return acting(Operation(ROLLING_RESTART, "RestartPod", target.name), stop, ahead=ahead)
+    return acting(Operation(Reason.ROLLING_RESTART, "RestartPod", target.name), stop, ahead=ahead)
 
 
-def _announcement(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Change | None:
-    """With one or two voters the user hears first that requests will wait."""
-    said = led.cluster.status.operation
-    if len(led.voters) > 2 or (said is not None and said.type == ROLLING_RESTART):
+def _announcement(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step | None:
+    """Warn first that requests will be delayed if there are fewer than three voters."""
+    recorded = led.cluster.status.operation
+    if len(led.voters) > 2 or (recorded is not None and recorded.type == Reason.ROLLING_RESTART):
         return None
-    operation = Operation(ROLLING_RESTART, "Announce", target.name)
+    operation = Operation(Reason.ROLLING_RESTART, "Announce", target.name)
     voters = "one voter" if len(led.voters) == 1 else "two voters"
     reason = f"with {voters}, requests wait while a pod restarts"
     return waiting(operation, reason, ahead=(f"restart {target.name}", *ahead))
 
 
-def _wait_for_the_last(led: LedCluster) -> Change | None:
-    """All are current: the restart ends when the last one serves."""
-    said = led.cluster.status.operation
-    if said is None or said.type != ROLLING_RESTART:
+def _wait_for_the_last(led: LedCluster) -> Step | None:
+    """Keep the operation open until the last restarted pod is serving."""
+    recorded = led.cluster.status.operation
+    if recorded is None or recorded.type != Reason.ROLLING_RESTART:
         return None
     for member in led.voters:
         if not led.serves(member):
-            operation = Operation(ROLLING_RESTART, WAIT_FOR_POD, member.name)
+            operation = Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, member.name)
             why = why_not_serving(led.observed, member.name)
             return waiting(operation, f"waiting for {member.name} to serve again: {why}")
     return None
 
 
 def _choose(led: LedCluster, candidates: list[NodeMember]) -> NodeMember:
-    """The one that was begun, else the first in order."""
+    """Return the member whose restart is in progress, or else the next one."""
     for member in candidates:
         pod = led.observed.pod(member.name)
         if pod is not None and (pod.is_draining or pod.is_deleting):
             return member
-    wanted = _order(led, candidates)[0]
-    return next(member for member in candidates if member.name == wanted)
+    first = _order(led, candidates)[0]
+    return next(member for member in candidates if member.name == first)
 
 
 def _order(led: LedCluster, candidates: list[NodeMember]) -> list[str]:
-    """Those that do not serve, then followers from the highest ordinal down, then the leader."""
+    """Order the restarts: non-serving members, followers by descending ordinal, the leader."""
     followers = [member for member in reversed(candidates) if member.id != led.view.leader]
     leaders = [member for member in candidates if member.id == led.view.leader]
     idle = [member for member in followers if not led.serves(member)]

@@ -1,39 +1,34 @@
-"""Scaling, one member at a time: up by learners that are promoted, down from the highest ordinal.
+"""Scale one member at a time.
 
-Called by the planner. Pure.
+    up      start the pod -> add a learner -> wait for it to catch up -> promote it
+    down    transfer leadership -> drain -> leave the EndpointSlices -> remove -> stop the pod
 
-    up      start the pod -> learner -> caught up -> promote
-    down    transfer away -> drain -> out of the EndpointSlices -> remove -> stop the pod
-
-The StatefulSet has a pod for each member (`pods_wanted`), so that of a removed one stops by itself.
-A learner that is no longer wanted is removed again; a drained member that is wanted again is put
-back by the planner. A pod that starts on the claim that a removed member left is that
-member: it joins under the same id, as a learner, and only lacks what was written since.
+The StatefulSet's size follows the membership, so a removed member's pod stops automatically. A pod
+that starts on a removed member's claim rejoins under the same ID and only has to catch up.
 """
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster
 from raftkv_operator.model.observed import NodeMember, Observed, PodView
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import Apply, PromoteLearner
 from raftkv_operator.planner.led_cluster import (
     ENDPOINTS_SECONDS,
-    Change,
     LedCluster,
     Operation,
+    Step,
     acting,
     waiting,
 )
-from raftkv_operator.resources import Wanted, with_pods
+from raftkv_operator.resources import Targets, with_pods
 
-SCALE_UP = "ScaleUp"
-SCALE_DOWN = "ScaleDown"
-_PODS_MAX = 10  # of a StatefulSet that someone else scaled while no leader tells the members
+_PODS_MAX = 10  # caps a StatefulSet that was scaled externally while there is no leader
 
 
-def pods_wanted(cluster: Cluster, observed: Observed, led: LedCluster | None) -> int:
-    """Replicas of the StatefulSet: up to the highest member, and a pod that was started to join.
+def desired_pods(cluster: Cluster, observed: Observed, led: LedCluster | None) -> int:
+    """Return the StatefulSet's size: all members, plus a pod that was started to join.
 
-    Never `spec.replicas` as such: fewer would stop members that still vote.
+    Using `spec.replicas` directly would stop members that still vote.
     """
     status = cluster.status
     if status.bootstrap is None:
@@ -57,13 +52,13 @@ def _count(cluster: Cluster, pods: list[str]) -> int:
 
 
 def newcomers(led: LedCluster) -> list[NodeMember]:
-    """Learners that are to be voters of their own, not in the place of one."""
+    """Return the learners that are additional members, not replacements."""
     taken = {member.name for member in led.voters}
     return [member for member in led.learners if member.name not in taken]
 
 
 def next_newcomer(led: LedCluster) -> str | None:
-    """The pod that is to become a member next; None when no more are wanted, or one is joining."""
+    """Return the next pod to add, or None if none is needed or one is already joining."""
     if len(led.voters) >= led.cluster.spec.replicas or newcomers(led):
         return None
     members = {member.name for member in led.view.members}
@@ -76,30 +71,30 @@ def next_newcomer(led: LedCluster) -> str | None:
 # ---- up -------------------------------------------------------------------------------------
 
 
-def scale_up(led: LedCluster, wanted: Wanted) -> Change | None:
-    """The next step toward more voters, or out of one that is no longer wanted."""
+def scale_up(led: LedCluster, targets: Targets) -> Step | None:
+    """Return the next step of a scale-up, or of cancelling one."""
     for learner in newcomers(led):
         return _advance(led, learner)
     name = next_newcomer(led)
     if name is None:
         return None
     ahead = (f"add {name} as a learner", f"promote {name}", *_others_ahead(led, name))
-    operation = Operation(SCALE_UP, "StartPod", name)
+    operation = Operation(Reason.SCALE_UP, "StartPod", name)
     pods = _count(led.cluster, [name])
     live = led.observed.stateful_set(led.cluster.name)
-    if live is not None and wanted.replicas < pods:
-        larger = with_pods(led.cluster, wanted, pods)
+    if live is not None and targets.replicas < pods:
+        larger = with_pods(led.cluster, targets, pods)
         start = Apply(larger, live["metadata"]["uid"], starts=name)
         return acting(operation, start, ahead=ahead)
     pod = led.observed.pod(name)
     if pod is None or pod.is_deleting or pod.node is None:
-        reason = f"waiting for {name}: {led.observed.why_silent(name)}"
+        reason = f"waiting for {name}: {led.observed.why_unresponsive(name)}"
         return waiting(operation, reason, ahead=ahead, is_stuck=led.observed.is_stuck(name))
-    return join(led, pod, SCALE_UP, ahead=ahead[1:])
+    return join(led, pod, Reason.SCALE_UP, ahead=ahead[1:])
 
 
-def join(led: LedCluster, pod: PodView, kind: str, *, ahead: tuple[str, ...]) -> Change:
-    """Make the node in ``pod``, which answers and is no member, a learner."""
+def join(led: LedCluster, pod: PodView, kind: Reason, *, ahead: tuple[str, ...]) -> Step:
+    """Add the pod's node as a learner."""
     assert pod.node is not None
     operation = Operation(kind, "AddLearner", pod.name)
     if pod.node.cluster_id not in (None, led.cluster_id):
@@ -108,17 +103,17 @@ def join(led: LedCluster, pod: PodView, kind: str, *, ahead: tuple[str, ...]) ->
     return acting(operation, led.add_learner(pod), ahead=ahead)
 
 
-def _advance(led: LedCluster, learner: NodeMember) -> Change:
-    """A learner that is on its way to being a voter."""
+def _advance(led: LedCluster, learner: NodeMember) -> Step:
+    """Promote a learner, wait for it, or remove it if it is no longer needed."""
     if len(led.voters) >= led.cluster.spec.replicas:
-        operation = Operation(SCALE_UP, "RemoveLearner", learner.name)
+        operation = Operation(Reason.SCALE_UP, "RemoveLearner", learner.name)
         return acting(operation, led.remove(learner))
     pod = led.observed.pod(learner.name)
     if pod is not None and pod.node is not None and pod.node.member_id != learner.id:
-        operation = Operation(SCALE_UP, "RemoveLearner", learner.name)  # its volume was lost
-        return acting(operation, led.remove(learner), ahead=(f"add {learner.name} anew",))
+        operation = Operation(Reason.SCALE_UP, "RemoveLearner", learner.name)  # its volume was lost
+        return acting(operation, led.remove(learner), ahead=(f"add {learner.name} again",))
     ahead = _others_ahead(led, learner.name)
-    operation = Operation(SCALE_UP, "PromoteLearner", learner.name)
+    operation = Operation(Reason.SCALE_UP, "PromoteLearner", learner.name)
     if pod is not None and pod.is_ready and led.has_caught_up(learner):
         promote = PromoteLearner(call=led.call, pod=learner.name, member_id=learner.id)
         return acting(operation, promote, ahead=ahead)
@@ -128,7 +123,7 @@ def _advance(led: LedCluster, learner: NodeMember) -> Change:
 
 
 def _others_ahead(led: LedCluster, name: str) -> tuple[str, ...]:
-    """The pods that follow ``name``."""
+    """Describe the additions that follow ``name``."""
     ordinal = names.ordinal_of(led.cluster.name, name) or 0
     return tuple(
         f"add {names.pod(led.cluster.name, later)}"
@@ -139,48 +134,48 @@ def _others_ahead(led: LedCluster, name: str) -> tuple[str, ...]:
 # ---- down -----------------------------------------------------------------------------------
 
 
-def scale_down(led: LedCluster) -> Change | None:
-    """The next step toward fewer voters; never below a live quorum."""
-    voters, wanted = led.voters, led.cluster.spec.replicas
-    if wanted == 0 or len(voters) <= wanted:
+def scale_down(led: LedCluster) -> Step | None:
+    """Return the next step of a scale-down, which never gives up a healthy quorum."""
+    voters, targets = led.voters, led.cluster.spec.replicas
+    if targets == 0 or len(voters) <= targets:
         return None
     target = voters[-1]
-    ahead = tuple(f"remove {member.name}" for member in reversed(voters[wanted:-1]))
+    ahead = tuple(f"remove {member.name}" for member in reversed(voters[targets:-1]))
     removal = (f"remove {target.name}", *ahead)
     if not led.can_lose(target):
-        operation = Operation(SCALE_DOWN, "Drain", target.name)
-        reason = f"without {target.name} the voters that answer would be no majority"
+        operation = Operation(Reason.SCALE_DOWN, "Drain", target.name)
+        reason = f"without {target.name} the healthy voters would not be a majority"
         return waiting(operation, reason, ahead=removal)
-    if not led.observed.is_doomed(target.name) and not led.keeps_data_without([target]):
-        operation = Operation(SCALE_DOWN, "Drain", target.name)
-        reason = f"{target.name} holds data that others are about to lose: their claims are deleted"
+    if not led.observed.is_claim_terminating(target.name) and not led.keeps_data_without([target]):
+        operation = Operation(Reason.SCALE_DOWN, "Drain", target.name)
+        reason = f"{target.name} holds the data, and the other members' claims are being deleted"
         return waiting(operation, reason, ahead=removal, is_stuck=True)
     if target.id == led.view.leader:
-        operation = Operation(SCALE_DOWN, "TransferLeader", target.name)
-        transfer = led.hand_over(target)
+        operation = Operation(Reason.SCALE_DOWN, "TransferLeader", target.name)
+        transfer = led.transfer_leadership(target)
         if transfer is None:
-            reason = f"waiting for a voter that can lead in the place of {target.name}"
+            reason = f"waiting for a voter that can take over leadership from {target.name}"
             return waiting(operation, reason, ahead=removal)
         return acting(operation, transfer, ahead=(f"drain {target.name}", *removal))
     pod = led.pod_of(target)
     if pod is None:
         return _remove_absent(led, target, ahead)
-    operation = Operation(SCALE_DOWN, "Drain", target.name)
+    operation = Operation(Reason.SCALE_DOWN, "Drain", target.name)
     if not pod.is_draining and not pod.is_deleting:
         return acting(operation, led.drain(pod), ahead=removal)
     if pod.is_ready or not _has_left(pod):
         reason = f"waiting for {target.name} to leave the EndpointSlices"
         return waiting(operation, reason, ahead=removal)
     return acting(
-        Operation(SCALE_DOWN, "RemoveMember", target.name), led.remove(target), ahead=ahead
+        Operation(Reason.SCALE_DOWN, "RemoveMember", target.name), led.remove(target), ahead=ahead
     )
 
 
-def _remove_absent(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Change:
-    """A member that does not answer: it goes if the leader does not hear from it either."""
-    operation = Operation(SCALE_DOWN, "RemoveMember", target.name)
+def _remove_absent(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step:
+    """Remove an unresponsive member, unless the leader is still in contact with it."""
+    operation = Operation(Reason.SCALE_DOWN, "RemoveMember", target.name)
     if led.is_healthy(target):
-        reason = f"waiting for {target.name} to answer"
+        reason = f"waiting for {target.name} to respond"
         return waiting(operation, reason, ahead=(f"remove {target.name}", *ahead))
     pod = led.observed.pod(target.name)
     if pod is not None and not _has_left(pod):
@@ -190,5 +185,5 @@ def _remove_absent(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) 
 
 
 def _has_left(pod: PodView) -> bool:
-    """Whether no client was routed to it for a while."""
+    """Return whether the pod has been out of the EndpointSlices long enough."""
     return not pod.is_routed and pod.routing_seconds >= ENDPOINTS_SECONDS

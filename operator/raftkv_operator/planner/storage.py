@@ -1,7 +1,7 @@
-"""Volume claims: growth, and what becomes of those that are no longer used.
+"""Resize volume claims and delete unused ones.
 
-Called by the planner. Pure. A claim is deleted only after the leader's configuration
-has no member of its pod's name, and after that pod is gone; never for hibernation.
+A claim is deleted only after its member has been removed and its pod is gone. Hibernation never
+deletes claims.
 """
 
 from collections.abc import Iterator
@@ -11,6 +11,7 @@ from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster, Retention
 from raftkv_operator.model.objects import JsonObject, annotations_of, is_deleting, quantity
 from raftkv_operator.model.observed import UNINITIALISED, Observed
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import (
     Action,
     DeleteClaim,
@@ -20,14 +21,14 @@ from raftkv_operator.planner.actions import (
     StopPod,
 )
 from raftkv_operator.planner.bootstrap import is_quorum
-from raftkv_operator.planner.led_cluster import LedCluster, Problem
-from raftkv_operator.planner.scaling import pods_wanted
+from raftkv_operator.planner.led_cluster import Fault, LedCluster
+from raftkv_operator.planner.scaling import desired_pods
 
 _MEBIBYTE = 1 << 20
 
 
 def resizes(cluster: Cluster, observed: Observed, led: LedCluster | None) -> tuple[GrowClaim, ...]:
-    """Claims of running members that ask for another size than the spec."""
+    """Resize the members' claims that request a different size than the spec."""
     changes = []
     for name, claim in _used(cluster, observed, led):
         size = _next_size(claim, cluster.spec.storage.size)
@@ -37,42 +38,44 @@ def resizes(cluster: Cluster, observed: Observed, led: LedCluster | None) -> tup
 
 
 def _next_size(claim: JsonObject, size: str) -> str | None:
-    """What a bound claim is to ask for; None: what it does.
+    """Return the size that a bound claim should request, or None to leave it.
 
-    A growth that was not reached is taken back, as far as Kubernetes lets it: a claim must go on
-    asking for more than it has.
+    An unfinished expansion is reverted as far as Kubernetes allows: the request must stay above the
+    current capacity.
     """
-    wanted, asked, capacity = quantity(size), quantity(_request(claim)), _capacity(claim)
-    if wanted is None or asked is None or capacity is None or wanted == asked:
+    desired, requested, capacity = quantity(size), quantity(_request(claim)), _capacity(claim)
+    if desired is None or requested is None or capacity is None or desired == requested:
         return None
-    if wanted > asked:
+    if desired > requested:
         return size
-    if asked <= capacity:
+    if requested <= capacity:
         return None
     lowest = capacity + _MEBIBYTE
-    return size if wanted >= lowest else str(lowest) if lowest < asked else None
+    return size if desired >= lowest else str(lowest) if lowest < requested else None
 
 
 def unfinished(cluster: Cluster, observed: Observed, led: LedCluster | None) -> str | None:
-    """What has not the size of the spec yet, in the words of Kubernetes; None: all has."""
-    wanted = quantity(cluster.spec.storage.size)
-    assert wanted is not None
+    """Describe the volumes that are still smaller than the spec, if any."""
+    desired = quantity(cluster.spec.storage.size)
+    assert desired is not None
     texts = []
     for name, claim in _used(cluster, observed, led):
         capacity = _capacity(claim)
-        if capacity is not None and capacity < wanted:
+        if capacity is not None and capacity < desired:
             text = f"{name} has {claim['status']['capacity']['storage']}"
-            told = [item["message"] for item in _resize_conditions(claim) if item.get("message")]
-            texts.append(f"{text} ({'; '.join(told)})" if told else text)
+            messages = [
+                item["message"] for item in _resize_conditions(claim) if item.get("message")
+            ]
+            texts.append(f"{text} ({'; '.join(messages)})" if messages else text)
     if not texts and _has_old_template(cluster, observed):
-        return "the volumes of new pods are not yet made so"
+        return "the StatefulSet's claim template is not updated yet"
     return ", ".join(texts) or None
 
 
-def resize_problems(cluster: Cluster, observed: Observed, led: LedCluster | None) -> list[Problem]:
-    """Resizes that failed after Kubernetes accepted them."""
+def resize_problems(cluster: Cluster, observed: Observed, led: LedCluster | None) -> list[Fault]:
+    """Report resizes that failed after Kubernetes accepted them."""
     return [
-        Problem("StorageResize", f"{name} cannot grow: {item.get('message') or item['type']}")
+        Fault(Reason.STORAGE_RESIZE, f"{name} cannot grow: {item.get('message') or item['type']}")
         for name, claim in _used(cluster, observed, led)
         for item in _resize_conditions(claim)
         if item["type"].endswith("ResizeError")
@@ -85,23 +88,25 @@ def _resize_conditions(claim: JsonObject) -> list[JsonObject]:
 
 
 def reached_size(observed: Observed) -> str:
-    """The size that the largest claim was given as it asked; 0 while no volume is there."""
+    """Return the largest size that was both requested and provisioned, or "0"."""
     sizes = []
     for claim in observed.claims.values():
-        capacity, asked = _capacity(claim), quantity(_request(claim))
-        if capacity is not None and asked is not None:
-            text = _request(claim) if asked <= capacity else claim["status"]["capacity"]["storage"]
-            sizes.append((min(asked, capacity), str(text)))
+        capacity, requested = _capacity(claim), quantity(_request(claim))
+        if capacity is not None and requested is not None:
+            text = (
+                _request(claim) if requested <= capacity else claim["status"]["capacity"]["storage"]
+            )
+            sizes.append((min(requested, capacity), str(text)))
     return max(sizes)[1] if sizes else "0"
 
 
 def new_template(
     cluster: Cluster, observed: Observed, led: LedCluster | None
 ) -> OrphanStatefulSet | None:
-    """A StatefulSet's claim template cannot be changed: it is made anew around its pods.
+    """Recreate the StatefulSet to change its immutable claim template.
 
-    When the present claims ask for the new size. One that is being made from the old template is
-    waited for, unless its pod is stuck: perhaps for the old template.
+    This waits for existing claims to be resized and for pending claims to be bound, unless a pod is
+    stuck, possibly because of the old template.
     """
     if resizes(cluster, observed, led) or not _has_old_template(cluster, observed):
         return None
@@ -115,18 +120,22 @@ def new_template(
 
 
 def empty_claims(cluster: Cluster, observed: Observed) -> Iterator[Action]:
-    """Claims that never got a volume, and were made for another size or class: made anew.
+    """Recreate unbound claims that have an outdated size or class.
 
-    The claim first, then its pod: the other order would bring the old claim back.
+    The claim is deleted first. In the other order, the new pod would reuse it.
     """
     if _has_old_template(cluster, observed):
         return
     for name, claim in sorted(observed.claims.items()):
         is_ours = names.ANNOTATION_STORAGE in annotations_of(claim)
-        if not is_ours or claim["spec"].get("volumeName") or _made_for(claim) == _wanted(cluster):
+        if (
+            not is_ours
+            or claim["spec"].get("volumeName")
+            or _created_for(claim) == _desired(cluster)
+        ):
             continue
         if not is_deleting(claim):
-            why = "it was made for another size or class, and never had a volume"
+            why = "it has an outdated size or class and was never bound"
             yield DeleteClaim(name=name, uid=claim["metadata"]["uid"], why=why)
         pod = observed.pod(names.claimant(cluster.name, name) or "")
         if pod is not None and not pod.is_deleting:
@@ -137,20 +146,20 @@ def _has_old_template(cluster: Cluster, observed: Observed) -> bool:
     live = observed.stateful_set(cluster.name)
     if live is None or is_deleting(live):
         return False
-    return _made_for(live["spec"]["volumeClaimTemplates"][0]) != _wanted(cluster)
+    return _created_for(live["spec"]["volumeClaimTemplates"][0]) != _desired(cluster)
 
 
-def _wanted(cluster: Cluster) -> tuple[Decimal | None, str | None]:
+def _desired(cluster: Cluster) -> tuple[Decimal | None, str | None]:
     return quantity(cluster.spec.storage.size), cluster.spec.storage.storage_class_name
 
 
-def _made_for(item: JsonObject) -> tuple[Decimal | None, str | None]:
-    """The size and class in the spec from which a claim or a template of claims was made.
+def _created_for(item: JsonObject) -> tuple[Decimal | None, str | None]:
+    """Return the size and class that a claim or claim template was created for.
 
-    It says so itself: a webhook, or the default class, may have made something else of it.
+    They are read from an annotation, because a webhook or the default class may alter the spec.
     """
     size, _, storage_class = annotations_of(item).get(names.ANNOTATION_STORAGE, "").partition(" ")
-    if not size:  # made by an operator that did not write it down
+    if not size:  # created by an older operator
         size, storage_class = _request(item), item["spec"].get("storageClassName")
     return quantity(size), storage_class or None
 
@@ -158,24 +167,21 @@ def _made_for(item: JsonObject) -> tuple[Decimal | None, str | None]:
 def _used(
     cluster: Cluster, observed: Observed, led: LedCluster | None
 ) -> list[tuple[str, JsonObject]]:
-    """The claims of members that have a volume."""
+    """Return the members' bound claims."""
     used = {
-        names.claim(names.pod(cluster.name, i)) for i in range(pods_wanted(cluster, observed, led))
+        names.claim(names.pod(cluster.name, i)) for i in range(desired_pods(cluster, observed, led))
     }
     claims = sorted(observed.claims.items())
     return [(name, item) for name, item in claims if name in used and _capacity(item) is not None]
 
 
 def _capacity(claim: JsonObject) -> Decimal | None:
-    """Of the volume; None: there is none yet."""
+    """Return the volume's capacity, or None if the claim is unbound."""
     return quantity(str((claim.get("status", {}).get("capacity") or {}).get("storage", "")))
 
 
 def ownership(cluster: Cluster, observed: Observed) -> Iterator[OwnClaim]:
-    """`whenDeleted`: claims that go with the cluster are owned by it, the others are not.
-
-    Argo CD is told to keep its hands off any.
-    """
+    """Set owner references according to `whenDeleted`, and stop Argo CD from pruning claims."""
     ours = {
         "apiVersion": names.CLUSTER_KIND.api_version,
         "kind": names.CLUSTER_KIND.name,
@@ -190,17 +196,17 @@ def ownership(cluster: Cluster, observed: Observed) -> Iterator[OwnClaim]:
         present = annotations_of(claim)
         missing = {key: text for key, text in names.ARGO_ANNOTATIONS.items() if key not in present}
         if (is_owned != is_deleted_too or missing) and not is_deleting(claim):
-            wanted = (*others, ours) if is_deleted_too else tuple(others)
+            desired = (*others, ours) if is_deleted_too else tuple(others)
             uid = claim["metadata"]["uid"]
-            yield OwnClaim(name=name, uid=uid, owners=wanted, annotations=missing)
+            yield OwnClaim(name=name, uid=uid, owners=desired, annotations=missing)
 
 
 def leftover(led: LedCluster) -> DeleteClaim | None:
-    """`whenScaled: Delete`: one claim at a time, of a pod that is no member and is gone."""
+    """Apply `whenScaled: Delete` to one claim whose member and pod are gone."""
     cluster, observed = led.cluster, led.observed
     if cluster.spec.storage.when_scaled is not Retention.DELETE:
         return None
-    count = pods_wanted(cluster, observed, led)
+    count = desired_pods(cluster, observed, led)
     live = observed.stateful_set(cluster.name)
     if led.learners or led.view.voters_outgoing or live is None:
         return None
@@ -214,13 +220,13 @@ def leftover(led: LedCluster) -> DeleteClaim | None:
         if ordinal < count or pod in members or observed.pod(pod) is not None:
             continue
         if not is_deleting(claim):
-            why = "its member was scaled away"
+            why = "its member was removed by a scale-down"
             return DeleteClaim(name=name, uid=claim["metadata"]["uid"], why=why)
     return None
 
 
-def claim_problems(cluster: Cluster, observed: Observed, led: LedCluster | None) -> list[Problem]:
-    """Copies of the data that are about to go, or that are gone."""
+def claim_problems(cluster: Cluster, observed: Observed, led: LedCluster | None) -> list[Fault]:
+    """Report volumes that are lost or about to be."""
     status = cluster.status
     if led is not None:
         members = {member.name: member.id for member in led.view.members}
@@ -229,24 +235,25 @@ def claim_problems(cluster: Cluster, observed: Observed, led: LedCluster | None)
     else:
         members = {member.name: member.id for member in status.members if member.voter}
     problems = []
-    given_up = {item.claim_uid for item in status.replacements}
-    doomed = [
+    replaced = {item.claim_uid for item in status.replacements}
+    terminating = [
         names.claim(pod)
         for pod in members
-        if observed.is_doomed(pod)
-        and observed.claims[names.claim(pod)]["metadata"]["uid"] not in given_up
+        if observed.is_claim_terminating(pod)
+        and observed.claims[names.claim(pod)]["metadata"]["uid"] not in replaced
     ]
-    if doomed:
-        cure = "" if len(members) > 2 else "scale up to 3, then "
+    if terminating:
+        remedy = "" if len(members) > 2 else "scale up to 3, then "
         text = (
-            f"volume claims are being deleted: {', '.join(doomed)}. Their data goes when their "
-            f"pods stop. To renew them one by one, {cure}set spec.restartAt to the present time"
+            f"volume claims are being deleted: {', '.join(terminating)}. Their data is lost when "
+            f"their pods stop. To replace them one by one, {remedy}set spec.restartAt to the "
+            "current time"
         )
-        problems.append(Problem("ClaimsTerminating", text))
+        problems.append(Fault(Reason.CLAIMS_TERMINATING, text))
     missing = [names.claim(pod) for pod in members if names.claim(pod) not in observed.claims]
     if missing and status.hibernated and not observed.pods:
-        text = f"the claims {', '.join(missing)} are gone, and with them what they held"
-        problems.append(Problem("ClaimsMissing", text))
+        text = f"the claims {', '.join(missing)} no longer exist, and their data is lost"
+        problems.append(Fault(Reason.CLAIMS_MISSING, text))
     lost = {
         name: member_id
         for name, member_id in members.items()
@@ -257,14 +264,15 @@ def claim_problems(cluster: Cluster, observed: Observed, led: LedCluster | None)
     }
     left = set(members.values()) - set(lost.values())
     if led is None and lost and not is_quorum(left, tuple(members.values())):
-        cure = "restore a backup into a new cluster"
+        remedy = "restore a backup into a new cluster"
         if left:
-            cure = "status.recovery says within a minute how to go on with what is left"
-        text = f"the volumes of {', '.join(lost)} are empty, and no majority holds the data: {cure}"
-        problems.append(Problem("VolumesLost", text))
+            remedy = "within a minute, status.recovery will show how to recover"
+        text = (
+            f"the volumes of {', '.join(lost)} are empty, and no majority holds the data: {remedy}"
+        )
+        problems.append(Fault(Reason.VOLUMES_LOST, text))
     return problems
 
 
 def _request(claim: JsonObject) -> str:
-    """What the claim asks for."""
     return str(claim["spec"]["resources"]["requests"]["storage"])

@@ -1,6 +1,6 @@
-"""The ConfigMap that tells running nodes whom they trust and who may do what. No secret is in it.
+"""The ConfigMap with the nodes' trusted CAs and access grants. It contains no secrets.
 
-Mounted as a folder, so that a change of it reaches the nodes within a minute and restarts nothing.
+It is mounted as a directory, so changes reach the nodes in about a minute without a restart.
 """
 
 import json
@@ -8,7 +8,7 @@ import json
 import msgspec
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster, Grant, Role, TlsMode, TlsStatus
+from raftkv_operator.model.api import Cluster, Grant, GrantRole, TlsMode, TlsStatus
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.observed import TokenKeys
 from raftkv_operator.resources import backup_job
@@ -19,8 +19,8 @@ FILE = "access.json"
 def build(
     cluster: Cluster, tls: TlsStatus, tokens: TokenKeys | None, *, is_restoring: bool = False
 ) -> JsonObject:
-    """The ConfigMap of ``cluster``; without ``tokens`` no ServiceAccount can show who it is."""
-    is_required = cluster.speaks_tls and cluster.tls_mode is TlsMode.REQUIRED
+    """Build the ConfigMap. Without ``tokens``, ServiceAccounts cannot authenticate."""
+    is_required = cluster.uses_tls and cluster.tls_mode is TlsMode.REQUIRED
     access: JsonObject = {
         "tls": {
             "step": tls.step,
@@ -41,12 +41,12 @@ def build(
         if is_restoring and cluster.spec.restore is not None:
             account = backup_job.account(cluster, cluster.spec.restore)
             access["restorer"] = _subject(cluster.namespace, account)
-    if cluster.speaks_tls and cluster.spec.access is not None:
+    if cluster.uses_tls and cluster.spec.access is not None:
         access["grants"] = [_grant(cluster.namespace, item) for item in cluster.spec.access]
-        if cluster.spec.backup is not None:  # which reads everything
+        if cluster.spec.backup is not None:  # backups read all keys
             account = backup_job.account(cluster, cluster.spec.backup)
             access["grants"].append(
-                _grant(cluster.namespace, Grant(service_account=account, role=Role.ADMIN))
+                _grant(cluster.namespace, Grant(service_account=account, role=GrantRole.ADMIN))
             )
     return {
         "apiVersion": "v1",
@@ -57,26 +57,25 @@ def build(
 
 
 def tokens_in(config_map: JsonObject | None) -> TokenKeys | None:
-    """The keys in a live ConfigMap, for when the API server does not tell them now."""
+    """Read the signing keys from the live ConfigMap, as a fallback if fetching them fails."""
     text = ((config_map or {}).get("data") or {}).get(FILE, "")
     try:
         access = json.loads(text)
         found = {**access["tokens"], "operator": access["operator"]}
         return msgspec.convert(found, TokenKeys)
-    except (ValueError, KeyError, TypeError):  # msgspec's own is a ValueError
+    except (ValueError, KeyError, TypeError):  # includes msgspec.ValidationError
         return None
 
 
 def _grant(namespace: str, grant: Grant) -> JsonObject:
-    """One line of the spec as nodes read it."""
-    who = {"sha256": grant.token_sha256.lower()}
+    """Convert a grant to the access file's format."""
+    principal = {"sha256": grant.token_sha256.lower()}
     if grant.service_account:
         owner, _, account = grant.service_account.rpartition("/")
-        who = {"subject": _subject(owner or namespace, account)}
+        principal = {"subject": _subject(owner or namespace, account)}
     prefix = {"prefix": grant.prefix} if grant.prefix else {}
-    return {**who, "role": grant.role.value, **prefix}
+    return {**principal, "role": grant.role.value, **prefix}
 
 
 def _subject(namespace: str, account: str) -> str:
-    """As the token of a ServiceAccount names it."""
     return f"system:serviceaccount:{namespace}:{account}"

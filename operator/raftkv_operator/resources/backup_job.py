@@ -1,8 +1,7 @@
-"""What runs for backups, by the product's own image: a CronJob, a Deployment, and a Job to restore.
+"""The backup CronJob, the archiver Deployment and the restore Job. All run the nodes' image.
 
-The CronJob makes backups, and the Deployment keeps every change between two of them. Kubernetes
-runs them, so they go on while the operator is down, and `kubectl create job --from` makes a backup
-now. Credentials of the store are in its pods alone, never in the nodes or the operator.
+Backups continue while the operator is down, and `kubectl create job --from` starts one on demand.
+Only these pods receive the storage credentials; the nodes and the operator never do.
 """
 
 from raftkv_operator.model import names
@@ -15,24 +14,24 @@ from raftkv_operator.model.api import (
 )
 from raftkv_operator.model.objects import JsonObject
 
-# A Job that hangs, as on a volume that is never made, would hold up all that come after it.
+# A hung Job would otherwise block all later ones.
 _SECONDS_MAX = 4 * 3600
-# Until then its log can be read, and its scratch volume is kept.
+# How long a finished Job, with its log and scratch volume, is kept.
 _KEPT_SECONDS = 3600
 _USER = ("runAsUser", "runAsGroup", "fsGroup")
 _RESTORE_KEPT_SECONDS = 120
 _SCRATCH = "/scratch"
-_REPORT = "/dev/termination-log"  # what a container leaves there is in the status of its pod
+_REPORT = "/dev/termination-log"  # Kubernetes copies this file into the pod's status
 _CLAIM = "/backups"
-#: The keys of the Secret as files, for what is given by path: a CA, a key file of Google.
+#: Mount point of the Secret, for credentials that are files, such as a CA or a Google key.
 _SECRET = "/etc/raftkv/backup"  # noqa: S105 - a path
 _CLAIM_URL = "pvc://"
 
 
 def build(cluster: Cluster, backup: BackupSpec, *, assigns_users: bool) -> JsonObject:
-    """The CronJob of ``cluster``; ``assigns_users``: the platform chooses who the pods run as."""
-    container = _saving_container(cluster, backup, "run", f"--keep={backup.keep}")
-    pod = _saving_pod(cluster, backup, container, assigns_users=assigns_users)
+    """Build the backup CronJob."""
+    container = _backup_container(cluster, backup, "run", f"--keep={backup.keep}")
+    pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users)
     return {
         "apiVersion": "batch/v1",
         "kind": "CronJob",
@@ -50,17 +49,17 @@ def build(cluster: Cluster, backup: BackupSpec, *, assigns_users: bool) -> JsonO
 def build_archive(
     cluster: Cluster, backup: BackupSpec, *, replicas: int, assigns_users: bool
 ) -> JsonObject:
-    """The Deployment that keeps every change. For a moment two may run, which does no harm."""
-    container = _saving_container(cluster, backup, "follow")
-    # It writes its report at least once a minute.
-    seen = f'test -n "$(find {_REPORT} -size +0 -mmin -2)"'
+    """Build the archiver Deployment. Two pods may overlap briefly, which is harmless."""
+    container = _backup_container(cluster, backup, "follow")
+    # A healthy archiver rewrites its report at least once a minute.
+    probe = f'test -n "$(find {_REPORT} -size +0 -mmin -2)"'
     container["readinessProbe"] = {
-        "exec": {"command": ["sh", "-c", seen]},
+        "exec": {"command": ["sh", "-c", probe]},
         "periodSeconds": 10,
         "timeoutSeconds": 5,
     }
     labels = names.archive_labels(cluster.name)
-    pod = _saving_pod(cluster, backup, container, assigns_users=assigns_users)
+    pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users)
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -73,10 +72,10 @@ def build_archive(
     }
 
 
-def _saving_container(
+def _backup_container(
     cluster: Cluster, backup: BackupSpec, command: str, *options: str
 ) -> JsonObject:
-    """What writes to the store of backups: `raftkv backup run` or `follow`."""
+    """Build the container that runs `raftkv backup run` or `raftkv backup follow`."""
     return {
         "name": "backup",
         "command": ["raftkv", "backup", command],
@@ -85,7 +84,7 @@ def _saving_container(
             *options,
             f"--scratch={_SCRATCH}",
             f"--report={_REPORT}",
-            "--timeout=60s",  # a cluster that is electing a leader is waited for
+            "--timeout=60s",  # long enough to outlast an election
         ],
         "env": [
             _endpoint(cluster, names.service_url(cluster.name, cluster.namespace)),
@@ -95,25 +94,25 @@ def _saving_container(
     }
 
 
-def _saving_pod(
+def _backup_pod(
     cluster: Cluster, backup: BackupSpec, container: JsonObject, *, assigns_users: bool
 ) -> JsonObject:
-    """Its pod, with room to restore a backup for a try."""
+    """Build a pod with scratch space for the test restore."""
     pod = _pod(cluster, backup, backup.to, container, assigns_users=assigns_users)
     pod["volumes"] = [_scratch(cluster), *pod.get("volumes", ())]
     return pod
 
 
 def account(cluster: Cluster, access: StoreAccess) -> str:
-    """The ServiceAccount of the pods that use the store, and by which nodes know them."""
+    """Return the ServiceAccount of the pods that use the backup storage."""
     return access.service_account_name or names.service_account(cluster.name)
 
 
 def build_restore(
     cluster: Cluster, restore: RestoreSpec, record: BootstrapRecord, *, assigns_users: bool
 ) -> JsonObject:
-    """The Job that sends a backup to the first member of a new cluster."""
-    founder = record.members[0].pod
+    """Build the Job that sends a backup to the first member of a new cluster."""
+    first_member = record.members[0].pod
     container: JsonObject = {
         "name": "restore",
         "command": ["raftkv", "restore", "run"],
@@ -124,7 +123,7 @@ def build_restore(
             f"--report={_REPORT}",
             "--timeout=60s",
         ],
-        "env": [_endpoint(cluster, names.admin_url(cluster.name, cluster.namespace, founder))],
+        "env": [_endpoint(cluster, names.admin_url(cluster.name, cluster.namespace, first_member))],
     }
     pod = _pod(cluster, restore, restore.source, container, assigns_users=assigns_users)
     labels = names.restore_labels(cluster.name)
@@ -137,7 +136,7 @@ def build_restore(
             "labels": labels,
             "ownerReferences": [names.owner_reference(cluster.name, cluster.uid)],
         },
-        # Soon gone, so that another one is made if it failed.
+        # A short TTL, so that a failed Job is soon retried.
         "spec": _job(labels, pod, _RESTORE_KEPT_SECONDS),
     }
 
@@ -162,7 +161,7 @@ def _pod(
     *,
     assigns_users: bool,
 ) -> JsonObject:
-    """A pod with one container that may use the store at ``url``."""
+    """Build a single-container pod with access to the backup storage at ``url``."""
     user = {} if assigns_users else dict.fromkeys(_USER, names.USER_ID)
     template = cluster.spec.pod_template
     mounts: list[JsonObject] = list(container.get("volumeMounts", ()))
@@ -170,7 +169,7 @@ def _pod(
     container = {
         "image": cluster.spec.image,
         **container,
-        # What an image that is too old, or a pod that was killed, says instead of a report.
+        # An outdated image or a killed container writes no report.
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}},
         "securityContext": {
@@ -185,7 +184,7 @@ def _pod(
         container["envFrom"] = [{"secretRef": {"name": access.secret_name}}]
         mounts.append({"name": "secret", "mountPath": _SECRET, "readOnly": True})
         volumes.append({"name": "secret", "secret": {"secretName": access.secret_name}})
-    if cluster.speaks_tls:
+    if cluster.uses_tls:
         mounts.append({"name": "identity", "mountPath": names.IDENTITY_PATH, "readOnly": True})
         volumes.append({"name": "identity", "projected": {"sources": _identity(cluster)}})
     if url.startswith(_CLAIM_URL):
@@ -217,12 +216,12 @@ def _pod(
 
 
 def schedule(cluster: Cluster, backup: BackupSpec) -> str:
-    """When backups are made; by default daily, in a minute that differs between clusters."""
+    """Return the cron schedule. The default is daily, at a minute derived from the UID."""
     return backup.schedule or f"{int(cluster.uid.replace('-', '')[:8] or '0', 16) % 60} 3 * * *"
 
 
 def public_url(backup: BackupSpec, url: str) -> str:
-    """The URL of a backup as the spec spells it; a pod has a claim in a directory."""
+    """Convert a path inside a backup pod back to its pvc:// URL."""
     if not backup.to.startswith(_CLAIM_URL):
         return url
     claim = backup.to.removeprefix(_CLAIM_URL).partition("/")[0]
@@ -230,7 +229,7 @@ def public_url(backup: BackupSpec, url: str) -> str:
 
 
 def _in_pod(url: str) -> str:
-    """Where a pod finds what is at ``url``: it has a claim in a directory."""
+    """Convert a pvc:// URL to its path inside the pod. Other URLs are unchanged."""
     url = url.rstrip("/")
     if not url.startswith(_CLAIM_URL):
         return url
@@ -250,16 +249,16 @@ def _scratch(cluster: Cluster) -> JsonObject:
 
 
 def _endpoint(cluster: Cluster, url: str) -> JsonObject:
-    """Tells the command line where nodes are. They demand TLS where every member speaks it."""
-    if cluster.speaks_tls:
+    """Return the CLI's endpoint variable, using HTTPS once all members accept TLS."""
+    if cluster.uses_tls:
         url = url.replace("http:", "https:")
     return {"name": "RAFTKV_ENDPOINTS", "value": url}
 
 
 def _identity(cluster: Cluster) -> list[JsonObject]:
-    """What every application mounts that speaks TLS with the cluster: see docs/security.md."""
+    """Return the projected token and CA bundle, as described in docs/security.md."""
     audience = names.audience(cluster.name, cluster.namespace)
     return [
         {"serviceAccountToken": {"audience": audience, "path": "token"}},
-        {"configMap": {"name": names.authority_config_map(cluster.name)}},
+        {"configMap": {"name": names.ca_config_map(cluster.name)}},
     ]

@@ -1,4 +1,4 @@
-"""The Service for clients: ready nodes, the client port only."""
+"""The client Service, which routes the client port to ready nodes."""
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster, TlsMode
@@ -6,7 +6,6 @@ from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: Cluster) -> JsonObject:
-    """The client Service of ``cluster``."""
     service = cluster.spec.service
     metadata: JsonObject = {"name": names.client_service(cluster.name)}
     if service.annotations:
@@ -17,7 +16,7 @@ def build(cluster: Cluster) -> JsonObject:
         "targetPort": "client",
         "protocol": "TCP",
     }
-    # For service meshes, which read along. Where a port takes both, they must look for themselves.
+    # A hint for service meshes. They must detect the protocol if the port accepts both.
     protocol = {TlsMode.DISABLED: "http", TlsMode.REQUIRED: "https"}.get(cluster.tls_mode)
     if protocol is not None:
         port["appProtocol"] = protocol

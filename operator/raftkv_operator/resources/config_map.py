@@ -1,20 +1,20 @@
-"""The ConfigMap with the nodes' settings; the pod template reads each key by name.
+"""The ConfigMap with the nodes' settings.
 
-By name and not as a whole: a key that someone adds does not reach the nodes.
+The pod template references each key by name, so keys added by others never reach the nodes.
 """
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Audit, Cluster, duration_seconds
 from raftkv_operator.model.objects import JsonObject, quantity
 
-# A drained node goes on serving for so long: until no client is routed to it any more.
+# How long a draining node keeps serving, while clients are routed away from it.
 DRAIN_SECONDS = 8
-# What `raftkv node --snapshot-min-bytes` takes.
+# The upper limit of `raftkv node --snapshot-min-bytes`.
 _SNAPSHOT_BYTES_MAX = 16 << 30
 
 
 def settings(cluster: Cluster) -> dict[str, str]:
-    """The environment variables that every cluster has."""
+    """Return the environment variables that are always set."""
     raft = cluster.spec.raft
     snapshot_bytes = int(quantity(raft.snapshot_min_bytes) or 0)
     return {
@@ -26,7 +26,7 @@ def settings(cluster: Cluster) -> dict[str, str]:
 
 
 def choices(cluster: Cluster) -> dict[str, str]:
-    """The environment variables of what the spec may leave to the nodes."""
+    """Return the environment variables that are set only if the spec has a value."""
     storage = cluster.spec.storage
     found: dict[str, str] = {}
     if storage.history_retention is not None:
@@ -39,7 +39,7 @@ def choices(cluster: Cluster) -> dict[str, str]:
 
 
 def build(cluster: Cluster) -> JsonObject:
-    """The ConfigMap of ``cluster``. Pods read it when they start: a change of it is a roll."""
+    """Build the ConfigMap. Pods read it at startup, so a change needs a rolling restart."""
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",

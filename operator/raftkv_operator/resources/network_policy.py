@@ -1,6 +1,6 @@
-"""The NetworkPolicy: peers among themselves, admin calls from the operator.
+"""The NetworkPolicy, which limits the peer port to members and the admin port to the operator.
 
-Probes come from the machine's kubelet, which network policies never block.
+Probes need no rule, because network policies never block the kubelet.
 """
 
 from raftkv_operator.model import names
@@ -11,10 +11,10 @@ from raftkv_operator.model.objects import JsonObject
 def build(
     cluster: Cluster, *, operator_namespace: str | None, is_restoring: bool = False
 ) -> JsonObject:
-    """The policy of ``cluster``.
+    """Build the policy.
 
-    ``operator_namespace`` is None when the operator runs outside of Kubernetes, on an address that
-    no policy can name: the admin port is then open.
+    If ``operator_namespace`` is None, the operator runs outside Kubernetes at an unknown address,
+    and the admin port stays open.
     """
     members = {"podSelector": {"matchLabels": names.selector(cluster.name)}}
     policy = cluster.spec.network_policy
@@ -31,7 +31,7 @@ def build(
         if is_restoring:
             labels = names.restore_labels(cluster.name)
             admin_from.append({"podSelector": {"matchLabels": labels}})
-    # A member may pass a client's request on to the leader's client port.
+    # Members may forward a request to the leader's client port.
     client_from = [*policy.client_from, members] if policy.client_from else []
     if client_from and cluster.spec.backup is not None:
         client_from.append({"podSelector": {"matchLabels": names.backup_labels(cluster.name)}})
@@ -56,7 +56,7 @@ def build(
 
 
 def _rule(port: int, sources: list[JsonObject]) -> JsonObject:
-    """Allow ``sources`` to ``port``; no sources: everyone."""
+    """Build an ingress rule. An empty ``sources`` list allows all sources."""
     rule: JsonObject = {"ports": [{"port": port, "protocol": "TCP"}]}
     if sources:
         rule["from"] = sources

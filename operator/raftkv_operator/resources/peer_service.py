@@ -1,6 +1,6 @@
-"""The headless Service that gives every pod a DNS name, ready or not.
+"""The headless Service, which gives every pod a DNS name.
 
-Members must find each other before they are ready: a node is ready only once it knows a leader.
+It includes unready pods: a node becomes ready only after it has found a leader.
 """
 
 from raftkv_operator.model import names
@@ -9,7 +9,6 @@ from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: Cluster) -> JsonObject:
-    """The headless Service of ``cluster``."""
     return {
         "apiVersion": "v1",
         "kind": "Service",

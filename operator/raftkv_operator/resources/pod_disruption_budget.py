@@ -1,7 +1,7 @@
-"""The PodDisruptionBudget: evictions may take what the quorum can spare, and always one pod.
+"""The PodDisruptionBudget, which allows as many evictions as the quorum tolerates.
 
-Two voters can spare none. Without one eviction `kubectl drain` would hang for ever, while it costs
-what a restart costs: requests wait until the pod is back.
+It always allows one. With two voters, `kubectl drain` would otherwise hang forever, while an
+eviction only delays requests until the pod is back.
 """
 
 from raftkv_operator.model import names
@@ -10,7 +10,7 @@ from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: Cluster, *, voters: int) -> JsonObject:
-    """The budget for ``voters`` voters; more than one, else there is nothing to protect."""
+    """Build the budget for two or more voters."""
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",

@@ -6,7 +6,6 @@ from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: Cluster) -> JsonObject:
-    """The PodMonitor of ``cluster``."""
     return {
         "apiVersion": "monitoring.coreos.com/v1",
         "kind": "PodMonitor",
@@ -17,7 +16,7 @@ def build(cluster: Cluster) -> JsonObject:
                 {
                     "port": "metrics",
                     "path": "/metrics",
-                    # Dashboards and alerts name nodes by their instance; an address says nothing.
+                    # Dashboards and alerts show the instance label, so use the pod name.
                     "relabelings": [
                         {
                             "sourceLabels": ["__meta_kubernetes_pod_name"],

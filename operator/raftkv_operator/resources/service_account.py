@@ -1,4 +1,4 @@
-"""The pods' ServiceAccount: no rights, and no token in the pods."""
+"""The pods' ServiceAccount. It has no permissions, and its token is not mounted."""
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster
@@ -6,7 +6,6 @@ from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: Cluster) -> JsonObject:
-    """The ServiceAccount of ``cluster``."""
     return {
         "apiVersion": "v1",
         "kind": "ServiceAccount",

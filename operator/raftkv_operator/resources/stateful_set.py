@@ -1,9 +1,10 @@
-"""The StatefulSet: OnDelete and Parallel, because the operator alone decides who restarts when.
+"""The StatefulSet, its pod template and the template's hash.
 
-Owns the pod template and its hash. Invariants: ``replicas`` is always present (left out, the API
-server sets 1) and comes from the planner; the claim templates of a live StatefulSet are
-copied, since any change to them blocks every apply; the retention policy is always
-Retain, since with Delete no replicas would mean no claims.
+It uses OnDelete and Parallel because the operator controls all restarts. Invariants:
+
+- ``replicas`` is always set, because the API server defaults it to 1.
+- Claim templates are copied from the live object, because changing them fails the apply.
+- The retention policy is Retain, because Delete would remove the claims on hibernation.
 """
 
 import hashlib
@@ -17,7 +18,7 @@ from raftkv_operator.model.api import Cluster, PodTemplateSpec, TlsMode
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.resources import access_config_map, config_map
 
-TERMINATION_GRACE_SECONDS = 60  # of which a drain takes 8, and the end of requests in flight
+TERMINATION_GRACE_SECONDS = 60  # covers the 8 s drain and requests in flight
 
 
 def build(
@@ -28,7 +29,7 @@ def build(
     assigns_users: bool = False,
     cluster_domain: str = "cluster.local",
 ) -> JsonObject:
-    """The StatefulSet of ``cluster`` with ``replicas`` pods; claim templates as in ``live``."""
+    """Build the StatefulSet, keeping the claim templates of ``live``."""
     claim_templates = [_claim_template(cluster)]
     if live is not None:
         claim_templates = [_without_status(item) for item in live["spec"]["volumeClaimTemplates"]]
@@ -58,10 +59,10 @@ def build(
 
 
 def template_hash(cluster: Cluster) -> str:
-    """Identifies what a pod must be restarted for.
+    """Hash the settings that require a pod restart.
 
-    Taken from the spec and not from the built template, and only from what differs from the
-    defaults: a new version of the operator restarts nothing by itself.
+    The hash covers the spec's non-default values and not the built template, so that upgrading the
+    operator restarts no pods.
     """
     spec = cluster.spec
     restart_relevant: dict[str, Any] = {
@@ -70,7 +71,7 @@ def template_hash(cluster: Cluster) -> str:
         "config": _non_defaults(spec.raft),
         "podTemplate": _non_defaults(spec.pod_template),
         "restartAt": spec.restart_at,
-        # Only if there are any: this came later.
+        # Omitted when empty, to keep the hashes of existing clusters unchanged.
         **({"limits": choices} if (choices := config_map.choices(cluster)) else {}),
         **({} if cluster.tls is None else {"tls": [cluster.tls.secret, _certificate(cluster)]}),
     }
@@ -79,14 +80,13 @@ def template_hash(cluster: Cluster) -> str:
 
 
 def live_template_hash(live: JsonObject) -> str | None:
-    """The hash that a live StatefulSet's template carries."""
     annotations = live["spec"]["template"].get("metadata", {}).get("annotations") or {}
     value = annotations.get(names.ANNOTATION_TEMPLATE_HASH)
     return None if value is None else str(value)
 
 
 def _was_formed_with_user(cluster: Cluster, live: JsonObject | None) -> bool:
-    """Whether the pods were allowed the user that we name: then their volumes belong to it."""
+    """Return whether existing pods run with our fixed user ID, which then owns the volumes."""
     if live is None or cluster.status.bootstrap is None:
         return False
     return "runAsUser" in live["spec"]["template"]["spec"].get("securityContext", {})
@@ -95,15 +95,15 @@ def _was_formed_with_user(cluster: Cluster, live: JsonObject | None) -> bool:
 def pod_template(
     cluster: Cluster, *, has_user: bool = True, cluster_domain: str = "cluster.local"
 ) -> JsonObject:
-    """The pods: `restricted` Pod Security, one container, its volume, and files for TLS.
+    """Build the pod template, which meets the `restricted` Pod Security Standard.
 
-    An emptyDir would make `kubectl drain` refuse the pod, and keep the cluster autoscaler away.
-    Without ``has_user`` the platform chooses who they run as, and whose the volume is.
+    It has no emptyDir, which would block `kubectl drain` and the cluster autoscaler. If
+    ``has_user`` is false, the platform assigns the user and group IDs.
     """
     user = cluster.spec.pod_template
     annotations = {
         **user.annotations,
-        # For Prometheus servers that find their targets by annotation.
+        # For Prometheus servers that discover targets by annotation.
         "prometheus.io/scrape": "true",
         "prometheus.io/port": str(names.METRICS_PORT),
         names.ANNOTATION_TEMPLATE_HASH: template_hash(cluster),
@@ -141,20 +141,21 @@ def pod_template(
 
 
 def _certificate(cluster: Cluster) -> str:
-    """The user's Secret for clients, once every node is known to take plain text beside it.
+    """Return the user's certificate Secret, once all nodes are known to support mixed mode.
 
-    An older one would serve nothing but TLS from then on. On the way back it stays to the end.
+    An older node would accept only TLS if given a certificate. While TLS is being disabled, the
+    Secret stays mounted until the last step.
     """
-    is_known = cluster.speaks_tls or cluster.tls_mode is TlsMode.DISABLED
+    is_known = cluster.uses_tls or cluster.tls_mode is TlsMode.DISABLED
     return cluster.spec.tls.secret_name if is_known else ""
 
 
 def _tls_volumes(cluster: Cluster) -> list[JsonObject]:
-    """Folders, not files: Kubernetes never updates a file that is mounted by itself."""
+    """Return the TLS volumes. They are mounted whole, since subPath mounts never update."""
     assert cluster.tls is not None
     secrets = {"authority": cluster.tls.secret, "certificate": _certificate(cluster)}
     return [
-        # Readable by the volume's group alone, which is the pod's.
+        # Readable only by the pod's fsGroup.
         *(
             {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440}}
             for name, secret in secrets.items()
@@ -165,7 +166,7 @@ def _tls_volumes(cluster: Cluster) -> list[JsonObject]:
 
 
 def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str], dict[str, str]]:
-    """Environment variables and mounted folders. An older image heeds neither, and runs as ever."""
+    """Return the TLS environment variables and mounts. Older images ignore both."""
     if cluster.tls is None:
         return {}, {}
     hosts = [
@@ -176,14 +177,14 @@ def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str]
         ),
     ]
     settings = {
-        "RAFTKV_AUTHORITY": names.AUTHORITY_PATH,
+        "RAFTKV_AUTHORITY": names.CA_PATH,
         "RAFTKV_ACCESS_FILE": f"{names.ACCESS_PATH}/{access_config_map.FILE}",
         "RAFTKV_TLS_NAMES": ",".join(hosts),
-        # For people who run `raftkv` in the pod. By this name the node shows its own certificate.
+        # For running `raftkv` inside the pod. For localhost, the node serves its own certificate.
         "RAFTKV_ENDPOINTS": f"https://localhost:{names.CLIENT_PORT}",
-        "RAFTKV_IDENTITY": names.AUTHORITY_PATH,
+        "RAFTKV_IDENTITY": names.CA_PATH,
     }
-    folders = {"authority": names.AUTHORITY_PATH, "access": names.ACCESS_PATH}
+    folders = {"authority": names.CA_PATH, "access": names.ACCESS_PATH}
     if _certificate(cluster):
         settings["RAFTKV_TLS_CERT"] = f"{names.CERTIFICATE_PATH}/tls.crt"
         settings["RAFTKV_TLS_KEY"] = f"{names.CERTIFICATE_PATH}/tls.key"
@@ -192,7 +193,6 @@ def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str]
 
 
 def _container(cluster: Cluster, cluster_domain: str) -> JsonObject:
-    """The only container: `raftkv node`, configured by its environment."""
     tls_settings, folders = _tls_settings(cluster, cluster_domain)
     container: JsonObject = {
         "name": names.CONTAINER,
@@ -205,7 +205,7 @@ def _container(cluster: Cluster, cluster_domain: str) -> JsonObject:
             {"name": "metrics", "containerPort": names.METRICS_PORT, "protocol": "TCP"},
             {"name": "admin", "containerPort": names.ADMIN_PORT, "protocol": "TCP"},
         ],
-        # Liveness is about this process only; recovery of a large log may take minutes.
+        # Liveness does not depend on the cluster. Replaying a large log may take minutes.
         "startupProbe": _probe("/livez", period_seconds=1, failure_threshold=600),
         "livenessProbe": _probe("/livez", period_seconds=10, failure_threshold=3),
         "readinessProbe": _probe("/readyz", period_seconds=1, failure_threshold=3),
@@ -222,7 +222,7 @@ def _container(cluster: Cluster, cluster_domain: str) -> JsonObject:
             ),
         ],
     }
-    if cluster.spec.image_pull_policy is not None:  # else Kubernetes decides by the image's tag
+    if cluster.spec.image_pull_policy is not None:  # otherwise Kubernetes decides by tag
         container["imagePullPolicy"] = cluster.spec.image_pull_policy.value
     resources = {
         name: dict(values)
@@ -238,8 +238,8 @@ def _container(cluster: Cluster, cluster_domain: str) -> JsonObject:
 
 
 def _environment(cluster: Cluster, tls_settings: dict[str, str]) -> list[JsonObject]:
-    """Each flag of `raftkv node` as its environment variable."""
-    # Kubernetes puts the pod's own name in place of $(RAFTKV_ID).
+    """Return the flags of `raftkv node` as environment variables."""
+    # Kubernetes expands $(RAFTKV_ID) to the pod name.
     advertised_peer = names.peer_url(cluster.name, cluster.namespace, "$(RAFTKV_ID)")
     advertised_client = names.client_url(cluster.name, cluster.namespace, "$(RAFTKV_ID)")
     fixed = {
@@ -248,7 +248,7 @@ def _environment(cluster: Cluster, tls_settings: dict[str, str]) -> list[JsonObj
         "RAFTKV_METRICS_ADDR": f"0.0.0.0:{names.METRICS_PORT}",
         "RAFTKV_ADMIN_ADDR": f"0.0.0.0:{names.ADMIN_PORT}",
         "RAFTKV_DATA": "/data",
-        # Of the pod, not of the container: a mark there outlives a crash of the process.
+        # /dev/shm belongs to the pod, so a marker file there survives a container restart.
         "TMPDIR": "/dev/shm",  # noqa: S108
         "RAFTKV_ADVERTISE_PEER": advertised_peer,
         "RAFTKV_ADVERTISE_CLIENT": advertised_client,
@@ -261,13 +261,12 @@ def _environment(cluster: Cluster, tls_settings: dict[str, str]) -> list[JsonObj
         },
         *({"name": name, "value": value} for name, value in fixed.items()),
         *(_setting(cluster, key) for key in config_map.settings(cluster)),
-        # Out of the spec, it is gone before its pod is; the container must still be able to start.
+        # Optional, because a removed setting leaves the ConfigMap before the pod is replaced.
         *(_setting(cluster, key, optional=True) for key in config_map.choices(cluster)),
     ]
 
 
 def _setting(cluster: Cluster, key: str, **options: bool) -> JsonObject:
-    """An environment variable from the ConfigMap."""
     reference = {"name": names.config_map(cluster.name), "key": key, **options}
     return {"name": key, "valueFrom": {"configMapKeyRef": reference}}
 
@@ -282,7 +281,7 @@ def _probe(path: str, *, period_seconds: int, failure_threshold: int) -> JsonObj
 
 
 def _placement(cluster: Cluster, user: PodTemplateSpec) -> JsonObject:
-    """Where the pods may run: apart from each other by preference, unless the user says more."""
+    """Return the scheduling fields. By default, pods prefer separate machines and zones."""
     selector = {"matchLabels": names.selector(cluster.name)}
     placement: JsonObject = {
         "affinity": user.affinity
@@ -319,23 +318,23 @@ def _placement(cluster: Cluster, user: PodTemplateSpec) -> JsonObject:
 
 
 def _claim_template(cluster: Cluster) -> JsonObject:
-    """The volume claim of each pod. It has no owner: data outlives the cluster by default."""
+    """Build the claim template. Claims have no owner, so data outlives the cluster by default."""
     storage = cluster.spec.storage
     spec: JsonObject = {
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": storage.size}},
     }
-    made_for = storage.size
+    created_for = storage.size
     if storage.storage_class_name is not None:
         spec["storageClassName"] = storage.storage_class_name
-        made_for = f"{storage.size} {storage.storage_class_name}"
+        created_for = f"{storage.size} {storage.storage_class_name}"
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
         "metadata": {
             "name": names.CLAIM_TEMPLATE,
             "labels": names.labels(cluster.name),
-            "annotations": {**names.ARGO_ANNOTATIONS, names.ANNOTATION_STORAGE: made_for},
+            "annotations": {**names.ARGO_ANNOTATIONS, names.ANNOTATION_STORAGE: created_for},
         },
         "spec": spec,
     }
@@ -346,7 +345,7 @@ def _without_status(item: JsonObject) -> JsonObject:
 
 
 def _non_defaults(value: msgspec.Struct) -> dict[str, Any]:
-    """The fields of ``value`` that differ from the defaults of its type."""
+    """Return the fields of ``value`` that differ from their defaults."""
     defaults = msgspec.to_builtins(type(value)())
     current = msgspec.to_builtins(value)
     return {name: item for name, item in current.items() if item != defaults[name]}

@@ -1,8 +1,7 @@
-"""Who the members are and how they do, as the leader tells it.
+"""The members and their health, as reported by the leader.
 
-Called by the conditions and the status. Pure. Without a leader that a majority follows the
-membership is unknown, not empty: the members last reported are kept with the role Unknown. The
-founder of a cluster leads from the start, also while nobody can hear it.
+Without a leader that a majority follows, the last known members are kept with the role Unknown. The
+majority check matters because a bootstrapped node leads even before any peer can reach it.
 """
 
 from msgspec import Struct
@@ -17,31 +16,30 @@ _ROLES = {
     "follower": MemberRole.FOLLOWER,
     "learner": MemberRole.LEARNER,
 }
-# Longer than any election, and than a node needs to connect after its start.
+# Longer than an election, and than a restarted node needs to connect.
 _CUT_OFF_SECONDS = 10.0
 
 
 class CutOff(Struct, frozen=True):
-    """Members that answer the operator, but not the others."""
+    """Members that the operator can reach but their peers cannot."""
 
     pods: tuple[str, ...]
     message: str
 
 
 class Membership(Struct, frozen=True, kw_only=True):
-    """The members in one pass."""
+    """The membership observed in one pass."""
 
     members: tuple[MemberStatus, ...] = ()
-    leader: str | None = None  # its pod
+    leader: str | None = None  # pod name
     term: int | None = None
     voters: int = 0
-    fault_tolerance: int | None = None  # voters that may still be lost; None: no leader tells
+    fault_tolerance: int | None = None  # how many more voters can fail; None without a leader
     cut_off: CutOff | None = None
-    unreached: tuple[str, ...] = ()  # pods that serve, and that the operator alone does not reach
+    unreached: tuple[str, ...] = ()  # serving pods that only the operator cannot reach
 
 
 def assess_membership(cluster: Cluster, observed: Observed) -> Membership:
-    """The membership of the recorded cluster."""
     record = cluster.status.bootstrap
     if record is None:
         return Membership()
@@ -68,7 +66,7 @@ def assess_membership(cluster: Cluster, observed: Observed) -> Membership:
         term=view.term,
         voters=len(view.voters),
         fault_tolerance=_fault_tolerance(view, healthy),
-        cut_off=_cut_off(observed, f"{leader} does not hear from", _unheard(view)),
+        cut_off=_cut_off(observed, f"{leader} has no contact with", _out_of_contact(view)),
     )
 
 
@@ -77,22 +75,24 @@ def _by_name(view: NodeCluster) -> list[NodeMember]:
 
 
 def _is_followed(observed: Observed, view: NodeCluster) -> bool:
-    """Whether a majority follows the leader: by their own word in this pass, or by the leader's.
+    """Return whether a majority follows the leader, according to the members or the leader.
 
-    That the operator cannot reach a member says nothing of the cluster.
+    A member that only the operator cannot reach still counts.
     """
     following = {
         pod.node.member_id
         for pod in observed.pods
         if pod.node is not None and (pod.node.leader, pod.node.term) == (view.leader, view.term)
     }
-    heard = {item.id for item in view.members if view.is_healthy(item) and item.match_index != 0}
+    in_contact = {
+        item.id for item in view.members if view.is_healthy(item) and item.match_index != 0
+    }
     halves = (view.voters, view.voters_outgoing)
-    return all(is_quorum(following | heard, half) for half in halves if half)
+    return all(is_quorum(following | in_contact, half) for half in halves if half)
 
 
-def _unheard(view: NodeCluster) -> set[str]:
-    """Members from which the leader has long not heard."""
+def _out_of_contact(view: NodeCluster) -> set[str]:
+    """Return the members that have been out of contact with the leader for a while."""
     return {
         member.id
         for member in view.members
@@ -101,9 +101,9 @@ def _unheard(view: NodeCluster) -> set[str]:
 
 
 def _cut_off(observed: Observed, what: str, silent: set[str]) -> CutOff | None:
-    """Of the ``silent`` members those that the operator reaches; None: there are none.
+    """Report the ``silent`` members that the operator can reach, if any.
 
-    What lies between members is nearly always a network policy that denies by default.
+    The usual cause is a default-deny network policy.
     """
     reached = tuple(
         pod.name
@@ -115,14 +115,14 @@ def _cut_off(observed: Observed, what: str, silent: set[str]) -> CutOff | None:
     if not reached:
         return None
     message = (
-        f"{what} {', '.join(reached)}, which the operator reaches: members need port "
-        f"{names.PEER_PORT} of each other, and DNS; does a NetworkPolicy deny it?"
+        f"{what} {', '.join(reached)}, which the operator can reach. Members need DNS and each "
+        f"other's port {names.PEER_PORT}: check whether a NetworkPolicy blocks them"
     )
     return CutOff(reached, message)
 
 
 def _long_leaderless(observed: Observed) -> set[str]:
-    """Members that had time to elect: one that has just started says nothing of the network."""
+    """Return the members that have been without a leader for longer than an election takes."""
     return {
         pod.node.member_id
         for pod in observed.pods
@@ -131,14 +131,14 @@ def _long_leaderless(observed: Observed) -> set[str]:
 
 
 def lag_bucket(lag_entries: int | None) -> int | None:
-    """The lag rounded up, so that traffic alone does not change the status."""
+    """Round the lag up, so that traffic alone does not change the status."""
     if lag_entries is None:
         return None
     return next((limit for limit in (0, 100, 10_000) if lag_entries <= limit), 1_000_000)
 
 
 def _fault_tolerance(view: NodeCluster, healthy: set[str]) -> int:
-    """How many more voters may be lost; in a joint configuration the worse of both halves."""
+    """Return how many more voters can fail. A joint configuration counts its worse half."""
     spare = []
     for voters in (view.voters, view.voters_outgoing):
         if voters:
@@ -150,23 +150,23 @@ def _fault_tolerance(view: NodeCluster, healthy: set[str]) -> int:
 def _last_known(
     cluster: Cluster, observed: Observed, record: BootstrapRecord, view: NodeCluster | None
 ) -> Membership:
-    """While no leader is followed: the members that were last known, and who of them answers.
+    """Return the last known members while there is no confirmed leader.
 
-    By the newest configuration that any node tells, else by the last report, else by the record.
+    They come from the nodes' latest configuration, the status or the bootstrap record.
     """
     newest = view or newest_view(observed, record.cluster_id)
     versions = {member.id: member.version for member in cluster.status.members}
     known = [(item.id, item.name, item.voter) for item in _by_name(newest)] if newest else []
     known = known or [(item.id, item.name, item.voter) for item in cluster.status.members]
     known = known or [(item.member_id, item.pod, True) for item in record.members]
-    answering = {pod.node.member_id for pod in observed.pods if pod.node is not None}
+    responding = {pod.node.member_id for pod in observed.pods if pod.node is not None}
     members = tuple(
         MemberStatus(
             name=name,
             id=member_id,
             role=MemberRole.UNKNOWN,
             voter=is_voter,
-            healthy=member_id in answering,
+            healthy=member_id in responding,
             version=versions.get(member_id),
         )
         for member_id, name, is_voter in known
@@ -175,17 +175,21 @@ def _last_known(
     cut_off = None
     if view is not None:
         leader = next(member.name for member in members if member.id == view.leader)
-        cut_off = _cut_off(observed, f"{leader} leads alone: it does not hear from", _unheard(view))
-    elif is_quorum(answering & _long_leaderless(observed), voters):
+        cut_off = _cut_off(
+            observed,
+            f"{leader} leads without a quorum: it has no contact with",
+            _out_of_contact(view),
+        )
+    elif is_quorum(responding & _long_leaderless(observed), voters):
         cut_off = _cut_off(observed, "no leader was elected by", set(voters))
     unreached = () if view is not None else _unreached(observed, members)
     return Membership(members=members, voters=len(voters), cut_off=cut_off, unreached=unreached)
 
 
 def _unreached(observed: Observed, members: tuple[MemberStatus, ...]) -> tuple[str, ...]:
-    """Voters that are silent to us, if by their probes and by all who answer there is a leader.
+    """Return the voters that the operator cannot reach although the cluster has a leader.
 
-    A node is ready only if it has lately heard of one.
+    A ready pod implies a leader, because the readiness probe requires recent leader contact.
     """
     voters = {member.id: observed.pod(member.name) for member in members if member.voter}
     silent = {

@@ -1,9 +1,7 @@
-"""The status of one pass, and the Events that its difference to the last one tells.
+"""Build the status, and the Events that describe how it changed.
 
-Called by `raftkv_operator.controller.reconcile`. Pure: the time is handed in. A condition keeps its
-transition time while its status does not change; an Event is made only from a transition, and its
-name derives from what the transition left, so that an operator that dies between posting and
-writing posts the same Event again, which does nothing.
+Events are posted only for transitions. Their names are derived from the previous state, so an
+operator that crashes between posting an Event and writing the status creates no duplicate.
 """
 
 import hashlib
@@ -15,39 +13,35 @@ from raftkv_operator.model.api import (
     BackupStatus,
     BootstrapMember,
     Cluster,
+    ClusterStatus,
     Condition,
     ConditionStatus,
     ConditionType,
     MemberStatus,
     OperationStatus,
-    Status,
     TlsStatus,
 )
 from raftkv_operator.model.observed import Observed
+from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import PostEvent
 from raftkv_operator.planner.backups import backup_status
-from raftkv_operator.planner.encryption import DECRYPT, ENCRYPT, ROTATE_AUTHORITY, plain_clients
+from raftkv_operator.planner.encryption import plain_clients
 from raftkv_operator.planner.healing import recent_replacements
-from raftkv_operator.planner.led_cluster import Problem
+from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.recovery import recovery_status
-from raftkv_operator.planner.rolling import ROLLING_RESTART
-from raftkv_operator.planner.scaling import SCALE_DOWN
 from raftkv_operator.planner.storage import reached_size
-from raftkv_operator.status.conditions import Judgement, judge_all
+from raftkv_operator.status.conditions import Verdict, evaluate_all
 from raftkv_operator.status.members import Membership, assess_membership
 
 
 def build_status(
-    cluster: Cluster, observed: Observed, plan: Plan, failures: tuple[Problem, ...], now: str
-) -> Status:
-    """The status after a pass.
-
-    ``failures`` are what the execution of the plan met; ``now`` is an RFC 3339 time.
-    """
+    cluster: Cluster, observed: Observed, plan: Plan, failures: tuple[Fault, ...], now: str
+) -> ClusterStatus:
+    """Build the status. ``failures`` come from executing the plan; ``now`` is RFC 3339."""
     membership = assess_membership(cluster, observed)
     problems = (*failures, *plan.problems)
-    return Status(
+    return ClusterStatus(
         observed_generation=cluster.generation,
         cluster_id=cluster.status.cluster_id,
         bootstrap=cluster.status.bootstrap,
@@ -68,8 +62,8 @@ def build_status(
         plan=plan.ahead[:_AHEAD_MAX] or ((plan.wait.reason,) if plan.wait is not None else ()),
         blocked_by=_blocked_by(plan, problems),
         conditions=tuple(
-            _dated(cluster, judgement, now)
-            for judgement in judge_all(cluster, observed, plan, problems, membership)
+            _dated(cluster, verdict, now)
+            for verdict in evaluate_all(cluster, observed, plan, problems, membership)
         ),
     )
 
@@ -78,60 +72,60 @@ _AHEAD_MAX = 10
 
 
 def _tls(cluster: Cluster, observed: Observed) -> TlsStatus | None:
-    """The record, and what the nodes count."""
+    """Return the recorded TLS state with the current count of plain-text clients."""
     if cluster.tls is None:
         return cluster.status.tls
     return structs.replace(cluster.tls, plain_clients=plain_clients(observed))
 
 
 def _hibernated(cluster: Cluster, plan: Plan) -> tuple[BootstrapMember, ...]:
-    """Kept until those who were woken have a leader: then the leader knows the members."""
+    """Keep the hibernation record until the woken members have a leader."""
     is_awake = cluster.spec.replicas > 0 and plan.led is not None
     return () if is_awake else cluster.status.hibernated
 
 
 def _operation(cluster: Cluster, plan: Plan, now: str) -> OperationStatus | None:
-    """The change under way; one of the same kind goes on from pod to pod."""
+    """Report the current operation, keeping its start time while its type is unchanged."""
     current, last = plan.operation, cluster.status.operation
     if current is None:
         return last if cluster.spec.paused else None
     is_same = last is not None and last.type == current.type
     return OperationStatus(
-        type=current.type,
+        type=current.type.value,
         step=current.step,
         target=current.target,
         started_at=last.started_at if last is not None and is_same else now,
     )
 
 
-def _blocked_by(plan: Plan, problems: tuple[Problem, ...]) -> str | None:
-    """The first problem, or what the change under way waits for."""
+def _blocked_by(plan: Plan, problems: tuple[Fault, ...]) -> str | None:
+    """Return the first problem, or else what the current operation is waiting for."""
     if problems:
         return problems[0].message
     is_waiting = plan.operation is not None and plan.wait is not None and not plan.actions
     return plan.wait.reason if is_waiting and plan.wait is not None else None
 
 
-def invalid_status(last: Status, generation: int, message: str, now: str) -> Status:
-    """The last status, marked: the spec cannot be read, so nothing else is known to be wrong."""
-    judgements = {
-        kind: Judgement(kind, status, "InvalidSpec", message)
+def invalid_status(last: ClusterStatus, generation: int, message: str, now: str) -> ClusterStatus:
+    """Mark the last status with InvalidSpec, leaving its other conditions unchanged."""
+    verdicts = {
+        kind: Verdict(kind, status, Reason.INVALID_SPEC, message)
         for kind, status in (
             (ConditionType.READY, ConditionStatus.FALSE),
             (ConditionType.DEGRADED, ConditionStatus.TRUE),
         )
     }
-    others = tuple(item for item in last.conditions if item.type not in judgements)
-    marked = (_condition(last, judgement, generation, now) for judgement in judgements.values())
+    others = tuple(item for item in last.conditions if item.type not in verdicts)
+    marked = (_condition(last, verdict, generation, now) for verdict in verdicts.values())
     return structs.replace(last, observed_generation=generation, conditions=(*others, *marked))
 
 
-def events_between(uid: str, last: Status, new: Status) -> list[PostEvent]:
-    """What to tell about the way from the ``last`` status to the ``new`` one."""
+def events_between(uid: str, last: ClusterStatus, new: ClusterStatus) -> list[PostEvent]:
+    """Return the Events for the transition from ``last`` to ``new``."""
     events = []
-    # Nodes that all stop hand leadership from one to the next: no news of a cluster going to sleep.
-    is_led_anew = new.leader is not None and (new.leader, new.term) != (last.leader, last.term)
-    if is_led_anew and not new.hibernated:
+    # Leadership moves from node to node during hibernation, which is not worth reporting.
+    has_new_leader = new.leader is not None and (new.leader, new.term) != (last.leader, last.term)
+    if has_new_leader and not new.hibernated:
         text = f"{new.leader} leads in term {new.term}"
         events.append(_event(uid, "Normal", "LeaderElected", text, f"{new.leader}/{new.term}"))
     events += _operation_events(uid, last, new)
@@ -155,37 +149,41 @@ def events_between(uid: str, last: Status, new: Status) -> list[PostEvent]:
     return events
 
 
-def _operation_events(uid: str, last: Status, new: Status) -> list[PostEvent]:
-    """Members that came and went, and changes that began, went on to another pod, or ended."""
+def _operation_events(uid: str, last: ClusterStatus, new: ClusterStatus) -> list[PostEvent]:
+    """Return Events for membership changes and for the progress of operations."""
     events = _member_events(uid, last, new)
-    began, ended = (
-        # The condition tells of these, and restarts come in between.
-        None if item is None or item.type in (ENCRYPT, DECRYPT, ROTATE_AUTHORITY) else item
+    started, ended = (
+        # The Encrypted condition reports these, and rolling restarts interrupt them.
+        None
+        if item is None or item.type in (Reason.ENCRYPT, Reason.DECRYPT, Reason.ROTATE_CA)
+        else item
         for item in (new.operation, last.operation)
     )
-    if began is not None and (ended is None or began.type != ended.type):
+    if started is not None and (ended is None or started.type != ended.type):
         ahead = "; ".join(new.plan)
-        text = f"{began.type} begins: {ahead}" if ahead else f"{began.type} begins"
-        events.append(_event(uid, "Normal", began.type, text, f"begins/{began.started_at}"))
-        if began.step == "Announce" and new.blocked_by is not None:
-            transition = f"{began.started_at}"
+        text = f"{started.type} started: {ahead}" if ahead else f"{started.type} started"
+        events.append(_event(uid, "Normal", started.type, text, f"begins/{started.started_at}"))
+        if started.step == "Announce" and new.blocked_by is not None:
+            transition = f"{started.started_at}"
             events.append(_event(uid, "Warning", "NotFree", new.blocked_by, transition))
-    if began is not None and (began.type, began.step) == (ROLLING_RESTART, "RestartPod"):
-        text, transition = f"{began.target} restarts", f"{began.target}/{began.started_at}"
-        is_news = ended is None or (ended.step, ended.target) != (began.step, began.target)
-        events += [_event(uid, "Normal", "PodRestarts", text, transition)] if is_news else []
-    if ended is not None and (began is None or began.type != ended.type):
-        text = f"{ended.type} is done"
+    if started is not None and (started.type, started.step) == (
+        Reason.ROLLING_RESTART,
+        "RestartPod",
+    ):
+        text, transition = f"restarting {started.target}", f"{started.target}/{started.started_at}"
+        is_new_step = ended is None or (ended.step, ended.target) != (started.step, started.target)
+        events += [_event(uid, "Normal", "PodRestarts", text, transition)] if is_new_step else []
+    if ended is not None and (started is None or started.type != ended.type):
+        text = f"{ended.type} finished"
         events.append(_event(uid, "Normal", ended.type, text, f"ends/{ended.started_at}"))
     return events
 
 
 def _backup_events(uid: str, last: BackupStatus, new: BackupStatus) -> list[PostEvent]:
-    """Each backup that was made, and each that was not."""
     events = []
     verified, failure = new.last_verified, new.last_failure
     if verified is not None and verified != last.last_verified:
-        text = f"{verified.url} was restored for a try: revision {verified.revision}"
+        text = f"{verified.url} passed a test restore: revision {verified.revision}"
         events.append(_event(uid, "Normal", "BackupVerified", text, verified.at))
     if failure is not None and failure != last.last_failure:
         events.append(_event(uid, "Warning", "BackupFailed", failure.message, failure.at))
@@ -196,12 +194,12 @@ def _backup_events(uid: str, last: BackupStatus, new: BackupStatus) -> list[Post
     return events
 
 
-def _member_events(uid: str, last: Status, new: Status) -> list[PostEvent]:
-    """Each step of a change of the membership; not the first members, and nothing unknown."""
+def _member_events(uid: str, last: ClusterStatus, new: ClusterStatus) -> list[PostEvent]:
+    """Return an Event for each membership change after bootstrap."""
     if not last.members or new.leader is None:
         return []
     change = last.operation or new.operation
-    # A member may leave and come back under its id: the change makes the difference.
+    # A member can rejoin under the same ID, so the operation's start time keeps Events distinct.
     at = "" if change is None else change.started_at
     before = {member.id: member for member in last.members}
     after = {member.id: member for member in new.members}
@@ -209,73 +207,77 @@ def _member_events(uid: str, last: Status, new: Status) -> list[PostEvent]:
     voters = "there is 1 voter" if count == 1 else f"there are {count} voters"
     events: list[PostEvent] = []
 
-    def tell(reason: str, text: str, member: MemberStatus) -> None:
+    def add(reason: str, text: str, member: MemberStatus) -> None:
         events.append(_event(uid, "Normal", reason, text, f"{member.id}/{at}"))
 
     for member in new.members:
         known = before.get(member.id)
         if known is None and not member.voter:
-            text = f"{member.name} ({member.id}) joined as a learner; it votes when it caught up"
-            tell("MemberAdded", text, member)
-        # In the place of another it is told when that one left: amid the change both vote.
-        is_heir = any(
+            text = f"{member.name} ({member.id}) joined as a learner and is catching up"
+            add("MemberAdded", text, member)
+        # A replacement is reported when the old member leaves; both vote during the change.
+        is_replacement = any(
             other.voter and other.name == member.name and other.id != member.id
             for other in last.members
         )
-        if member.voter and not (known is not None and known.voter) and not is_heir:
-            tell("MemberPromoted", f"{member.name} votes; {voters}", member)
+        if member.voter and not (known is not None and known.voter) and not is_replacement:
+            add("MemberPromoted", f"{member.name} was promoted to voter; {voters}", member)
     for member in last.members:
         if member.id in after:
             continue
-        heir = next((m for m in new.members if m.voter and m.name == member.name), None)
-        if member.voter and heir is not None:
-            text = f"{heir.name} votes as {heir.id} in the place of {member.id}"
-            tell("MemberReplaced", text, heir)
+        replacement = next((m for m in new.members if m.voter and m.name == member.name), None)
+        if member.voter and replacement is not None:
+            text = f"{replacement.id} replaced voter {member.id} in {replacement.name}"
+            add("MemberReplaced", text, replacement)
         else:
             text = f"{member.name} ({member.id}) left; {voters}"
-            tell("MemberRemoved", text, member)
+            add("MemberRemoved", text, member)
     return events
 
 
-# Without its condition beside it, a reason may say nothing.
-_EVENT_REASONS = {
-    "Requested": "Paused",
-    "NotRequested": "Resumed",
-    "Changing": "TLSChanging",
-    "Optional": "TLSOptional",
-    "Required": "TLSRequired",
+# Reasons that are unclear without their condition type get another name in Events.
+_EVENT_REASONS: dict[str, str] = {
+    Reason.REQUESTED: "Paused",
+    Reason.NOT_REQUESTED: "Resumed",
+    Reason.CHANGING: "TLSChanging",
+    Reason.OPTIONAL: "TLSOptional",
+    Reason.REQUIRED: "TLSRequired",
 }
-_PLANNED = frozenset({ROLLING_RESTART, SCALE_DOWN})
-# Conditions of which True is bad news, and the turn back to False good news.
+_PLANNED = frozenset({Reason.ROLLING_RESTART, Reason.SCALE_DOWN})
+# Conditions for which True is a warning.
 _WARNINGS = frozenset(
     {ConditionType.DEGRADED, ConditionType.QUORUM_AT_RISK, ConditionType.EVEN_VOTERS}
 )
 
 
-def _is_expected(condition: Condition, last: Status, new: Status) -> bool:
-    """Whether it only says that a pod restarts, or a member leaves, as was asked for and told."""
-    if condition.reason not in {"NoSpareVoter", "SpareVoters"}:
+def _is_expected(condition: Condition, last: ClusterStatus, new: ClusterStatus) -> bool:
+    """Return whether the condition only reflects a planned restart or scale-down."""
+    if condition.reason not in {Reason.NO_SPARE_VOTER, Reason.SPARE_VOTERS}:
         return False
     changes = (new.operation, last.operation)
     return any(item is not None and item.type in _PLANNED for item in changes)
 
 
 def _event_type(condition: Condition, before: Condition | None) -> str | None:
-    """How a transition is announced; None: it is not worth an Event."""
+    """Return the Event type for a transition, or None if it needs no Event."""
     is_true = condition.status is ConditionStatus.TRUE
     was_true = before is not None and before.status is ConditionStatus.TRUE
     kind = ConditionType(condition.type)
     if kind is ConditionType.AVAILABLE:
         if is_true:
             return None if was_true else "Normal"
-        if condition.reason == "Hibernated":
-            return "Normal"  # asked for
-        has_failed = condition.reason in {"QuorumLost", "ForeignData", "BootstrapTargetLost"}
+        if condition.reason == Reason.HIBERNATED:
+            return "Normal"
+        has_failed = condition.reason in {
+            Reason.QUORUM_LOST,
+            Reason.FOREIGN_DATA,
+            Reason.BOOTSTRAP_TARGET_LOST,
+        }
         return "Warning" if was_true or has_failed else "Normal"
     if kind in _WARNINGS:
         return "Warning" if is_true else ("Normal" if was_true else None)
     if kind is ConditionType.ENCRYPTED and before is not None:
-        return "Warning" if condition.reason == "ImageTooOld" else "Normal"
+        return "Warning" if condition.reason == Reason.IMAGE_TOO_OLD else "Normal"
     if kind is ConditionType.PAUSED:
         return "Normal" if is_true or was_true else None
     return None
@@ -287,27 +289,27 @@ def _event(uid: str, kind: str, reason: str, message: str, transition: str) -> P
 
 
 def _reported_tolerance(cluster: Cluster, membership: Membership) -> int | None:
-    """Unknown membership tolerates nothing that anyone could promise."""
+    """Report a fault tolerance of 0 while the membership is unknown."""
     if cluster.status.bootstrap is None:
         return None
     return membership.fault_tolerance or 0
 
 
-def _dated(cluster: Cluster, judgement: Judgement, now: str) -> Condition:
-    return _condition(cluster.status, judgement, cluster.generation, now)
+def _dated(cluster: Cluster, verdict: Verdict, now: str) -> Condition:
+    return _condition(cluster.status, verdict, cluster.generation, now)
 
 
-def _condition(last: Status, judgement: Judgement, generation: int, now: str) -> Condition:
-    """The condition of a judgement; its time moves only when its status does."""
-    before = last.condition(judgement.type)
+def _condition(last: ClusterStatus, verdict: Verdict, generation: int, now: str) -> Condition:
+    """Build a condition. Its transition time changes only when its status does."""
+    before = last.condition(verdict.type)
     since = now
-    if before is not None and before.status is judgement.status:
+    if before is not None and before.status is verdict.status:
         since = before.last_transition_time
     return Condition(
-        type=judgement.type.value,
-        status=judgement.status,
-        reason=judgement.reason,
-        message=judgement.message,
+        type=verdict.type.value,
+        status=verdict.status,
+        reason=verdict.reason.value,
+        message=verdict.message,
         last_transition_time=since,
         observed_generation=generation,
     )

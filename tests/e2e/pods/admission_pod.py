@@ -1,8 +1,7 @@
-"""A mutating webhook, as platforms have them: it changes what others apply, or refuses it.
+"""A mutating webhook that imitates common platforms.
 
-`/rewrite` does as registry mirrors, Kyverno and GKE Autopilot: other names of images, more fields.
-`/assign-users` does as OpenShift: a user that a pod names must be of the namespace's range, and one
-that names none is given the first of it.
+`/rewrite` changes image names and adds fields, like a registry mirror or GKE Autopilot.
+`/assign-users` enforces and assigns a namespace's user ID range, like OpenShift.
 """
 
 import base64
@@ -24,7 +23,7 @@ Json = dict[str, Any]
 
 
 def rewrite(item: Json) -> str | None:
-    """Change a pod, or the template of a StatefulSet; returns why it is refused."""
+    """Mutate a pod or StatefulSet template. Return the reason if it is rejected."""
     pod = item["spec"]["template"]["spec"] if "template" in item["spec"] else item["spec"]
     if _TOLERATION not in pod.setdefault("tolerations", []):
         pod["tolerations"].append(_TOLERATION)
@@ -39,9 +38,9 @@ def rewrite(item: Json) -> str | None:
 
 
 def assign_users(item: Json) -> str | None:
-    """Refuse a user out of the range, or name one; returns why it is refused."""
+    """Assign a user, or return the reason for rejecting one outside the range."""
     if "containers" not in item["spec"]:
-        return None  # the template of a StatefulSet is taken as it is
+        return None  # StatefulSet templates are not checked
     pod = item["spec"].setdefault("securityContext", {})
     named = {f".spec.securityContext.{name}": pod.get(name) for name in ("runAsUser", "fsGroup")}
     for container in item["spec"]["containers"]:
@@ -63,14 +62,14 @@ async def _answer(request: web.Request) -> web.Response:
     asked = (await request.json())["request"]
     item = asked["object"]
     refusal = {"/rewrite": rewrite, "/assign-users": assign_users}[request.path](item)
-    answer: Json = {"uid": asked["uid"], "allowed": refusal is None}
+    response: Json = {"uid": asked["uid"], "allowed": refusal is None}
     if refusal is None:
         patch = json.dumps([{"op": "replace", "path": "/spec", "value": item["spec"]}])
-        answer |= {"patchType": "JSONPatch", "patch": base64.b64encode(patch.encode()).decode()}
+        response |= {"patchType": "JSONPatch", "patch": base64.b64encode(patch.encode()).decode()}
     else:
-        answer["status"] = {"message": refusal, "code": 403}
+        response["status"] = {"message": refusal, "code": 403}
     return web.json_response(
-        {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": answer}
+        {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}
     )
 
 

@@ -1,9 +1,7 @@
-"""A client inside the cluster, told over HTTP what to ask of RaftKV.
+"""An in-cluster client that the harness controls through the API server's pod proxy.
 
-The harness reaches it through the API server's pod proxy, so a call of it survives nothing less
-than the pod itself. `POST /request` makes one request; `POST /load` starts a load, `GET /load`
-says how it goes, `POST /load/mark` notes a moment, `POST /load/stop` ends it and answers with the
-whole history. Every machine has one; their loads are judged as one where they have one clock.
+`POST /request` sends one request. `POST /load` starts a load, `GET /load` reports its progress,
+`POST /load/mark` records a marker, and `POST /load/stop` stops it and returns the history.
 """
 
 import time
@@ -22,7 +20,7 @@ _READ_BACK_SECONDS = 40.0
 
 
 class LoadResult(msgspec.Struct, frozen=True):
-    """What a load did and saw. ``is_read_back``: every key could be read in the end."""
+    """The result of a load. ``is_read_back``: every key was readable at the end."""
 
     is_read_back: bool
     seconds: float
@@ -30,18 +28,18 @@ class LoadResult(msgspec.Struct, frozen=True):
     failed: int
     retried: int
     reconnected: int
-    clock: str  # pods that name the same one have the same monotonic clock
+    clock: str  # identifies the monotonic clock
     started_ns: int
     stopped_ns: int
     acknowledged_ns: list[int]  # when writes were acknowledged
-    marks_ns: list[int]  # when `POST /load/mark` came
+    marks_ns: list[int]  # times of `POST /load/mark`
     failures: dict[str, int]
     refusals: dict[str, int]
     history: list[Operation]
 
 
 async def make_request(request: web.Request) -> web.Response:
-    """One request with a body of Latin-1 text; any answer is a success here."""
+    """Send one request with a Latin-1 body, and return any response."""
     asked = await request.json()
     timeout = aiohttp.ClientTimeout(total=asked.get("timeout_seconds", 10))
     try:
@@ -88,13 +86,13 @@ async def show_clock(_: web.Request) -> web.Response:
 
 
 async def mark_load(request: web.Request) -> web.Response:
-    """Note this moment."""
+    """Record a marker."""
     request.app[_LOAD]["current"].marks_ns.append(time.monotonic_ns())
     return web.json_response({})
 
 
 async def stop_load(request: web.Request) -> web.Response:
-    """End the load, read all keys back, and hand over what happened."""
+    """Stop the load, read all keys back and return the result."""
     load = request.app[_LOAD].pop("current")
     is_read_back = await load.finish(_READ_BACK_SECONDS)
     result = LoadResult(
@@ -117,7 +115,7 @@ async def stop_load(request: web.Request) -> web.Response:
 
 
 def _clock() -> str:
-    """The kernel's start and the time namespace: together they say which clock this is."""
+    """Identify the monotonic clock by the kernel's boot ID and the time namespace."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{boot} {Path('/proc/self/ns/time').readlink()}"
 

@@ -1,7 +1,6 @@
-"""Send a signal to the main process of a container of this machine, given the container's id.
+"""Send a signal to a container's main process, given the container ID.
 
-Runs in a pod that shares the machine's process ids (`tests.e2e.node_agent`). The process that is
-number 1 in its own namespace cannot be killed from inside that namespace, only from outside.
+Runs in the host's PID namespace, because PID 1 cannot be killed from inside its own.
 """
 
 import os
@@ -11,14 +10,14 @@ from pathlib import Path
 
 
 def main_process(container_id: str) -> int:
-    """The id, here, of the container's process 1; its cgroup names the container."""
+    """Find the host PID of the container's PID 1 by its cgroup."""
     for process in Path("/proc").glob("[0-9]*"):
         try:
             if container_id not in (process / "cgroup").read_text():
                 continue
             status = (process / "status").read_text()
         except OSError:
-            continue  # it ended meanwhile
+            continue  # the process has exited
         namespace_ids = next(line for line in status.splitlines() if line.startswith("NSpid:"))
         if namespace_ids.split()[-1] == "1":
             return int(process.name)

@@ -1,13 +1,9 @@
-"""Readers and writers on keep-alive connections, and an honest record of what they were told.
+"""Readers and writers on keep-alive connections, recording a history for the checker.
 
-Run by `tests.e2e.pods.client_pod` inside the cluster; the record is judged outside, by
-`tests.linearizability`. All times come from the monotonic clock of this one process.
-
-Rules: every attempt is one operation of the history. A request is sent again only when it is
-certain that it had no effect (no connection came about, or the answer says `not_committed`).
-A write without an answer stays open: it may have taken effect, or may still. A patient load sends
-it once more under the same Idempotency-Key, which makes both one operation. Requests are due at
-fixed times: what a slow answer held up is made up for, so the rate is the one that was asked for.
+Every attempt is one operation. A request is retried only if it certainly had no effect (no
+connection, or `not_committed`). A write without a response stays open, since it may still take
+effect; a patient load resends it once with the same Idempotency-Key, as the same operation.
+Requests follow a fixed schedule, so the load catches up after slow responses.
 """
 
 import asyncio
@@ -26,7 +22,7 @@ from tests.linearizability.history import Certainty, Kind, Operation
 
 _LEDGER_SHARE = 10  # percent of the operations that write a key of their own, once
 _CONTESTED = {Kind.GET: 40, Kind.PUT: 22, Kind.APPEND: 23, Kind.DELETE: 5}  # percent, the others
-_BEHIND_MAX_SECONDS = 1.0  # what is made up for
+_BEHIND_MAX_SECONDS = 1.0  # the largest backlog to catch up on
 _UNCONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _METHODS = {Kind.GET: "GET", Kind.PUT: "PUT", Kind.APPEND: "POST", Kind.DELETE: "DELETE"}
 
@@ -36,18 +32,16 @@ class Settings:
     """What to do, and how fast. All connections together make ``operations_per_second``."""
 
     endpoint: str  # "http://demo.namespace.svc:7400"
-    prefix: str  # of all keys, so that loads do not meet
+    prefix: str  # keeps the keys of different loads apart
     connections: int = 8
     keys: int = 6
     operations_per_second: float = 200
-    first_client: int = 0  # loads of several pods that are judged as one have other numbers
+    first_client: int = 0  # keeps client IDs unique across pods
     request_timeout_seconds: float = 7.0  # above the server's own deadline of 5 s
     retry_pause_seconds: float = 0.05
-    # A request whose connection breaks is sent once more, on another one; writes then carry an
-    # Idempotency-Key, so that both are one. Only a second break is a failure.
+    # Retry once on a new connection if the first breaks. Writes carry an Idempotency-Key.
     is_patient: bool = False
-    # A machine without power breaks no connection, it only falls silent. A client that gives up
-    # on an answer after the timeout has met just that; a patient one then tries once more.
+    # A machine without power does not reset connections, so treat a timeout as a broken one.
     is_silence_a_break: bool = False
 
 
@@ -60,11 +54,12 @@ class Workload:
     sent_count: int = 0
     failed_count: int = 0  # attempts that ended with a 5xx, a broken connection or a timeout
     reconnected_count: int = 0  # sent once more after the connection broke (a patient load)
-    retried_count: int = 0  # of those: sent again, since they are known to have had no effect
+    retried_count: int = 0  # retried because they certainly had no effect
     acknowledged_ns: list[int] = field(default_factory=list)  # when a write was acknowledged
-    marks_ns: list[int] = field(default_factory=list)  # moments that the harness asked to note
-    failures: Counter[str] = field(default_factory=Counter)  # what the failed ones met
-    refusals: Counter[str] = field(default_factory=Counter)  # answers that no request should get
+    marks_ns: list[int] = field(default_factory=list)  # markers set by the harness
+    failures: Counter[str] = field(default_factory=Counter)  # errors, by message
+    # responses that no request should receive
+    refusals: Counter[str] = field(default_factory=Counter)
     started_ns: int = 0
     stopped_ns: int = 0
     progress: asyncio.Event = field(default_factory=asyncio.Event)  # set by every acknowledgement
@@ -72,7 +67,7 @@ class Workload:
     _tasks: list[asyncio.Task[None]] = field(default_factory=list)
 
     def start(self) -> None:
-        """Open the connections and begin."""
+        """Open the connections and start the load."""
         self.started_ns = time.monotonic_ns()
         self._tasks = [
             asyncio.create_task(self._connection(number))
@@ -80,7 +75,7 @@ class Workload:
         ]
 
     async def finish(self, read_seconds: float) -> bool:
-        """End the load, then read every key once more; False: not all within the time."""
+        """Stop the load and read every key back. Return False on a timeout."""
         self._stopping.set()
         await asyncio.gather(*self._tasks)
         self.stopped_ns = time.monotonic_ns()
@@ -116,7 +111,7 @@ class Workload:
     async def _until_certain(
         self, session: aiohttp.ClientSession, client: int, kind: Kind, key: str, argument: str
     ) -> None:
-        """Send, and send again for as long as nothing can have come of it."""
+        """Send a request, retrying while it certainly had no effect."""
         while await self._attempt(session, client, kind, key, argument):
             if self._stopping.is_set():
                 return
@@ -145,7 +140,7 @@ class Workload:
     async def _attempt(
         self, session: aiohttp.ClientSession, client: int, kind: Kind, key: str, argument: str
     ) -> bool:
-        """Send once and record it; whether it is worth sending again."""
+        """Send and record one attempt. Return whether to retry."""
         url = f"{self.settings.endpoint}/v1/kv/{quote(key)}"
         self.sent_count += 1
         call_ns = time.monotonic_ns()
@@ -153,7 +148,7 @@ class Workload:
         breaks: list[Exception] = []
 
         def without_effect() -> Certainty:
-            """The last try had none; one before it may have, if it had a connection."""
+            """The last attempt had no effect, but an earlier one may have."""
             is_unsent = all(isinstance(error, _UNCONNECTED) for error in breaks)
             return Certainty.NOT_COMMITTED if is_unsent else Certainty.UNKNOWN
 
@@ -164,10 +159,10 @@ class Workload:
             return self._fail(asked, without_effect(), _describe(error))
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             return self._fail(asked, Certainty.UNKNOWN, _describe(error))
-        answer = _read_answer(asked, status, answer_headers, body)
-        if answer is None:
+        response = _read_answer(asked, status, answer_headers, body)
+        if response is None:
             return self._refused(asked, status, body, without_effect())
-        self.history.append(_with(asked, return_ns=return_ns, **answer))
+        self.history.append(_with(asked, return_ns=return_ns, **response))
         if kind is not Kind.GET:
             self.acknowledged_ns.append(return_ns)
             self.progress.set()
@@ -176,10 +171,7 @@ class Workload:
     async def _send(
         self, session: aiohttp.ClientSession, asked: Operation, url: str, breaks: list[Exception]
     ) -> tuple[int, Mapping[str, str], bytes]:
-        """One request, or two when the connection of the first broke and the load is patient.
-
-        What broke it is added to ``breaks``.
-        """
+        """Send a request, retrying once if the load is patient. Errors are added to ``breaks``."""
         headers = {}
         if self.settings.is_patient and asked.kind is not Kind.GET:
             headers["Idempotency-Key"] = f"{asked.client}-{asked.call_ns}-{self.settings.prefix}"
@@ -201,7 +193,7 @@ class Workload:
         raise AssertionError("the last attempt returns or raises")
 
     def _is_break(self, error: Exception) -> bool:
-        """Whether the connection broke; an answer that is only late does not break it."""
+        """Return whether the connection broke, as opposed to a slow response."""
         if isinstance(error, aiohttp.ConnectionTimeoutError):
             return True
         if isinstance(error, TimeoutError):
@@ -231,8 +223,8 @@ def _session(timeout_seconds: float) -> aiohttp.ClientSession:
         connector=aiohttp.TCPConnector(limit=1, keepalive_timeout=60),
         timeout=aiohttp.ClientTimeout(total=timeout_seconds, sock_connect=2),
     )
-    # A PUT or DELETE on a kept connection that breaks would silently be sent twice: an effect
-    # that the history does not know. aiohttp has no public switch; its test client does the same.
+    # aiohttp would silently resend a PUT or DELETE on a broken keep-alive connection, which the
+    # history would miss. There is no public switch; its own test client does the same.
     session._retry_connection = False
     return session
 
@@ -240,7 +232,7 @@ def _session(timeout_seconds: float) -> aiohttp.ClientSession:
 def _read_answer(
     asked: Operation, status: int, headers: Mapping[str, str], body: bytes
 ) -> dict[str, object] | None:
-    """What a successful answer says, as fields of the operation; None for all others."""
+    """Convert a successful response to operation fields. Return None for other responses."""
     revision = headers.get("X-RaftKV-Revision")
     if revision is None:
         return None
@@ -255,10 +247,10 @@ def _read_answer(
         return None
     if status not in (200, 201):
         return None
-    said = _parse_object(body)
-    seen["revision"] = said["revision"]
+    output = _parse_object(body)
+    seen["revision"] = output["revision"]
     is_delete = asked.kind is Kind.DELETE
-    return {**seen, "existed": said["deleted"] == 1 if is_delete else status == 200}
+    return {**seen, "existed": output["deleted"] == 1 if is_delete else status == 200}
 
 
 def _parse_object(body: bytes) -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""All scenarios, in the order in which a whole run goes through them."""
+"""All scenarios, in execution order."""
 
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios import (
@@ -23,7 +23,7 @@ from tests.e2e.scenarios import (
 
 __all__ = ["LIGHT_SCENARIOS", "LONG_SCENARIOS", "SCENARIOS", "Scenario"]
 
-# Without load and on clusters of their own: they run side by side.
+# These use their own clusters and no load, so they run concurrently.
 LIGHT_SCENARIOS: tuple[Scenario, ...] = (
     *refusals.LIGHT_SCENARIOS,
     *changes.LIGHT_SCENARIOS,

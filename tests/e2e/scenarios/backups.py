@@ -1,4 +1,4 @@
-"""Backups and restores as a user makes them: a field of the spec, and kubectl."""
+"""Backups and restores, using only the spec and kubectl."""
 
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,7 @@ _STORE_PORT = 9000
 
 
 def operator_killed(suite: Suite, *, point: str) -> None:
-    """The operator dies at ``point`` again and again: one cluster comes out of the backup."""
+    """The operator crashes repeatedly at ``point``, and exactly one cluster is restored."""
     suite.need_operator()
     source = suite.cluster("archived")
     suite.kubectl.apply(_claim())
@@ -42,7 +42,7 @@ def operator_killed(suite: Suite, *, point: str) -> None:
 
 
 def backed_up_and_restored(suite: Suite) -> None:
-    """To S3 by schedule and by hand; into a new cluster, and under the old name."""
+    """Back up to S3 on schedule and on demand, then restore under a new and the old name."""
     suite.need_operator()
     cluster, copy = suite.cluster("saved"), suite.cluster("saved-copy")
     if not _start_store(suite):
@@ -66,7 +66,7 @@ def backed_up_and_restored(suite: Suite) -> None:
 
     before, url = cluster.cluster_id(), cluster.status()["backup"]["lastVerified"]["url"]
     cluster.delete()
-    # By the command of docs/backups.md: what is found would win.
+    # Delete the claims as docs/backups.md says, or their data would take precedence.
     suite.kubectl("delete", "pvc", "-l", cluster.selector, "-n", cluster.namespace)
     cluster.apply(replicas=1, restore=restore, backup=backup)
     cluster.wait_settled(seconds=120)
@@ -81,7 +81,7 @@ def backed_up_and_restored(suite: Suite) -> None:
 
 
 def any_moment_restored(suite: Suite) -> None:
-    """Between two backups: a pod keeps every change, and rests when it is not wanted."""
+    """Point-in-time recovery from continuous archiving."""
     suite.need_operator()
     cluster, copy = suite.cluster("followed"), suite.cluster("followed-copy")
     suite.kubectl.apply(_claim())
@@ -90,7 +90,7 @@ def any_moment_restored(suite: Suite) -> None:
     cluster.wait_settled()
     cluster.wait_condition("BackedUp", "True", "Verified", seconds=180)
     cluster.put("key", "good")
-    moment = time() + 2.0  # the archive has its own clock, of the same machine
+    moment = time() + 2.0  # the archiver shares this machine's clock
     wait_until("the moment is over", lambda: _require_later(moment + 2.0), seconds=10)
     cluster.put("key", "bad")
     cluster.patch_spec(backup={"continuous": False})
@@ -114,7 +114,7 @@ def _require_later(seconds: float) -> None:
 
 
 def _start_store(suite: Suite) -> bool:
-    """Run an S3 server with a bucket; False: there is no way to get its image into the cluster."""
+    """Start an S3 server with a bucket. Return False if its image cannot be loaded."""
     source = Path(__file__).parents[1] / "store"
     if build_image(f"{_STORE}:dev", suite.kubectl, source) is None:
         return False
@@ -122,9 +122,9 @@ def _start_store(suite: Suite) -> bool:
     suite.kubectl.apply(*_store(url))
 
     def require_bucket() -> None:
-        answer = suite.client.request("PUT", f"{url}/backups")
-        if answer.status != 200:
-            raise NotYetError(f"{answer.status} {answer.body[:200]}")
+        response = suite.client.request("PUT", f"{url}/backups")
+        if response.status != 200:
+            raise NotYetError(f"{response.status} {response.body[:200]}")
 
     wait_until("the S3 server answers", require_bucket, seconds=90)
     return True
@@ -154,7 +154,7 @@ def _store(url: str) -> tuple[JsonObject, ...]:
 
 
 def back_up_now(cluster: RaftCluster, job: str = "before-upgrade") -> None:
-    """By the commands of docs/backups.md."""
+    """Run a backup as docs/backups.md describes."""
     where = ("-n", cluster.namespace)
     cluster.kubectl("create", "job", f"--from=cronjob/{cluster.name}-backup", job, *where)
     wait = ("wait", "--for=condition=Complete", f"job/{job}", "--timeout=90s")
@@ -162,11 +162,11 @@ def back_up_now(cluster: RaftCluster, job: str = "before-upgrade") -> None:
     cluster.wait_condition("BackedUp", "True", "Verified", seconds=20)
 
 
-def require_restored(cluster: RaftCluster, source: RaftCluster, wanted: dict[str, str]) -> None:
-    """It holds what was backed up, and is a cluster of its own."""
-    found = {key: cluster.get(key) for key in wanted}
-    if found != wanted:
-        raise E2EError(f"{cluster.name} holds {found}, not {wanted}")
+def require_restored(cluster: RaftCluster, source: RaftCluster, expected: dict[str, str]) -> None:
+    """Assert that the cluster has the backup's data and a new ID."""
+    found = {key: cluster.get(key) for key in expected}
+    if found != expected:
+        raise E2EError(f"{cluster.name} holds {found}, not {expected}")
     if cluster.cluster_id() == source.cluster_id():
         raise E2EError("two clusters have one id")
 

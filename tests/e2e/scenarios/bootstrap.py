@@ -1,8 +1,4 @@
-"""Bootstrap under fire: the operator dies at named points, and the founder loses its volume.
-
-Whatever happens, the nodes form exactly one cluster: the one that was recorded in the status
-before anything else was done.
-"""
+"""Bootstrap with operator crashes and lost volumes. Only the recorded cluster may ever form."""
 
 from functools import partial
 
@@ -22,13 +18,12 @@ FOUNDING_POINTS = (
     "before:bootstrap",
     "after:bootstrap",
 )
-# Long enough for an operator that would found a second cluster to do it: it looks again every
-# second while it waits.
+# Long enough for a faulty operator, which polls every second, to bootstrap a second cluster.
 _WATCH_SECONDS = 6.0
 
 
 def operator_killed(suite: Suite, *, point: str) -> None:
-    """The operator dies at ``point``, again and again, until it is replaced by a healthy one."""
+    """The operator crashes repeatedly at ``point`` until a healthy one replaces it."""
     suite.need_operator()
     cluster = suite.cluster(f"fire-{point.replace(':', '-')}")
     suite.operator.arm(point)
@@ -46,7 +41,7 @@ def operator_killed(suite: Suite, *, point: str) -> None:
 
 
 def target_lost(suite: Suite) -> None:
-    """The founder's pod and claim go between record and call: nobody takes its place."""
+    """The first member loses its volume before the bootstrap request, and is not replaced."""
     suite.need_operator()
     cluster = suite.cluster("lost-target")
     suite.operator.arm("before:bootstrap")
@@ -60,7 +55,7 @@ def target_lost(suite: Suite) -> None:
         suite.operator.disarm()
     cluster.wait_condition("Available", "False", "BootstrapTargetLost", seconds=60)
     _require_steady(cluster, {None}, recorded["clusterID"])
-    # The way out that the condition names: delete and apply again.
+    # Follow the condition's instructions: delete and apply again.
     cluster.delete()
     cluster.apply()
     cluster.wait_settled()
@@ -69,7 +64,7 @@ def target_lost(suite: Suite) -> None:
 
 
 def founder_lost(suite: Suite) -> None:
-    """The founder's pod and claim go just after the call: the others are the cluster."""
+    """The first member loses its volume just after the bootstrap, and the others continue."""
     suite.need_operator()
     cluster = suite.cluster("lost-founder")
     suite.operator.arm("after:bootstrap")
@@ -86,7 +81,7 @@ def founder_lost(suite: Suite) -> None:
     cluster.wait_condition("Available", "True", seconds=60)
     cluster.wait_condition("Progressing", "False", "Settled", seconds=90)
     _require_steady(cluster, {None, recorded["clusterID"]}, recorded["clusterID"])
-    cluster.wait_settled()  # the founder's pod is another member by now
+    cluster.wait_settled()  # the first pod is now a new member
     cluster.put("key", "value")
     cluster.discard()
 
@@ -101,7 +96,7 @@ def _wait_known(cluster: RaftCluster, cluster_id: str, pods: list[str]) -> None:
 
 
 def _check_one_cluster(cluster: RaftCluster) -> None:
-    """One id: recorded, reported, and known to every member."""
+    """Assert that the status and all members have the same cluster ID."""
     status = cluster.status()
     known = {cluster.node_status(pod["metadata"]["name"])["cluster_id"] for pod in cluster.pods()}
     recorded = status["bootstrap"]["clusterID"]
@@ -116,7 +111,7 @@ def _check_one_cluster(cluster: RaftCluster) -> None:
 
 
 def _require_steady(cluster: RaftCluster, allowed: set[str | None], recorded: str) -> None:
-    """For a while, no node knows any other cluster, and the record does not change."""
+    """Assert for a while that no other cluster appears and the record does not change."""
     looks = int(_WATCH_SECONDS)
 
     def look() -> None:

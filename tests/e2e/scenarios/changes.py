@@ -1,4 +1,4 @@
-"""What a user changes under load: scaled, restarted, another image, grown, asleep, paused."""
+"""Spec changes under load: scaling, restarts, images, volume growth, hibernation and pausing."""
 
 import json
 
@@ -46,7 +46,7 @@ def scale_again(suite: Suite) -> None:
         demo.patch_spec(storage={"whenScaled": "Delete"})
         scale_to(demo, 4)
         scale_to(demo, 3)
-        # With the one that 5 -> 3 kept: no member is on it, and none will be.
+        # Includes the unused claim that the earlier 5 -> 3 kept.
         wait_claims(demo, [f"data-demo-{ordinal}" for ordinal in range(3)])
     demo.patch_spec(storage={"whenScaled": "Retain"})
 
@@ -79,7 +79,7 @@ def scale_for_long(suite: Suite) -> None:
     with QuorumWatch(cluster) as quorum:
         for _ in range(_LONG_ROUNDS):
             for replicas in (3, 7, 3, 1):
-                # With one or two voters a change is not free: writes may wait, none may fail.
+                # With one or two voters, writes may be delayed but must not fail.
                 with no_failed_request(
                     suite, cluster, is_gap_bound=min(replicas, len(cluster.pods())) >= 3
                 ):
@@ -90,9 +90,9 @@ def scale_for_long(suite: Suite) -> None:
 
 
 def roll(suite: Suite) -> None:
-    """Another quota, less of the past, snapshots earlier: every node is restarted with them.
+    """Change quota, history and snapshot settings.
 
-    Every pod is another, every member is the same, and one change of leader was planned.
+    All pods restart, all members keep their IDs, and there is one planned leader change.
     """
     demo = suite.need_demo()
     pods, members = pod_uids(demo), member_ids(demo)
@@ -115,7 +115,7 @@ def roll(suite: Suite) -> None:
 
 
 def roll_broken(suite: Suite) -> None:
-    """An image that does not exist holds the roll at one pod; the corrected spec cures it."""
+    """A missing image blocks the roll at one pod until the spec is corrected."""
     demo = suite.need_demo()
     pods, members = pod_uids(demo), member_ids(demo)
     with no_failed_request(suite, demo):
@@ -148,7 +148,7 @@ def grow_storage(suite: Suite) -> None:
 
 
 def grow_refused(suite: Suite) -> None:
-    """A storage class that cannot grow: said in the API's own words, and nothing else stops."""
+    """A storage class without expansion is reported and blocks nothing else."""
     if suite.kubectl.find("storageclass", "fixed") is None:
         suite.row.notes.append("skipped: there is no storage class 'fixed' that refuses growth")
         return
@@ -157,10 +157,10 @@ def grow_refused(suite: Suite) -> None:
     cluster.apply(replicas=1, storage={"size": "64Mi", "storageClassName": "fixed"})
     cluster.wait_settled()
     cluster.patch_spec(storage={"size": "128Mi"})
-    said = cluster.wait_condition("StorageResize", "False", "Refused", seconds=60)["message"]
-    if "resize" not in said:
-        raise E2EError(f"the API server's sentence is missing: {said!r}")
-    # Scaling goes on all the same, with the old size.
+    output = cluster.wait_condition("StorageResize", "False", "Refused", seconds=60)["message"]
+    if "resize" not in output:
+        raise E2EError(f"the API server's sentence is missing: {output!r}")
+    # Scaling still works, with the old size.
     cluster.patch_spec(replicas=3)
     wait_value("three pods", lambda: len(cluster.pods()), 3, CHANGE_SECONDS)
     cluster.wait_settled(seconds=CHANGE_SECONDS)
@@ -168,7 +168,7 @@ def grow_refused(suite: Suite) -> None:
 
 
 def grow_stuck(suite: Suite) -> None:
-    """Claims that ask for more and stay as they are: said so, and everything else goes on."""
+    """A resize that never completes is reported and blocks nothing else."""
     if not _can_grow(suite):
         suite.row.notes.append("skipped: the default storage class refuses growth")
         return
@@ -177,26 +177,26 @@ def grow_stuck(suite: Suite) -> None:
     cluster.apply(replicas=1)
     cluster.wait_settled()
     claim = ("pvc", "data-behind-0", "-n", cluster.namespace)
-    # Whoever enlarges volumes finds those of its own by this.
+    # A resizer finds its own claims by this annotation.
     owner = suite.kubectl.get(*claim)["metadata"]["annotations"][_PROVISIONER]
     suite.kubectl("annotate", *claim, "--overwrite", f"{_PROVISIONER}=nobody")
     cluster.patch_spec(storage={"size": "128Mi"})
-    said = cluster.wait_condition("StorageResize", "False", "Growing", seconds=30)["message"]
-    if "data-behind-0 has 64Mi" not in said:
-        raise E2EError(f"it is not said which volume is behind: {said!r}")
+    output = cluster.wait_condition("StorageResize", "False", "Growing", seconds=30)["message"]
+    if "data-behind-0 has 64Mi" not in output:
+        raise E2EError(f"it is not said which volume is behind: {output!r}")
     cluster.wait_condition("Ready", "False", "Growing", seconds=10)
-    # What was not reached may be taken back.
+    # An unfinished resize can be reverted.
     cluster.patch_spec(storage={"size": "100Mi"})
     wait_value("the claim asks for less", lambda: _request(suite, claim), "100Mi")
     cluster.patch_spec(replicas=2, restartAt="2026-11-21T10:00:00Z")
     wait_changed(cluster)
     cluster.wait_condition("StorageResize", "False", "Growing", seconds=10)
     error = {"type": "ControllerResizeError", "status": "True", "message": "the pool is full"}
-    _tell(suite, claim, [error])
-    said = cluster.wait_condition("StorageResize", "False", "Refused", seconds=30)["message"]
-    if "the pool is full" not in said:
-        raise E2EError(f"the driver's sentence is missing: {said!r}")
-    _tell(suite, claim, [])
+    _set_conditions(suite, claim, [error])
+    output = cluster.wait_condition("StorageResize", "False", "Refused", seconds=30)["message"]
+    if "the pool is full" not in output:
+        raise E2EError(f"the driver's sentence is missing: {output!r}")
+    _set_conditions(suite, claim, [])
     suite.kubectl("annotate", *claim, "--overwrite", f"{_PROVISIONER}={owner}")
     cluster.wait_condition("StorageResize", "True", seconds=60)
     cluster.wait_condition("Ready", "True", seconds=30)
@@ -204,7 +204,7 @@ def grow_stuck(suite: Suite) -> None:
 
 
 def _can_grow(suite: Suite) -> bool:
-    """Whether claims without a class may ask for more."""
+    """Return whether the default storage class allows expansion."""
     return any(
         item.get("allowVolumeExpansion")
         for item in suite.kubectl.items("storageclass")
@@ -216,7 +216,7 @@ def _request(suite: Suite, claim: tuple[str, ...]) -> object:
     return suite.kubectl.get(*claim)["spec"]["resources"]["requests"]["storage"]
 
 
-def _tell(suite: Suite, claim: tuple[str, ...], conditions: list[dict[str, str]]) -> None:
+def _set_conditions(suite: Suite, claim: tuple[str, ...], conditions: list[dict[str, str]]) -> None:
     """Write conditions of a claim, as drivers do."""
     change = json.dumps({"status": {"conditions": conditions}})
     suite.kubectl("patch", *claim, "--subresource=status", "--type=merge", "-p", change)

@@ -8,15 +8,15 @@ from tests.e2e.scenario import Scenario
 from tests.e2e.suite import COPY_NAMESPACE, Suite
 
 PODS = ("copied-0", "copied-1", "copied-2")
-# Some election timeouts: long enough for copies that could elect to do it.
+# Several election timeouts, so copies that could elect a leader would do so.
 _WATCH_SECONDS = 8.0
 
 
 def volumes_copied(suite: Suite, *, has_policies: bool = False) -> None:
-    """The copies join nobody, whoever comes first, and become a cluster of their own when asked."""
+    """Copies never join the original, and start their own cluster only on request."""
     suite.need_operator()
     original = suite.cluster("copied")
-    # Without policies, nothing but the members themselves keeps the two apart.
+    # Without network policies, only the members' own checks separate the two clusters.
     spec = {"networkPolicy": {"enabled": has_policies}}
     original.apply(**spec)
     original.wait_settled()
@@ -27,7 +27,7 @@ def volumes_copied(suite: Suite, *, has_policies: bool = False) -> None:
     copy.apply(**spec)
     copy.wait_condition("Available", "False", "ForeignData", seconds=90)
     _require_powerless(copy, "beside")
-    # The other order: the original is away when the copies come up, and returns.
+    # The reverse order: the original is down when the copies start.
     original.patch_spec(replicas=0)
     original.kubectl("delete", "pod", *PODS, "-n", COPY_NAMESPACE, seconds=90)
     copy.wait_condition("Available", "False", "ForeignData", seconds=90)
@@ -38,9 +38,9 @@ def volumes_copied(suite: Suite, *, has_policies: bool = False) -> None:
     for when in ("beside", "before", "after"):
         if original.get(when) is not None:
             raise E2EError(f"what was written to the copy {when} the original is in the original")
-    # As the condition says, step by step.
-    said = copy.wait_condition("Available", "False", "ForeignData", seconds=30)["message"]
-    newest = next(pod for pod in PODS if f"exec {pod} -- raftkv new-cluster" in said)
+    # Follow the condition's instructions.
+    output = copy.wait_condition("Available", "False", "ForeignData", seconds=30)["message"]
+    newest = next(pod for pod in PODS if f"exec {pod} -- raftkv new-cluster" in output)
     copy.kubectl("exec", newest, "-n", COPY_NAMESPACE, "--", "raftkv", "new-cluster")
     copy.kubectl("delete", "pod", newest, "-n", COPY_NAMESPACE, seconds=90)
     others = [pod for pod in PODS if pod != newest]
@@ -65,13 +65,13 @@ def volumes_copied(suite: Suite, *, has_policies: bool = False) -> None:
 
 
 def _copy_volumes(original: RaftCluster, copy: RaftCluster) -> None:
-    """Fill claims of the copy with what the volumes hold now, while the original works."""
+    """Copy the running cluster's volumes into new claims."""
     copy.kubectl.apply(*(_claim(copy, pod) for pod in PODS), *(_loader(copy, pod) for pod in PODS))
     loaders = [f"load-{pod}" for pod in PODS]
     where = ("-n", copy.namespace)
     copy.kubectl("wait", "--for=condition=Ready", "pod", *loaders, *where, "--timeout=90s")
     for pod in PODS:
-        # A file that grows meanwhile is no error here: so are copies of disks that work.
+        # Files may grow during the copy, as in any copy of a live disk.
         pack = "tar -C /data -czf - identity wal snapshots 2>/dev/null | base64"
         content = original.kubectl(
             *("exec", pod, "-c", CONTAINER, "-n", original.namespace, "--", "sh", "-c", pack)
@@ -132,20 +132,22 @@ def _loader(copy: RaftCluster, pod: str) -> JsonObject:
 
 def _require_powerless(copy: RaftCluster, when: str) -> None:
     """No copy takes a write, confirms a read, leads or follows."""
-    for pod in PODS:  # the condition may speak of the first that answered
+    for pod in PODS:  # the condition may describe only the first pod that responded
         wait_until(f"{pod} answers", partial(copy.node_status, pod), seconds=60)
     hold(_WATCH_SECONDS)
     for pod in PODS:
-        answer = copy.client.request(
+        response = copy.client.request(
             "PUT", f"{copy.pod_url(pod)}/v1/kv/{when}?timeout=1s", "1", timeout_seconds=5
         )
         status = copy.node_status(pod)
-        if answer.status != 503 or status["leader"] is not None:
-            raise E2EError(f"{pod} takes part: {answer.status}, it follows {status['leader_name']}")
+        if response.status != 503 or status["leader"] is not None:
+            raise E2EError(
+                f"{pod} takes part: {response.status}, it follows {status['leader_name']}"
+            )
         url = f"{copy.pod_url(pod)}/v1/kv/kept?timeout=200ms"
-        answer = copy.client.request("GET", url, timeout_seconds=5)
-        if answer.status != 503:
-            raise E2EError(f"{pod} answers a linearizable read with {answer.status}")
+        response = copy.client.request("GET", url, timeout_seconds=5)
+        if response.status != 503:
+            raise E2EError(f"{pod} answers a linearizable read with {response.status}")
 
 
 SCENARIOS = (Scenario("volumes-copied", "copies of volumes join nobody", volumes_copied),)

@@ -1,8 +1,7 @@
-"""The operator dies at every point of everything it does, and the spec changes meanwhile.
+"""Crash the operator at every crash point under load, changing the spec while it is down.
 
-The points come from the operator's own list, so a new action without a way to provoke it here
-fails `test_every_crash_point_is_provoked`. `make e2e` runs a choice of them, `make e2e-long` all.
-Whatever happens there is one cluster, its members are who they should be, and no request fails.
+A new action without a trigger here fails `test_every_crash_point_is_provoked`. `make e2e` runs a
+sample and `make e2e-long` all points. No request may fail.
 """
 
 from collections.abc import Callable, Iterable
@@ -30,9 +29,9 @@ from tests.e2e.suite import Suite
 
 Provoke = Callable[[Suite, RaftCluster], None]
 
-# Kinds that are made once and never deleted while their cluster lives.
+# Kinds that are never deleted while their cluster exists.
 _KEPT_KINDS = ("serviceaccount", "configmap", "service", "statefulset")
-# Founding has scenarios of its own; giving up a machine needs one without power.
+# Bootstrap has its own scenarios, and replacing a machine needs one to be powered off.
 _FOUNDING = frozenset(
     point.partition(":")[2] for point in (*FOUNDING_POINTS, *RESTORE_POINTS, *RECOVERY_POINTS)
 )
@@ -51,7 +50,7 @@ def _down(_: Suite, demo: RaftCluster) -> None:
 
 
 def _roll(_: Suite, demo: RaftCluster) -> None:
-    # Another second than any before: the number of the generation is one that was never used.
+    # The generation makes the timestamp unique.
     seconds = int(demo.object()["metadata"]["generation"])
     minute, second = divmod(seconds, 60)
     demo.patch_spec(restartAt=f"2026-11-21T12:{minute % 60:02}:{second:02}Z")
@@ -68,19 +67,19 @@ def _lose_volume(_: Suite, demo: RaftCluster) -> None:
 
 
 def _own(_: Suite, demo: RaftCluster) -> None:
-    wanted = "Retain" if demo.object()["spec"]["storage"]["whenDeleted"] == "Delete" else "Delete"
-    demo.patch_spec(storage={"whenDeleted": wanted})
+    expected = "Retain" if demo.object()["spec"]["storage"]["whenDeleted"] == "Delete" else "Delete"
+    demo.patch_spec(storage={"whenDeleted": expected})
 
 
 def _switch(field: str, key: str, suite: Suite, demo: RaftCluster) -> None:
-    """Turn a setting over: what it governs is deleted, or made."""
+    """Toggle a setting, which creates or deletes its object."""
     if field == "monitoring":
         install_pod_monitor_crd(suite)
     demo.patch_spec(**{field: {key: not demo.object()["spec"][field][key]}})
 
 
 def _back_up(_: Suite, demo: RaftCluster) -> None:
-    """Begin with backups, or end them. The claim need not be there before one is due."""
+    """Toggle backups. The claim is not needed until one is due."""
     is_on = demo.object()["spec"].get("backup") is not None
     demo.patch_spec(backup=None if is_on else {"to": "pvc://backups", "continuous": True})
 
@@ -114,7 +113,7 @@ def _bad_image(_: Suite, demo: RaftCluster) -> None:
 
 
 def _change_of_mind(_: Suite, demo: RaftCluster) -> None:
-    """Fewer, and at once as many as before: the drained one is put back."""
+    """Scale down and immediately up again, which undrains the member."""
     demo.patch_spec(replicas=3)
     wait_value("a drain began", lambda: _step(demo), "Drain", 60)
     demo.patch_spec(replicas=4)
@@ -124,7 +123,7 @@ def _step(demo: RaftCluster) -> object:
     return (demo.status().get("operation") or {}).get("step")
 
 
-# What to do so that the operator reaches a point; before it, with how many replicas.
+# The initial replica count and the trigger for each action.
 _PROVOKED: dict[str, tuple[int, Provoke]] = {
     "apply-serviceaccount": (3, partial(_delete, "serviceaccount", "demo-node")),
     "apply-configmap": (3, partial(_delete, "configmap", "demo-config")),
@@ -163,13 +162,13 @@ _WITHOUT_LOAD = frozenset({"record-adoption", "record-hibernation"})
 
 
 def unprovoked(points: Iterable[str]) -> set[str]:
-    """Actions that no scenario leads the operator to."""
+    """Return the actions that no scenario triggers."""
     actions = {point.partition(":")[2] for point in points}
     return actions - _PROVOKED.keys() - _FOUNDING - _NEEDS_A_DEAD_MACHINE - _NEVER
 
 
 def operator_killed(suite: Suite, *, point: str) -> None:
-    """The operator dies at ``point``, again and again, until a healthy one comes."""
+    """The operator crashes repeatedly at ``point`` until a healthy one replaces it."""
     action = point.partition(":")[2]
     replicas, provoke = _PROVOKED[action]
     demo = suite.need_demo()
@@ -181,7 +180,7 @@ def operator_killed(suite: Suite, *, point: str) -> None:
         demo.put("before", point)
         _kill_and_recover(suite, demo, point, provoke)
     else:
-        # The log of a killed operator does not tell which changes of leader it had planned.
+        # A killed operator's log does not show which leader changes it planned.
         with no_failed_request(suite, demo, is_term_bound=False):
             _kill_and_recover(suite, demo, point, provoke)
     if demo.cluster_id() != cluster_id:
@@ -214,12 +213,12 @@ def _kill_and_recover(suite: Suite, demo: RaftCluster, point: str, provoke: Prov
         demo.patch_spec(**{field: {key: True}})
     demo.patch_spec(monitoring={"podMonitor": False}, backup=None)
     wait_changed(demo)
-    # What the status says may be of before the kill, if the spec did not change.
+    # The status may predate the crash if the spec did not change.
     wait_value("objects that are missing", lambda: _missing(suite, demo), [], CHANGE_SECONDS)
 
 
 def _missing(suite: Suite, demo: RaftCluster) -> list[str]:
-    """Which of the cluster's objects are not there, or on their way out."""
+    """Return the cluster's objects that are missing or terminating."""
     found = (
         (f"{kind} {name}", suite.kubectl.find(kind, name, "-n", demo.namespace))
         for kind, name in OWNED_OBJECTS

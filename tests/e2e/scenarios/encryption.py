@@ -1,4 +1,4 @@
-"""TLS between members and for clients, and tokens that the nodes check themselves."""
+"""TLS for members and clients, and token authentication."""
 
 import json
 import re
@@ -32,13 +32,13 @@ from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 _PAGE = Path(__file__).parents[3] / "docs" / "security.md"
 _VOLUMES = re.compile(r"```yaml\n(volumes:.*?)```", re.DOTALL)
 _OPERATOR = f"system:serviceaccount:{OPERATOR_NAMESPACE}:raftkv-operator"
-# Twice what it takes until each machine has told its pods of a change of a ConfigMap.
+# Twice the time that kubelets need to propagate a ConfigMap change.
 _STEP_SECONDS = 240.0
-# Clients have ten minutes to learn of a new authority; the pods restart after that.
+# Clients get ten minutes to load a new CA before the pods restart.
 _CLIENTS_SECONDS = 540.0
 
-# Says something that is no TLS to the port for members, until it is cut off.
-_SPEAK_PLAINLY = """
+# Sends plain text to the peer port until it is disconnected.
+_SEND_PLAIN_TEXT = """
 import socket, sys
 with socket.create_connection((sys.argv[1], 7401), 10) as peer:
     peer.sendall(b"hello, I am a member\\r\\n")
@@ -48,7 +48,7 @@ with socket.create_connection((sys.argv[1], 7401), 10) as peer:
     except ConnectionError:
         pass
 """
-# An application: it ends with the first call that fails.
+# An application that exits on the first failed request.
 _WRITE_ALWAYS = """
 import os, time
 from raftkv.client import SyncClient
@@ -60,7 +60,7 @@ with SyncClient([os.environ["RAFTKV_ENDPOINTS"]]) as client:
 
 
 def tokens(suite: Suite) -> None:
-    """Clients must speak TLS and show a token: only the right one for this cluster works."""
+    """Clients must use TLS and a token, and only a token for this cluster works."""
     suite.need_operator()
     cluster = suite.cluster("guarded")
     grants = [{"serviceAccount": "checkout", "role": "write", "prefix": "orders/"}]
@@ -97,7 +97,7 @@ def tokens(suite: Suite) -> None:
 
 
 def _read_as_a_person(kubectl: Kubectl, cluster: RaftCluster, key: str) -> str:
-    """With a token made by hand, in a node's own pod."""
+    """Use a static token from inside a node's pod."""
     where = ("-n", cluster.namespace)
     audience = f"--audience=raftkv.io/{cluster.namespace}/{cluster.name}"
     token = kubectl("create", "token", "checkout", audience, *where).strip()
@@ -112,30 +112,30 @@ def _require_told(cluster: RaftCluster) -> None:
 
 
 def _speak_plainly_to_a_member(suite: Suite, cluster: RaftCluster) -> None:
-    """From another member's pod: the network policy lets nobody else through."""
+    """Connect from another member's pod, the only source that the network policy allows."""
     one, other = (pod["metadata"]["name"] for pod in cluster.pods()[:2])
     where = ("-n", cluster.namespace, "--")
     host = f"{one}.{cluster.name}-peers"
-    suite.kubectl("exec", other, *where, "python", "-c", _SPEAK_PLAINLY, host)
+    suite.kubectl("exec", other, *where, "python", "-c", _SEND_PLAIN_TEXT, host)
     refused = r'^raftkv_peer_connections_refused_total\{reason="tls"\} [1-9]'
     if not re.search(refused, _metrics(cluster, one), re.MULTILINE):
         raise E2EError(f"{one} did not count who spoke plain text to its peer port")
 
 
 def _require_counted_and_logged(suite: Suite, cluster: RaftCluster) -> None:
-    """Who was refused, and why: without a right, and with the token of somebody else."""
+    """The audit log records rejections for missing permissions and for foreign tokens."""
     pods = [pod["metadata"]["name"] for pod in cluster.pods()]
     counts = "".join(_metrics(cluster, pod) for pod in pods)
     lines = "".join(suite.kubectl("logs", pod, "-n", cluster.namespace) for pod in pods)
-    told = [json.loads(line) for line in lines.splitlines() if '"raftkv.audit"' in line]
-    refused = {(line["who"].partition(" ")[0], line["status"], line["key"]) for line in told}
-    wanted = {
+    reported = [json.loads(line) for line in lines.splitlines() if '"raftkv.audit"' in line]
+    refused = {(line["who"].partition(" ")[0], line["status"], line["key"]) for line in reported}
+    expected = {
         (f"{cluster.namespace}/checkout", 403, "customers/1"),
         (f"{cluster.namespace}/stranger", 403, "orders/1"),
         ("token", 401, "orders/1"),
     }
-    if not wanted <= refused or not all(f'code="{code}"' in counts for code in (401, 403)):
-        raise E2EError(f"of {wanted} only {refused} were logged, or they were not counted")
+    if not expected <= refused or not all(f'code="{code}"' in counts for code in (401, 403)):
+        raise E2EError(f"of {expected} only {refused} were logged, or they were not counted")
 
 
 def _metrics(cluster: RaftCluster, pod: str) -> str:
@@ -143,9 +143,9 @@ def _metrics(cluster: RaftCluster, pod: str) -> str:
 
 
 def encrypted_under_load(suite: Suite) -> None:
-    """A running cluster comes to speak TLS, and goes back, while clients read and write.
+    """Enable and disable TLS under load.
 
-    Each way begins with a member away: it waits, says for whom, and goes on.
+    Each direction starts with one member down, which the operator must wait for and name.
     """
     suite.need_operator()
     cluster = suite.cluster("encrypted")
@@ -170,9 +170,9 @@ def encrypted_under_load(suite: Suite) -> None:
 
 
 def another_authority(suite: Suite) -> None:
-    """Nobody notices: not who speaks plain text, and not an application that checks certificates.
+    """CA rotation disturbs neither plain-text clients nor clients that verify certificates.
 
-    It takes so long that a token expires meanwhile.
+    It takes long enough for a token to expire.
     """
     suite.need_operator()
     cluster = suite.cluster("renewed")
@@ -186,7 +186,7 @@ def another_authority(suite: Suite) -> None:
     before, (old,) = pod_uids(cluster), cluster.status()["tls"]["authorities"]
     cluster.patch_spec(tls={"mode": "Optional", "rotateAt": "2026-11-21T10:00:00Z"})
     wait_until("clients learn of it", lambda: _require_planned_restart(cluster), seconds=120)
-    hold(_CLIENTS_SECONDS)  # a load for all this time would be too much to judge
+    hold(_CLIENTS_SECONDS)  # a load this long would be too large to check
     with no_failed_request(suite, cluster, is_term_bound=False):
         wait_changed(cluster, seconds=2 * _STEP_SECONDS)
     tls = cluster.status()["tls"]
@@ -199,9 +199,9 @@ def another_authority(suite: Suite) -> None:
 
     def require_expired() -> None:
         headers = {"Authorization": f"Bearer {token}"}
-        answer = suite.client.request("GET", f"{cluster.endpoint}/v1/kv/a", headers=headers)
-        if answer.status != 401 or "expired" not in answer.body:
-            raise NotYetError(f"{answer.status} {answer.body}")
+        response = suite.client.request("GET", f"{cluster.endpoint}/v1/kv/a", headers=headers)
+        if response.status != 401 or "expired" not in response.body:
+            raise NotYetError(f"{response.status} {response.body}")
 
     wait_until("the old token is refused", require_expired, seconds=_STEP_SECONDS)
     suite.row.notes.append(f"{written} writes of an application by TLS")
@@ -222,7 +222,7 @@ def _require_changed(cluster: RaftCluster, before: str | None) -> None:
 
 @contextmanager
 def _a_member_away(suite: Suite, cluster: RaftCluster) -> Iterator[str]:
-    """A follower's pod is deleted, and its machine takes no new one meanwhile."""
+    """Delete a follower's pod and keep it from being rescheduled."""
     pod = a_follower(cluster)
     machine = machines_of(cluster)[pod]
     suite.kubectl("cordon", machine)
@@ -244,7 +244,7 @@ def _wait_held_by(cluster: RaftCluster, pod: str) -> None:
 
 
 class _Raftkv:
-    """The command line in the pod of an application, which finds its identity by itself."""
+    """Run the CLI in an application pod, where it finds its credentials automatically."""
 
     def __init__(self, kubectl: Kubectl, pod: str) -> None:
         self._kubectl = kubectl
@@ -255,7 +255,7 @@ class _Raftkv:
         return self._kubectl("exec", self._pod, *where, "raftkv", *args)
 
     def must_fail(self, word: str, *args: str) -> None:
-        """It is refused, with a sentence that has ``word``."""
+        """Assert that the command fails with a message containing ``word``."""
         try:
             self.require_failure(word, *args)
         except NotYetError as error:
@@ -263,12 +263,12 @@ class _Raftkv:
 
     def require_failure(self, word: str, *args: str) -> None:
         try:
-            said = self(*args)
+            output = self(*args)
         except CommandError as error:
             if word in error.stderr:
                 return
-            said = error.stderr
-        raise NotYetError(f"raftkv {' '.join(args)} in {self._pod} said: {said}")
+            output = error.stderr
+        raise NotYetError(f"raftkv {' '.join(args)} in {self._pod} said: {output}")
 
 
 def _account(name: str) -> JsonObject:
@@ -279,7 +279,7 @@ def _account(name: str) -> JsonObject:
 def _application(
     cluster: RaftCluster, account: str, program: str = "import time; time.sleep(3600)"
 ) -> JsonObject:
-    """A pod with the volume of the docs, and with tokens that are for somebody else."""
+    """Build a pod with the documented volume, plus tokens for other audiences."""
     documented = _VOLUMES.search(_PAGE.read_text())
     if documented is None:
         raise E2EError("docs/security.md has no volume for applications")
@@ -337,13 +337,13 @@ def _wait_running(kubectl: Kubectl, pod: str) -> None:
 
 
 def _require_denied(kubectl: Kubectl, verb: str) -> None:
-    """The operator may make Secrets, and do nothing that tells what is in one."""
+    """Assert that the operator can create Secrets but not read them."""
     question = ("auth", "can-i", verb, "secrets", "-n", CLUSTERS_NAMESPACE, "--as", _OPERATOR)
     try:
-        said = kubectl(*question)
-    except CommandError:  # its way to say no
+        output = kubectl(*question)
+    except CommandError:  # kubectl exits with an error for "no"
         return
-    raise E2EError(f"may the operator {verb} secrets? {said}")
+    raise E2EError(f"may the operator {verb} secrets? {output}")
 
 
 LIGHT_SCENARIOS = (Scenario("tokens", "only the right token of the right cluster works", tokens),)

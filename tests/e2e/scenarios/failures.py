@@ -25,7 +25,7 @@ def kill_leader(suite: Suite) -> None:
 
 
 def pause_leader(suite: Suite) -> None:
-    """SIGSTOP of the leader until another one has served, then SIGCONT: it must not be believed."""
+    """Pause the leader with SIGSTOP until it is replaced. It must serve no stale reads."""
     demo = suite.need_demo()
     suite.agent  # noqa: B018 - started before the load, which it would disturb
     suite.start_load(demo)
@@ -61,7 +61,7 @@ def delete_leader_pod(suite: Suite) -> None:
 
 
 def delete_all_pods(suite: Suite) -> None:
-    """All pods deleted at once."""
+    """Delete all pods concurrently."""
     demo = suite.need_demo()
     suite.start_load(demo)
     pods = demo.pods()
@@ -73,7 +73,7 @@ def delete_all_pods(suite: Suite) -> None:
 
 
 def kill_all_containers(suite: Suite) -> None:
-    """SIGKILL of every node within a moment."""
+    """Kill all nodes concurrently."""
     demo = suite.need_demo()
     suite.agent  # noqa: B018 - started before the load, which it would disturb
     suite.start_load(demo)

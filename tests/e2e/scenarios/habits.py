@@ -1,4 +1,4 @@
-"""What other people's clusters and habits do: denied traffic, deleted claims, typing errors."""
+"""Common mistakes and restrictions: denied traffic, deleted claims, quotas and typos."""
 
 import json
 import re
@@ -14,12 +14,12 @@ from tests.e2e.suite import CLOSED_NAMESPACE, CLUSTERS_NAMESPACE, QUOTA_NAMESPAC
 
 _KUBERNETES_PAGE = Path(__file__).parents[3] / "docs" / "kubernetes.md"
 _MEMBERS_POLICY = re.compile(r"```yaml\n([^`]*name: raftkv-members[^`]*)```")
-# Some passes of the operator: long enough for a step that must not come.
+# Several reconcile passes, enough for an unwanted step to happen.
 _WATCH_SECONDS = 5.0
 
 
 def traffic_denied(suite: Suite) -> None:
-    """A namespace that denies all traffic: said with members and port, cured as the docs tell."""
+    """A default-deny namespace is reported with members and port, and fixed as documented."""
     suite.need_operator()
     cluster = suite.cluster("closed", CLOSED_NAMESPACE)
     deny_all: JsonObject = {
@@ -30,8 +30,8 @@ def traffic_denied(suite: Suite) -> None:
     }
     suite.kubectl.apply(deny_all)
     cluster.apply()
-    said = cluster.wait_condition("Available", "False", "PeersUnreachable", seconds=60)["message"]
-    _require_words(said, "closed-", "7401")
+    output = cluster.wait_condition("Available", "False", "PeersUnreachable", seconds=60)["message"]
+    _require_words(output, "closed-", "7401")
     policy = _MEMBERS_POLICY.search(_KUBERNETES_PAGE.read_text())
     if policy is None:
         raise E2EError("docs/kubernetes.md has no policy for the members")
@@ -41,7 +41,7 @@ def traffic_denied(suite: Suite) -> None:
 
 
 def claims_deleted(suite: Suite) -> None:
-    """The claim of the only copy is deleted: nothing stops its pod, and the way out keeps it."""
+    """Deleting the only claim never stops its pod, and the documented remedy saves the data."""
     suite.need_operator()
     cluster = suite.cluster("doomed")
     cluster.apply(replicas=1)
@@ -50,14 +50,14 @@ def claims_deleted(suite: Suite) -> None:
     pods, claims = pod_uids(cluster), _claim_uids(cluster)
     where = ("-n", cluster.namespace)
     suite.kubectl("delete", "pvc", "-l", cluster.selector, *where, "--wait=false")
-    said = cluster.wait_condition("Degraded", "True", "ClaimsTerminating", seconds=20)["message"]
-    _require_words(said, *claims)
+    output = cluster.wait_condition("Degraded", "True", "ClaimsTerminating", seconds=20)["message"]
+    _require_words(output, *claims)
     cluster.patch_spec(replicas=0)
     cluster.wait_condition("Degraded", "True", "ClaimsTerminating", seconds=20)  # for the new spec
     hold(_WATCH_SECONDS)
     if pod_uids(cluster) != pods:
         raise E2EError("the pod was stopped, and its data went with it")
-    # Three voters first: the operator waits for them before it restarts the doomed one.
+    # The operator waits for three voters before it restarts the affected pod.
     cluster.patch_spec(replicas=3, restartAt=datetime.now(UTC).isoformat())
     wait_changed(cluster)
     cluster.wait_condition("Degraded", "False", seconds=20)
@@ -70,7 +70,7 @@ def claims_deleted(suite: Suite) -> None:
 
 
 def storage_corrected(suite: Suite) -> None:
-    """A size that a LimitRange refuses, a class that does not exist: told, and corrected."""
+    """A size that a LimitRange rejects and a missing class are reported and can be corrected."""
     suite.need_operator()
     sized, classed = suite.cluster("mis-sized"), suite.cluster("mis-classed")
     limits: JsonObject = {
@@ -82,10 +82,10 @@ def storage_corrected(suite: Suite) -> None:
     suite.kubectl.apply(limits)
     sized.apply(replicas=1, storage={"size": "64Ti"})
     classed.apply(replicas=1, storage={"size": "64Mi", "storageClassName": "stndard"})
-    said = sized.wait_condition("Degraded", "True", "PodRefused", seconds=30)["message"]
-    _require_words(said, "100Gi")
-    said = classed.wait_condition("Degraded", "True", "PodNotRunning", seconds=30)["message"]
-    _require_words(said, "stndard")
+    output = sized.wait_condition("Degraded", "True", "PodRefused", seconds=30)["message"]
+    _require_words(output, "100Gi")
+    output = classed.wait_condition("Degraded", "True", "PodNotRunning", seconds=30)["message"]
+    _require_words(output, "stndard")
     sized.patch_spec(storage={"size": "64Mi"})
     classed.patch_spec(storage={"storageClassName": None})
     for cluster in (sized, classed):
@@ -95,7 +95,7 @@ def storage_corrected(suite: Suite) -> None:
 
 
 def quota_reached(suite: Suite) -> None:
-    """A quota refuses the new pod: told in its words, and a restart does not wait for it."""
+    """A quota that rejects a new pod is reported, and does not block a restart."""
     suite.need_operator()
     cluster = suite.cluster("counted", QUOTA_NAMESPACE)
     quota: JsonObject = {
@@ -109,8 +109,8 @@ def quota_reached(suite: Suite) -> None:
     cluster.wait_condition("Ready", "True", seconds=60)
     before = pod_uids(cluster)
     cluster.patch_spec(replicas=2)
-    said = cluster.wait_condition("Degraded", "True", "PodRefused", seconds=20)["message"]
-    _require_words(said, "counted-1", "exceeded quota: pods")
+    output = cluster.wait_condition("Degraded", "True", "PodRefused", seconds=20)["message"]
+    _require_words(output, "counted-1", "exceeded quota: pods")
     cluster.patch_spec(restartAt="2026-11-21T10:00:00Z")
 
     def require_others() -> None:
@@ -126,19 +126,19 @@ def quota_reached(suite: Suite) -> None:
 
 
 def priority_corrected(suite: Suite) -> None:
-    """A PriorityClass that does not exist: told in Kubernetes' words within seconds."""
+    """A missing PriorityClass is reported within seconds."""
     suite.need_operator()
     cluster = suite.cluster("important")
     cluster.apply(replicas=1, podTemplate={"priorityClassName": "there-is-none"})
-    said = cluster.wait_condition("Degraded", "True", "PodRefused", seconds=15)["message"]
-    _require_words(said, "no PriorityClass with name there-is-none was found")
+    output = cluster.wait_condition("Degraded", "True", "PodRefused", seconds=15)["message"]
+    _require_words(output, "no PriorityClass with name there-is-none was found")
     cluster.patch_spec(podTemplate={"priorityClassName": None})
     cluster.wait_condition("Ready", "True", seconds=60)
     cluster.discard()
 
 
 def ready_as_read(suite: Suite) -> None:
-    """`helm --wait` and Flux read `Ready`: not from the first moment, nor without an image."""
+    """`helm --wait` and Flux must not see Ready prematurely, or with a missing image."""
     suite.need_operator()
     cluster = suite.cluster("awaited")
     manifest = cluster.manifest(replicas=1, image="raftkv:there-is-none", imagePullPolicy="Never")
@@ -160,7 +160,7 @@ def ready_as_read(suite: Suite) -> None:
 
 
 def rollout_restart(suite: Suite) -> None:
-    """`kubectl rollout restart`: each pod is made when the one before it is ready again."""
+    """`kubectl rollout restart` replaces each pod only after the previous one is ready."""
     suite.need_operator()
     cluster = suite.cluster("rolled")
     cluster.apply(replicas=2)
@@ -186,7 +186,7 @@ def rollout_restart(suite: Suite) -> None:
 
 
 def _require_evictable(suite: Suite, cluster: RaftCluster) -> None:
-    """`kubectl drain` of a machine with one of two voters ends: the budget lets it go."""
+    """`kubectl drain` completes for a cluster of two voters."""
     pod = cluster.pods()[0]["metadata"]
     eviction = {
         "apiVersion": "policy/v1",
@@ -208,7 +208,7 @@ def _ready_since(pod: JsonObject) -> str:
 
 
 def _is_current(item: JsonObject) -> bool:
-    """Whether kstatus, the library of Helm and Flux, takes an object for ready."""
+    """Return whether kstatus, which Helm and Flux use, considers the object ready."""
     status = item.get("status", {})
     if (
         status.get("observedGeneration", item["metadata"]["generation"])

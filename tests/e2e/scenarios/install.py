@@ -1,4 +1,4 @@
-"""The main job: install the chart, apply the example, read and write, look at it."""
+"""The basic workflow: install the chart, apply the example, read, write and inspect."""
 
 import time
 from collections.abc import Mapping
@@ -55,9 +55,9 @@ def write_and_read(cluster: RaftCluster) -> None:
     cluster.put("greeting", "hello")
     for pod in cluster.pods():
         url = cluster.pod_url(pod["metadata"]["name"])
-        answer = cluster.client.request("GET", f"{url}/v1/kv/greeting")
-        if (answer.status, answer.body) != (200, "hello"):
-            raise E2EError(f"{url} answers {answer.status} {answer.body!r}")
+        response = cluster.client.request("GET", f"{url}/v1/kv/greeting")
+        if (response.status, response.body) != (200, "hello"):
+            raise E2EError(f"{url} answers {response.status} {response.body!r}")
 
 
 def metrics(suite: Suite) -> None:
@@ -66,10 +66,10 @@ def metrics(suite: Suite) -> None:
     leaders = 0.0
     for pod in demo.pods():
         url = demo.pod_url(pod["metadata"]["name"], METRICS_PORT)
-        answer = suite.client.request("GET", f"{url}/metrics")
-        if answer.status != 200:
-            raise E2EError(f"{url}/metrics: {answer.status} {answer.body[:200]}")
-        samples = parse_samples(answer.body)
+        response = suite.client.request("GET", f"{url}/metrics")
+        if response.status != 200:
+            raise E2EError(f"{url}/metrics: {response.status} {response.body[:200]}")
+        samples = parse_samples(response.body)
         missing = [name for name in _METRICS if name not in samples]
         if missing:
             raise E2EError(f"{url}/metrics lacks {', '.join(missing)}")
@@ -92,7 +92,7 @@ def parse_samples(text: str) -> dict[str, float]:
 
 
 def _check_objects(demo: RaftCluster) -> None:
-    """Every object of the contract exists, with the labels and, but for claims, the owner."""
+    """Assert that all objects exist with their labels and, except for claims, their owner."""
     owner_uid = demo.object()["metadata"]["uid"]
     for kind, name in (
         ("statefulset", "demo"),
@@ -124,41 +124,41 @@ def _check_stateful_set(spec: JsonObject) -> None:
         "update": spec["updateStrategy"]["type"],
         "retention": spec["persistentVolumeClaimRetentionPolicy"],
     }
-    wanted = {
+    expected = {
         "policy": "Parallel",
         "update": "OnDelete",
         "retention": {"whenDeleted": "Retain", "whenScaled": "Retain"},
     }
-    if seen != wanted:
-        raise E2EError(f"the StatefulSet has {seen}, not {wanted}")
+    if seen != expected:
+        raise E2EError(f"the StatefulSet has {seen}, not {expected}")
 
 
 def _check_labels(item: JsonObject) -> None:
-    wanted = {
+    expected = {
         "app.kubernetes.io/name": "raftkv",
         "app.kubernetes.io/instance": "demo",
         "app.kubernetes.io/component": "node",
         "app.kubernetes.io/managed-by": "raftkv-operator",
     }
     labels: Mapping[str, str] = item["metadata"].get("labels") or {}
-    if not wanted.items() <= labels.items():
+    if not expected.items() <= labels.items():
         kind, name = item["kind"], item["metadata"]["name"]
-        raise E2EError(f"{kind} {name} has the labels {labels}, not {wanted}")
+        raise E2EError(f"{kind} {name} has the labels {labels}, not {expected}")
 
 
 def _check_columns(demo: RaftCluster) -> None:
-    """`kubectl get rkv` prints what the contract says."""
+    """Check the columns of `kubectl get rkv`."""
     header, row = demo.kubectl("get", "rkv", "demo", "-n", demo.namespace).splitlines()
     if tuple(header.split()) != _COLUMNS:
         raise E2EError(f"kubectl get rkv prints the columns {header}")
     cells = row.split()
-    wanted = ["demo", "3", "3", demo.leader(), cells[4], "1", demo.image]
-    if cells[:7] != wanted or not cells[4].isdecimal():
-        raise E2EError(f"kubectl get rkv prints {row!r}, not {wanted}")
+    expected = ["demo", "3", "3", demo.leader(), cells[4], "1", demo.image]
+    if cells[:7] != expected or not cells[4].isdecimal():
+        raise E2EError(f"kubectl get rkv prints {row!r}, not {expected}")
 
 
 def _check_events(demo: RaftCluster) -> None:
-    """`kubectl describe rkv` tells the story."""
+    """Check the Events in `kubectl describe rkv`."""
     described = demo.kubectl("describe", "rkv", "demo", "-n", demo.namespace)
     events = described.partition("\nEvents:")[2]
     if "raftkv" not in events:

@@ -1,4 +1,4 @@
-"""Deleting and coming back: with kept claims, without the operator, from the plain manifest."""
+"""Deleting and recreating clusters, also without the operator and from the plain manifest."""
 
 import time
 
@@ -9,7 +9,7 @@ from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.install import apply_example, write_and_read
 from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
 
-# Kubernetes itself looks at a namespace whose claims are not gone yet only every 15 s.
+# Kubernetes rechecks a terminating namespace that still has claims only every 15 s.
 _GONE_SECONDS = 120.0
 
 
@@ -18,7 +18,7 @@ def delete_and_return(suite: Suite) -> None:
     demo = suite.need_demo()
     demo.put("kept", "through deletion")
     cluster_id = demo.cluster_id()
-    # Also those that members left which are gone: scaling down keeps claims.
+    # Includes the claims that earlier scale-downs kept.
     kept = _claims(suite, demo)
     began = time.monotonic()
     demo.delete()
@@ -50,7 +50,7 @@ def delete_without_operator(suite: Suite) -> None:
 
 
 def plain_manifest(suite: Suite) -> None:
-    """The core once more, with `kubectl apply -f manifests/install.yaml`."""
+    """Repeat the basic workflow with `kubectl apply -f manifests/install.yaml`."""
     suite.uninstall_operator()
     suite.kubectl.delete("namespace", NAMESPACE, seconds=_GONE_SECONDS)
     suite.create_namespace(NAMESPACE)

@@ -1,4 +1,4 @@
-"""What is lost under load: a volume, a machine, a machine's network; and a machine drained."""
+"""Lost volumes, machine failures, network partitions and drains, under load."""
 
 from tests.e2e.environment import MachineCommands, machine_commands
 from tests.e2e.kubectl import CommandError, E2EError, NotYetError, hold, wait_until
@@ -25,8 +25,7 @@ from tests.e2e.suite import Suite
 # Kubernetes notices a machine without power after 40 to 50 s.
 _MACHINE_SECONDS = 300.0
 _CUT_SECONDS = 10.0
-# What a client sees of a machine that is not there: nothing, or that its address does not answer;
-# and once it is back, that it knows nothing of the connections of before, and serves nothing yet.
+# Errors that clients get from a machine that is down or has just returned.
 _SILENCE = ("TimeoutError", "EHOSTUNREACH", "ETIMEDOUT", "ENETUNREACH")
 _RETURN = ("ECONNRESET", "ECONNREFUSED", "ServerDisconnectedError")
 
@@ -92,7 +91,7 @@ def machine_lost(suite: Suite) -> None:
 
 
 def machine_cut(suite: Suite) -> None:
-    """The leader's machine loses its network: the others elect, and nobody reads the past."""
+    """Partition the leader's machine. The others elect a leader, and no read is stale."""
     commands = _commands(suite)
     if commands is None:
         return
@@ -104,8 +103,7 @@ def machine_cut(suite: Suite) -> None:
     leader = demo.leader()
     machine = machines_of(demo)[leader]
     suite.client.stay_away_from(machine)
-    # The clients on that machine too: cut off with a leader of the past, they must not be told
-    # anything that is not so any more.
+    # Includes the clients on that machine, which must not get stale data from the old leader.
     suite.start_load(demo, is_patient=True)
     try:
         commands.unplug(machine)
@@ -119,13 +117,13 @@ def machine_cut(suite: Suite) -> None:
     demo.wait_settled(seconds=CHANGE_SECONDS)
     suite.client.wait_back()
     suite.client.wait_for_writes(WRITES_BETWEEN)
-    load = suite.stop_load()  # judged: what failed may have failed, what was answered is true
+    load = suite.stop_load()  # failures are allowed, but all responses must be correct
     suite.row.notes.append(f"met {dict(load.failures)}")
     require_same_members(demo, before)
 
 
 def drain_machine(suite: Suite) -> None:
-    """`kubectl drain` of two machines at once: the disruption budget lets one pod go at a time."""
+    """Drain two machines concurrently. The disruption budget allows one eviction at a time."""
     demo = suite.need_demo()
     before = member_ids(demo)
     machines = sorted(set(machines_of(demo).values()))
@@ -136,7 +134,7 @@ def drain_machine(suite: Suite) -> None:
         with no_failed_request(suite, demo, is_term_bound=False):
             suite.kubectl("cordon", second)
             _drain(suite, first, seconds=60)
-            # Its pod waits for a machine, as its volume is there; the budget is used up.
+            # The pod waits for its volume's machine, which uses up the budget.
             try:
                 _drain(suite, second, seconds=8)
             except CommandError as error:
@@ -178,9 +176,9 @@ def _start_silent_load(suite: Suite, demo: RaftCluster, machine: str) -> None:
 
 
 def _require_only_the_machine(suite: Suite, load: Load) -> None:
-    """No answer was a failure: who failed met the machine twice, with its one retry.
+    """Assert that requests failed only by hitting the dead machine twice.
 
-    Until Kubernetes takes it out of the Service, after 40 s, a new connection may be led to it.
+    It stays in the Service for about 40 s.
     """
     excused = (*_SILENCE, *_RETURN)
     others = {met: count for met, count in load.failures.items() if not met.endswith(excused)}
@@ -191,9 +189,9 @@ def _require_only_the_machine(suite: Suite, load: Load) -> None:
 
 
 def _spare_machine(suite: Suite, demo: RaftCluster) -> tuple[str, str]:
-    """A follower's pod whose machine does not carry the operator; single requests avoid it.
+    """Choose a follower whose machine does not run the operator.
 
-    What a leader had in hand when it went is unknown, and told as that: see `machine-cut`.
+    Losing the leader causes unknown outcomes, which `machine-cut` covers.
     """
     busy = {pod["spec"].get("nodeName") for pod in suite.operator.pods()}
     leader = demo.leader()
@@ -217,7 +215,7 @@ def _wait_machine(suite: Suite, machine: str) -> None:
 
 
 def _require_ready(demo: RaftCluster, pod: str) -> None:
-    # A machine that comes back leaves a pod's old word standing until its kubelet speaks.
+    # A returning machine's pod keeps its old status until the kubelet reports.
     if not is_ready(demo.pod(pod)) or demo.node_status(pod)["state"] != "running":
         raise NotYetError("not ready")
 
@@ -243,5 +241,5 @@ SCENARIOS = (
     Scenario("machine-cut", "the leader's machine loses its network", machine_cut),
 )
 
-# While the cluster still sends clients to the dead machine, one retry is not always enough.
+# One retry is not always enough while the dead machine is still in the Service.
 LONG_SCENARIOS = (Scenario("machine-lost", "powered off, its member replaced", machine_lost),)

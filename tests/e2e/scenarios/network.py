@@ -1,4 +1,4 @@
-"""Who may talk to whom, where pods are put, and what Prometheus finds."""
+"""Network policies, pod placement and the PodMonitor."""
 
 from collections.abc import Callable
 
@@ -11,13 +11,13 @@ from tests.e2e.suite import AGENT_NAMESPACE, CLIENT_NAMESPACE, Suite
 _PEER_PORT = 7401
 _ADMIN_PORT = 7403
 _CONNECT_SECONDS = 2
-# An enforcer learns of a policy a moment later.
+# Policies take a moment to be enforced.
 _POLICY_SECONDS = 30.0
 _POD_MONITORS = "podmonitors.monitoring.coreos.com"
 
 
 def network_policy(suite: Suite) -> None:
-    """Ports 7401 and 7403 are closed to strangers; 7400 and 7402 are, once that is asked for."""
+    """Ports 7401 and 7403 are always restricted, and 7400 and 7402 on request."""
     demo = suite.need_demo()
     ip = demo.pods()[0]["status"]["podIP"]
     by_client, by_agent = _reach_from_client(suite, ip), _reach_from_agent(suite, ip)
@@ -31,7 +31,7 @@ def network_policy(suite: Suite) -> None:
     )
     _wait_open(by_client, {CLIENT_PORT}, {METRICS_PORT, _PEER_PORT, _ADMIN_PORT})
     _wait_open(by_agent, {METRICS_PORT}, {CLIENT_PORT, _PEER_PORT, _ADMIN_PORT})
-    # The members and the operator go on: a follower passes a write on, the operator sees all.
+    # Forwarding between members and the operator's access still work.
     demo.put("behind", "the policy")
     wait_changed(demo)
     demo.patch_spec(networkPolicy={"clientFrom": [], "metricsFrom": []})
@@ -63,7 +63,7 @@ def placement(suite: Suite) -> None:
 
 
 def pod_monitor(suite: Suite) -> None:
-    """Said while Kubernetes knows no PodMonitor; made as soon as it does; taken back."""
+    """A missing PodMonitor CRD is reported. The PodMonitor follows the CRD and the spec."""
     demo = suite.need_demo()
     is_ours = suite.kubectl.find("crd", _POD_MONITORS) is None
     monitor = ("podmonitor", demo.name, "-n", demo.namespace)
@@ -87,7 +87,7 @@ def pod_monitor(suite: Suite) -> None:
 
 
 def install_pod_monitor_crd(suite: Suite) -> None:
-    """The kind, as far as it is needed here, unless the Prometheus operator has brought it."""
+    """Install a minimal PodMonitor CRD unless one exists."""
     if suite.kubectl.find("crd", _POD_MONITORS) is not None:
         return
     schema = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
@@ -114,7 +114,7 @@ def install_pod_monitor_crd(suite: Suite) -> None:
 
 
 def remove_pod_monitor_crd(suite: Suite) -> None:
-    """Take the kind away again."""
+    """Remove the CRD."""
     suite.kubectl.delete("crd", _POD_MONITORS)
 
 
@@ -122,7 +122,7 @@ def remove_pod_monitor_crd(suite: Suite) -> None:
 
 
 def _require_selects(suite: Suite, demo: RaftCluster, monitor: JsonObject) -> None:
-    """What it selects are the pods, and the port that it names is the metrics port."""
+    """Assert that the PodMonitor selects the pods and their metrics port."""
     labels = monitor["spec"]["selector"]["matchLabels"]
     selector = ",".join(f"{name}={value}" for name, value in labels.items())
     pods = suite.kubectl.items("pods", "-n", demo.namespace, "-l", selector)
@@ -145,7 +145,7 @@ def _namespace_peer(namespace: str) -> JsonObject:
 def _wait_open(reach: Callable[[int], str], opened: set[int], closed: set[int]) -> None:
     def require_open() -> None:
         seen = {port: reach(port) for port in sorted(opened | closed)}
-        if {port for port, answer in seen.items() if answer == "open"} != opened:
+        if {port for port, response in seen.items() if response == "open"} != opened:
             raise NotYetError(f"{seen}, and {sorted(opened)} should be open")
 
     wait_until(f"{sorted(opened)} are open, {sorted(closed)} not", require_open, seconds=30)

@@ -1,4 +1,4 @@
-"""The operator and what is around it: drift, no API server, two operators, no quorum left."""
+"""Drift, API server outages, multiple operators and a lost quorum."""
 
 from tests.e2e.environment import api_commands
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, hold, wait_until
@@ -22,7 +22,7 @@ _AWAY_SECONDS = 60.0
 _GONE_SECONDS = 120.0
 _REPAIR_SECONDS = 30.0
 
-# What somebody might do to each object, as a merge patch.
+# A merge patch that introduces drift, for each object.
 _EDITS: tuple[tuple[str, str, JsonObject], ...] = (
     ("configmap", "demo-config", {"data": {"RAFTKV_HEARTBEAT_MS": "900"}}),
     ("serviceaccount", "demo-node", {"automountServiceAccountToken": True}),
@@ -71,7 +71,7 @@ def drift(suite: Suite) -> None:
 
 
 def api_away(suite: Suite) -> None:
-    """No API server for a minute: clients do not notice, and the operator goes on afterwards."""
+    """Clients do not notice a one-minute API server outage, and the operator resumes afterwards."""
     commands = api_commands()
     if commands is None:
         suite.row.notes.append("skipped: E2E_API_STOP and E2E_API_START are not set")
@@ -94,7 +94,7 @@ def api_away(suite: Suite) -> None:
 
 
 def two_replicas(suite: Suite) -> None:
-    """Somebody scales the operator to two: the Lease lets one act."""
+    """With two operator replicas, only the Lease holder acts."""
     demo = suite.need_demo()
     cluster_id, members = demo.cluster_id(), member_ids(demo)
     suite.operator.scale(2)
@@ -110,9 +110,9 @@ def two_replicas(suite: Suite) -> None:
 
 
 def two_installs(suite: Suite) -> None:
-    """A second release in another namespace, with a Lease of its own: both act, none does harm.
+    """Two active operators in different namespaces do no harm.
 
-    Without TLS: with it, nodes obey one operator at a time, and both get on slowly.
+    Runs without TLS, because with it nodes accept only one operator at a time.
     """
     suite.need_operator()
     plain = {"tls": {"mode": "Disabled"}}
@@ -126,7 +126,7 @@ def two_installs(suite: Suite) -> None:
         with no_failed_request(suite, demo, is_term_bound=False):
             scale_to(demo, 4)
             scale_to(demo, 3)
-        # Founded by two at once, it still is one cluster.
+        # Concurrent bootstraps still produce one cluster.
         other = suite.cluster("contested")
         other.apply(**plain)
         other.wait_settled()
@@ -177,10 +177,10 @@ def quorum_lost(suite: Suite) -> None:
     pod = cluster.pod(leader)["metadata"]["uid"]
     suite.kubectl("delete", "pvc", *(f"data-{name}" for name in others), *where, "--wait=false")
     suite.kubectl("delete", "pods", *others, *where, "--grace-period=1")
-    said = cluster.wait_condition("Available", "False", "QuorumLost", seconds=90)["message"]
-    if not all(name in said for name in others):
-        raise E2EError(f"it is not said which pods are needed: {said}")
-    hold(10)  # time to do harm
+    output = cluster.wait_condition("Available", "False", "QuorumLost", seconds=90)["message"]
+    if not all(name in output for name in others):
+        raise E2EError(f"it is not said which pods are needed: {output}")
+    hold(10)  # time for a faulty operator to act
     if cluster.pod(leader)["metadata"]["uid"] != pod:
         raise E2EError("the last voter's pod was restarted")
     if suite.kubectl.get("pvc", f"data-{leader}", *where)["metadata"]["uid"] != left:
@@ -192,7 +192,7 @@ def quorum_lost(suite: Suite) -> None:
 
 
 def _essence(suite: Suite, demo: RaftCluster, kind: str, name: str) -> JsonObject:
-    """What the operator sees to: labels, owner, spec and data, without the API server's share."""
+    """Return the fields that the operator manages: labels, owner, spec and data."""
     item = suite.kubectl.get(kind, name, "-n", demo.namespace)
     spec = {
         field: value
@@ -209,12 +209,12 @@ def _essence(suite: Suite, demo: RaftCluster, kind: str, name: str) -> JsonObjec
 
 
 def _wait_essence(
-    suite: Suite, demo: RaftCluster, kind: str, name: str, wanted: JsonObject
+    suite: Suite, demo: RaftCluster, kind: str, name: str, expected: JsonObject
 ) -> None:
     def require_same() -> None:
         found = _essence(suite, demo, kind, name)
-        if found != wanted:
-            fields = [field for field in wanted if found[field] != wanted[field]]
+        if found != expected:
+            fields = [field for field in expected if found[field] != expected[field]]
             raise NotYetError(f"{fields} differ: {[found[field] for field in fields]}")
 
     wait_until(f"{kind} {name} is as it was", require_same, seconds=_REPAIR_SECONDS)

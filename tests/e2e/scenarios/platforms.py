@@ -1,4 +1,4 @@
-"""What platforms make of our objects: rewritten by webhooks, run as users of their own choice."""
+"""Platforms that mutate pods with webhooks or assign user IDs."""
 
 from tests.e2e.kubectl import E2EError, JsonObject, hold
 from tests.e2e.pods.admission_pod import MIRROR, USERS
@@ -7,13 +7,13 @@ from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import pod_uids, scale_to, wait_changed
 from tests.e2e.suite import OPENSHIFT_NAMESPACE, REWRITTEN_NAMESPACE, Suite
 
-# What is changed back again and again is written at most every 10 s: long enough for one more.
+# Contested objects are repaired every 10 s, so this is long enough to see another repair.
 _WATCH_SECONDS = 12.0
 _CONSTRAINTS = "securitycontextconstraints.security.openshift.io"
 
 
 def webhook(suite: Suite) -> None:
-    """Images have another name and pods more fields: nothing is repaired, all changes go on."""
+    """Mutated images and fields cause no repairs and block no operation."""
     suite.need_operator()
     cluster = suite.cluster("rewritten", REWRITTEN_NAMESPACE)
     suite.admission.change("/rewrite", REWRITTEN_NAMESPACE)
@@ -50,7 +50,7 @@ def openshift(suite: Suite) -> None:
     """The platform admits only users of the namespace's range: the pods run as one of them."""
     _install_constraints(suite)
     suite.need_operator()
-    suite.operator.restart()  # it looks for the platform when it starts
+    suite.operator.restart()  # the platform is detected at startup
     try:
         suite.create_namespace(OPENSHIFT_NAMESPACE)
         suite.admission.change("/assign-users", OPENSHIFT_NAMESPACE)
@@ -73,7 +73,7 @@ def openshift(suite: Suite) -> None:
 
 
 def _install_constraints(suite: Suite) -> None:
-    """The kind by which the operator knows the platform."""
+    """Build the CRD by which the operator detects OpenShift."""
     schema = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
     version = {
         "name": "v1",

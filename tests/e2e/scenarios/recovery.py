@@ -1,4 +1,4 @@
-"""Two of three members are gone for good: from the status to writes again, by what it prints."""
+"""Recover from the permanent loss of two of three members, using the command in the status."""
 
 import re
 import shlex
@@ -17,12 +17,12 @@ RECOVERY_POINTS = tuple(
 )
 _KEYS = 30
 _COMMAND = re.compile(r"kubectl .*? -p '.*?'")
-# A minute without a leader, and what Kubernetes takes to notice a machine that is off.
+# A minute without a leader, plus the time that Kubernetes needs to notice a dead machine.
 _OFFER_SECONDS = 200.0
 
 
 def volumes_lost(suite: Suite, *, point: str | None = None) -> None:
-    """Two pods lose their volumes at once; the operator may die at ``point`` of the way back."""
+    """Two pods lose their volumes. The operator may crash at ``point`` during the recovery."""
     suite.need_operator()
     cluster = _filled(suite, "halved" if point is None else f"fire-{point.replace(':', '-')}")
     lost = [pod["metadata"]["name"] for pod in cluster.pods()][1:]
@@ -40,7 +40,7 @@ def volumes_lost(suite: Suite, *, point: str | None = None) -> None:
 
 
 def machines_lost(suite: Suite) -> None:
-    """Two machines are switched off, and come back when nobody counts on them any more."""
+    """Two machines are powered off, and return after the recovery."""
     commands = machine_commands()
     if commands is None:
         suite.row.notes.append("skipped: E2E_NODE_STOP and E2E_NODE_START are not set")
@@ -75,7 +75,7 @@ def _filled(suite: Suite, name: str) -> RaftCluster:
 
 
 def _accept(cluster: RaftCluster, prepare: Callable[[], None]) -> None:
-    """Run the command that the status prints, as it stands there."""
+    """Run the command from the status verbatim."""
 
     def require_offer() -> JsonObject:
         found = cluster.status().get("recovery")
@@ -101,7 +101,7 @@ def _put_again(cluster: RaftCluster) -> None:
 
 
 def _require_recovered(cluster: RaftCluster) -> None:
-    """Three members of another cluster, and not a key less."""
+    """Assert a new cluster of three members with all keys."""
     cluster.wait_condition("Ready", "True", seconds=300)
     wait_changed(cluster)
     found = [cluster.get(f"key-{number}") for number in range(_KEYS)]

@@ -1,4 +1,4 @@
-"""What the operator and the API server refuse, and what stays as it was meanwhile."""
+"""Specs and changes that are rejected without affecting the cluster."""
 
 import json
 
@@ -10,7 +10,7 @@ _LONG_NAME = "a" * 41
 
 
 def broken_resources(suite: Suite) -> None:
-    """What can never be right is refused with a sentence a person understands."""
+    """Invalid specs are rejected with a clear message."""
     suite.need_operator()
     refused: tuple[tuple[str, JsonObject, str], ...] = (
         ("many", {"replicas": 10}, "replicas must be between 0 (hibernate) and 9"),

@@ -1,8 +1,8 @@
-"""Steps that the scenarios share: changes, loads without a failed request, lookups.
+"""Steps shared by the scenarios.
 
-A load without a failed request is the promise of the product: at least 8 connections and 200
-requests a second from all machines, plain keep-alive, one retry when a connection breaks. While
-it runs no request fails, no write waits a second, and no leader changes but by plan.
+A load uses at least 8 keep-alive connections and 200 requests per second, with one retry on a
+broken connection. No request may fail, no write may wait a second, and leader changes must be
+planned.
 """
 
 import threading
@@ -17,23 +17,19 @@ from tests.e2e.suite import Suite
 CHANGE_SECONDS = 180.0
 WRITES_BETWEEN = 200
 _LOOK_SECONDS = 0.5
-_HANDED_OVER = "hand leadership to "
+_TRANSFERRED = "transfer leadership to "
 
 
 @contextmanager
 def no_failed_request(
     suite: Suite, demo: RaftCluster, *, is_gap_bound: bool = True, is_term_bound: bool = True
 ) -> Iterator[None]:
-    """A load around the block.
+    """Run a load around the block, and raise E2EError if it violates its bounds.
 
-    ``is_gap_bound``: writes pause for less than a second until the first `mark_load`.
-    ``is_term_bound``: no term begins but one for each time the operator hands leadership on.
-
-    Raises:
-        E2EError: a request failed, a write waited, the load was too light, or an election was
-            not planned.
+    ``is_gap_bound``: no write gap of a second before the first `mark_load`. ``is_term_bound``: the
+    term rises only for the operator's leadership transfers.
     """
-    term, told = highest_term(demo), suite.operator.log_lines()
+    term, reported = highest_term(demo), suite.operator.log_lines()
     suite.start_load(demo, is_patient=True)
     try:
         yield
@@ -42,7 +38,7 @@ def no_failed_request(
         raise
     load = suite.stop_load()
     elections = highest_term(demo) - term
-    planned = _handovers(suite.operator.log_lines()[len(told) :], demo)
+    planned = _handovers(suite.operator.log_lines()[len(reported) :], demo)
     suite.row.notes.append(f"{elections} changes of leader, {planned} planned")
     require_no_failures(load)
     if is_gap_bound:
@@ -53,10 +49,9 @@ def no_failed_request(
 
 
 class QuorumWatch:
-    """Looks all the time whether the voters that live are a majority. A context manager.
+    """A context manager that continuously checks that a majority of voters is alive.
 
-    A look asks every node for its own word, so a voter that the configuration counts and that
-    does not answer is missing, whatever the operator says.
+    It queries the nodes directly, independently of the operator's status.
     """
 
     def __init__(self, demo: RaftCluster) -> None:
@@ -81,7 +76,7 @@ class QuorumWatch:
             try:
                 self._look()
             except (E2EError, NotYetError):
-                continue  # no node could be asked: the load will tell whether that lasts
+                continue  # no node responded; the load detects a lasting outage
 
     def _look(self) -> None:
         answering, views = set(), []
@@ -101,8 +96,8 @@ class QuorumWatch:
 
 
 def _handovers(lines: list[str], demo: RaftCluster) -> int:
-    """How often the operator handed leadership on; an order that is repeated counts once."""
-    prefix = f"{demo.namespace}/{demo.name}: {_HANDED_OVER}"
+    """Count the operator's leadership transfers, ignoring repeated requests."""
+    prefix = f"{demo.namespace}/{demo.name}: {_TRANSFERRED}"
     targets = [line.partition(prefix)[2] for line in lines if prefix in line]
     repeated = zip(targets, ["", *targets], strict=False)
     return sum(target != before for target, before in repeated)
@@ -131,7 +126,7 @@ def wait_changed(demo: RaftCluster, *, seconds: float = CHANGE_SECONDS) -> None:
 
 
 def member_ids(demo: RaftCluster) -> dict[str, str]:
-    """The members' ids by pod, as the status tells."""
+    """Return the member IDs in the status, by pod."""
     return {member["name"]: member["id"] for member in demo.status()["members"]}
 
 
@@ -142,18 +137,18 @@ def a_follower(demo: RaftCluster) -> str:
 
 
 def pod_uids(demo: RaftCluster) -> set[str]:
-    """Which pods they are."""
+    """Return the pods' UIDs."""
     return {pod["metadata"]["uid"] for pod in demo.pods()}
 
 
 def require_same_members(demo: RaftCluster, before: dict[str, str]) -> None:
-    """Nobody was replaced."""
+    """Assert that no member was replaced."""
     if member_ids(demo) != before:
         raise E2EError(f"the members are {member_ids(demo)}, not {before}")
 
 
 def wait_replaced(demo: RaftCluster, pod: str, old: str, *, seconds: float) -> None:
-    """Wait until ``pod`` is another member than ``old``, and all is done."""
+    """Wait until the member in ``pod`` has been replaced and the cluster has settled."""
 
     def require_another() -> None:
         if member_ids(demo).get(pod) == old:
@@ -163,13 +158,13 @@ def wait_replaced(demo: RaftCluster, pod: str, old: str, *, seconds: float) -> N
     wait_changed(demo)
 
 
-def wait_claims(demo: RaftCluster, wanted: list[str]) -> None:
+def wait_claims(demo: RaftCluster, expected: list[str]) -> None:
     """Wait until these volume claims are left."""
 
     def require_claims() -> None:
         items = demo.kubectl.items("pvc", "-n", demo.namespace, "-l", demo.selector)
         found = sorted(item["metadata"]["name"] for item in items)
-        if found != wanted:
+        if found != expected:
             raise NotYetError(f"there are {', '.join(found)}")
 
     wait_until("the other claims are gone", require_claims, seconds=60)
@@ -182,13 +177,15 @@ def require_event(demo: RaftCluster, reason: str) -> None:
         raise E2EError(f"there is no Event {reason}")
 
 
-def wait_value(what: str, read: Callable[[], object], wanted: object, seconds: float = 60) -> None:
-    """Wait until ``read`` returns ``wanted``."""
+def wait_value(
+    what: str, read: Callable[[], object], expected: object, seconds: float = 60
+) -> None:
+    """Wait until ``read`` returns ``expected``."""
 
     def require_value() -> None:
         found = read()
-        if found != wanted:
-            raise NotYetError(f"it is {found!r}, not {wanted!r}")
+        if found != expected:
+            raise NotYetError(f"it is {found!r}, not {expected!r}")
 
     wait_until(what, require_value, seconds=seconds)
 
@@ -199,13 +196,13 @@ def machines_of(demo: RaftCluster) -> dict[str, str]:
 
 
 def is_machine_ready(machine: JsonObject) -> bool:
-    """Whether Kubernetes hears of it."""
+    """Return whether Kubernetes reports the machine as ready."""
     conditions = machine["status"]["conditions"]
     return any(item["type"] == "Ready" and item["status"] == "True" for item in conditions)
 
 
 def has_another_leader(demo: RaftCluster, old: str) -> bool:
-    """Whether a pod other than ``old``, which is not asked, says that it leads."""
+    """Return whether a pod other than ``old`` reports that it leads."""
     for pod in demo.pods():
         name = pod["metadata"]["name"]
         if name != old and demo.node_status(name)["role"] == "leader":

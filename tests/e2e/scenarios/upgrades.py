@@ -1,4 +1,4 @@
-"""From the released version to this one under load, and the operator back again."""
+"""Upgrade from a released version under load, then roll the operator back."""
 
 import tarfile
 import tempfile
@@ -38,7 +38,7 @@ def upgrade(suite: Suite) -> None:
             suite.row.notes.append("skipped: without E2E_BUILD there is no released image")
             return
         suite.uninstall_operator()
-        suite.kubectl.delete("crd", CRD)  # with what is left of other scenarios
+        suite.kubectl.delete("crd", CRD)  # also deletes leftovers of other scenarios
         suite.create_namespace(OPERATOR_NAMESPACE)
         suite.operator.install_released(source, image)
     cluster = suite.cluster("upgraded")
@@ -49,7 +49,8 @@ def upgrade(suite: Suite) -> None:
     members, pods = member_ids(cluster), pod_uids(cluster)
     with no_failed_request(suite, cluster, is_term_bound=False):
         suite.operator.upgrade_chart()
-        cluster.wait_condition("Ready", "True", seconds=60)  # which the released one did not tell
+        # the released operator has no Ready condition
+        cluster.wait_condition("Ready", "True", seconds=60)
         wait_changed(cluster)
         _require_same_pods(cluster, pods, "the new operator")
         cluster.patch_spec(image=suite.image)
@@ -73,7 +74,7 @@ def upgrade(suite: Suite) -> None:
 
 
 def _extract_released(folder: Path) -> bool:
-    """The source as it was released; False when git does not have it."""
+    """Check out the released source. Return False if git does not have it."""
     archive = folder / "released.tar"
     try:
         run_command("git", "archive", f"--output={archive}", _RELEASED, cwd=_ROOT)
@@ -86,7 +87,7 @@ def _extract_released(folder: Path) -> bool:
 
 
 def _require_formed_without_tls(cluster: RaftCluster, image: str) -> None:
-    """A new cluster on an image that knows no TLS does without, as long as nobody asks for it."""
+    """A new cluster on an image without TLS uses plain text unless the spec requests TLS."""
     cluster.apply(image=image, replicas=1)
     cluster.wait_condition("Ready", "True", seconds=60)
     cluster.wait_condition("Encrypted", "False", "PlainText", seconds=20)
@@ -94,7 +95,7 @@ def _require_formed_without_tls(cluster: RaftCluster, image: str) -> None:
 
 
 def _require_at_work(suite: Suite, cluster: RaftCluster) -> None:
-    """What is deleted comes back: the operator that runs now looks after the cluster."""
+    """Assert that the running operator recreates a deleted object."""
     budget = ("poddisruptionbudget", cluster.name, "-n", cluster.namespace)
     suite.kubectl("delete", *budget)
     wait_value("the budget is back", lambda: suite.kubectl.find(*budget) is not None, True)

@@ -1,4 +1,4 @@
-"""What an idle cluster costs: nothing at the API server, and little of a core."""
+"""An idle cluster costs no API requests and little CPU time."""
 
 import time
 from typing import Any
@@ -8,7 +8,7 @@ import pytest
 from tests.operator.world import World
 
 PASSES = 40
-# 50 clusters, each looked at every 30 s, may cost 5 % of a core.
+# Budget: 50 clusters, each reconciled every 30 s, may use 5 % of a core.
 PASS_SECONDS_MAX = 0.05 * 30 / 50
 
 
@@ -19,7 +19,7 @@ PASS_SECONDS_MAX = 0.05 * 30 / 50
         (9, {"replicas": 9}),
         (3, {"replicas": 0}),
         (3, {"paused": True}),
-        # A single voter has no disruption budget, and nobody goes on asking for one.
+        # A single voter has no disruption budget, which must not be fetched in every pass.
         (1, {"replicas": 1}),
         (1, {"replicas": 0}),
     ],
@@ -37,10 +37,10 @@ async def test_idle_cluster_costs_no_request_and_little_time(
     began = time.process_time()
     for _ in range(PASSES):
         operator.clock += 30
-        assert await operator.reconcile() is None  # nothing to come back for before the resync
+        assert await operator.reconcile() is None  # no pass is needed before the resync
     seconds = (time.process_time() - began) / PASSES
     assert world.api_requests == []
     assert seconds < PASS_SECONDS_MAX
-    # Each node is asked who it is, and the leader for the members.
+    # One status request per node, and one configuration request to the leader.
     pods = spec.get("replicas", 3)
     assert world.nodes.asked - asked_before == PASSES * (pods + bool(pods))

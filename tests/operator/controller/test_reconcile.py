@@ -1,4 +1,4 @@
-"""Whole passes against an API server over HTTP: what users, crashes and rivals do to them."""
+"""Complete reconcile passes against a fake API server, with crashes and concurrent changes."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -14,11 +14,11 @@ from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.scenarios import DISABLED, message, reasons
 from tests.operator.world import KEY, CrashError, Operator, World
 
-ASKED_FOR = (POD_MONITOR, CRON_JOB, DEPLOYMENT)  # made only if the spec says so
+OPTIONAL = (POD_MONITOR, CRON_JOB, DEPLOYMENT)  # created only if the spec enables them
 
 
 def healthy(world: World) -> None:
-    """One cluster, recorded and formed, and Available."""
+    """Assert that exactly one cluster exists and is Available."""
     status = world.status()
     assert world.nodes.clusters() == {status["clusterID"]}
     assert status["bootstrap"]["clusterID"] == status["clusterID"]
@@ -47,11 +47,11 @@ async def test_settled_cluster_causes_no_write_at_all(world: World) -> None:
 
 
 def points_of_a_creation() -> list[str]:
-    """Those that a creation passes; a test below holds them against reality."""
-    made = {"record-bootstrap", "bootstrap", "post-event", "write-status"}
-    made |= {"create-authority", "record-tls"}
-    made |= {f"apply-{kind.name.lower()}" for kind in OWNED_KINDS if kind not in ASKED_FOR}
-    return [point for point in crash_points() if point.split(":")[1] in made]
+    """Return the crash points of a creation. A test below checks that the list is complete."""
+    result = {"record-bootstrap", "bootstrap", "post-event", "write-status"}
+    result |= {"create-authority", "record-tls"}
+    result |= {f"apply-{kind.name.lower()}" for kind in OWNED_KINDS if kind not in OPTIONAL}
+    return [point for point in crash_points() if point.split(":")[1] in result]
 
 
 @pytest.mark.parametrize("point", points_of_a_creation())
@@ -66,7 +66,7 @@ async def test_crash_anywhere_forms_one_cluster(world: World, point: str) -> Non
     assert len({cluster_id for _, cluster_id in world.nodes.bootstraps}) == 1
 
 
-async def test_crash_points_of_a_creation_are_those_that_are_tested(world: World) -> None:
+async def test_crash_point_list_covers_a_creation(world: World) -> None:
     world.apply_cluster()
     operator = world.operator()
     await world.settle(operator)
@@ -74,7 +74,7 @@ async def test_crash_points_of_a_creation_are_those_that_are_tested(world: World
 
 
 async def test_two_operators_cannot_form_two_clusters(world: World) -> None:
-    """Both hold the Lease, as a paused one may believe; both saw the same empty volumes."""
+    """Both believe that they hold the Lease, and both observed the same empty volumes."""
     world.apply_cluster()
     one, two = world.operator(), world.operator()
     await world.settle(one, two)
@@ -82,14 +82,14 @@ async def test_two_operators_cannot_form_two_clusters(world: World) -> None:
     assert len({cluster_id for _, cluster_id in world.nodes.bootstraps}) == 1
 
 
-async def test_stale_operator_cannot_record_over_another(world: World) -> None:
+async def test_stale_operator_cannot_overwrite_the_bootstrap_record(world: World) -> None:
     world.apply_cluster()
     early, late = world.operator(), world.operator()
     await early.reconcile()
     while "record-bootstrap" not in "".join(early.failpoints.reached):
         world.kubernetes.run_stateful_sets()
         await early.see()
-        await late.see()  # before early acts: both see what early sees
+        await late.see()  # both observe the same state
         await early.reconcile()
     recorded = world.status()["clusterID"]
     await late.reconcile()
@@ -102,21 +102,21 @@ async def run_until(world: World, operator: Operator, point: str) -> None:
         await world.settle(operator)
 
 
-async def test_founder_lost_between_record_and_call(world: World) -> None:
+async def test_first_member_lost_between_record_and_bootstrap(world: World) -> None:
     world.apply_cluster()
     await run_until(world, world.operator(), "before:bootstrap")
     world.nodes.lose_volume("demo-0")
     await world.settle(world.operator())
     assert world.condition("Available") == ("False", "BootstrapTargetLost")
     assert world.nodes.clusters() == set()
-    # The way out that the message names.
+    # Follow the instructions in the message.
     world.kubernetes.remove("raftkvclusters", "demo")
     world.apply_cluster()
     await world.settle(world.operator())
     healthy(world)
 
 
-async def test_founder_lost_after_the_call(world: World) -> None:
+async def test_first_member_lost_after_bootstrap(world: World) -> None:
     world.apply_cluster()
     await run_until(world, world.operator(), "after:bootstrap")
     world.nodes.lose_volume("demo-0")
@@ -162,7 +162,7 @@ async def test_deletion_needs_no_operator_and_leaves_no_finalizer(world: World) 
     assert left == {"events", "persistentvolumeclaims"}
 
 
-async def test_cluster_deleted_while_nobody_watched_is_not_made_again(
+async def test_cluster_deleted_during_a_watch_outage_is_not_recreated(
     world: World,
 ) -> None:
     world.apply_cluster()
@@ -191,7 +191,7 @@ async def test_cluster_deleted_while_nobody_watched_is_not_made_again(
         ("poddisruptionbudgets", "demo"),
     ],
 )
-async def test_deleted_child_comes_back(world: World, plural: str, name: str) -> None:
+async def test_deleted_object_is_recreated(world: World, plural: str, name: str) -> None:
     world.apply_cluster()
     operator = world.operator()
     await world.settle(operator)
@@ -202,7 +202,7 @@ async def test_deleted_child_comes_back(world: World, plural: str, name: str) ->
 
 
 @pytest.mark.parametrize("count", [0, 1, 5])
-async def test_scaled_stateful_set_comes_back(world: World, count: int) -> None:
+async def test_externally_scaled_stateful_set_is_repaired(world: World, count: int) -> None:
     world.apply_cluster()
     operator = world.operator()
     await world.settle(operator)
@@ -229,10 +229,10 @@ async def test_foreign_service_is_left_alone(world: World) -> None:
     healthy(world)
 
 
-async def test_service_made_by_someone_a_moment_ago_is_left_alone(
+async def test_concurrently_created_service_is_left_alone(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Between the look and the apply."""
+    """The Service is created between the observation and the apply."""
     metadata = {"name": "demo-peers", "namespace": "default"}
     foreign = {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"ports": []}}
     world.apply_cluster(**DISABLED)
@@ -259,7 +259,7 @@ async def test_service_made_by_someone_a_moment_ago_is_left_alone(
 def before_point(
     operator: Operator, point: str, change: Callable[[], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Have ``change`` happen once, between the look of a pass and the action of that name."""
+    """Run ``change`` once, between a pass's observation and the named action."""
     reach = operator.failpoints.reach
 
     def interfere(name: str) -> None:
@@ -271,7 +271,7 @@ def before_point(
     monkeypatch.setattr(operator.failpoints, "reach", interfere)
 
 
-async def test_object_that_was_remade_or_removed_amid_a_pass_is_looked_at_anew(
+async def test_object_recreated_or_deleted_during_a_pass_is_observed_again(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.apply_cluster()
@@ -305,7 +305,7 @@ async def test_object_that_was_remade_or_removed_amid_a_pass_is_looked_at_anew(
         healthy(world)
 
 
-async def test_pod_monitor_is_made_once_the_kind_is_known_and_goes_when_switched_off(
+async def test_pod_monitor_follows_its_crd_and_the_spec(
     world: World,
 ) -> None:
     world.apply_cluster(monitoring={"podMonitor": True})
@@ -314,9 +314,9 @@ async def test_pod_monitor_is_made_once_the_kind_is_known_and_goes_when_switched
     assert world.condition("Degraded") == ("True", "PodMonitorUnknown")
     world.kubernetes.absent.clear()
     await world.settle(operator)
-    made = world.kubernetes.get("podmonitors", "demo")
-    assert made is not None
-    (endpoint,) = made["spec"]["podMetricsEndpoints"]
+    result = world.kubernetes.get("podmonitors", "demo")
+    assert result is not None
+    (endpoint,) = result["spec"]["podMetricsEndpoints"]
     assert (endpoint["port"], endpoint["path"]) == ("metrics", "/metrics")
     assert world.condition("Degraded") == ("False", "Healthy")
     world.apply_cluster(monitoring={"podMonitor": False})
@@ -325,7 +325,7 @@ async def test_pod_monitor_is_made_once_the_kind_is_known_and_goes_when_switched
     healthy(world)
 
 
-async def test_kind_that_vanishes_holds_nothing_back(world: World) -> None:
+async def test_removed_crd_blocks_nothing(world: World) -> None:
     world.kubernetes.absent.clear()
     world.apply_cluster(monitoring={"podMonitor": True})
     operator = world.operator()
@@ -350,26 +350,26 @@ async def test_paused_cluster_is_observed_only(world: World) -> None:
     assert {"Paused", "Resumed"} <= set(reasons(world))
 
 
-async def test_refused_object_is_reported_in_the_words_of_the_api_server(world: World) -> None:
+async def test_rejected_object_is_reported_with_the_api_server_message(world: World) -> None:
     world.apply_cluster(**DISABLED)
     text = "PATCH statefulsets/demo"
-    world.kubernetes.refusals[text] = RefusedError(422, "Invalid", "affinity: bad operator")
+    world.kubernetes.rejections[text] = RefusedError(422, "Invalid", "affinity: bad operator")
     operator = world.operator()
     await operator.see()
     await operator.reconcile()
     assert world.condition("Degraded") == ("True", "InvalidSpec")
     assert "affinity: bad operator" in world.status()["blockedBy"]
-    del world.kubernetes.refusals[text]
+    del world.kubernetes.rejections[text]
     await world.settle(operator)
     healthy(world)
 
 
-async def test_refused_object_does_not_hold_back_the_repair_of_the_others(world: World) -> None:
+async def test_rejected_object_does_not_block_other_repairs(world: World) -> None:
     world.apply_cluster()
     operator = world.operator()
     await world.settle(operator)
     refused = RefusedError(403, "Forbidden", "no such right")
-    world.kubernetes.refusals["PATCH networkpolicies/demo"] = refused
+    world.kubernetes.rejections["PATCH networkpolicies/demo"] = refused
     world.kubernetes.remove("networkpolicies", "demo")
     world.kubernetes.remove("services", "demo")
     item = world.kubernetes.get("statefulsets", "demo")
@@ -384,7 +384,7 @@ async def test_refused_object_does_not_hold_back_the_repair_of_the_others(world:
     assert world.condition("Degraded") == ("True", "Forbidden")
 
 
-async def test_reason_why_kubernetes_makes_no_pod_is_told_within_seconds(world: World) -> None:
+async def test_pod_creation_failure_is_reported_within_seconds(world: World) -> None:
     refused = 'pods "demo-1" is forbidden: exceeded quota: small'
     world.kubernetes.refused_pods = {"demo-1": refused}
     world.apply_cluster()
@@ -400,7 +400,7 @@ async def test_reason_why_kubernetes_makes_no_pod_is_told_within_seconds(world: 
     healthy(world)
 
 
-async def test_reason_why_a_pod_waits_for_its_volume_is_told(world: World) -> None:
+async def test_pending_volume_is_reported(world: World) -> None:
     world.apply_cluster(**DISABLED)
     operator = world.operator()
     await world.step(operator)
@@ -422,23 +422,23 @@ async def test_reason_why_a_pod_waits_for_its_volume_is_told(world: World) -> No
     assert world.condition("Degraded") == ("True", "PodNotRunning")
 
 
-async def test_pod_that_starts_is_said_to_start(world: World) -> None:
+async def test_starting_pod_is_reported_as_starting(world: World) -> None:
     world.apply_cluster(replicas=1, **DISABLED)
     world.nodes.silent.add("demo-0")
     operator = world.operator()
     await world.step(operator)
     world.kubernetes.run_stateful_sets()
-    for is_started, said in ((False, "starting"), (True, "does not answer on port 7403")):
+    for is_started, state in ((False, "starting"), (True, "does not respond on port 7403")):
         pod = world.kubernetes.get("pods", "demo-0")
         assert pod is not None
         container = {"name": "raftkv", "state": {"running": {}}, "started": is_started}
         pod["status"]["containerStatuses"] = [container]
         world.kubernetes.put("pods", pod, is_spec_changed=False)
         await world.settle(operator)
-        assert message(world, "Available") == f"waiting for demo-0 ({said})"
+        assert message(world, "Available") == f"waiting for demo-0 ({state})"
 
 
-async def test_container_that_ended_is_not_explained_by_a_probe(world: World) -> None:
+async def test_exited_container_is_not_reported_as_starting(world: World) -> None:
     world.apply_cluster(replicas=3)
     operator = world.operator()
     await world.settle(operator)
@@ -457,19 +457,19 @@ async def test_container_that_ended_is_not_explained_by_a_probe(world: World) ->
 async def test_no_pod_starts_without_its_settings(world: World) -> None:
     world.apply_cluster(**DISABLED)
     refused = RefusedError(422, "Invalid", "too long")
-    world.kubernetes.refusals["PATCH configmaps/demo-config"] = refused
+    world.kubernetes.rejections["PATCH configmaps/demo-config"] = refused
     operator = world.operator()
     await operator.see()
     await operator.reconcile()
     assert world.kubernetes.get("statefulsets", "demo") is None
     assert world.kubernetes.get("networkpolicies", "demo") is not None
-    del world.kubernetes.refusals["PATCH configmaps/demo-config"]
+    del world.kubernetes.rejections["PATCH configmaps/demo-config"]
     await world.settle(operator)
     healthy(world)
 
 
-async def test_two_operators_do_not_write_against_each_other_without_end(world: World) -> None:
-    """Each admits itself to the admin port, so each finds the other's network policy wrong."""
+async def test_two_operators_do_not_enter_a_write_loop(world: World) -> None:
+    """Each allows only itself on the admin port, so each sees the other's policy as drift."""
     world.apply_cluster()
     both = world.operator("one"), world.operator("two")
     await world.settle(both[0])
@@ -491,7 +491,7 @@ async def test_two_operators_do_not_write_against_each_other_without_end(world: 
 async def test_forbidden_is_reported_not_retried(world: World) -> None:
     world.apply_cluster(**DISABLED)
     text = "PATCH configmaps/demo-config"
-    world.kubernetes.refusals[text] = RefusedError(403, "Forbidden", "no such right")
+    world.kubernetes.rejections[text] = RefusedError(403, "Forbidden", "no such right")
     operator = world.operator()
     await operator.see()
     await operator.reconcile()
@@ -499,7 +499,7 @@ async def test_forbidden_is_reported_not_retried(world: World) -> None:
     assert world.kubernetes.requests.count(text) == 1
 
 
-async def test_nothing_is_done_on_a_view_that_is_not_current(world: World) -> None:
+async def test_no_action_while_caches_are_out_of_sync(world: World) -> None:
     world.apply_cluster()
     operator = world.operator()
     await operator.see()
@@ -517,10 +517,10 @@ async def test_nothing_is_done_without_the_lease(world: World) -> None:
     assert world.kubernetes.requests == []
 
 
-async def test_nothing_is_done_for_a_spec_that_is_not_wanted_any_more(
+async def test_no_action_for_an_outdated_spec(
     world: World,
 ) -> None:
-    """The watch of the clusters lags: the user paused the cluster, the operator was not told."""
+    """The user paused the cluster, but the watch has not delivered that yet."""
     world.apply_cluster()
     operator = world.operator()
     await world.settle(operator)
@@ -528,15 +528,15 @@ async def test_nothing_is_done_for_a_spec_that_is_not_wanted_any_more(
     await operator.see()
     world.apply_cluster(paused=True)
     requests, calls = len(world.kubernetes.requests), len(world.nodes.calls)
-    assert await operator.reconcile() == STALE_SECONDS  # and not as late as the next resync
+    assert await operator.reconcile() == STALE_SECONDS  # sooner than the next resync
     await operator.reconcile()
     assert world.nodes.calls[calls:] == []
-    made = {text.partition(" ")[2] for text in world.kubernetes.requests[requests:]}
-    assert {text.partition("/")[0] for text in made} == {"events", "raftkvclusters"}
+    result = {text.partition(" ")[2] for text in world.kubernetes.requests[requests:]}
+    assert {text.partition("/")[0] for text in result} == {"events", "raftkvclusters"}
     assert world.condition("Paused") == ("True", "Requested")
 
 
-async def test_answer_of_another_pod_at_that_ip_is_no_answer(world: World) -> None:
+async def test_response_from_another_pod_is_ignored(world: World) -> None:
     world.apply_cluster(**DISABLED)
     operator = world.operator()
     await operator.see()
@@ -588,7 +588,7 @@ async def test_metrics_show_the_cluster(world: World) -> None:
     assert (read("raftkv_operator_reconcile_total") or 0) > 0
 
 
-async def test_metrics_show_conditions_and_passes_that_fail_one_after_the_other(
+async def test_metrics_show_conditions_and_consecutive_failed_passes(
     world: World,
 ) -> None:
     world.apply_cluster()
@@ -602,13 +602,13 @@ async def test_metrics_show_conditions_and_passes_that_fail_one_after_the_other(
     assert read(condition, {**labels, "type": "Degraded"}) == 0
     assert read("raftkv_operator_cluster_failed_passes", labels) == 0
     refused = RefusedError(403, "Forbidden", "no such right")
-    world.kubernetes.refusals["PATCH services/demo"] = refused
+    world.kubernetes.rejections["PATCH services/demo"] = refused
     world.kubernetes.remove("services", "demo")
     await world.step(operator)
     await world.step(operator)
     assert read("raftkv_operator_cluster_failed_passes", labels) == 2
     assert read(condition, {**labels, "type": "Degraded"}) == 1
-    world.kubernetes.refusals.clear()
+    world.kubernetes.rejections.clear()
     await world.settle(operator)
     assert read("raftkv_operator_cluster_failed_passes", labels) == 0
 
@@ -629,5 +629,5 @@ async def test_metrics_count_a_pass_that_raised(
     read = operator.metrics.registry.get_sample_value
     labels = {"namespace": "default", "name": "demo"}
     assert read("raftkv_operator_cluster_failed_passes", labels) == 1
-    operator.metrics.forget(KEY)
+    operator.metrics.discard(KEY)
     assert read("raftkv_operator_cluster_failed_passes", labels) is None

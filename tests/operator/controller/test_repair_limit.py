@@ -1,4 +1,4 @@
-"""How often one object is repaired."""
+"""Rate limiting of repairs."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ class Clock:
         return self.seconds
 
 
-def test_a_first_repair_is_made_at_once_and_the_same_again_after_the_interval() -> None:
+def test_first_repair_is_immediate_and_a_repeat_waits() -> None:
     clock = Clock()
     limit = RepairLimit(clock)
     assert not limit.is_contested(repair())
@@ -32,7 +32,7 @@ def test_a_first_repair_is_made_at_once_and_the_same_again_after_the_interval() 
     assert not limit.take(repair())
 
 
-def test_other_objects_other_content_and_creations_are_not_held_back() -> None:
+def test_other_objects_other_content_and_creations_are_not_limited() -> None:
     limit = RepairLimit(Clock())
     for each in (repair(), repair("u2"), repair(port=1), repair(None), repair(None)):
         assert not limit.is_contested(each)

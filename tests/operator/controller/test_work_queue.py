@@ -15,7 +15,7 @@ ONE, TWO = ClusterKey("default", "one"), ClusterKey("default", "two")
 
 
 class Passes:
-    """Records passes; each does what the test put under its number."""
+    """Records passes and runs the behavior configured for each pass number."""
 
     def __init__(self) -> None:
         self.keys: list[ClusterKey] = []
@@ -71,7 +71,7 @@ async def test_wakes_during_a_pass_cause_one_more() -> None:
     await queue.close()
 
 
-async def test_pass_says_when_to_look_again() -> None:
+async def test_pass_sets_the_delay_until_the_next() -> None:
     passes = Passes()
     passes.effects = {1: lambda: 0.0, 2: lambda: 0.01}
     queue = queue_of(passes)
@@ -80,7 +80,7 @@ async def test_pass_says_when_to_look_again() -> None:
     await queue.close()
 
 
-async def test_cluster_is_looked_at_without_any_wake() -> None:
+async def test_cluster_is_resynced_without_a_wake() -> None:
     passes = Passes()
     queue = queue_of(passes, resync_seconds=0.01)
     queue.wake(ONE)

@@ -1,4 +1,4 @@
-"""What clients are routed to, and since when, as the EndpointSlices tell."""
+"""Tracking of pod routing from EndpointSlices."""
 
 from typing import Any
 
@@ -56,32 +56,32 @@ class Clock:
         ),
     ],
 )
-def test_routed_to_what_any_slice_of_the_client_service_holds_as_ready(
+def test_pod_is_routed_if_any_client_slice_lists_it_as_ready(
     slices: list[JsonObject], expected: set[str]
 ) -> None:
     assert routed_to("demo", slices) == expected
 
 
-def test_seconds_begin_when_the_change_was_seen() -> None:
+def test_duration_starts_when_the_change_is_observed() -> None:
     clock = Clock()
     endpoints = Endpoints(clock)
     routed = [slice_of("demo", endpoint("a", "10.0.0.1"))]
-    assert endpoints.look(KEY, [pod("a", "10.0.0.1")], []) == {"a": Routing(False, 0.0)}
+    assert endpoints.update(KEY, [pod("a", "10.0.0.1")], []) == {"a": Routing(False, 0.0)}
     clock.now += 5
-    assert endpoints.look(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 0.0)}
+    assert endpoints.update(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 0.0)}
     clock.now += 2
-    assert endpoints.look(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 2.0)}
+    assert endpoints.update(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 2.0)}
     clock.now += 2
-    assert endpoints.look(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 4.0)}
-    assert endpoints.look(KEY, [pod("a", "10.0.0.1")], []) == {"a": Routing(False, 0.0)}
+    assert endpoints.update(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 4.0)}
+    assert endpoints.update(KEY, [pod("a", "10.0.0.1")], []) == {"a": Routing(False, 0.0)}
 
 
-def test_new_pod_of_the_same_name_begins_anew() -> None:
+def test_recreated_pod_starts_a_new_duration() -> None:
     clock = Clock()
     endpoints = Endpoints(clock)
-    endpoints.look(KEY, [pod("a", "10.0.0.1")], [slice_of("demo", endpoint("a", "10.0.0.1"))])
+    endpoints.update(KEY, [pod("a", "10.0.0.1")], [slice_of("demo", endpoint("a", "10.0.0.1"))])
     clock.now += 60
-    seen = endpoints.look(
+    seen = endpoints.update(
         KEY, [pod("b", "10.0.0.9")], [slice_of("demo", endpoint("b", "10.0.0.9"))]
     )
     assert seen == {"b": Routing(True, 0.0)}
@@ -90,25 +90,25 @@ def test_new_pod_of_the_same_name_begins_anew() -> None:
 def test_address_of_a_pod_counts_in_every_family() -> None:
     endpoints = Endpoints(Clock())
     slices = [slice_of("demo", endpoint(None, "fd00::1"))]
-    seen = endpoints.look(KEY, [pod("a", "10.0.0.1", "fd00::1"), pod("b")], slices)
+    seen = endpoints.update(KEY, [pod("a", "10.0.0.1", "fd00::1"), pod("b")], slices)
     assert seen == {"a": Routing(True, 0.0), "b": Routing(False, 0.0)}
 
 
-def test_new_operator_waits_once_more() -> None:
+def test_restarted_operator_starts_counting_again() -> None:
     clock = Clock()
     routed = [slice_of("demo", endpoint("a", "10.0.0.1"))]
     first = Endpoints(clock)
-    first.look(KEY, [pod("a", "10.0.0.1")], routed)
+    first.update(KEY, [pod("a", "10.0.0.1")], routed)
     clock.now += 60
-    assert first.look(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 60.0)}
-    assert Endpoints(clock).look(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 0.0)}
+    assert first.update(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 60.0)}
+    assert Endpoints(clock).update(KEY, [pod("a", "10.0.0.1")], routed) == {"a": Routing(True, 0.0)}
 
 
-def test_deleted_cluster_is_forgotten() -> None:
+def test_deleted_cluster_is_discarded() -> None:
     clock = Clock()
     endpoints = Endpoints(clock)
-    endpoints.look(KEY, [pod("a", "10.0.0.1")], [])
+    endpoints.update(KEY, [pod("a", "10.0.0.1")], [])
     clock.now += 60
-    endpoints.forget(KEY)
-    endpoints.forget(KEY)
-    assert endpoints.look(KEY, [pod("a", "10.0.0.1")], []) == {"a": Routing(False, 0.0)}
+    endpoints.discard(KEY)
+    endpoints.discard(KEY)
+    assert endpoints.update(KEY, [pod("a", "10.0.0.1")], []) == {"a": Routing(False, 0.0)}

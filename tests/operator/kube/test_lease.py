@@ -1,4 +1,4 @@
-"""Leases: one holder, a fast return, a wait for one that died, and releases side by side."""
+"""Leader election: acquisition, expiry, release, and multiple Helm releases."""
 
 import asyncio
 import logging
@@ -21,7 +21,7 @@ class Clock:
 
 
 def is_open(gate: Gate) -> bool:
-    """As a call: the type checker takes a property for a constant."""
+    """Read the property through a call, or the type checker treats it as constant."""
     return gate.is_open
 
 
@@ -46,7 +46,7 @@ async def test_lease_is_renewed_by_one_request(world: World) -> None:
     assert world.api_requests == ["update"]
 
 
-async def test_lease_that_somebody_touched_or_deleted_is_looked_at_again(world: World) -> None:
+async def test_modified_or_deleted_lease_is_read_again(world: World) -> None:
     clock = Clock()
     one = lease(world, "one", clock)
     assert await one.try_take()
@@ -60,22 +60,22 @@ async def test_lease_that_somebody_touched_or_deleted_is_looked_at_again(world: 
     assert await one.try_take()
 
 
-async def test_lease_in_a_namespace_that_is_not_there_is_an_error_that_is_logged(
+async def test_missing_lease_namespace_is_logged(
     world: World,
 ) -> None:
-    """Else the operator would stand still and not say why."""
+    """Otherwise the operator would stall silently."""
     text = 'namespaces "gone" not found'
-    world.kubernetes.refusals["POST leases/raftkv-operator"] = RefusedError(404, "NotFound", text)
+    world.kubernetes.rejections["POST leases/raftkv-operator"] = RefusedError(404, "NotFound", text)
     with pytest.raises(NotFoundError, match=text):
         await lease(world, "one", Clock()).try_take()
 
 
-async def test_restarted_container_takes_its_own_lease_over_at_once(world: World) -> None:
+async def test_restarted_container_regains_its_lease_immediately(world: World) -> None:
     assert await lease(world, "pod", Clock()).try_take()
     assert await lease(world, "pod", Clock()).try_take()
 
 
-async def test_lease_of_a_dead_holder_is_taken_after_it_was_seen_not_to_renew(
+async def test_lease_of_a_dead_holder_is_acquired_after_it_expires(
     world: World,
 ) -> None:
     clock = Clock()
@@ -89,7 +89,7 @@ async def test_lease_of_a_dead_holder_is_taken_after_it_was_seen_not_to_renew(
     assert not await one.try_take()
 
 
-async def test_renewal_by_the_holder_starts_the_wait_anew(world: World) -> None:
+async def test_renewal_by_the_holder_restarts_the_wait(world: World) -> None:
     clock = Clock()
     one, two = lease(world, "one", clock), lease(world, "two", clock)
     assert await one.try_take()
@@ -100,13 +100,13 @@ async def test_renewal_by_the_holder_starts_the_wait_anew(world: World) -> None:
     assert not await two.try_take()
 
 
-async def test_gate_closes_by_itself_before_others_may_act(world: World) -> None:
+async def test_gate_closes_before_the_lease_expires(world: World) -> None:
     clock = Clock()
     one = lease(world, "one", clock)
     assert not is_open(one)
     await one._take_or_renew()
     assert is_open(one)
-    world.kubernetes.refusals["PUT leases/raftkv-operator"] = RefusedError(503, "", "away")
+    world.kubernetes.rejections["PUT leases/raftkv-operator"] = RefusedError(503, "", "away")
     clock.now += DURATION_SECONDS - 1
     await one._take_or_renew()
     assert not is_open(one)
@@ -124,7 +124,7 @@ async def test_gate_closes_when_another_holds_the_lease(world: World) -> None:
     assert not one.is_open
 
 
-async def test_stopped_operator_gives_the_lease_back(world: World) -> None:
+async def test_stopped_operator_releases_the_lease(world: World) -> None:
     clock = Clock()
     one, two = lease(world, "one", clock), lease(world, "two", clock)
     await one._take_or_renew()
@@ -168,7 +168,7 @@ async def test_each_release_has_a_lease_of_its_own(world: World) -> None:
     assert (second_pod_of_one.is_open, two.is_open) == (True, True)
 
 
-async def test_release_under_another_name_begins_at_once(world: World) -> None:
+async def test_release_with_another_name_starts_immediately(world: World) -> None:
     clock = Clock()
     one, two = operator(world, "one", "pod-1", clock), operator(world, "two", "pod-2", clock)
     await renew(one)
@@ -177,10 +177,10 @@ async def test_release_under_another_name_begins_at_once(world: World) -> None:
     assert two.is_open
 
 
-async def test_old_and_new_never_act_at_once(world: World) -> None:
-    """The old know one Lease for a namespace: one acts and the others wait.
+async def test_old_and_new_operators_are_never_active_together(world: World) -> None:
+    """Old operators share one Lease per namespace.
 
-    When one of them is updated, whoever of the old is left may begin, and the new waits for it.
+    When one is upgraded, another old one may acquire it, and the upgraded one then waits.
     """
     clock = Clock()
     old, old_too = operator(world, None, "old-1", clock), operator(world, None, "old-2", clock)
@@ -193,7 +193,7 @@ async def test_old_and_new_never_act_at_once(world: World) -> None:
     await stop(old_too)
     await renew(new)
     assert new.is_open
-    # Back to the old version, while another release stays at the new one.
+    # Roll one release back while another stays on the new version.
     other = operator(world, "two", "new-2", clock)
     await renew(other)
     await stop(new)
@@ -208,7 +208,9 @@ async def test_old_and_new_never_act_at_once(world: World) -> None:
     assert old.is_open
 
 
-async def test_who_waits_says_once_for_whom(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_waiting_operator_logs_the_holder_once(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     clock = Clock()
     one, two = operator(world, "demo", "pod-1", clock), operator(world, "demo", "pod-2", clock)
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""The connection to the API server: what is asked, and what refusals become."""
+"""REST operations and their error mapping."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from kubernetes.aio.client import Configuration
 
-from raftkv_operator.kube.api_client import Access
+from raftkv_operator.kube.api_client import ApiClient
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
 from raftkv_operator.model.errors import (
@@ -31,7 +31,7 @@ def config_map(name: str = "a", **labels: str) -> dict[str, Any]:
     }
 
 
-async def test_apply_creates_and_then_changes_the_one_with_that_uid(world: World) -> None:
+async def test_apply_creates_and_then_updates_by_uid(world: World) -> None:
     created = await world.kube.apply(CONFIG_MAP, config_map())
     uid = created["metadata"]["uid"]
     again = await world.kube.apply(CONFIG_MAP, config_map(), live_uid=uid)
@@ -42,7 +42,7 @@ async def test_apply_creates_and_then_changes_the_one_with_that_uid(world: World
         await world.kube.apply(CONFIG_MAP, config_map("b"), live_uid="one that is gone")
 
 
-async def test_merge_changes_only_the_one_with_that_uid(world: World) -> None:
+async def test_merge_requires_a_matching_uid(world: World) -> None:
     created = await world.kube.apply(CONFIG_MAP, config_map())
     change = {"data": {"key": "b"}}
     with pytest.raises(ConflictError):
@@ -52,7 +52,7 @@ async def test_merge_changes_only_the_one_with_that_uid(world: World) -> None:
     assert changed["data"] == {"key": "b"}
 
 
-async def test_delete_only_the_one_with_that_uid_and_absence_is_success(world: World) -> None:
+async def test_delete_requires_a_matching_uid_and_ignores_absence(world: World) -> None:
     created = await world.kube.apply(CONFIG_MAP, config_map())
     with pytest.raises(ConflictError):
         await world.kube.delete(CONFIG_MAP, "default", "a", uid="another")
@@ -71,7 +71,7 @@ async def test_list_selects_and_completes_items(world: World) -> None:
     assert len(everywhere) == 2
 
 
-async def test_watch_tells_what_came_after_the_list(world: World) -> None:
+async def test_watch_yields_changes_after_the_list(world: World) -> None:
     await world.kube.apply(CONFIG_MAP, config_map("a"))
     _, since = await world.kube.list(CONFIG_MAP, "default")
     await world.kube.apply(CONFIG_MAP, config_map("b"))
@@ -91,14 +91,14 @@ async def test_known_kinds(world: World) -> None:
 
 
 async def answering(status: int, text: str) -> tuple[TestServer, Kube]:
-    async def answer(_request: web.Request) -> web.Response:
+    async def response(_request: web.Request) -> web.Response:
         return web.Response(status=status, text=text)
 
     app = web.Application()
-    app.router.add_route("*", "/{path:.*}", answer)
+    app.router.add_route("*", "/{path:.*}", response)
     server = TestServer(app)
     await server.start_server()
-    return server, Kube(Access(Configuration(host=str(server.make_url("")).rstrip("/"))))
+    return server, Kube(ApiClient(Configuration(host=str(server.make_url("")).rstrip("/"))))
 
 
 @pytest.mark.parametrize(
@@ -115,9 +115,7 @@ async def answering(status: int, text: str) -> tuple[TestServer, Kube]:
         (503, KubeError),
     ],
 )
-async def test_refusal_keeps_the_sentence_of_the_api_server(
-    status: int, kind: type[KubeError]
-) -> None:
+async def test_error_keeps_the_api_server_message(status: int, kind: type[KubeError]) -> None:
     server, kube = await answering(status, '{"message": "because", "reason": "R"}')
     async with server, kube:
         with pytest.raises(kind) as caught:
@@ -125,7 +123,7 @@ async def test_refusal_keeps_the_sentence_of_the_api_server(
     assert (str(caught.value), caught.value.code, caught.value.reason) == ("because", status, "R")
 
 
-async def test_answer_of_something_else_than_kubernetes_is_an_error_too() -> None:
+async def test_non_kubernetes_response_is_an_error() -> None:
     server, kube = await answering(502, "<html>bad gateway")
     async with server, kube:
         with pytest.raises(KubeError, match="bad gateway"):
@@ -141,7 +139,7 @@ async def test_watch_that_is_too_old_is_gone() -> None:
                 pass
 
 
-async def test_api_server_that_is_away_is_an_error() -> None:
+async def test_unreachable_api_server_is_an_error() -> None:
     server, kube = await answering(200, "{}")
     await server.close()
     async with kube:

@@ -1,4 +1,4 @@
-"""The caches: they follow, wake the right cluster, and say when they do not follow."""
+"""The watch caches: updates, wake-ups and sync state."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, suppress
 
 from kubernetes.aio.client import Configuration
 
-from raftkv_operator.kube.api_client import Access
+from raftkv_operator.kube.api_client import ApiClient
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Cache, Caches
 from raftkv_operator.model import names
@@ -21,7 +21,7 @@ def owned(name: str, cluster: str = "demo") -> JsonObject:
 
 
 class Woken:
-    """Collects wakes; `until` waits for a fact that a wake must bring."""
+    """Collects wake-ups. `until` waits for a condition to hold after one."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[str, str]] = []
@@ -72,8 +72,8 @@ async def test_cache_follows_and_wakes_the_cluster_of_the_label(world: World) ->
 
 
 async def test_cache_without_its_watch_is_not_current_until_it_lists_again() -> None:
-    """Nothing listens: the cache must go on trying, and never claim to be current."""
-    kube = Kube(Access(Configuration(host="http://127.0.0.1:1")))
+    """Without a server, the cache must keep retrying and never report that it is current."""
+    kube = Kube(ApiClient(Configuration(host="http://127.0.0.1:1")))
     tried = asyncio.Event()
     original = kube.list
 
@@ -92,7 +92,7 @@ async def test_cache_without_its_watch_is_not_current_until_it_lists_again() -> 
         assert not cache.is_current
 
 
-async def test_objects_that_vanished_unseen_wake_their_cluster(world: World) -> None:
+async def test_objects_deleted_during_a_watch_outage_wake_their_cluster(world: World) -> None:
     woken = Woken()
     world.kubernetes.put("configmaps", owned("first"))
     cache = Cache(world.kube, CONFIG_MAP, "default", woken)
@@ -103,7 +103,7 @@ async def test_objects_that_vanished_unseen_wake_their_cluster(world: World) -> 
     assert woken.seen == [("default", "demo")]
 
 
-async def test_absent_kind_is_empty_and_current_and_found_when_a_cluster_asks(
+async def test_absent_kind_is_empty_and_is_discovered_on_demand(
     world: World,
 ) -> None:
     appeared = asyncio.Event()
@@ -115,12 +115,12 @@ async def test_absent_kind_is_empty_and_current_and_found_when_a_cluster_asks(
     async with running(cache), asyncio.timeout(20):
         await world.kubernetes.was_asked_for_absent.wait()
         world.kubernetes.absent.clear()
-        cache.look_for_kind()
+        cache.check_kind()
         await appeared.wait()
         assert cache.is_served
 
 
-async def test_own_write_is_seen_before_the_watch_tells(world: World) -> None:
+async def test_own_write_is_visible_before_its_watch_event(world: World) -> None:
     cache = Cache(world.kube, CONFIG_MAP, "default", Woken())
     cache.put(owned("mine"), applied=owned("mine"))
     assert cache.get("default", "mine") is not None
@@ -139,7 +139,7 @@ async def test_caches_are_found_by_kind_and_by_what_is_watched(world: World) -> 
     assert everywhere.are_current("anything")
 
 
-async def test_namespace_that_is_gone_holds_up_no_other(world: World) -> None:
+async def test_deleted_namespace_does_not_block_others(world: World) -> None:
     caches = Caches(world.kube, [SERVICE, CONFIG_MAP], ["gone", "here"], Woken())
     for kind in (SERVICE, CONFIG_MAP):
         cache = caches.of(kind.name, "here")

@@ -1,6 +1,6 @@
-"""The CRD on a real API server: it is valid, and each rule refuses with its sentence.
+"""The CRD's defaults and validation rules on a real API server.
 
-Needs KUBECONFIG. Every object is paused, so that an operator that may run there leaves it alone.
+Needs KUBECONFIG. All objects are paused, so a running operator ignores them.
 """
 
 import asyncio
@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftkv_operator.kube.api_client import find_access
+from raftkv_operator.kube.api_client import load_api_client
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
 from raftkv_operator.model.api import to_json
 from raftkv_operator.model.crd import build_crd
 from raftkv_operator.model.errors import KubeError, RejectedError
-from raftkv_operator.model.objects import JsonObject, Kind
+from raftkv_operator.model.objects import JsonObject, ResourceKind
 from raftkv_operator.status.report import build_status
 from tests.operator.examples import NOW, cluster, encrypted, make_plan, observed, running_pods
 
@@ -27,13 +27,15 @@ pytestmark = [
     pytest.mark.skipif("KUBECONFIG" not in os.environ, reason="KUBECONFIG names no Kubernetes"),
 ]
 
-CRD = Kind("apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions")
-NAMESPACE = Kind("v1", "Namespace", "namespaces")
+CRD = ResourceKind(
+    "apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions"
+)
+NAMESPACE = ResourceKind("v1", "Namespace", "namespaces")
 CLUSTER = names.CLUSTER_KIND
 
 
 class Server:
-    """A namespace of the test's own on a real API server."""
+    """A temporary namespace on a real API server."""
 
     def __init__(self, kube: Kube, namespace: str) -> None:
         self.kube = kube
@@ -50,19 +52,19 @@ class Server:
         return await self.kube.create(CLUSTER, item)
 
     async def change(self, item: JsonObject, **spec: Any) -> JsonObject:
-        """Change fields of the spec of the object as it is now."""
+        """Update fields of the current spec."""
         live = await self.kube.get(CLUSTER, self._namespace, item["metadata"]["name"])
         return await self.kube.replace(CLUSTER, {**live, "spec": {**live["spec"], **spec}})
 
     async def report(self, item: JsonObject, **status: Any) -> JsonObject:
-        """Replace the status of the object as it is now."""
+        """Replace the current status."""
         live = await self.kube.get(CLUSTER, self._namespace, item["metadata"]["name"])
         return await self.kube.replace(CLUSTER, {**live, "status": status}, subresource="status")
 
 
 @pytest_asyncio.fixture
 async def server() -> AsyncIterator[Server]:
-    async with Kube(await find_access()) as kube:
+    async with Kube(await load_api_client()) as kube:
         await kube._call(
             "PATCH",
             f"/apis/{CRD.api_version}/{CRD.plural}/{CLUSTER.plural}.{names.GROUP}",
@@ -79,7 +81,7 @@ async def server() -> AsyncIterator[Server]:
 
 
 async def _until_served(kube: Kube, namespace: str) -> None:
-    """Wait until the API server has taken the definition over: 404 before, 429 while it does."""
+    """Wait until the CRD is established. Until then, requests return 404 or 429."""
     async with asyncio.timeout(30):
         while True:
             try:
@@ -123,27 +125,27 @@ def granting(**grant: str) -> dict[str, Any]:
         ({"storage": {"quota": "100m"}}, "must be a size from 1Mi to 32Gi"),
         ({"storage": {"size": "1Ti", "quota": "33Gi"}}, "must be a size from 1Mi to 32Gi"),
         ({"storage": {"size": "4Gi", "quota": "1Gi"}}, "too large for storage.size"),
-        ({"storage": {"historyRetention": "long"}}, "must be a time from 1s to 168h, such as 10m"),
-        ({"storage": {"historyRetention": "0s"}}, "must be a time from 1s"),
-        ({"storage": {"historyRetention": "169h"}}, "must be a time from 1s"),
-        ({"storage": {"historyRetention": ""}}, "must be a time from 1s"),
+        ({"storage": {"historyRetention": "long"}}, "from 1s to 168h"),
+        ({"storage": {"historyRetention": "0s"}}, "from 1s to 168h"),
+        ({"storage": {"historyRetention": "169h"}}, "from 1s to 168h"),
+        ({"storage": {"historyRetention": ""}}, "from 1s to 168h"),
         ({"tls": {"mode": "On"}}, "Unsupported value"),
         ({"audit": "writes"}, "Unsupported value"),
         ({"tls": {"secretName": "kv"}}, "need tls.mode"),
         ({"tls": {"mode": "Optional", "secretName": "Kv"}}, "spec.tls.secretName"),
         ({"tls": {"mode": "Optional", "rotateAt": "soon"}}, "spec.tls.rotateAt"),
         ({"access": []}, "access needs tls.mode Optional or Required"),
-        ({"tls": {"mode": "Disabled"}, "access": []}, "others can read the tokens"),
+        ({"tls": {"mode": "Disabled"}, "access": []}, "access needs tls.mode"),
         (granting(role="read"), "either serviceAccount or tokenSHA256"),
         (granting(role="read", serviceAccount="a", tokenSHA256="0" * 64), "either serviceAccount"),
         (granting(role="owner", serviceAccount="a"), "Unsupported value"),
         (granting(serviceAccount="a"), "role"),
         (granting(role="read", serviceAccount="a/b/c"), "serviceAccount"),
         (granting(role="read", tokenSHA256="secret"), "tokenSHA256"),
-        (granting(role="admin", serviceAccount="a", prefix="b/"), "leave out its prefix"),
+        (granting(role="admin", serviceAccount="a", prefix="b/"), "prefix"),
     ],
 )
-async def test_what_can_never_be_right_is_refused(
+async def test_invalid_spec_is_rejected(
     server: Server, spec: dict[str, Any], sentence: str
 ) -> None:
     with pytest.raises(RejectedError, match=sentence):
@@ -152,8 +154,8 @@ async def test_what_can_never_be_right_is_refused(
 
 @pytest.mark.parametrize("after", [None, "10s", "1h30m", "10m"])
 async def test_replace_after_is_a_duration_or_nothing(server: Server, after: str | None) -> None:
-    made = await server.create(nodeFailure={"replaceAfter": after, "maxPerHour": 2})
-    assert made["spec"]["nodeFailure"].get("replaceAfter") == after
+    result = await server.create(nodeFailure={"replaceAfter": after, "maxPerHour": 2})
+    assert result["spec"]["nodeFailure"].get("replaceAfter") == after
 
 
 @pytest.mark.parametrize("name", ["demo-peers", "1demo", "a.b", "a" * 41])
@@ -162,7 +164,7 @@ async def test_names_that_would_clash_are_refused(server: Server, name: str) -> 
         await server.create(name)
 
 
-async def test_accepted_at_the_edges(server: Server) -> None:
+async def test_boundary_values_are_accepted(server: Server) -> None:
     await server.create("a" * 40)
     await server.create("none", replicas=0)
     await server.create("even", replicas=8)
@@ -191,7 +193,7 @@ async def test_storage_grows_and_never_shrinks(server: Server) -> None:
         await server.change(item, storage={"size": "1Gi"})
 
 
-async def test_size_and_class_that_no_volume_has_yet_may_be_corrected(server: Server) -> None:
+async def test_size_and_class_can_be_corrected_before_provisioning(server: Server) -> None:
     item = await server.create(storage={"size": "100Gi", "storageClassName": "stndard"})
     await server.report(item, storageSize="0")
     await server.change(item, storage={"size": "2Gi"})
@@ -203,8 +205,8 @@ async def test_size_and_class_that_no_volume_has_yet_may_be_corrected(server: Se
         await server.change(item, storage={"size": "1Gi", "storageClassName": "a"})
 
 
-async def test_object_that_no_operator_has_seen_does_not_count_as_ready(server: Server) -> None:
-    """By the rules of kstatus: what `helm install --wait`, Flux and others judge by."""
+async def test_new_object_is_not_ready(server: Server) -> None:
+    """Uses the rules of kstatus, which `helm install --wait` and Flux rely on."""
     item = await server.create()
     assert item["status"]["observedGeneration"] < item["metadata"]["generation"]
 
@@ -230,11 +232,11 @@ async def test_cluster_id_is_written_once(server: Server) -> None:
 
 
 async def test_status_is_read_back_as_it_was_written(server: Server) -> None:
-    wanted = cluster(status=encrypted(), tls={"mode": "Optional"})
-    seen = observed(wanted, running_pods(), is_serving=True)
-    status = to_json(build_status(wanted, seen, make_plan(wanted, seen), (), NOW))
-    answer = await server.report(await server.create(), **status)
-    assert answer["status"] == status
+    desired = cluster(status=encrypted(), tls={"mode": "Optional"})
+    seen = observed(desired, running_pods(), is_serving=True)
+    status = to_json(build_status(desired, seen, make_plan(desired, seen), (), NOW))
+    response = await server.report(await server.create(), **status)
+    assert response["status"] == status
 
 
 async def test_scale_subresource(server: Server) -> None:

@@ -1,4 +1,4 @@
-"""When a pod counts as lost with its machine: by what its kubelet no longer does."""
+"""Interpretation of pod status, including machine failures."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -14,7 +14,7 @@ NINE_MINUTES_AGO = "2026-11-21T09:51:00Z"
 SOON = "2026-11-21T10:00:30Z"
 RUNNING: JsonObject = {"state": {"running": {}}, "started": True}
 AFFINITY = "0/3 nodes are available: 2 node(s) didn't match PersistentVolume's node affinity."
-# The scheduler does not say whether its machine is the cordoned one, or gone.
+# The message does not say whether the machine is cordoned or deleted.
 CORDONED = (
     "0/3 nodes are available: 1 node(s) were unschedulable, "
     "2 node(s) didn't match PersistentVolume's node affinity."
@@ -50,7 +50,7 @@ UNSCHEDULED = {"status": "False", "reason": "Unschedulable"}
     ("seen", "seconds"),
     [
         (pod(RUNNING, ready="True"), 0.0),
-        (pod(RUNNING), 600.0),  # its kubelet is silent: Kubernetes set it to unready
+        (pod(RUNNING), 600.0),  # marked unready because its kubelet stopped reporting
         (pod(RUNNING, since=None), 0.0),
         (pod(RUNNING, since=SOON), 0.0),  # the API server's clock is ahead
         (pod({"state": {"waiting": {"reason": "CrashLoopBackOff"}}}), 0.0),
@@ -68,7 +68,7 @@ UNSCHEDULED = {"status": "False", "reason": "Unschedulable"}
         ({"metadata": {"name": "demo-2"}}, 0.0),
     ],
 )
-def test_lost_with_its_machine_by_what_kubernetes_says(seen: JsonObject, seconds: float) -> None:
+def test_machine_failure_is_inferred_from_pod_status(seen: JsonObject, seconds: float) -> None:
     assert lost_seconds(seen, NOW.timestamp()) == seconds
 
 
@@ -86,7 +86,7 @@ def test_lost_with_its_machine_by_what_kubernetes_says(seen: JsonObject, seconds
         ),
         (pod({"state": {"terminated": {"exitCode": 3}}}), "exited with code 3"),
         (pod({"state": {"terminated": {"exitCode": 137}}}), "exited with code 137: killed"),
-        (pod({"state": {"terminated": {"exitCode": 143}}}), "exited with code 143: asked to stop"),
+        (pod({"state": {"terminated": {"exitCode": 143}}}), "exited with code 143: terminated"),
         (
             pod({"state": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}}),
             "exited with code 137: out of memory",
@@ -106,6 +106,6 @@ def test_lost_with_its_machine_by_what_kubernetes_says(seen: JsonObject, seconds
         ),
     ],
 )
-def test_trouble_is_told_in_the_words_of_kubernetes(seen: JsonObject, reason: str | None) -> None:
+def test_trouble_uses_kubernetes_messages(seen: JsonObject, reason: str | None) -> None:
     assert trouble(seen) == reason
     assert not is_ready(seen)

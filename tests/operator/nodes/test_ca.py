@@ -1,4 +1,4 @@
-"""The authority that the operator makes, and calls to nodes that have a certificate of it."""
+"""The generated CA, and TLS connections to nodes that use it."""
 
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,11 +16,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from raftkv_operator.model.api import AuthorityRecord
+from raftkv_operator.model.api import CaRecord
 from raftkv_operator.model.errors import NodeError, NodeRefusedError, NodeWithoutTlsError
-from raftkv_operator.nodes.ca import make_authority
+from raftkv_operator.nodes.ca import generate_ca
 from raftkv_operator.nodes.client import Channel, HttpNodes
-from raftkv_operator.planner.actions import CreateAuthority, describe
+from raftkv_operator.planner.actions import CreateCa, describe
 from raftkv_operator.planner.encryption import fingerprint
 from tests.operator.nodes.test_client import STATUS
 
@@ -28,14 +28,14 @@ NOW = datetime.now(UTC)
 SERVICE = "demo.shop.svc"
 
 
-def authority(name: str = "demo", namespace: str = "shop") -> CreateAuthority:
-    return make_authority(name, namespace, cluster_domain="cluster.local", now=NOW)
+def ca(name: str = "demo", namespace: str = "shop") -> CreateCa:
+    return generate_ca(name, namespace, cluster_domain="cluster.local", now=NOW)
 
 
-def leaf(made: CreateAuthority, path: Path, *hosts: str) -> ssl.SSLContext:
-    """A server with a certificate of ``made``, as a node makes one."""
-    issuer = x509.load_pem_x509_certificate(made.certificate.encode())
-    issuer_key = serialization.load_pem_private_key(made.key.encode(), None)
+def leaf(result: CreateCa, path: Path, *hosts: str) -> ssl.SSLContext:
+    """Run a server with a certificate issued as a node would issue it."""
+    issuer = x509.load_pem_x509_certificate(result.certificate.encode())
+    issuer_key = serialization.load_pem_private_key(result.key.encode(), None)
     assert isinstance(issuer_key, ec.EllipticCurvePrivateKey)
     key = ec.generate_private_key(ec.SECP256R1())
     names = [x509.DNSName(host) for host in hosts if not host[0].isdigit()]
@@ -83,25 +83,27 @@ async def says_who(request: web.Request) -> web.Response:
     return web.json_response(STATUS)
 
 
-def channel(made: CreateAuthority, token: str | None = "secret") -> Channel:
-    context = ssl.create_default_context(cadata=made.certificate)
+def channel(result: CreateCa, token: str | None = "secret") -> Channel:
+    context = ssl.create_default_context(cadata=result.certificate)
     context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default of Python 3.13
     return Channel(context, SERVICE, token)
 
 
-async def test_nodes_of_the_authority_are_trusted_by_ip_and_shown_the_token(tmp_path: Path) -> None:
-    made = authority()
-    context = leaf(made, tmp_path / "leaf.pem", SERVICE, "demo-0.demo-peers.shop.svc", "127.0.0.1")
+async def test_node_with_a_valid_certificate_receives_the_token(tmp_path: Path) -> None:
+    result = ca()
+    context = leaf(
+        result, tmp_path / "leaf.pem", SERVICE, "demo-0.demo-peers.shop.svc", "127.0.0.1"
+    )
     async with served(context, says_who) as nodes:
-        status = await nodes.through(channel(made)).status("127.0.0.1")
+        status = await nodes.through(channel(result)).status("127.0.0.1")
         assert status.name == "demo-0"
         with pytest.raises(NodeRefusedError, match="who are you"):
-            await nodes.through(channel(made, None)).status("127.0.0.1")
+            await nodes.through(channel(result, None)).status("127.0.0.1")
 
 
-async def test_token_is_shown_to_nobody_else(tmp_path: Path) -> None:
-    """Another cluster's node, one of the same name whose authority is another, and plain text."""
-    made, other = authority(), authority()
+async def test_token_is_not_sent_to_other_servers(tmp_path: Path) -> None:
+    """Covers another cluster's node, the same name under another CA, and plain text."""
+    result, other = ca(), ca()
     asked: list[str | None] = []
 
     async def listen(request: web.Request) -> web.Response:
@@ -109,24 +111,22 @@ async def test_token_is_shown_to_nobody_else(tmp_path: Path) -> None:
         return web.json_response(STATUS)
 
     stranger = leaf(other, tmp_path / "other.pem", SERVICE)
-    misnamed = leaf(made, tmp_path / "misnamed.pem", "localhost")
+    misnamed = leaf(result, tmp_path / "misnamed.pem", "localhost")
     for context in (stranger, misnamed, None):
         async with served(context, listen) as nodes:
             with pytest.raises(NodeError) as caught:
-                await nodes.through(channel(made)).status("127.0.0.1")
+                await nodes.through(channel(result)).status("127.0.0.1")
             assert isinstance(caught.value, NodeWithoutTlsError) is (context is None)
     assert asked == []
 
 
 @pytest.mark.parametrize("host", ["example.com", "other.shop.svc", "10.0.0.1", "demo.other.svc"])
-async def test_whoever_steals_the_key_can_pose_as_this_cluster_only(
-    tmp_path: Path, host: str
-) -> None:
-    made = authority()
-    context = leaf(made, tmp_path / "leaf.pem", SERVICE, host)
+async def test_stolen_key_can_impersonate_only_this_cluster(tmp_path: Path, host: str) -> None:
+    result = ca()
+    context = leaf(result, tmp_path / "leaf.pem", SERVICE, host)
     async with served(context, says_who) as nodes:
         with pytest.raises(NodeError, match="permitted subtree violation"):
-            await nodes.through(channel(made)).status("127.0.0.1")
+            await nodes.through(channel(result)).status("127.0.0.1")
 
 
 @pytest.mark.parametrize(
@@ -142,19 +142,19 @@ async def test_whoever_steals_the_key_can_pose_as_this_cluster_only(
     ],
 )
 async def test_every_name_of_the_cluster_may_be_in_a_certificate(tmp_path: Path, host: str) -> None:
-    made = authority()
-    context = leaf(made, tmp_path / "leaf.pem", SERVICE, host)
+    result = ca()
+    context = leaf(result, tmp_path / "leaf.pem", SERVICE, host)
     async with served(context, says_who) as nodes:
-        assert (await nodes.through(channel(made)).status("127.0.0.1")).name == "demo-0"
+        assert (await nodes.through(channel(result)).status("127.0.0.1")).name == "demo-0"
 
 
 def test_longest_names_fit_into_a_certificate() -> None:
-    made = authority("a" * 40, "b" * 63)
-    record = AuthorityRecord(secret=made.secret, certificate=made.certificate, at="")
-    assert made.secret == f"{'a' * 40}-ca-{fingerprint(record)[:8]}"
+    result = ca("a" * 40, "b" * 63)
+    record = CaRecord(secret=result.secret, certificate=result.certificate, at="")
+    assert result.secret == f"{'a' * 40}-ca-{fingerprint(record)[:8]}"
 
 
-def test_key_is_in_no_text_that_may_be_logged() -> None:
-    made = authority()
-    assert "PRIVATE" in made.key
-    assert "PRIVATE" not in f"{made!r} {made} {describe(made)} {[made]}"
+def test_key_is_never_logged() -> None:
+    result = ca()
+    assert "PRIVATE" in result.key
+    assert "PRIVATE" not in f"{result!r} {result} {describe(result)} {[result]}"

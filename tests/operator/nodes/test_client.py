@@ -1,4 +1,4 @@
-"""The nodes' HTTP API as the operator calls it, against a server that speaks it."""
+"""The node client against a fake HTTP server."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -47,25 +47,25 @@ CLUSTER = {
 
 
 class Node:
-    """Answers what the test set."""
+    """Returns the response that the test configured."""
 
     def __init__(self) -> None:
-        self.answers: dict[str, tuple[int, Any]] = {
+        self.responses: dict[str, tuple[int, Any]] = {
             "/v1/status": (200, STATUS),
             "/v1/cluster": (200, CLUSTER),
             "/v1/cluster/bootstrap": (200, {}),
         }
         self.received: Any = None
-        self.asked = ""  # method, path, and the headers that a change depends on
+        self.asked = ""  # method, path and precondition headers
 
     async def serve(self, request: web.Request) -> web.Response:
         headers = [request.headers.get(name, "") for name in ("X-RaftKV-Cluster", "If-Match")]
         self.asked = " ".join([request.method, request.path, *headers]).strip()
         self.received = await request.json() if request.can_read_body else None
-        code, answer = self.answers[request.path]
-        if isinstance(answer, str):
-            return web.Response(status=code, text=answer)
-        return web.json_response(answer, status=code)
+        code, response = self.responses[request.path]
+        if isinstance(response, str):
+            return web.Response(status=code, text=response)
+        return web.json_response(response, status=code)
 
 
 @pytest_asyncio.fixture
@@ -78,7 +78,7 @@ async def node_and_client() -> AsyncIterator[tuple[Node, HttpNodes]]:
         yield node, HttpNodes(session, port=server.port)
 
 
-async def test_answers_are_read_and_what_is_unknown_is_ignored(
+async def test_responses_are_parsed_and_unknown_fields_ignored(
     node_and_client: tuple[Node, HttpNodes],
 ) -> None:
     _, client = node_and_client
@@ -89,7 +89,7 @@ async def test_answers_are_read_and_what_is_unknown_is_ignored(
     assert cluster.members[0].healthy is True
 
 
-async def test_bootstrap_sends_the_members_as_the_contract_names_them(
+async def test_bootstrap_request_format(
     node_and_client: tuple[Node, HttpNodes],
 ) -> None:
     node, client = node_and_client
@@ -111,19 +111,19 @@ async def test_bootstrap_sends_the_members_as_the_contract_names_them(
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [(409, {"title": "no"}), (500, "oops"), (200, "not json"), (200, {"name": "demo-0"})],
 )
-async def test_unusable_answer_is_an_error(
-    node_and_client: tuple[Node, HttpNodes], answer: tuple[int, Any]
+async def test_invalid_response_is_an_error(
+    node_and_client: tuple[Node, HttpNodes], response: tuple[int, Any]
 ) -> None:
     node, client = node_and_client
-    node.answers["/v1/status"] = answer
+    node.responses["/v1/status"] = response
     with pytest.raises(NodeError):
         await client.status("127.0.0.1")
 
 
-async def test_node_that_is_away_is_an_error() -> None:
+async def test_unreachable_node_is_an_error() -> None:
     async with aiohttp.ClientSession() as session:
         with pytest.raises(NodeError):
             await HttpNodes(session, port=1).status("127.0.0.1")
@@ -186,20 +186,20 @@ MEMBER = "/v1/cluster/members/a"
     ],
     ids=["add", "add again", "promote", "replace", "remove", "transfer", "drain", "undrain"],
 )
-async def test_change_names_the_cluster_and_the_configuration_it_is_for(
+async def test_membership_request_carries_its_preconditions(
     node_and_client: tuple[Node, HttpNodes],
     call: Callable[[HttpNodes, str], Awaitable[None]],
     asked: str,
     body: Any,
 ) -> None:
     node, client = node_and_client
-    node.answers = dict.fromkeys([asked.split()[1]], (200, {}))
+    node.responses = dict.fromkeys([asked.split()[1]], (200, {}))
     await call(client, "127.0.0.1")
     assert (node.asked, node.received) == (asked, body)
 
 
 @pytest.mark.parametrize(
-    ("status", "reason", "is_passing"),
+    ("status", "reason", "is_transient"),
     [
         (409, "learner_lags", True),
         (409, "change_in_progress", True),
@@ -210,12 +210,12 @@ async def test_change_names_the_cluster_and_the_configuration_it_is_for(
         (503, "", True),
     ],
 )
-async def test_refusal_says_whether_another_look_will_do(
-    node_and_client: tuple[Node, HttpNodes], status: int, reason: str, is_passing: bool
+async def test_rejections_are_classified_as_transient_or_permanent(
+    node_and_client: tuple[Node, HttpNodes], status: int, reason: str, is_transient: bool
 ) -> None:
     node, client = node_and_client
     problem = {"detail": "a sentence", "reason": reason}
-    node.answers[f"{MEMBER}/promote"] = (status, problem)
+    node.responses[f"{MEMBER}/promote"] = (status, problem)
     with pytest.raises(NodeRefusedError, match="a sentence") as caught:
         await client.promote("127.0.0.1", "c", 7, "a")
-    assert caught.value.is_passing is is_passing
+    assert caught.value.is_transient is is_transient

@@ -1,4 +1,4 @@
-"""Backups: the CronJob, and what status, condition, Events and metrics make of its pods."""
+"""The backup workloads, and the status, Events and metrics derived from their pods."""
 
 import json
 from datetime import datetime, timedelta
@@ -18,7 +18,7 @@ REPORT = {"url": "s3://backups/default/demo/c/1.backup", "revision": 7, "size_by
 
 
 def backup_pod(name: str, at: str, *, code: int = 0, **ended: Any) -> JsonObject:
-    """A pod of a backup that ended, with its last message."""
+    """Return a finished backup pod with a termination message."""
     terminated = {"exitCode": code, "finishedAt": at, **ended}
     return {
         "apiVersion": "v1",
@@ -42,7 +42,7 @@ def backup_pod(name: str, at: str, *, code: int = 0, **ended: Any) -> JsonObject
 
 
 def archive_pod(*, is_ready: bool = False, **ended: Any) -> JsonObject:
-    """The pod that keeps every change; with the last message of the container before, if any."""
+    """Return an archiver pod, optionally with the previous container's termination state."""
     pod = backup_pod("demo-archive-1", "2026-11-21T09:30:00Z", **ended)
     pod["metadata"]["labels"]["app.kubernetes.io/component"] = "archive"
     (status,) = pod["status"]["containerStatuses"]
@@ -71,7 +71,7 @@ async def test_a_cluster_is_backed_up_once_it_is_formed(world: World) -> None:
     assert world.condition("BackedUp") == ("False", "NotConfigured")
 
 
-async def test_what_its_pods_say_is_told_and_kept(world: World) -> None:
+async def test_backup_reports_are_recorded_in_the_status(world: World) -> None:
     world.apply_cluster(backup={"to": "s3://backups"})
     operator = world.operator()
     await world.settle(operator)
@@ -95,14 +95,14 @@ async def test_what_its_pods_say_is_told_and_kept(world: World) -> None:
         world.kubernetes.remove("pods", pod)
     await world.settle(world.operator())
     backup = world.status()["backup"]
-    assert backup["lastVerified"] == {"at": "2026-11-21T09:00:00Z", **_told(REPORT)}
+    assert backup["lastVerified"] == {"at": "2026-11-21T09:00:00Z", **_expected(REPORT)}
     assert backup["lastFailure"] == {"at": "2026-11-21T09:30:00Z", "message": error}
     assert len(world.kubernetes.of("events")) == len(
         {item["metadata"]["name"] for item in world.kubernetes.of("events")}
     )
 
 
-async def test_every_change_is_kept_if_that_is_wanted(world: World) -> None:
+async def test_continuous_archiving(world: World) -> None:
     world.apply_cluster(backup={"to": "s3://backups", "continuous": True})
     operator = world.operator()
     await world.settle(operator)
@@ -122,7 +122,7 @@ async def test_every_change_is_kept_if_that_is_wanted(world: World) -> None:
     assert world.condition("BackedUp") == ("True", "Verified"), "it is starting"
     world.kubernetes.put("pods", archive_pod(is_ready=True))
     await world.settle(operator)
-    assert "every change since is in the archive" in message(world)
+    assert "continuous archiving is running" in message(world)
 
     until, error = "2026-11-21T09:29:58.123Z", "NoSuchBucket: The specified bucket does not exist"
     report = json.dumps({"archived_until": until, "revision": 7, "error": error})
@@ -132,7 +132,7 @@ async def test_every_change_is_kept_if_that_is_wanted(world: World) -> None:
     text = f"changes since {until} are not in the archive: {error}"
     assert message(world) == text
     assert events(world, "ArchiveGap") == [text]
-    # It fails again, and has kept nothing in between.
+    # A second failure, with nothing archived in between.
     report = json.dumps({"error": error})
     world.kubernetes.put("pods", archive_pod(code=1, message=report, reason="Error"))
     await world.settle(operator)
@@ -175,28 +175,28 @@ async def test_an_archive_that_does_not_start_is_a_gap(world: World) -> None:
 
 
 def message(world: World) -> str:
-    """That of the condition BackedUp."""
+    """Return the message of the BackedUp condition."""
     conditions = world.status()["conditions"]
     return next(str(each["message"]) for each in conditions if each["type"] == "BackedUp")
 
 
-def _told(report: dict[str, Any]) -> dict[str, Any]:
+def _expected(report: dict[str, Any]) -> dict[str, Any]:
     return {"url": report["url"], "revision": 7, "sizeBytes": 9}
 
 
 @pytest.mark.parametrize(
-    ("ended", "told"),
+    ("ended", "reported"),
     [
         ({"message": "Error: No such option '--to'", "reason": "Error"}, "No such option"),
         ({"reason": "OOMKilled"}, "OOMKilled"),
         ({}, "exited with code 137: killed"),
     ],
 )
-async def test_a_pod_without_a_report(world: World, ended: dict[str, str], told: str) -> None:
+async def test_a_pod_without_a_report(world: World, ended: dict[str, str], reported: str) -> None:
     world.apply_cluster(backup={"to": "s3://backups"})
     world.kubernetes.put("pods", backup_pod("b-1", "2026-11-21T09:00:00Z", code=137, **ended))
     await world.settle(world.operator())
-    assert told in world.status()["backup"]["lastFailure"]["message"]
+    assert reported in world.status()["backup"]["lastFailure"]["message"]
 
 
 async def test_a_backup_is_overdue_when_two_are_missing(world: World) -> None:
@@ -210,7 +210,7 @@ async def test_a_backup_is_overdue_when_two_are_missing(world: World) -> None:
     await world.settle(operator)
     assert world.condition("BackedUp") == ("False", "Overdue")
     assert world.condition("Degraded")[0] == "False"
-    # Nothing can be backed up while the cluster sleeps.
+    # A hibernated cluster cannot be backed up.
     world.apply_cluster(replicas=0)
     await world.settle(operator)
     assert world.condition("BackedUp") == ("True", "Verified")
@@ -237,7 +237,7 @@ def test_how_far_apart_backups_are_at_most(schedule: str, hours: float) -> None:
     assert longest_pause_seconds(schedule) == hours * HOUR
 
 
-def test_a_claim_is_a_directory_of_the_pod() -> None:
+def test_claim_url_maps_to_a_directory_in_the_pod() -> None:
     backup = BackupSpec(to="pvc://nas/raftkv/")
     job = backup_job.build(cluster(), backup, assigns_users=False)
     pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
@@ -252,7 +252,7 @@ def test_a_claim_is_a_directory_of_the_pod() -> None:
     assert url == "pvc://nas/raftkv/default/demo/c/1.backup"
 
 
-def test_backups_reach_a_cluster_that_lets_in_few() -> None:
+def test_network_policy_admits_backup_pods() -> None:
     few: dict[str, Any] = {"networkPolicy": {"clientFrom": [{"podSelector": {}}]}}
     with_backups = cluster(**few, backup={"to": "gs://b", "continuous": True})
     built = network_policy.build(with_backups, operator_namespace=None)

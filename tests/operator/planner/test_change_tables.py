@@ -1,7 +1,7 @@
-"""The planner's changes as tables: every state that two actions can leave between them.
+"""Table tests of the planner's next step in every intermediate state of an operation.
 
-One to nine members with the leader anywhere: what a pass does next, and that it never takes what
-the quorum needs. Whole passes are in `test_changes.py` and `test_healing.py`.
+They cover one to nine members with any leader. Complete passes are tested in `test_changes.py` and
+`test_healing.py`.
 """
 
 from typing import Any
@@ -40,7 +40,7 @@ SIZES = [(voters, leader) for voters in range(1, 10) for leader in range(voters)
 
 
 class State:
-    """A formed cluster of ``voters``, and how it differs from a healthy one."""
+    """A builder for a cluster of ``voters`` members with injected faults."""
 
     def __init__(self, voters: int = 3, *, leader: int = 0, **spec: Any) -> None:
         self.voters = voters
@@ -82,7 +82,7 @@ class State:
         return self.change(ordinal, node=drained, **fields)
 
     def silent(self, *ordinals: int) -> "State":
-        """The leader does not hear from them, and they answer nobody."""
+        """Make members unreachable for both the leader and the operator."""
         for ordinal in ordinals:
             self.change(ordinal, node=None, is_ready=False, is_routed=False)
             self.set_member(ordinal, healthy=False)
@@ -102,7 +102,7 @@ class State:
         )
 
     def learner(self, ordinal: int, *, lag: int = 0, life: int = 0) -> "State":
-        """A learner, whose pod is there."""
+        """Add a learner and its pod."""
         learner = NodeMember(
             id=member_id(ordinal, life=life),
             name=f"demo-{ordinal}",
@@ -115,7 +115,7 @@ class State:
         return self.start(ordinal, cluster_id=CLUSTER_ID, life=life)
 
     def start(self, ordinal: int, *, cluster_id: str | None = None, life: int = 0) -> "State":
-        """The pod of an ordinal, on a volume of that ``life``."""
+        """Return a pod whose volume is of generation ``life``."""
         status = node(ordinal, cluster_id=cluster_id, life=life, leader=None)
         if cluster_id is not None:
             status = structs.replace(status, leader=self.view.leader)
@@ -135,7 +135,7 @@ class State:
 
 
 def done(planned: Plan) -> list[str]:
-    """What is done, without repairs of the disruption budget."""
+    """Return the planned actions, ignoring disruption budget repairs."""
     budget = "poddisruptionbudget"
     return [describe(item) for item in planned.actions if budget not in item.point]
 
@@ -159,12 +159,12 @@ TABLE: dict[str, tuple[State, list[str], str | None]] = {
     ),
     "up: pod on a kept claim": (
         State(replicas=4).was_removed(3).start(3, cluster_id=CLUSTER_ID),
-        [f"add demo-3 ({M(3)}) again, with the data that it kept"],
+        [f"add demo-3 ({M(3)}) again, with its existing data"],
         "AddLearner",
     ),
     "up: learner that was drained before it was removed": (
         State(replicas=4).learner(3).draining(3),
-        ["put back demo-3"],
+        ["undrain demo-3"],
         "PromoteLearner",
     ),
     "up: pod on a claim of another cluster": (
@@ -189,7 +189,7 @@ TABLE: dict[str, tuple[State, list[str], str | None]] = {
     "down: begins": (State(4, replicas=3), ["drain demo-3"], "Drain"),
     "down: leads": (
         State(4, leader=3, replicas=3),
-        ["hand leadership to demo-0"],
+        ["transfer leadership to demo-0"],
         "TransferLeader",
     ),
     "down: drained, still ready": (
@@ -223,7 +223,7 @@ TABLE: dict[str, tuple[State, list[str], str | None]] = {
         ["repair StatefulSet demo"],
         None,
     ),
-    "down: wanted again": (State(4).draining(3), ["put back demo-3"], None),
+    "down: wanted again": (State(4).draining(3), ["undrain demo-3"], None),
     "down: needed": (State(3, replicas=2).silent(1), [], "Drain"),
     # ---- roll
     "roll: begins": (State().outdated(0, 1, 2), ["drain demo-2"], "Drain"),
@@ -245,12 +245,12 @@ TABLE: dict[str, tuple[State, list[str], str | None]] = {
         "WaitForPod",
     ),
     "roll: next": (State().outdated(0, 1), ["drain demo-1"], "Drain"),
-    "roll: leader last": (State().outdated(0), ["hand leadership to demo-1"], "TransferLeader"),
+    "roll: leader last": (State().outdated(0), ["transfer leadership to demo-1"], "TransferLeader"),
     "roll: leader handed over": (State(leader=1).outdated(0), ["drain demo-0"], "Drain"),
-    "roll: drained, not outdated any more": (State().draining(2), ["put back demo-2"], None),
+    "roll: drained, not outdated any more": (State().draining(2), ["undrain demo-2"], None),
     "roll: another was drained, and is to stay": (
         State().outdated(1).draining(2),
-        ["put back demo-2"],
+        ["undrain demo-2"],
         "WaitForPod",
     ),
     "roll: outdated and broken": (
@@ -259,7 +259,7 @@ TABLE: dict[str, tuple[State, list[str], str | None]] = {
         "RestartPod",
     ),
     "roll: answers the leader, not us": (
-        # The two that are left are the quorum: the one that answers nobody is cured, it is not.
+        # The remaining two form the quorum, so only the unresponsive pod is replaced.
         State().outdated(1, 2).silent(1).change(2, node=None, is_ready=False),
         ["replace pod demo-1, which runs an outdated template"],
         None,
@@ -277,7 +277,7 @@ TABLE: dict[str, tuple[State, list[str], str | None]] = {
     ),
     "lost: learner caught up": (
         State().silent(2).learner(2, life=1),
-        [f"let demo-2 vote as {M(2, life=1)} in the place of {M(2)}"],
+        [f"replace voter {M(2)} with {M(2, life=1)} in demo-2"],
         "ReplaceMember",
     ),
     "lost: again": (
@@ -309,10 +309,10 @@ def test_joint_configuration_is_waited_for() -> None:
 def test_leader_is_never_removed_and_at_most_one_step_is_made(voters: int, leader: int) -> None:
     for state in (
         state
-        for wanted in range(1, 10)
+        for desired in range(1, 10)
         for state in (
-            State(voters, leader=leader, replicas=wanted),
-            State(voters, leader=leader, replicas=wanted).draining(voters - 1),
+            State(voters, leader=leader, replicas=desired),
+            State(voters, leader=leader, replicas=desired).draining(voters - 1),
         )
     ):
         actions = state.plan().actions
@@ -323,7 +323,7 @@ def test_leader_is_never_removed_and_at_most_one_step_is_made(voters: int, leade
         assert all(item.pod == f"demo-{voters - 1}" for item in removed)
 
 
-# With one or two voters the user hears of it first.
+# With one or two voters, a warning comes first.
 @pytest.mark.parametrize(("voters", "leader"), [size for size in SIZES if size[0] > 2])
 def test_one_pod_at_a_time_and_only_while_all_others_serve(voters: int, leader: int) -> None:
     everyone = tuple(range(voters))
@@ -336,7 +336,7 @@ def test_one_pod_at_a_time_and_only_while_all_others_serve(voters: int, leader: 
 
 
 def disruptions(state: State) -> list[Action]:
-    """What takes something out of service."""
+    """Return the actions that take a member out of service."""
     return [
         item
         for item in state.plan().actions
@@ -344,9 +344,9 @@ def disruptions(state: State) -> list[Action]:
     ]
 
 
-@pytest.mark.parametrize("wanted", [0, 1, 2, 4, 5])
-def test_leader_that_no_majority_follows_is_not_believed(wanted: int) -> None:
-    state = State(3, replicas=wanted).outdated(1, 2)
+@pytest.mark.parametrize("desired", [0, 1, 2, 4, 5])
+def test_leader_without_a_majority_is_ignored(desired: int) -> None:
+    state = State(3, replicas=desired).outdated(1, 2)
     for ordinal in (1, 2):
         status = state.pods[ordinal].node
         assert status is not None

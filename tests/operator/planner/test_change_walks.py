@@ -1,4 +1,4 @@
-"""Random changes, losses and crashes of the operator, one after the other."""
+"""Random sequences of spec changes, failures and operator crashes."""
 
 from datetime import timedelta
 from random import Random
@@ -6,20 +6,22 @@ from random import Random
 import pytest
 
 from raftkv_operator.planner.actions import action_points
-from tests.operator.scenarios import TEN_MINUTES, at_rest, formed
+from tests.operator.scenarios import TEN_MINUTES, assert_settled, formed
 from tests.operator.world import CrashError, Operator, World, new_world
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))]
+)
 async def test_random_changes_crashes_and_losses_converge(seed: int) -> None:
-    """Nothing needed is removed, no quorum is taken, and in the end everything is as asked."""
+    """The operator never breaks the quorum, and the cluster converges to the spec."""
     random = Random(seed)
     async with new_world() as world:
         world.idle = TEN_MINUTES
         operator = await formed(world)
         replicas = 3
         for _ in range(8):
-            replicas = misfortune(world, random, replicas)
+            replicas = random_event(world, random, replicas)
             if random.random() < 0.5:
                 operator = await crash_somewhere(world, operator, random)
             for _ in range(random.randrange(12)):
@@ -30,12 +32,12 @@ async def test_random_changes_crashes_and_losses_converge(seed: int) -> None:
         replicas = replicas or 3
         world.apply_cluster(replicas=replicas)
         await world.settle(operator)
-        at_rest(world, replicas)
+        assert_settled(world, replicas)
         assert len(world.nodes.bootstraps) == 1
 
 
-def misfortune(world: World, random: Random, replicas: int) -> int:
-    """One change of the spec, or one loss that the quorum bears; returns the wanted voters."""
+def random_event(world: World, random: Random, replicas: int) -> int:
+    """Apply a spec change or a tolerable failure. Return the desired number of voters."""
     can_lose_one = len(world.nodes.voters()) > 2 and world.nodes.is_well()
     match random.randrange(12):
         case 0 | 1:
@@ -65,7 +67,7 @@ def misfortune(world: World, random: Random, replicas: int) -> int:
 
 
 async def crash_somewhere(world: World, operator: Operator, random: Random) -> Operator:
-    """Die at some point, if it comes within a few rounds; a new operator takes over."""
+    """Arm a random crash point for a few rounds, then start a new operator."""
     point = random.choice(action_points())
     operator.crash_at(f"{random.choice(('before', 'after'))}:{point}")
     try:

@@ -1,6 +1,6 @@
-"""Changes of a formed cluster in whole passes: scaled, restarted, asleep, grown.
+"""Scaling, restarts, hibernation and volume growth, in complete reconcile passes.
 
-What is lost and replaced is in `test_healing.py`; crashes in between in `test_change_crashes.py`.
+See `test_healing.py` for failures and `test_change_crashes.py` for operator crashes.
 """
 
 from datetime import timedelta
@@ -11,7 +11,7 @@ from raftkv_operator.model.objects import JsonObject
 from tests.operator.fake_kubernetes import RefusedError
 from tests.operator.scenarios import (
     asleep,
-    at_rest,
+    assert_settled,
     claims,
     formed,
     grown,
@@ -33,7 +33,7 @@ async def test_scaled_one_at_a_time_by_learners_that_are_promoted(world: World) 
     assert world.nodes.calls == expected
 
 
-async def test_down_drains_then_removes_from_the_highest_and_leader_hands_over(
+async def test_scale_down_drains_and_removes_the_highest_ordinal_first(
     world: World,
 ) -> None:
     operator = await formed(world, replicas=5)
@@ -56,9 +56,9 @@ async def test_learner_that_lags_is_not_promoted(world: World) -> None:
     assert status["operation"]["step"] == "PromoteLearner"
     assert status["plan"] == ["promote demo-3"]
     assert status["blockedBy"] == message(world, "Ready") == "waiting for demo-3 to catch up"
-    world.apply_cluster(replicas=3)  # no longer wanted
+    world.apply_cluster(replicas=3)  # cancel the scale-up
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.nodes.calls == ["add demo-3", "remove demo-3"]
 
 
@@ -75,7 +75,7 @@ async def test_member_stays_while_any_slice_holds_its_address(world: World) -> N
         await world.step(operator)
     assert operator.clock - before > 3.0
     await world.settle(operator)
-    at_rest(world, 2)
+    assert_settled(world, 2)
 
 
 async def test_next_pod_waits_until_clients_are_routed_to_the_last(world: World) -> None:
@@ -90,7 +90,7 @@ async def test_next_pod_waits_until_clients_are_routed_to_the_last(world: World)
     assert world.status()["blockedBy"] == expected
     world.kubernetes.stuck_slices.clear()
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert images(world) == {"raftkv:2"}
 
 
@@ -101,7 +101,7 @@ async def test_undrained_when_the_spec_grows_back_before_the_removal(world: Worl
         await world.step(operator)
     world.apply_cluster(replicas=3)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.nodes.calls == ["drain demo-2", "undrain demo-2"]
 
 
@@ -111,10 +111,10 @@ async def test_member_that_is_needed_for_the_quorum_stays(world: World) -> None:
     world.apply_cluster(replicas=2)
     await world.settle(operator)
     assert world.nodes.calls == []
-    assert "no majority" in world.status()["blockedBy"]
+    assert "majority" in world.status()["blockedBy"]
     world.nodes.silent.clear()
     await world.settle(operator)
-    at_rest(world, 2)
+    assert_settled(world, 2)
 
 
 async def test_scaled_up_onto_a_kept_claim_adds_the_same_id_again(world: World) -> None:
@@ -125,7 +125,7 @@ async def test_scaled_up_onto_a_kept_claim_adds_the_same_id_again(world: World) 
     kept = world.kubernetes.get("persistentvolumeclaims", "data-demo-2")
     world.apply_cluster(replicas=3)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.kubernetes.get("persistentvolumeclaims", "data-demo-2") == kept
     assert [member["id"] for member in world.status()["members"]] == ids
     expected = ["drain demo-2", "remove demo-2", "add demo-2", "promote demo-2"]
@@ -149,20 +149,20 @@ async def test_kept_claim_of_another_cluster_is_reported_and_left_alone(
     assert world.kubernetes.get("persistentvolumeclaims", "data-demo-2") == kept
 
 
-async def test_member_that_was_switched_off_when_it_was_removed(world: World) -> None:
+async def test_member_that_was_down_during_its_removal(world: World) -> None:
     operator = await formed(world)
     world.nodes.silent.add("demo-2")
     world.apply_cluster(replicas=2)
     await world.settle(operator)
-    at_rest(world, 2)
+    assert_settled(world, 2)
     world.nodes.silent.clear()
     world.apply_cluster(replicas=3)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.nodes.calls == ["remove demo-2", "add demo-2", "promote demo-2"]
 
 
-async def test_followers_first_and_leader_last_after_it_handed_over(world: World) -> None:
+async def test_followers_restart_first_and_the_leader_last(world: World) -> None:
     operator = await formed(world)
     before = uids(world)
     world.apply_cluster(image="raftkv:2")
@@ -171,10 +171,10 @@ async def test_followers_first_and_leader_last_after_it_handed_over(world: World
         "drain demo-2", "drain demo-1", "transfer demo-1", "drain demo-0"
     ]  # fmt: skip
     assert not set(before.values()) & set(uids(world).values())
-    assert reasons(world).count("RollingRestart") == 2  # begun and done
+    assert reasons(world).count("RollingRestart") == 2  # started and finished
 
 
-async def test_broken_new_pod_holds_the_roll_and_a_corrected_spec_cures_it(
+async def test_broken_pod_blocks_the_roll_until_the_spec_is_corrected(
     world: World,
 ) -> None:
     operator = await formed(world)
@@ -193,11 +193,11 @@ async def test_broken_new_pod_holds_the_roll_and_a_corrected_spec_cures_it(
     assert len(set(uids(world)) - {"demo-2"}) == 2
     world.nodes.silent.clear()
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert images(world) == {"raftkv:2"}
 
 
-async def test_user_hears_first_that_a_restart_is_not_free(world: World) -> None:
+async def test_restart_of_a_small_cluster_warns_first(world: World) -> None:
     operator = await formed(world, replicas=1)
     before = uids(world)
     world.apply_cluster(image="raftkv:2")
@@ -205,7 +205,7 @@ async def test_user_hears_first_that_a_restart_is_not_free(world: World) -> None
         assert uids(world) == before
         await world.step(operator)
     await world.settle(operator)
-    at_rest(world, 1)
+    assert_settled(world, 1)
 
 
 @pytest.mark.parametrize("replicas", [1, 3, 5])
@@ -219,13 +219,13 @@ async def test_woken_with_exactly_the_recorded_members_then_to_spec(
     asleep(world)
     world.apply_cluster(replicas=replicas)
     await world.settle(world.operator())
-    at_rest(world, replicas)
+    assert_settled(world, replicas)
     assert ids >= {member["id"] for member in world.status()["members"]} or replicas == 5
     assert "hibernated" not in world.status()
     assert len(world.nodes.bootstraps) == 1
 
 
-async def test_not_hibernated_while_nobody_knows_the_members(world: World) -> None:
+async def test_no_hibernation_while_the_members_are_unknown(world: World) -> None:
     operator = await formed(world)
     world.nodes.silent |= {"demo-1", "demo-2"}
     world.apply_cluster(replicas=0)
@@ -234,7 +234,7 @@ async def test_not_hibernated_while_nobody_knows_the_members(world: World) -> No
     assert "hibernated" not in world.status()
 
 
-async def test_claims_go_with_the_cluster_only_if_asked(world: World) -> None:
+async def test_claims_are_deleted_with_the_cluster_only_on_request(world: World) -> None:
     operator = await formed(world, storage={"whenDeleted": "Delete"})
     world.apply_cluster(storage={"whenDeleted": "Retain"})
     await world.settle(operator)
@@ -242,15 +242,15 @@ async def test_claims_go_with_the_cluster_only_if_asked(world: World) -> None:
         assert not claim["metadata"]["ownerReferences"]
     world.apply_cluster(storage={"whenDeleted": "Delete"})
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     world.kubernetes.remove("raftkvclusters", "demo")
     assert claims(world) == []
 
 
-async def test_refused_growth_holds_nothing_back(world: World) -> None:
+async def test_rejected_growth_blocks_nothing(world: World) -> None:
     operator = await formed(world)
     for ordinal in range(3):
-        world.kubernetes.refusals[f"PATCH persistentvolumeclaims/data-demo-{ordinal}"] = (
+        world.kubernetes.rejections[f"PATCH persistentvolumeclaims/data-demo-{ordinal}"] = (
             RefusedError(403, "Forbidden", "only dynamically provisioned claims can be resized")
         )
     world.apply_cluster(storage={"size": "2Gi"}, image="raftkv:2")
@@ -260,9 +260,9 @@ async def test_refused_growth_holds_nothing_back(world: World) -> None:
     assert world.condition("StorageResize") == ("False", "Refused")
     assert "dynamically provisioned" in world.status()["blockedBy"]
     assert template_size(world) == "1Gi"
-    world.kubernetes.refusals.clear()
+    world.kubernetes.rejections.clear()
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert grown(world)
 
 
@@ -275,7 +275,7 @@ async def test_growth_restarts_no_pod(world: World) -> None:
 
 
 def mirrored(item: JsonObject) -> None:
-    """As Kyverno does for a registry mirror, and GKE Autopilot for resources."""
+    """Mutate pods as Kyverno does for a registry mirror and GKE Autopilot for resources."""
     if item["kind"] == "StatefulSet":
         template = item["spec"]["template"]
         template["metadata"]["annotations"]["mirrored"] = "yes"
@@ -291,16 +291,16 @@ def mirrored(item: JsonObject) -> None:
         item["metadata"]["annotations"] = {}
 
 
-async def test_what_a_webhook_makes_of_an_object_is_no_drift(world: World) -> None:
+async def test_webhook_mutations_are_not_drift(world: World) -> None:
     world.kubernetes.webhook = mirrored
     operator = await formed(world)
     assert images(world) == {"mirror/raftkv:dev"}
     world.apply_cluster(image="raftkv:2", replicas=4)
     await world.settle(operator)
-    at_rest(world, 4)
+    assert_settled(world, 4)
     assert images(world) == {"mirror/raftkv:2"}
     assert "Contested" not in reasons(world)
-    # A new operator does not know what came of the last apply: it applies once more.
+    # A new operator does not know the result of the last apply, so it applies once more.
     restarted = world.operator()
     world.kubernetes.requests.clear()
     await world.settle(restarted)
@@ -308,26 +308,26 @@ async def test_what_a_webhook_makes_of_an_object_is_no_drift(world: World) -> No
     assert sorted(applied) == [
         "PATCH services/demo", "PATCH services/demo-peers", "PATCH statefulsets/demo"
     ]  # fmt: skip
-    # What somebody else changes is repaired all the same.
+    # Other changes are still repaired.
     item = world.kubernetes.get("statefulsets", "demo")
     assert item is not None
     item["spec"]["template"]["spec"]["containers"][0]["image"] = "raftkv:evil"
     world.kubernetes.put("statefulsets", item)
     await world.settle(restarted)
-    at_rest(world, 4)
+    assert_settled(world, 4)
     item = world.kubernetes.get("statefulsets", "demo")
     assert item is not None
     assert item["spec"]["template"]["spec"]["containers"][0]["image"] == "mirror/raftkv:2"
 
 
-async def test_restart_does_not_wait_for_a_pod_that_cannot_be_made(world: World) -> None:
+async def test_restart_does_not_wait_for_a_pod_that_cannot_be_created(world: World) -> None:
     operator = await formed(world)
     world.kubernetes.refused_pods = {"demo-3": "exceeded quota: small"}
     world.apply_cluster(replicas=4)
     for _ in range(5):
         world.now += timedelta(seconds=1)
         await world.step(operator)
-    assert world.status()["blockedBy"] == "demo-3 cannot be made: exceeded quota: small"
+    assert world.status()["blockedBy"] == "demo-3 cannot be created: exceeded quota: small"
     world.apply_cluster(image="raftkv:2")
     for _ in range(60):
         world.now += timedelta(seconds=1)
@@ -336,7 +336,7 @@ async def test_restart_does_not_wait_for_a_pod_that_cannot_be_made(world: World)
     assert world.status()["operation"]["type"] == "ScaleUp"
     world.kubernetes.refused_pods.clear()
     await world.settle(operator)
-    at_rest(world, 4)
+    assert_settled(world, 4)
 
 
 async def test_kubectl_rollout_restart_of_the_stateful_set_is_a_rolling_restart(
@@ -349,14 +349,14 @@ async def test_kubectl_rollout_restart_of_the_stateful_set_is_a_rolling_restart(
         assert item is not None
         annotations = item["spec"]["template"]["metadata"]["annotations"]
         annotations["kubectl.kubernetes.io/restartedAt"] = text
-        if text is None:  # as after the StatefulSet was made anew
+        if text is None:  # as after the StatefulSet was recreated
             del annotations["kubectl.kubernetes.io/restartedAt"]
         world.kubernetes.put("statefulsets", item)
 
     before = uids(world)
     annotate("2026-11-21T10:00:00Z")
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     after = uids(world)
     assert not set(before.values()) & set(after.values())
     assert world.nodes.calls[0] == "drain demo-2"
@@ -365,7 +365,7 @@ async def test_kubectl_rollout_restart_of_the_stateful_set_is_a_rolling_restart(
     assert uids(world) == after
 
 
-async def test_claims_of_an_older_operator_are_kept_from_argos_pruning(world: World) -> None:
+async def test_claims_of_an_older_operator_are_protected_from_argo_pruning(world: World) -> None:
     operator = await formed(world)
     claim = world.kubernetes.get("persistentvolumeclaims", "data-demo-1")
     assert claim is not None

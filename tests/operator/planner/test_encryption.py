@@ -1,6 +1,6 @@
-"""From plain text to TLS and back: who holds it up, what is told, and what goes wrong on the way.
+"""Enabling and disabling TLS, and CA rotation.
 
-The fake nodes fail the test when two of them could not talk to each other.
+The fake nodes fail the test whenever two of them could not communicate.
 """
 
 from datetime import timedelta
@@ -14,7 +14,7 @@ from tests.operator.scenarios import (
     OPTIONAL,
     TEN_MINUTES,
     asleep,
-    at_rest,
+    assert_settled,
     encrypted,
     formed,
     lose_secret,
@@ -41,20 +41,18 @@ def step(world: World) -> int:
 
 
 @pytest.mark.parametrize("spec", [{}, OPTIONAL])
-async def test_new_cluster_speaks_tls_from_its_first_pod_on(
-    world: World, spec: dict[str, Any]
-) -> None:
+async def test_new_cluster_uses_tls_from_the_start(world: World, spec: dict[str, Any]) -> None:
     operator = await formed(world, **spec)
     before = uids(world)
     await world.settle(operator)
     assert encrypted(world)
-    assert world.nodes.calls == []  # nothing was restarted for it
+    assert world.nodes.calls == []  # no restart was needed
     assert uids(world) == before
     assert world.condition("Encrypted") == ("True", "Optional")
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
-async def test_cluster_from_before_tls_stays_as_it_was(world: World) -> None:
+async def test_cluster_that_predates_tls_is_unchanged(world: World) -> None:
     operator = await formed(world, **DISABLED)
     before = uids(world)
     world.apply_cluster(tls={})
@@ -67,7 +65,7 @@ async def test_cluster_from_before_tls_stays_as_it_was(world: World) -> None:
     assert message(world, "Encrypted").endswith(patch)
 
 
-async def test_image_that_is_too_old_is_named_and_a_newer_one_helps(world: World) -> None:
+async def test_old_image_is_reported_and_an_upgrade_fixes_it(world: World) -> None:
     world.tls.old_images = {"raftkv:1"}
     world.apply_cluster(image="raftkv:1", **OPTIONAL)
     operator = world.operator()
@@ -78,7 +76,7 @@ async def test_image_that_is_too_old_is_named_and_a_newer_one_helps(world: World
     world.apply_cluster(image="raftkv:2")
     await world.settle(operator)
     assert encrypted(world)
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
 async def test_new_cluster_on_an_old_image_forms_once_tls_is_switched_off(world: World) -> None:
@@ -88,17 +86,17 @@ async def test_new_cluster_on_an_old_image_forms_once_tls_is_switched_off(world:
     await world.settle(operator)
     world.apply_cluster(**DISABLED)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.condition("Encrypted") == ("False", "PlainText")
 
 
-async def test_new_cluster_on_an_old_image_speaks_plainly_unless_tls_was_asked_for(
+async def test_new_cluster_on_an_old_image_uses_plain_text_unless_tls_is_requested(
     world: World,
 ) -> None:
     world.tls.old_images = {"raftkv:dev"}
     operator = await formed(world)
-    assert world.nodes.calls == []  # nothing was restarted for it
-    at_rest(world, 3)
+    assert world.nodes.calls == []  # no restart was needed
+    assert_settled(world, 3)
     assert encrypted(world, step=0)
     assert world.condition("Encrypted") == ("False", "PlainText")
     before = uids(world)
@@ -109,20 +107,20 @@ async def test_new_cluster_on_an_old_image_speaks_plainly_unless_tls_was_asked_f
     assert encrypted(world)
 
 
-async def test_secret_that_nobody_may_make_is_told_and_tls_can_be_switched_off(
+async def test_forbidden_secret_is_reported_and_tls_can_be_disabled(
     world: World,
 ) -> None:
-    world.kubernetes.refusals["POST secrets"] = FORBIDDEN
+    world.kubernetes.rejections["POST secrets"] = FORBIDDEN
     world.apply_cluster()
     operator = world.operator()
     await world.step(operator)
     assert world.condition("Degraded") == ("True", "Forbidden")
     blocked = world.status()["blockedBy"]
-    assert blocked.startswith("not allowed to create a Secret with a new authority: not for you")
+    assert blocked.startswith("not allowed to create a Secret with a new CA: not for you")
     assert "tls.mode Disabled" in blocked
     world.apply_cluster(**DISABLED)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
 @pytest.mark.parametrize("spec", [{}, OPTIONAL])
@@ -140,14 +138,14 @@ async def test_running_cluster_whose_record_was_lost_is_adopted_before_anything_
         await world.step(operator)
         assert uids(world) == before
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert encrypted(world) if spec else uids(world) == before
 
 
 # ---- a running cluster ----------------------------------------------------------------------
 
 
-async def test_change_waits_for_every_member_and_says_for_whom(world: World) -> None:
+async def test_tls_step_waits_for_every_member_and_names_it(world: World) -> None:
     operator = await formed(world, **DISABLED)
     world.apply_cluster(**OPTIONAL)
     while not world.status().get("tls") or step(world) < 2:
@@ -162,15 +160,15 @@ async def test_change_waits_for_every_member_and_says_for_whom(world: World) -> 
     world.nodes.silent = set()
     await world.settle(operator)
     assert step(world) == 2
-    assert world.status()["blockedBy"] == "waiting for demo-1 to hear of TLS step 2"
+    assert world.status()["blockedBy"] == "waiting for demo-1 to reach TLS step 2"
     world.tls.deaf = set()
     await world.settle(operator)
     assert encrypted(world)
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
 @pytest.mark.parametrize("turns_back_at", [1, 2, 3])
-async def test_mind_is_changed_on_the_way(world: World, turns_back_at: int) -> None:
+async def test_tls_change_is_reverted_midway(world: World, turns_back_at: int) -> None:
     operator = await formed(world, **DISABLED)
     world.apply_cluster(**OPTIONAL)
     while not world.status().get("tls") or step(world) < turns_back_at:
@@ -179,13 +177,13 @@ async def test_mind_is_changed_on_the_way(world: World, turns_back_at: int) -> N
     world.apply_cluster(**DISABLED)
     await world.settle(operator)
     assert encrypted(world, step=0)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     world.apply_cluster(**REQUIRED)
     await world.settle(operator)
     assert encrypted(world)
 
 
-async def test_mind_is_changed_while_pods_restart_without_their_authority(world: World) -> None:
+async def test_tls_is_enabled_again_while_pods_restart_without_their_ca(world: World) -> None:
     operator = await formed(world, **OPTIONAL)
     before = uids(world)
     world.apply_cluster(**DISABLED)
@@ -195,10 +193,10 @@ async def test_mind_is_changed_while_pods_restart_without_their_authority(world:
     world.apply_cluster(**OPTIONAL)
     await world.settle(operator)
     assert encrypted(world)
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
-async def test_old_image_in_a_running_cluster_goes_on_serving(world: World) -> None:
+async def test_old_image_in_a_running_cluster_keeps_serving(world: World) -> None:
     world.tls.old_images = {"raftkv:dev"}
     operator = await formed(world, **DISABLED)
     world.apply_cluster(**OPTIONAL)
@@ -211,18 +209,18 @@ async def test_old_image_in_a_running_cluster_goes_on_serving(world: World) -> N
     assert encrypted(world)
 
 
-async def test_members_that_come_and_go_during_the_change_are_no_obstacle(world: World) -> None:
+async def test_scaling_during_a_tls_change(world: World) -> None:
     operator = await formed(world, **DISABLED)
     world.apply_cluster(replicas=5, **OPTIONAL)
     await world.settle(operator)
-    at_rest(world, 5)
+    assert_settled(world, 5)
     assert encrypted(world)
     world.apply_cluster(replicas=3, **DISABLED)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
-async def test_sleeping_cluster_changes_when_it_wakes(world: World) -> None:
+async def test_hibernated_cluster_changes_after_waking(world: World) -> None:
     operator = await formed(world, **DISABLED)
     world.apply_cluster(replicas=0)
     await world.settle(operator)
@@ -234,7 +232,7 @@ async def test_sleeping_cluster_changes_when_it_wakes(world: World) -> None:
     assert encrypted(world)
 
 
-async def test_paused_cluster_says_what_it_would_do(world: World) -> None:
+async def test_paused_cluster_reports_pending_steps(world: World) -> None:
     operator = await formed(world, **DISABLED)
     world.apply_cluster(paused=True, **OPTIONAL)
     await world.settle(operator)
@@ -269,32 +267,32 @@ async def test_signing_keys_that_change_reach_the_nodes(world: World) -> None:
     world.kubernetes.published_keys.remove("k1")
     await world.settle(operator)
     assert world.condition("Available") == ("True", "Serving")
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
-async def test_without_signing_keys_members_speak_tls_and_the_operator_is_let_in(
+async def test_without_signing_keys_members_use_tls_and_the_operator_has_access(
     world: World,
 ) -> None:
-    world.kubernetes.refusals["GET jwks"] = FORBIDDEN
+    world.kubernetes.rejections["GET jwks"] = FORBIDDEN
     operator = await formed(world, **OPTIONAL)
     assert encrypted(world, step=2)
     assert world.condition("Encrypted") == ("True", "TokensUnavailable")
     assert "not for you" in message(world, "Encrypted")
-    del world.kubernetes.refusals["GET jwks"]
+    del world.kubernetes.rejections["GET jwks"]
     await world.settle(operator)
     assert encrypted(world)
-    world.kubernetes.refusals["GET jwks"] = FORBIDDEN
+    world.kubernetes.rejections["GET jwks"] = FORBIDDEN
     await world.settle(operator)
     assert encrypted(world, step=2)
     world.apply_cluster(replicas=4)
     await world.settle(operator)
-    at_rest(world, 4)
+    assert_settled(world, 4)
 
 
-async def test_grants_for_service_accounts_that_nobody_can_check_are_a_problem(
+async def test_unverifiable_service_account_grants_are_reported(
     world: World,
 ) -> None:
-    world.kubernetes.refusals["GET jwks"] = FORBIDDEN
+    world.kubernetes.rejections["GET jwks"] = FORBIDDEN
     access = [{"serviceAccount": "checkout", "role": "write"}]
     operator = world.operator()
     world.apply_cluster(access=access, **OPTIONAL)
@@ -302,20 +300,20 @@ async def test_grants_for_service_accounts_that_nobody_can_check_are_a_problem(
     assert world.condition("Degraded") == ("True", "TokensUnavailable")
 
 
-async def test_idle_cluster_asks_for_keys_each_minute_and_for_nothing_else(world: World) -> None:
+async def test_idle_cluster_only_refreshes_signing_keys(world: World) -> None:
     operator = await formed(world, **OPTIONAL)
     world.api_requests.clear()
     for _ in range(10):
         world.now += timedelta(minutes=1)
         await operator.reconcile()
-    # The keys each minute, and whether the Secret is there every ten.
+    # Keys are fetched every minute, and the Secret is checked every ten.
     assert sorted(world.api_requests) == [*["create"] * 1, *["get"] * 10]
 
 
-# ---- the authority --------------------------------------------------------------------------
+# ---- the CA ---------------------------------------------------------------------------------
 
 
-async def test_old_authority_is_forgotten_by_members_first_and_by_clients_a_day_later(
+async def test_old_ca_is_dropped_by_members_first_and_by_clients_a_day_later(
     world: World,
 ) -> None:
     operator = await formed(world, **OPTIONAL)
@@ -327,30 +325,30 @@ async def test_old_authority_is_forgotten_by_members_first_and_by_clients_a_day_
     trust = world.kubernetes.get("configmaps", "demo-ca")
     assert trust is not None
     assert trust["data"]["ca.crt"] == old["certificate"] + new["certificate"]
-    at_rest(world, 3)
+    assert_settled(world, 3)
     world.now += timedelta(days=1)
     await world.settle(operator)
     assert encrypted(world)
 
 
-async def test_authority_is_replaced_long_before_it_ends(world: World) -> None:
+async def test_ca_is_rotated_long_before_it_expires(world: World) -> None:
     operator = await formed(world, **OPTIONAL)
     (first,) = world.status()["tls"]["authorities"]
     world.now += timedelta(days=7 * 365 + 2)
     await world.settle(operator)
     await world.settle(operator)
     assert world.status()["tls"]["secret"] != first["secret"]
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
-async def test_lost_secret_and_no_pod_left_that_runs(world: World) -> None:
+async def test_lost_secret_with_no_running_pod(world: World) -> None:
     operator = await formed(world, **OPTIONAL)
     lose_secret(world)
     for pod in pods(world):
         world.kubernetes.remove("pods", pod)
     world.may_lose_quorum = True
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
 async def test_lost_secret_before_the_cluster_formed(world: World) -> None:
@@ -361,7 +359,7 @@ async def test_lost_secret_before_the_cluster_formed(world: World) -> None:
     (secret,) = world.kubernetes.of("secrets")
     world.kubernetes.remove("secrets", secret["metadata"]["name"])
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert encrypted(world)
 
 
@@ -373,14 +371,14 @@ async def test_lost_secret_during_the_first_restart(world: World) -> None:
     (secret,) = world.kubernetes.of("secrets")
     world.kubernetes.remove("secrets", secret["metadata"]["name"])
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert step(world) == 3
 
 
-async def test_two_operators_make_one_authority(world: World) -> None:
+async def test_two_operators_create_one_ca(world: World) -> None:
     operators: list[Operator] = [world.operator(), world.operator()]
     world.apply_cluster(**OPTIONAL)
     await world.settle(*operators)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert len(world.status()["tls"]["authorities"]) == 1
     assert encrypted(world)

@@ -1,11 +1,11 @@
-"""Pods that do not run, volumes and machines that are lost: what is replaced, and what never is."""
+"""Replacement of broken pods, lost volumes and lost machines."""
 
 from datetime import timedelta
 
 import pytest
 
 from tests.operator.scenarios import (
-    at_rest,
+    assert_settled,
     claims,
     delete_claims,
     formed,
@@ -16,7 +16,7 @@ from tests.operator.scenarios import (
 from tests.operator.world import Operator, World
 
 
-async def test_bad_template_is_cured_without_a_quorum_and_nothing_else(
+async def test_only_a_bad_template_is_repaired_without_a_quorum(
     world: World,
 ) -> None:
     operator = await formed(world)
@@ -33,7 +33,7 @@ async def test_bad_template_is_cured_without_a_quorum_and_nothing_else(
     assert world.condition("Available") == ("False", "QuorumLost")
     world.nodes.silent.clear()
     await world.settle(operator)
-    at_rest(world, 5)
+    assert_settled(world, 5)
 
 
 async def test_machine_is_only_reported_by_default(world: World) -> None:
@@ -44,21 +44,21 @@ async def test_machine_is_only_reported_by_default(world: World) -> None:
     assert world.condition("Degraded") == ("True", "MembersUnhealthy")
 
 
-async def test_no_more_machines_an_hour_than_allowed(world: World) -> None:
+async def test_machine_replacements_are_rate_limited(world: World) -> None:
     operator = await formed(world, replicas=5, nodeFailure={"replaceAfter": "10m"})
     machine_lost(world)
     await world.settle(operator)
-    at_rest(world, 5)
+    assert_settled(world, 5)
     assert len(world.status()["replacements"]) == 1
     machine_lost(world)
     await world.settle(operator)
     assert "maxPerHour" in world.status()["blockedBy"]
     world.now += timedelta(hours=1)
     await world.settle(operator)
-    at_rest(world, 5)
+    assert_settled(world, 5)
 
 
-async def test_nothing_is_given_up_while_another_voter_is_unwell(world: World) -> None:
+async def test_no_replacement_while_another_voter_is_unhealthy(world: World) -> None:
     operator = await formed(world, replicas=5, nodeFailure={"replaceAfter": "10m"})
     machine_lost(world)
     world.nodes.silent.add("demo-1")
@@ -68,7 +68,7 @@ async def test_nothing_is_given_up_while_another_voter_is_unwell(world: World) -
 
 
 async def came_back_before_the_deletion(world: World) -> Operator:
-    """The replacement is recorded, then the machine answers again, and all has settled."""
+    """Record a replacement, then bring the machine back before anything is deleted."""
     operator = await formed(world, nodeFailure={"replaceAfter": "10m"})
     machine_lost(world)
     while "after:record-replacement" not in operator.failpoints.reached:
@@ -80,18 +80,18 @@ async def came_back_before_the_deletion(world: World) -> Operator:
 
 async def test_machine_that_comes_back_before_the_deletion_stays(world: World) -> None:
     await came_back_before_the_deletion(world)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.nodes.calls == []
 
 
 @pytest.mark.parametrize("after", ["10m", None])
-async def test_restart_soon_after_it_came_back_costs_no_claim(
+async def test_restart_after_a_machine_returned_deletes_no_claim(
     world: World, after: str | None
 ) -> None:
-    """What was recorded is no leave to delete the claim of a pod that is not lost by now."""
+    """An old record must not cause the deletion of a claim whose pod has recovered."""
     operator = await came_back_before_the_deletion(world)
     world.apply_cluster(nodeFailure={"replaceAfter": after})
-    world.nodes.silent.add("demo-2")  # for seconds: its container is started anew
+    world.nodes.silent.add("demo-2")  # briefly, while its container restarts
     pod = world.kubernetes.get("pods", "demo-2")
     assert pod is not None
     now = world.now.strftime("%Y-%m-%dT%H:%M:%SZ")
@@ -102,12 +102,12 @@ async def test_restart_soon_after_it_came_back_costs_no_claim(
     assert not {"before:delete-claim", "before:discard-pod"} & operator.failpoints.ever
     world.nodes.silent.clear()
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.nodes.calls == []
 
 
 async def test_pod_whose_volume_is_on_a_machine_that_is_gone(world: World) -> None:
-    """The machine was deleted, so its pod was made anew, and cannot run anywhere."""
+    """The machine was deleted, so the recreated pod cannot be scheduled."""
     operator = await formed(world, nodeFailure={"replaceAfter": "10m"})
     machine_lost(world)
     pod = world.kubernetes.get("pods", "demo-2")
@@ -125,11 +125,11 @@ async def test_pod_whose_volume_is_on_a_machine_that_is_gone(world: World) -> No
     ]
     world.kubernetes.put("pods", pod, is_spec_changed=False)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.nodes.calls == ["add demo-2", "replace demo-2"]
 
 
-async def test_restart_that_takes_long_is_no_lost_machine(world: World) -> None:
+async def test_slow_restart_is_not_a_machine_failure(world: World) -> None:
     operator = await formed(world, nodeFailure={"replaceAfter": "10s"})
     machine_lost(world)
     pod = world.kubernetes.get("pods", "demo-2")
@@ -140,7 +140,7 @@ async def test_restart_that_takes_long_is_no_lost_machine(world: World) -> None:
     assert "replacements" not in world.status()
     world.now += timedelta(seconds=31)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
 async def test_volume_lost_again_before_its_learner_caught_up(world: World) -> None:
@@ -152,7 +152,7 @@ async def test_volume_lost_again_before_its_learner_caught_up(world: World) -> N
     world.nodes.lose_volume("demo-2")
     world.nodes.lagging.clear()
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.nodes.calls == ["add demo-2", "remove demo-2", "add demo-2", "replace demo-2"]
 
 
@@ -170,10 +170,10 @@ async def test_node_that_has_not_read_its_volume_yet_has_not_lost_it(world: Worl
     assert world.nodes.calls == ["add demo-3"]
 
 
-# ---- claims that somebody deletes -----------------------------------------------------------
+# ---- deleted claims -------------------------------------------------------------------------
 
 
-async def test_claims_that_are_being_deleted_are_named_and_their_pods_go_on(world: World) -> None:
+async def test_terminating_claims_are_reported_and_their_pods_keep_running(world: World) -> None:
     operator = await formed(world)
     before = uids(world)
     delete_claims(world, 0, 2)
@@ -184,7 +184,7 @@ async def test_claims_that_are_being_deleted_are_named_and_their_pods_go_on(worl
 
 
 @pytest.mark.parametrize(("replicas", "deleted"), [(1, (0,)), (3, (0, 1)), (3, (0, 1, 2))])
-async def test_cluster_is_not_put_to_sleep_on_claims_that_would_go(
+async def test_no_hibernation_on_terminating_claims(
     world: World, replicas: int, deleted: tuple[int, ...]
 ) -> None:
     operator = await formed(world, replicas=replicas)
@@ -198,7 +198,7 @@ async def test_cluster_is_not_put_to_sleep_on_claims_that_would_go(
     assert world.condition("Available") == ("True", "Serving")
 
 
-async def test_cluster_sleeps_when_a_majority_keeps_its_claims_and_the_lost_one_is_replaced(
+async def test_hibernation_with_one_terminating_claim(
     world: World,
 ) -> None:
     operator = await formed(world)
@@ -211,10 +211,10 @@ async def test_cluster_sleeps_when_a_majority_keeps_its_claims_and_the_lost_one_
     assert "data-demo-1" in message(world, "Degraded")
     world.apply_cluster(replicas=3)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
-async def test_claims_that_are_deleted_while_their_cluster_sleeps_are_told(world: World) -> None:
+async def test_claims_deleted_during_hibernation_are_reported(world: World) -> None:
     operator = await formed(world)
     world.apply_cluster(replicas=0)
     await world.settle(operator)
@@ -232,8 +232,8 @@ async def test_claims_that_are_deleted_while_their_cluster_sleeps_are_told(world
     assert len(world.nodes.bootstraps) == 1
 
 
-async def test_claim_without_labels_is_there_all_the_same(world: World) -> None:
-    """Such as one that was restored by hand, under the name that the pod looks for."""
+async def test_claim_without_labels_is_found(world: World) -> None:
+    """For example, a claim that was restored manually under the expected name."""
     operator = await formed(world)
     claim = world.kubernetes.get("persistentvolumeclaims", "data-demo-1")
     assert claim is not None
@@ -244,18 +244,18 @@ async def test_claim_without_labels_is_there_all_the_same(world: World) -> None:
     assert world.condition("Degraded") == ("False", "Healthy")
 
 
-async def test_restart_renews_claims_that_are_being_deleted_one_after_the_other(
+async def test_restart_replaces_terminating_claims_one_by_one(
     world: World,
 ) -> None:
     operator = await formed(world)
     delete_claims(world, 0, 1, 2)
     world.apply_cluster(restartAt="2026-11-21T10:00:00Z")
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert len([call for call in world.nodes.calls if call.startswith("replace")]) == 3
 
 
-async def test_last_copy_is_not_restarted_away_and_a_scale_up_saves_it(world: World) -> None:
+async def test_last_copy_is_not_restarted_and_a_scale_up_saves_it(world: World) -> None:
     operator = await formed(world, replicas=1)
     before = uids(world)
     delete_claims(world, 0)
@@ -265,10 +265,10 @@ async def test_last_copy_is_not_restarted_away_and_a_scale_up_saves_it(world: Wo
     assert "data-demo-0" in world.status()["blockedBy"]
     world.apply_cluster(replicas=3)
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
 
 
-async def test_scaling_down_leaves_no_copy_that_is_about_to_go(world: World) -> None:
+async def test_scale_down_keeps_the_last_durable_copy(world: World) -> None:
     operator = await formed(world)
     delete_claims(world, 0)
     world.apply_cluster(replicas=1)
@@ -276,10 +276,10 @@ async def test_scaling_down_leaves_no_copy_that_is_about_to_go(world: World) -> 
     assert world.nodes.voters() == ["demo-0", "demo-1", "demo-2"]
     world.apply_cluster(restartAt="2026-11-21T10:00:00Z")
     await world.settle(operator)
-    at_rest(world, 1)
+    assert_settled(world, 1)
 
 
-async def test_broken_pod_whose_claim_would_go_with_it_is_not_cured_without_a_quorum(
+async def test_broken_pod_with_a_terminating_claim_is_kept_without_a_quorum(
     world: World,
 ) -> None:
     operator = await formed(world)

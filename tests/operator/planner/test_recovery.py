@@ -1,4 +1,4 @@
-"""Two of three machines are gone for good: what is offered, and what one patch brings back."""
+"""Recovery from a permanent loss of quorum."""
 
 import json
 import re
@@ -11,7 +11,7 @@ from tests.operator.world import CrashError, Operator, World
 
 
 def lose(world: World, *lost: str) -> None:
-    """Machines are powered off: nothing answers until the pods run elsewhere, on new claims."""
+    """Power machines off. Their pods respond again only on new claims."""
     world.may_lose_quorum = True
     world.nodes.silent |= set(lost)
     remove = world.kubernetes.on_claim_gone
@@ -38,13 +38,13 @@ def accept(world: World) -> None:
     """Run the command that the status prints."""
     message = world.status()["recovery"]["message"]
     (command,) = re.findall(r"kubectl .*? -p '.*?'", message)
-    *rest, patch = shlex.split(command)
-    assert rest == ["kubectl", "-n", "default", "patch", "rkv", "demo", "--type", "merge", "-p"]
+    *settled, patch = shlex.split(command)
+    assert settled == ["kubectl", "-n", "default", "patch", "rkv", "demo", "--type", "merge", "-p"]
     world.apply_cluster(**json.loads(patch)["spec"])
 
 
 def recovered(world: World, before: set[str], survivor: str) -> None:
-    """Three voters in a new cluster, of which only the survivor knew the old one."""
+    """Assert a new cluster of three voters, based on the survivor's data."""
     assert world.condition("Ready") == ("True", "AsSpecified")
     assert pods(world) == ["demo-0", "demo-1", "demo-2"]
     (now,) = world.nodes.clusters()
@@ -55,12 +55,12 @@ def recovered(world: World, before: set[str], survivor: str) -> None:
     assert "recovery" not in world.status()
 
 
-async def test_nothing_is_done_unasked(world: World) -> None:
+async def test_no_recovery_without_consent(world: World) -> None:
     operator = await lost(world, "demo-0", "demo-1")
     recovery = world.status()["recovery"]
     assert (recovery["from"], recovery["lost"]) == ("demo-2", ["demo-0", "demo-1"])
     assert recovery["accept"] == f"{world.status()['clusterID'][:8]}-42"
-    assert "switch off" in recovery["message"]
+    assert "shut their machines down" in recovery["message"]
     assert reasons(world).count("MajorityLost") == 1
     assert "status.recovery" in message(world, "Available")
     before = uids(world)
@@ -74,22 +74,22 @@ async def test_nothing_is_done_unasked(world: World) -> None:
     assert "recovery" not in world.status()
 
 
-async def test_one_patch_brings_back_what_is_left(world: World) -> None:
+async def test_one_patch_recovers_the_cluster(world: World) -> None:
     operator = await lost(world, "demo-0", "demo-1")
     before, old = world.nodes.clusters(), uids(world)
     accept(world)
     await world.settle(operator)
     recovered(world, before, "demo-2")
     assert uids(world)["demo-2"] == old["demo-2"]
-    # The same words in a manifest mean nothing to the new cluster.
+    # The same value left in a manifest has no effect on the new cluster.
     calls = list(world.nodes.calls)
     lose(world, "demo-0", "demo-1")
     await world.settle(operator)
     assert world.nodes.calls == calls
 
 
-async def test_the_newest_log_of_several_counts(world: World) -> None:
-    """Of five, two are left: the one with the shorter log joins without its data."""
+async def test_survivor_with_the_newest_log_is_chosen(world: World) -> None:
+    """Two of five survive. The one with the shorter log rejoins without its data."""
     operator = await formed(world, replicas=5)
     lose(world, "demo-0", "demo-1", "demo-4")
     world.nodes.leaderless_seconds, world.nodes.log_ends = 61.0, {"demo-2": 7, "demo-3": 9}
@@ -104,7 +104,7 @@ async def test_the_newest_log_of_several_counts(world: World) -> None:
 
 
 async def test_a_majority_that_comes_back_in_time_stays(world: World) -> None:
-    """The new cluster is recorded, and nobody was told to begin it yet."""
+    """The new cluster is recorded, but has not been started yet."""
     dying = await lost(world, "demo-1", "demo-2")
     before = world.status()["clusterID"]
     dying.crash_at("before:recover")

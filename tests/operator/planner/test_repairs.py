@@ -1,4 +1,4 @@
-"""What counts as drift, and what the API server's additions are not."""
+"""Drift detection."""
 
 import copy
 from collections.abc import Callable
@@ -15,7 +15,7 @@ OBJECTS = live_objects(cluster())
 STATEFUL_SET = OBJECTS[ObjectKey("StatefulSet", "demo")]
 SERVICE = OBJECTS[ObjectKey("Service", "demo")]
 
-Change = Callable[[JsonObject], object]
+Step = Callable[[JsonObject], object]
 
 
 def container(item: JsonObject) -> JsonObject:
@@ -23,7 +23,7 @@ def container(item: JsonObject) -> JsonObject:
     return found
 
 
-NOT_DRIFT: list[tuple[str, JsonObject, Change]] = [
+NOT_DRIFT: list[tuple[str, JsonObject, Step]] = [
     ("nothing", STATEFUL_SET, lambda _: None),
     ("status", STATEFUL_SET, lambda o: o.update(status={"replicas": 3})),
     ("default", STATEFUL_SET, lambda o: container(o).update(terminationMessagePath="/dev/x")),
@@ -36,7 +36,7 @@ NOT_DRIFT: list[tuple[str, JsonObject, Change]] = [
         lambda o: container(o)["resources"]["requests"].update(cpu="0.1"),
     ),
 ]
-DRIFT: list[tuple[str, JsonObject, Change]] = [
+DRIFT: list[tuple[str, JsonObject, Step]] = [
     ("value", STATEFUL_SET, lambda o: container(o).update(image="other")),
     ("missing", STATEFUL_SET, lambda o: o["spec"].pop("replicas")),
     ("removed label", SERVICE, lambda o: o["metadata"]["labels"].clear()),
@@ -53,7 +53,7 @@ DRIFT: list[tuple[str, JsonObject, Change]] = [
 ]
 
 
-def after(item: JsonObject, change: Change) -> JsonObject:
+def after(item: JsonObject, change: Step) -> JsonObject:
     changed = copy.deepcopy(item)
     change(changed)
     return changed
@@ -62,26 +62,26 @@ def after(item: JsonObject, change: Change) -> JsonObject:
 @pytest.mark.parametrize(
     ("item", "change"), [case[1:] for case in NOT_DRIFT], ids=[case[0] for case in NOT_DRIFT]
 )
-def test_addition_of_the_api_server_is_no_drift(item: JsonObject, change: Change) -> None:
+def test_api_server_defaults_are_not_drift(item: JsonObject, change: Step) -> None:
     assert not has_drifted(item, after(item, change))
 
 
 @pytest.mark.parametrize(
     ("item", "change"), [case[1:] for case in DRIFT], ids=[case[0] for case in DRIFT]
 )
-def test_change_by_someone_is_drift(item: JsonObject, change: Change) -> None:
+def test_external_change_is_drift(item: JsonObject, change: Step) -> None:
     assert has_drifted(item, after(item, change))
 
 
-def test_what_was_made_of_the_last_apply_is_no_drift_but_of_another_one_it_is() -> None:
-    made = after(STATEFUL_SET, lambda o: container(o).update(image="mirror"))
-    assert not has_drifted(STATEFUL_SET, made, Applied(STATEFUL_SET, made))
-    edited = after(made, lambda o: container(o).update(image="edited"))
-    assert has_drifted(STATEFUL_SET, edited, Applied(STATEFUL_SET, made))
+def test_only_mutations_of_the_last_apply_are_tolerated() -> None:
+    result = after(STATEFUL_SET, lambda o: container(o).update(image="mirror"))
+    assert not has_drifted(STATEFUL_SET, result, Applied(STATEFUL_SET, result))
+    edited = after(result, lambda o: container(o).update(image="edited"))
+    assert has_drifted(STATEFUL_SET, edited, Applied(STATEFUL_SET, result))
     other = live_objects(cluster(image="other"))[ObjectKey("StatefulSet", "demo")]
-    assert has_drifted(other, made, Applied(STATEFUL_SET, made))
-    remade = after(made, lambda o: o["metadata"].update(uid="another"))
-    assert has_drifted(STATEFUL_SET, remade, Applied(STATEFUL_SET, made))
+    assert has_drifted(other, result, Applied(STATEFUL_SET, result))
+    remade = after(result, lambda o: o["metadata"].update(uid="another"))
+    assert has_drifted(STATEFUL_SET, remade, Applied(STATEFUL_SET, result))
 
 
 def test_field_that_left_the_spec_is_noticed_by_the_applied_hash() -> None:

@@ -1,4 +1,4 @@
-"""A new cluster out of a backup: one member gets it from a Job, and the others join."""
+"""Bootstrapping from a backup: a Job restores the first member, and the others join."""
 
 import json
 from typing import Any
@@ -27,7 +27,7 @@ def end_pod(world: World, **ended: Any) -> None:
 
 
 async def send(world: World, scheme: str = "https") -> None:
-    """What the Job's pod does: the founder begins the cluster that was recorded."""
+    """Act as the Job's pod: start the recorded cluster on the first member."""
     found = job(world)
     assert found is not None
     (container,) = found["spec"]["template"]["spec"]["containers"]
@@ -40,13 +40,13 @@ async def send(world: World, scheme: str = "https") -> None:
 
 
 async def run_job(world: World, scheme: str = "https") -> None:
-    """All of it, to its end."""
+    """Run the restore Job to completion."""
     await send(world, scheme)
     end_pod(world, message="{}")
 
 
 def access(world: World) -> JsonObject:
-    """What the nodes are told."""
+    """Return the contents of the access file."""
     found = world.kubernetes.get("configmaps", "demo-access")
     assert found is not None
     return dict(json.loads(found["data"]["access.json"]))
@@ -65,7 +65,7 @@ async def waits(world: World, operator: Operator) -> None:
     assert world.kubernetes.get("services", "demo") is None, "nobody reads what is not there yet"
 
 
-async def test_a_cluster_begins_with_a_backup(world: World) -> None:
+async def test_cluster_is_restored_from_a_backup(world: World) -> None:
     world.apply_cluster(**SPEC)
     operator = world.operator()
     await waits(world, operator)
@@ -84,13 +84,13 @@ async def test_a_cluster_begins_with_a_backup(world: World) -> None:
     assert len(world.nodes.bootstraps) == 1
 
 
-async def test_the_job_shows_an_encrypted_cluster_who_it_is(world: World) -> None:
+async def test_restore_job_authenticates_to_an_encrypted_cluster(world: World) -> None:
     world.apply_cluster(**SPEC, **OPTIONAL)
     operator = world.operator()
     await waits(world, operator)
-    said = world.tls.said_by("demo-0")
-    assert said is not None
-    assert said.step == 3, "new clusters take TLS alone from the first pod on"
+    state = world.tls.status_of("demo-0")
+    assert state is not None
+    assert state.step == 3, "new clusters take TLS alone from the first pod on"
     assert access(world)["restorer"] == "system:serviceaccount:default:demo-node"
     assert access(world)["grants"] is None, "clients need no token, then or later"
     found = job(world)
@@ -98,9 +98,9 @@ async def test_the_job_shows_an_encrypted_cluster_who_it_is(world: World) -> Non
     pod = found["spec"]["template"]["spec"]
     assert pod["serviceAccountName"] == "demo-node"
     (identity,) = [item for item in pod["volumes"] if item["name"] == "identity"]
-    token, authority = identity["projected"]["sources"]
+    token, ca = identity["projected"]["sources"]
     assert token["serviceAccountToken"]["audience"] == access(world)["tokens"]["audience"]
-    assert authority == {"configMap": {"name": "demo-ca"}}
+    assert ca == {"configMap": {"name": "demo-ca"}}
     mounted = {item["name"]: item["mountPath"] for item in pod["containers"][0]["volumeMounts"]}
     assert mounted["identity"] == "/var/run/raftkv"
     await run_job(world)
@@ -109,7 +109,7 @@ async def test_the_job_shows_an_encrypted_cluster_who_it_is(world: World) -> Non
     assert "restorer" not in access(world)
 
 
-async def test_tls_that_is_asked_for_meanwhile_waits_for_the_cluster(world: World) -> None:
+async def test_tls_change_waits_for_the_restore(world: World) -> None:
     world.idle = TEN_MINUTES
     world.apply_cluster(**SPEC, **DISABLED)
     operator = world.operator()
@@ -124,7 +124,7 @@ async def test_tls_that_is_asked_for_meanwhile_waits_for_the_cluster(world: Worl
 
 
 async def test_a_corrected_image_reaches_the_pods_that_wait(world: World) -> None:
-    """One that knows no restore would refuse the backup for ever."""
+    """An image without restore support would reject the backup forever."""
     world.apply_cluster(image="raftkv:1", **SPEC)
     operator = world.operator()
     await waits(world, operator)
@@ -139,7 +139,7 @@ async def test_a_corrected_image_reaches_the_pods_that_wait(world: World) -> Non
     restored(world)
 
 
-async def test_a_restore_that_fails_says_why_and_is_tried_again(world: World) -> None:
+async def test_failed_restore_is_reported_and_retried(world: World) -> None:
     world.apply_cluster(**SPEC)
     operator = world.operator()
     await waits(world, operator)
@@ -149,7 +149,7 @@ async def test_a_restore_that_fails_says_why_and_is_tried_again(world: World) ->
     await world.settle(operator)
     assert world.condition("Degraded") == ("True", "RestoreFailed")
     assert error in world.status()["blockedBy"]
-    # Kubernetes removes it a while after it ended.
+    # Kubernetes deletes the Job after its TTL.
     world.kubernetes.remove("jobs", "demo-restore")
     await waits(world, operator)
     assert job(world) is not None
@@ -158,7 +158,7 @@ async def test_a_restore_that_fails_says_why_and_is_tried_again(world: World) ->
     restored(world)
 
 
-async def test_data_that_is_found_wins(world: World) -> None:
+async def test_existing_data_takes_precedence(world: World) -> None:
     world.apply_cluster()
     await world.settle(world.operator())
     found = world.nodes.clusters()

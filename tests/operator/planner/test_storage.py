@@ -1,10 +1,10 @@
-"""Sizes and classes of volumes: mistyped, corrected, grown, refused, and reported as they are."""
+"""Volume sizes and storage classes: corrections, growth and failures."""
 
 import pytest
 
 from raftkv_operator.model.objects import JsonObject
 from tests.operator.fake_kubernetes import RefusedError
-from tests.operator.scenarios import at_rest, claims, formed, message, template_size
+from tests.operator.scenarios import assert_settled, claims, formed, message, template_size
 from tests.operator.world import Operator, World
 
 PODS = {"demo-0", "demo-1", "demo-2"}
@@ -17,7 +17,7 @@ def claim(world: World, ordinal: int) -> JsonObject:
 
 
 def asked(world: World) -> set[str]:
-    """What the claims ask for."""
+    """Return the sizes that the claims request."""
     return {
         item["spec"]["resources"]["requests"]["storage"]
         for item in world.kubernetes.of("persistentvolumeclaims")
@@ -25,7 +25,7 @@ def asked(world: World) -> set[str]:
 
 
 async def age(world: World, operator: Operator) -> None:
-    """A while passes: Kubernetes has long said why the pods wait."""
+    """Advance time until the pending pods count as stuck."""
     for pod in world.kubernetes.of("pods"):
         pod["metadata"]["creationTimestamp"] = "2026-11-21T09:00:00Z"
         pod["status"]["conditions"].append({"type": "PodScheduled", "status": "False"})
@@ -48,12 +48,14 @@ async def test_size_that_kubernetes_refused_before_the_first_pod_is_corrected(
     await operator.reconcile()
     assert world.kubernetes.get("statefulsets", "demo") is None
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert asked(world) == {template_size(world)} == {"2Gi"}
 
 
 @pytest.mark.parametrize("right", ["standard", None])
-async def test_class_that_makes_no_volume_is_corrected(world: World, right: str | None) -> None:
+async def test_class_that_provisions_no_volume_is_corrected(
+    world: World, right: str | None
+) -> None:
     world.kubernetes.broken_classes = {"stndard"}
     world.nodes.silent |= PODS
     world.apply_cluster(storage={"storageClassName": "stndard"})
@@ -67,11 +69,11 @@ async def test_class_that_makes_no_volume_is_corrected(world: World, right: str 
         await world.step(operator)
     world.nodes.silent.clear()
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert {claim(world, i)["spec"].get("storageClassName") for i in range(3)} == {right}
 
 
-async def test_empty_claims_of_a_cluster_that_was_deleted_are_made_anew(world: World) -> None:
+async def test_unbound_claims_of_a_deleted_cluster_are_recreated(world: World) -> None:
     world.kubernetes.broken_classes = {"stndard"}
     world.nodes.silent |= PODS
     world.apply_cluster(storage={"storageClassName": "stndard"})
@@ -84,12 +86,12 @@ async def test_empty_claims_of_a_cluster_that_was_deleted_are_made_anew(world: W
         await world.step(operator)
     world.nodes.silent.clear()
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert claim(world, 0)["spec"]["storageClassName"] == "standard"
 
 
-async def test_claim_that_somebody_made_is_not_made_anew(world: World) -> None:
-    made: JsonObject = {
+async def test_user_created_claim_is_not_recreated(world: World) -> None:
+    result: JsonObject = {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
         "metadata": {
@@ -103,7 +105,7 @@ async def test_claim_that_somebody_made_is_not_made_anew(world: World) -> None:
         "spec": {"storageClassName": "mine", "resources": {"requests": {"storage": "9Gi"}}},
         "status": {"phase": "Pending"},
     }
-    uid = world.kubernetes.put("persistentvolumeclaims", made)["metadata"]["uid"]
+    uid = world.kubernetes.put("persistentvolumeclaims", result)["metadata"]["uid"]
     world.kubernetes.stuck_volumes.add("data-demo-0")
     world.apply_cluster()
     await world.settle(world.operator())
@@ -117,7 +119,7 @@ async def test_growth_is_done_when_the_volumes_have_grown(world: World) -> None:
     await world.settle(operator)
     assert asked(world) == {"2Gi"}
     assert world.condition("StorageResize") == ("False", "Growing")
-    assert message(world, "StorageResize") == "the spec asks for 2Gi: data-demo-1 has 1Gi"
+    assert message(world, "StorageResize") == "the spec requests 2Gi: data-demo-1 has 1Gi"
     assert world.condition("Ready") == ("False", "Growing")
     pending = {
         "type": "FileSystemResizePending",
@@ -137,14 +139,14 @@ async def test_growth_is_done_when_the_volumes_have_grown(world: World) -> None:
     assert "the array is full" in message(world, "Degraded")
     world.kubernetes.stuck_volumes.clear()
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.condition("StorageResize") == ("True", "AsSpecified")
 
 
-async def test_growth_that_was_refused_is_taken_back(world: World) -> None:
+async def test_rejected_growth_is_reverted(world: World) -> None:
     operator = await formed(world)
     for ordinal in range(3):
-        world.kubernetes.refusals[f"PATCH persistentvolumeclaims/data-demo-{ordinal}"] = (
+        world.kubernetes.rejections[f"PATCH persistentvolumeclaims/data-demo-{ordinal}"] = (
             RefusedError(403, "Forbidden", "only dynamically provisioned claims can be resized")
         )
     world.apply_cluster(storage={"size": "2Gi"})
@@ -154,12 +156,12 @@ async def test_growth_that_was_refused_is_taken_back(world: World) -> None:
     assert world.status()["storageSize"] == "1Gi"
     world.apply_cluster(storage={"size": "1Gi"})
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert world.condition("StorageResize") == ("True", "AsSpecified")
 
 
 @pytest.mark.parametrize(("size", "lowered"), [("3Gi", "3Gi"), ("1Gi", str((1 << 30) + (1 << 20)))])
-async def test_growth_that_was_not_reached_is_taken_back_as_far_as_kubernetes_lets_it(
+async def test_unfinished_growth_is_reverted_as_far_as_possible(
     world: World, size: str, lowered: str
 ) -> None:
     operator = await formed(world)
@@ -173,11 +175,11 @@ async def test_growth_that_was_not_reached_is_taken_back_as_far_as_kubernetes_le
     assert asked(world) == {lowered}
     world.kubernetes.stuck_volumes.clear()
     await world.settle(operator)
-    at_rest(world, 3)
+    assert_settled(world, 3)
     assert template_size(world) == size
 
 
-async def test_claim_of_a_newcomer_that_finds_no_volume_is_made_anew(world: World) -> None:
+async def test_unbound_claim_of_a_new_member_is_recreated(world: World) -> None:
     operator = await formed(world, storage={"size": "1Gi"})
     world.kubernetes.stuck_volumes = {f"data-demo-{i}" for i in range(4)}
     world.apply_cluster(storage={"size": "100Gi"})
@@ -193,4 +195,4 @@ async def test_claim_of_a_newcomer_that_finds_no_volume_is_made_anew(world: Worl
     world.kubernetes.stuck_volumes.clear()
     world.nodes.silent.clear()
     await world.settle(operator)
-    at_rest(world, 4)
+    assert_settled(world, 4)

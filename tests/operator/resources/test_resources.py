@@ -17,7 +17,7 @@ from raftkv_operator.model.api import Cluster
 from raftkv_operator.model.objects import JsonObject, key_of
 from raftkv_operator.model.observed import TokenKeys
 from raftkv_operator.resources import (
-    Wanted,
+    Targets,
     access_config_map,
     claimed_keys,
     config_map,
@@ -76,12 +76,12 @@ ENCRYPTED: dict[str, Any] = {
 }
 
 
-def all_objects(wanted: Cluster, *, operator_namespace: str | None) -> list[JsonObject]:
+def all_objects(desired: Cluster, *, operator_namespace: str | None) -> list[JsonObject]:
     return desired_objects(
-        wanted,
-        Wanted(
-            replicas=wanted.spec.replicas,
-            voters=wanted.spec.replicas,
+        desired,
+        Targets(
+            replicas=desired.spec.replicas,
+            voters=desired.spec.replicas,
             operator_namespace=operator_namespace,
             has_pod_monitors=True,
             tokens=TokenKeys(issuer="https://k8s", jwks={"keys": []}, operator="the operator"),
@@ -109,23 +109,23 @@ def test_golden(name: str, spec: dict[str, Any], operator_namespace: str | None)
 
 @pytest.mark.parametrize("spec", [EVERYTHING, {**ENCRYPTED, "monitoring": {"podMonitor": True}}])
 def test_every_object_is_owned_labelled_and_claimed_by_name(spec: dict[str, Any]) -> None:
-    wanted = cluster(**spec)
-    built = all_objects(wanted, operator_namespace=None)
+    desired = cluster(**spec)
+    built = all_objects(desired, operator_namespace=None)
     for item in built:
         (owner,) = item["metadata"]["ownerReferences"]
-        assert owner["uid"] == wanted.uid
+        assert owner["uid"] == desired.uid
         assert item["metadata"]["labels"]["app.kubernetes.io/managed-by"] == "raftkv-operator"
-    claimed = {(kind.name, name) for kind, name in claimed_keys(wanted)}
+    claimed = {(kind.name, name) for kind, name in claimed_keys(desired)}
     assert {tuple(key_of(item)) for item in built} == claimed
 
 
-def test_a_name_is_claimed_as_long_as_its_object_is_made() -> None:
+def test_name_is_claimed_whenever_its_object_is_built() -> None:
     """Three members keep their budget when the spec asks for one replica."""
-    wanted = cluster(replicas=1)
+    desired = cluster(replicas=1)
     built = desired_objects(
-        wanted, Wanted(replicas=3, voters=3, operator_namespace=None, has_pod_monitors=True)
+        desired, Targets(replicas=3, voters=3, operator_namespace=None, has_pod_monitors=True)
     )
-    claimed = {(kind.name, name) for kind, name in claimed_keys(wanted)}
+    claimed = {(kind.name, name) for kind, name in claimed_keys(desired)}
     assert {tuple(key_of(item)) for item in built} <= claimed
 
 
@@ -162,16 +162,16 @@ def test_kubernetes_decides_by_the_tag_whether_to_pull_an_image_again() -> None:
     assert container["imagePullPolicy"] == "Never"
 
 
-def test_platform_may_choose_the_users_of_new_clusters() -> None:
-    """On OpenShift, where a namespace has users of its own, and ours is refused."""
+def test_platform_may_assign_user_ids_for_new_clusters() -> None:
+    """OpenShift gives each namespace its own ID range and rejects our fixed user."""
     ours = {"runAsUser", "runAsGroup", "fsGroup"}
 
-    def context(wanted: Cluster, live: JsonObject | None) -> set[str]:
-        built = build(wanted, replicas=3, live=live, assigns_users=True)
+    def context(desired: Cluster, live: JsonObject | None) -> set[str]:
+        built = build(desired, replicas=3, live=live, assigns_users=True)
         return set(built["spec"]["template"]["spec"]["securityContext"])
 
     assert not ours & context(cluster(), None)
-    # Made by an operator that did not know this: either no pod was allowed, or all were.
+    # Created by an older operator: either all pods were admitted or none.
     earlier = build(cluster(), replicas=3)
     assert not ours & context(cluster(), earlier)
     assert ours < context(cluster(status=recorded()), earlier)
@@ -204,8 +204,8 @@ def test_hash_follows_what_needs_a_restart_and_nothing_else() -> None:
         assert template_hash(cluster(**change)) == plain
 
 
-def test_hash_of_a_given_spec_never_changes_with_the_operator() -> None:
-    """Another value here would restart every pod of every user with the upgrade."""
+def test_template_hash_is_stable_across_operator_versions() -> None:
+    """A different value would restart every pod of every cluster on upgrade."""
     assert template_hash(cluster()) == "4a67d4cf9f240973"
     assert template_hash(cluster(**EVERYTHING)) == "a354e38d2bbfbfab"
     assert template_hash(cluster(**ENCRYPTED)) == "3f0614fad2a02136"
@@ -220,20 +220,20 @@ def test_grants_and_keys_restart_nothing() -> None:
 
 
 @pytest.mark.parametrize("step", [1, 2])
-def test_clients_are_asked_for_nothing_before_every_member_can_give_it(step: int) -> None:
-    """Else they would be refused by one node for what another one demands."""
+def test_client_requirements_wait_until_every_member_supports_tls(step: int) -> None:
+    """Otherwise one node would reject what another requires."""
     status = encrypted()
     assert status.tls is not None
     tls = structs.replace(status.tls, step=step)
     backup = {"to": "pvc://backups"}
-    wanted = cluster(**{**ENCRYPTED, "status": structs.replace(status, tls=tls), "backup": backup})
-    text = access_config_map.build(wanted, tls, None)["data"]["access.json"]
-    told = json.loads(text)
+    desired = cluster(**{**ENCRYPTED, "status": structs.replace(status, tls=tls), "backup": backup})
+    text = access_config_map.build(desired, tls, None)["data"]["access.json"]
+    reported = json.loads(text)
     is_complete = step == 2
-    assert (told["tls"]["clients"] == "Required") is is_complete
-    assert (told["grants"] is not None) is is_complete
+    assert (reported["tls"]["clients"] == "Required") is is_complete
+    assert (reported["grants"] is not None) is is_complete
     assert ("serviceaccount:default:demo-node" in text) is is_complete
-    (job,) = [item for item in all_objects(wanted, operator_namespace=None)
+    (job,) = [item for item in all_objects(desired, operator_namespace=None)
               if item["kind"] == "CronJob"]  # fmt: skip
     assert ("https://demo.default.svc:7400" in json.dumps(job)) is is_complete
     assert ("/var/run/raftkv" in json.dumps(job)) is is_complete
@@ -243,32 +243,32 @@ def test_clients_are_asked_for_nothing_before_every_member_can_give_it(step: int
     ("size", "number"),
     [("64Mi", "67108864"), ("1.5Gi", "1610612736"), ("0", "1"), ("1Ti", str(16 << 30))],
 )
-def test_snapshot_size_reaches_the_nodes_within_what_they_take(size: str, number: str) -> None:
-    wanted = cluster(raft={"snapshotMinBytes": size})
-    assert config_map.settings(wanted)["RAFTKV_SNAPSHOT_MIN_BYTES"] == number
+def test_snapshot_size_is_clamped_to_the_node_limits(size: str, number: str) -> None:
+    desired = cluster(raft={"snapshotMinBytes": size})
+    assert config_map.settings(desired)["RAFTKV_SNAPSHOT_MIN_BYTES"] == number
 
 
-def test_quota_history_and_audit_reach_the_nodes_as_they_take_them() -> None:
+def test_quota_history_and_audit_settings_are_valid_for_nodes() -> None:
     storage = {"size": "10Gi", "quota": "1.5Gi", "historyRetention": "1h30m"}
-    wanted = cluster(storage=storage, audit="Writes")
-    told = config_map.choices(wanted)
+    desired = cluster(storage=storage, audit="Writes")
+    reported = config_map.choices(desired)
     flags = Flags(
         data=Path("data"),
-        quota_bytes=int(told["RAFTKV_QUOTA_BYTES"]),
-        history_keep=told["RAFTKV_HISTORY_KEEP"],
-        audit=told["RAFTKV_AUDIT"],
+        quota_bytes=int(reported["RAFTKV_QUOTA_BYTES"]),
+        history_keep=reported["RAFTKV_HISTORY_KEEP"],
+        audit=reported["RAFTKV_AUDIT"],
     )
     settings = resolve(flags, "demo-0")
     assert (settings.quota_bytes, settings.history_keep_ms) == (1_610_612_736, 5_400_000)
     assert settings.audits_writes
-    assert config_map.build(wanted)["data"].items() >= told.items()
-    # Another spelling of the same restarts nothing.
+    assert config_map.build(desired)["data"].items() >= reported.items()
+    # An equivalent spelling causes no restart.
     storage = {"size": "10Gi", "quota": "1536Mi", "historyRetention": "90m"}
     same = cluster(storage=storage, audit="Writes")
-    assert template_hash(same) == template_hash(wanted)
+    assert template_hash(same) == template_hash(desired)
 
 
-def test_user_labels_cannot_replace_those_that_select() -> None:
+def test_user_labels_cannot_override_selector_labels() -> None:
     labels = pod_template(cluster(**EVERYTHING))["metadata"]["labels"]
     assert labels["app.kubernetes.io/name"] == "raftkv"
     assert labels["team"] == "storage"
@@ -277,7 +277,7 @@ def test_user_labels_cannot_replace_those_that_select() -> None:
 @pytest.mark.parametrize(
     ("voters", "allowed"), [(2, 1), (3, 1), (4, 1), (5, 2), (6, 2), (7, 3), (9, 4)]
 )
-def test_budget_spares_what_the_quorum_can(voters: int, allowed: int) -> None:
+def test_budget_allows_what_the_quorum_tolerates(voters: int, allowed: int) -> None:
     built = all_objects(cluster(replicas=voters), operator_namespace=None)
     (budget,) = [item for item in built if item["kind"] == "PodDisruptionBudget"]
     assert budget["spec"]["maxUnavailable"] == allowed

@@ -1,4 +1,4 @@
-"""Status, conditions and Events: what the user reads about what was seen."""
+"""Status, conditions and Events."""
 
 import json
 from itertools import pairwise
@@ -9,18 +9,19 @@ from msgspec import structs
 
 from raftkv_operator.model.api import (
     Cluster,
+    ClusterStatus,
     ConditionStatus,
     ConditionType,
     MemberRole,
     MemberStatus,
     OperationStatus,
-    Status,
     parse_status,
     to_json,
 )
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.observed import Observed, PodView
-from raftkv_operator.planner.led_cluster import Problem
+from raftkv_operator.model.reasons import Reason
+from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.status.members import lag_bucket
 from raftkv_operator.status.report import build_status, events_between, invalid_status
 from tests.operator.examples import (
@@ -43,17 +44,19 @@ from tests.operator.examples import (
 )
 
 
-def status_of(wanted: Cluster, seen: Observed, *failures: Problem, now: str = NOW) -> Status:
-    return build_status(wanted, seen, make_plan(wanted, seen), failures, now)
+def status_of(desired: Cluster, seen: Observed, *failures: Fault, now: str = NOW) -> ClusterStatus:
+    return build_status(desired, seen, make_plan(desired, seen), failures, now)
 
 
-def formed(pods: tuple[PodView, ...], last: Status | None = None, **spec: Any) -> Status:
-    wanted = cluster(status=last or recorded(), **spec)
+def formed(
+    pods: tuple[PodView, ...], last: ClusterStatus | None = None, **spec: Any
+) -> ClusterStatus:
+    desired = cluster(status=last or recorded(), **spec)
     objects = live_objects(cluster(status=recorded()))
-    return status_of(wanted, observed(wanted, pods, is_serving=True, objects=objects))
+    return status_of(desired, observed(desired, pods, is_serving=True, objects=objects))
 
 
-def word(status: Status, kind: ConditionType) -> tuple[str, str]:
+def word(status: ClusterStatus, kind: ConditionType) -> tuple[str, str]:
     condition = status.condition(kind)
     assert condition is not None
     return condition.status.value, condition.reason
@@ -99,7 +102,7 @@ def test_one_member_down() -> None:
 
 
 def alone(*, seconds: float) -> tuple[PodView, ...]:
-    """The founder leads; nobody has heard of it for so long."""
+    """Return a bootstrapped leader that no peer has reached for the given time."""
     view = config(leader=0, unhealthy=(1, 2))
     members = tuple(
         structs.replace(member, match_index=0, last_contact_seconds=seconds)
@@ -114,7 +117,7 @@ def alone(*, seconds: float) -> tuple[PodView, ...]:
     return (founder, *(pod(i, status) for i, status in enumerate(others, start=1)))
 
 
-def test_founder_that_nobody_follows_does_not_serve() -> None:
+def test_leader_without_followers_is_not_available() -> None:
     status = formed(alone(seconds=1))
     assert word(status, ConditionType.AVAILABLE) == ("False", "Electing")
     assert status.leader is None
@@ -144,7 +147,7 @@ def test_one_member_that_only_the_operator_reaches_is_named_with_the_port() -> N
     assert status.blocked_by is None
     degraded = status.condition(ConditionType.DEGRADED)
     assert degraded is not None
-    assert degraded.message.startswith("demo-0 does not hear from demo-2, which the operator")
+    assert degraded.message.startswith("demo-0 has no contact with demo-2, which the operator")
 
 
 def test_voter_that_has_just_returned_is_not_cut_off() -> None:
@@ -156,7 +159,7 @@ def test_voter_that_has_just_returned_is_not_cut_off() -> None:
     assert word(formed(pods), ConditionType.AVAILABLE) == ("False", "Electing")
 
 
-def test_voters_that_long_elect_nobody_are_named_with_the_port() -> None:
+def test_long_leaderless_voters_are_named_with_the_port() -> None:
     def electing(seconds: float) -> tuple[PodView, ...]:
         nodes = [node(i, cluster_id=CLUSTER_ID) for i in range(3)]
         nodes = [structs.replace(item, seconds_since_leader=seconds) for item in nodes]
@@ -165,7 +168,7 @@ def test_voters_that_long_elect_nobody_are_named_with_the_port() -> None:
     assert word(formed(electing(3)), ConditionType.AVAILABLE) == ("False", "Electing")
     status = formed(electing(30))
     assert word(status, ConditionType.AVAILABLE) == ("False", "PeersUnreachable")
-    # Where too few are left, that is the reason, and no policy.
+    # With too few voters left, the reason is the quorum and not a network policy.
     alone_for_long = formed((electing(30)[0], pod(1), pod(2)))
     assert word(alone_for_long, ConditionType.AVAILABLE) == ("False", "QuorumLost")
 
@@ -185,8 +188,8 @@ def test_quorum_lost_names_the_pods_that_are_needed_and_keeps_the_members() -> N
     assert (status.leader, status.term, status.fault_tolerance) == (None, 7, 0)
 
 
-def test_quorum_lost_speaks_of_the_last_voters_not_of_the_founders() -> None:
-    """Scaled to one, and its only pod is away: nobody answers who the voters are."""
+def test_quorum_lost_names_the_current_voters() -> None:
+    """The cluster was scaled to one and that pod is down, so no node reports the voters."""
     led = formed(running_pods())
     alone = structs.replace(led, members=led.members[:1])
     available = formed((pod(0),), alone).condition(ConditionType.AVAILABLE)
@@ -218,20 +221,20 @@ def test_election_is_not_reported_as_lost_quorum() -> None:
     [(0, "False"), (1, "False"), (2, "True"), (3, "False"), (4, "True"), (9, "False")],
 )
 def test_even_replicas_are_warned_about(replicas: int, expected: str) -> None:
-    wanted = cluster(replicas=replicas)
-    status = status_of(wanted, observed(wanted, ()))
+    desired = cluster(replicas=replicas)
+    status = status_of(desired, observed(desired, ()))
     assert word(status, ConditionType.EVEN_VOTERS)[0] == expected
 
 
-def test_paused_is_reported_and_everything_else_goes_on_being_observed() -> None:
+def test_paused_cluster_is_still_observed() -> None:
     status = formed(running_pods(), paused=True)
     assert word(status, ConditionType.PAUSED) == ("True", "Requested")
     assert word(status, ConditionType.PROGRESSING) == ("False", "Paused")
     assert word(status, ConditionType.AVAILABLE) == ("True", "Serving")
 
 
-def test_cluster_that_the_operator_does_not_reach_is_not_said_to_be_lost() -> None:
-    """Its pods are ready, which takes a leader; one that answers and knows none says otherwise."""
+def test_unreachable_cluster_is_not_reported_as_lost() -> None:
+    """Ready pods imply a leader, unless a responding node reports none."""
     silent = [structs.replace(pod, node=None, config=None) for pod in running_pods()]
     lone = structs.replace(running_pods()[0], node=node(0, cluster_id=CLUSTER_ID), config=None)
     follower = structs.replace(running_pods(leader=1)[0], config=None)
@@ -248,38 +251,38 @@ def test_cluster_that_the_operator_does_not_reach_is_not_said_to_be_lost() -> No
 
 
 def test_refused_growth_has_its_own_condition() -> None:
-    wanted = cluster(status=recorded(), storage={"size": "2Gi"})
+    desired = cluster(status=recorded(), storage={"size": "2Gi"})
     objects = live_objects(cluster(status=recorded()))
-    seen = observed(wanted, running_pods(), is_serving=True, objects=objects)
-    status = status_of(wanted, seen)
+    seen = observed(desired, running_pods(), is_serving=True, objects=objects)
+    status = status_of(desired, seen)
     assert word(status, ConditionType.STORAGE_RESIZE) == ("False", "Growing")
-    status = status_of(wanted, seen, Problem("StorageResize", "the API server's sentence"))
+    status = status_of(desired, seen, Fault(Reason.STORAGE_RESIZE, "the API server's sentence"))
     assert word(status, ConditionType.STORAGE_RESIZE) == ("False", "Refused")
     assert word(status, ConditionType.DEGRADED) == ("True", "StorageResize")
 
 
-def test_failure_of_an_action_comes_before_what_the_plan_knew() -> None:
-    wanted = cluster(status=recorded(), replicas=5)
-    seen = observed(wanted, running_pods(), is_serving=True)
-    status = status_of(wanted, seen, Problem("InvalidSpec", "the API server's sentence"))
+def test_action_failures_precede_planning_problems() -> None:
+    desired = cluster(status=recorded(), replicas=5)
+    seen = observed(desired, running_pods(), is_serving=True)
+    status = status_of(desired, seen, Fault(Reason.INVALID_SPEC, "the API server's sentence"))
     assert word(status, ConditionType.DEGRADED) == ("True", "InvalidSpec")
     assert status.blocked_by == "the API server's sentence"
 
 
 def test_status_of_an_unchanged_world_is_unchanged_later() -> None:
     first = formed(running_pods())
-    wanted = cluster(status=first)
-    seen = observed(wanted, running_pods(), is_serving=True)
-    again = status_of(wanted, seen, now=LATER)
+    desired = cluster(status=first)
+    seen = observed(desired, running_pods(), is_serving=True)
+    again = status_of(desired, seen, now=LATER)
     assert to_json(again) == to_json(first)
     assert events_between(UID, first, again) == []
 
 
 def test_transition_time_moves_with_the_status_only() -> None:
     first = formed(empty_pods())
-    wanted = cluster(status=first)
-    seen = observed(wanted, running_pods(), is_serving=True)
-    later = status_of(wanted, seen, now=LATER)
+    desired = cluster(status=first)
+    seen = observed(desired, running_pods(), is_serving=True)
+    later = status_of(desired, seen, now=LATER)
     available = later.condition(ConditionType.AVAILABLE)
     paused = later.condition(ConditionType.PAUSED)
     assert available is not None
@@ -288,7 +291,7 @@ def test_transition_time_moves_with_the_status_only() -> None:
     assert paused.last_transition_time == NOW
 
 
-def test_events_tell_transitions_once_under_the_same_name() -> None:
+def test_transition_events_have_stable_names() -> None:
     healthy = formed(running_pods(leader=1))
     events = events_between(UID, recorded(), healthy)
     assert [(event.type, event.reason) for event in events] == [
@@ -303,11 +306,11 @@ def operation(kind: str, step: str, target: str) -> OperationStatus:
     return OperationStatus(type=kind, step=step, target=target, started_at=NOW)
 
 
-def told(last: Status, new: Status) -> list[str]:
+def reported(last: ClusterStatus, new: ClusterStatus) -> list[str]:
     return [f"{event.reason}: {event.message}" for event in events_between(UID, last, new)]
 
 
-def test_events_tell_each_step_of_a_change_of_the_membership() -> None:
+def test_events_report_each_membership_step() -> None:
     three = structs.replace(formed(running_pods()), operation=operation("ScaleUp", "Add", "demo-3"))
     learner = MemberStatus(
         name="demo-3", id="a", role=MemberRole.LEARNER, voter=False, healthy=True
@@ -315,13 +318,15 @@ def test_events_tell_each_step_of_a_change_of_the_membership() -> None:
     voter = structs.replace(learner, role=MemberRole.FOLLOWER, voter=True)
     joining = structs.replace(three, members=(*three.members, learner))
     four = structs.replace(three, members=(*three.members, voter))
-    assert told(three, joining) == [
-        "MemberAdded: demo-3 (a) joined as a learner; it votes when it caught up"
+    assert reported(three, joining) == [
+        "MemberAdded: demo-3 (a) joined as a learner and is catching up"
     ]
-    assert told(joining, four) == ["MemberPromoted: demo-3 votes; there are 4 voters"]
-    assert told(four, three) == ["MemberRemoved: demo-3 (a) left; there are 3 voters"]
-    assert told(three, three) == []
-    # It comes back under its id, later: that is news again.
+    assert reported(joining, four) == [
+        "MemberPromoted: demo-3 was promoted to voter; there are 4 voters"
+    ]
+    assert reported(four, three) == ["MemberRemoved: demo-3 (a) left; there are 3 voters"]
+    assert reported(three, three) == []
+    # Rejoining under the same ID produces new Events.
     later = structs.replace(operation("ScaleUp", "Add", "demo-3"), started_at=LATER)
     first, again = (
         events_between(UID, before, structs.replace(before, members=joining.members))
@@ -330,19 +335,17 @@ def test_events_tell_each_step_of_a_change_of_the_membership() -> None:
     assert first[0].name != again[0].name
 
 
-def test_events_tell_a_replacement_as_one() -> None:
+def test_replacement_is_one_event() -> None:
     three = formed(running_pods())
     *others, lost = three.members
     newcomer = structs.replace(lost, id="b", role=MemberRole.LEARNER, voter=False)
     joining = structs.replace(three, members=(*three.members, newcomer))
     done = structs.replace(three, members=(*others, structs.replace(lost, id="b")))
-    assert [line.partition(":")[0] for line in told(three, joining)] == ["MemberAdded"]
-    assert told(joining, done) == [
-        f"MemberReplaced: demo-2 votes as b in the place of {member_id(2)}"
-    ]
+    assert [line.partition(":")[0] for line in reported(three, joining)] == ["MemberAdded"]
+    assert reported(joining, done) == [f"MemberReplaced: b replaced voter {member_id(2)} in demo-2"]
 
 
-def test_events_tell_a_replacement_that_was_seen_amid_its_joint_step_as_one() -> None:
+def test_replacement_observed_in_its_joint_step_is_one_event() -> None:
     three = formed(running_pods())
     lost = three.members[2]
     learner = structs.replace(lost, id="b", role=MemberRole.LEARNER, voter=False)
@@ -350,21 +353,19 @@ def test_events_tell_a_replacement_that_was_seen_amid_its_joint_step_as_one() ->
     joining = structs.replace(three, members=(*three.members, learner))
     joint = structs.replace(three, members=(*three.members, voter))
     done = structs.replace(three, members=(*three.members[:2], voter))
-    assert told(joining, joint) == []
-    assert told(joint, done) == [
-        f"MemberReplaced: demo-2 votes as b in the place of {member_id(2)}"
-    ]
-    assert told(joining, three) == ["MemberRemoved: demo-2 (b) left; there are 3 voters"]
+    assert reported(joining, joint) == []
+    assert reported(joint, done) == [f"MemberReplaced: b replaced voter {member_id(2)} in demo-2"]
+    assert reported(joining, three) == ["MemberRemoved: demo-2 (b) left; there are 3 voters"]
 
 
-def test_events_tell_nothing_of_members_that_nobody_knows() -> None:
+def test_no_member_events_while_membership_is_unknown() -> None:
     three = formed(running_pods())
     unknown = structs.replace(three, leader=None, members=three.members[:1])
-    assert [line for line in told(three, unknown) if line.startswith("Member")] == []
-    assert [line for line in told(Status(), three) if line.startswith("Member")] == []
+    assert [line for line in reported(three, unknown) if line.startswith("Member")] == []
+    assert [line for line in reported(ClusterStatus(), three) if line.startswith("Member")] == []
 
 
-def test_events_tell_each_pod_of_a_restart_once() -> None:
+def test_events_report_each_restarted_pod_once() -> None:
     three = formed(running_pods())
     steps = [
         structs.replace(three, operation=operation("RollingRestart", step, target))
@@ -376,15 +377,15 @@ def test_events_tell_each_pod_of_a_restart_once() -> None:
             ("RestartPod", "demo-1"),
         )
     ]
-    assert [told(*pair) for pair in pairwise(steps)] == [
-        ["PodRestarts: demo-2 restarts"],
+    assert [reported(*pair) for pair in pairwise(steps)] == [
+        ["PodRestarts: restarting demo-2"],
         [],
         [],
-        ["PodRestarts: demo-1 restarts"],
+        ["PodRestarts: restarting demo-1"],
     ]
 
 
-def test_events_do_not_warn_of_what_a_planned_restart_costs() -> None:
+def test_planned_restart_causes_no_quorum_warning() -> None:
     healthy = formed(running_pods())
     one_down = (
         pod(0, node(0, cluster_id=CLUSTER_ID, leader=0), config(leader=0, unhealthy=(2,))),
@@ -392,27 +393,27 @@ def test_events_do_not_warn_of_what_a_planned_restart_costs() -> None:
         pod(2),
     )
     risky = formed(one_down, healthy)
-    assert "NoSpareVoter" in "".join(told(healthy, risky))
+    assert "NoSpareVoter" in "".join(reported(healthy, risky))
     rolling = operation("RollingRestart", "WaitForPod", "demo-2")
     planned = structs.replace(risky, operation=rolling)
     before = structs.replace(healthy, operation=rolling)
-    assert "NoSpareVoter" not in "".join(told(before, planned))
-    assert "SpareVoters" not in "".join(told(planned, healthy))
+    assert "NoSpareVoter" not in "".join(reported(before, planned))
+    assert "SpareVoters" not in "".join(reported(planned, healthy))
 
 
-def test_events_of_falling_asleep_are_no_warnings() -> None:
+def test_hibernation_events_are_not_warnings() -> None:
     healthy = formed(running_pods())
     sleepers = record().members
     falling = structs.replace(healthy, hibernated=sleepers, leader="demo-1", term=99)
-    assert told(healthy, falling) == []
-    wanted = cluster(status=falling, replicas=0)
-    seen = observed(wanted, (), is_serving=True)
+    assert reported(healthy, falling) == []
+    desired = cluster(status=falling, replicas=0)
+    seen = observed(desired, (), is_serving=True)
     request = {"resources": {"requests": {"storage": "1Gi"}}}
     claims: dict[str, JsonObject] = {
         f"data-{member.pod}": {"metadata": {"uid": member.pod}, "spec": request}
         for member in sleepers
     }
-    asleep = status_of(wanted, structs.replace(seen, claims=claims))
+    asleep = status_of(desired, structs.replace(seen, claims=claims))
     events = events_between(UID, falling, asleep)
     assert [(event.type, event.reason) for event in events] == [("Normal", "Hibernated")]
 
@@ -447,7 +448,7 @@ def test_invalid_spec_keeps_everything_else_of_the_status() -> None:
     assert [item for item in status.conditions if item.type not in marked] == without
 
 
-def test_status_survives_the_way_through_json() -> None:
+def test_status_round_trips_through_json() -> None:
     status = formed(running_pods())
     assert parse_status({"status": to_json(status)}) == status
     assert json.loads(json.dumps(to_json(status))) == to_json(status)

@@ -1,4 +1,4 @@
-"""The ConfigMap with the certificates of the cluster's authorities: what clients trust."""
+"""The ConfigMap with the CA bundle for clients."""
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import TlsStatus
@@ -6,11 +6,11 @@ from raftkv_operator.model.objects import JsonObject
 
 
 def build(cluster: str, tls: TlsStatus) -> JsonObject:
-    """The ConfigMap of the cluster of this name; two certificates while one replaces another."""
+    """Build the ConfigMap. It holds two certificates during a CA rotation."""
     certificates = "".join(item.certificate for item in tls.authorities)
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": {"name": names.authority_config_map(cluster)},
+        "metadata": {"name": names.ca_config_map(cluster)},
         "data": {"ca.crt": certificates},
     }

@@ -1,0 +1,86 @@
+"""The reasons of status conditions. docs/kubernetes.md explains each one."""
+
+from enum import StrEnum
+
+
+class Reason(StrEnum):
+    # Ready and Available
+    AS_SPECIFIED = "AsSpecified"
+    SERVING = "Serving"
+    WAITING_FOR_PODS = "WaitingForPods"
+    BOOTSTRAPPING = "Bootstrapping"
+    RESTORING = "Restoring"
+    ADOPTING = "Adopting"
+    ELECTING = "Electing"
+    HIBERNATED = "Hibernated"
+    WAKING = "Waking"
+    QUORUM_LOST = "QuorumLost"
+
+    # Progressing; the first group are also the types of operations
+    ROLLING_RESTART = "RollingRestart"
+    SCALE_UP = "ScaleUp"
+    SCALE_DOWN = "ScaleDown"
+    REPLACE_MEMBER = "ReplaceMember"
+    RECOVER_QUORUM = "RecoverQuorum"
+    HIBERNATE = "Hibernate"
+    WAKE = "Wake"
+    ENCRYPT = "Encrypt"
+    DECRYPT = "Decrypt"
+    ROTATE_CA = "RotateAuthority"
+
+    WAITING = "Waiting"
+    APPLYING = "Applying"
+    SETTLED = "Settled"
+    PAUSED = "Paused"
+
+    # Degraded
+    HEALTHY = "Healthy"
+    MEMBERS_UNHEALTHY = "MembersUnhealthy"
+    POD_REFUSED = "PodRefused"
+    POD_NOT_RUNNING = "PodNotRunning"
+    PEERS_UNREACHABLE = "PeersUnreachable"
+    CLAIMS_TERMINATING = "ClaimsTerminating"
+    CLAIMS_MISSING = "ClaimsMissing"
+    VOLUMES_LOST = "VolumesLost"
+    RESTORE_FAILED = "RestoreFailed"
+    FOREIGN_DATA = "ForeignData"
+    BOOTSTRAP_TARGET_LOST = "BootstrapTargetLost"
+    NAME_CONFLICT = "NameConflict"
+    STORAGE_RESIZE = "StorageResize"
+    INVALID_SPEC = "InvalidSpec"
+    FORBIDDEN = "Forbidden"
+    KUBERNETES_ERROR = "KubernetesError"
+    CONTESTED = "Contested"
+    TOKENS_UNAVAILABLE = "TokensUnavailable"
+    POD_MONITOR_UNKNOWN = "PodMonitorUnknown"
+    NODE_REFUSED = "NodeRefused"
+
+    # QuorumAtRisk and EvenVoters
+    NO_SPARE_VOTER = "NoSpareVoter"
+    NO_LEADER = "NoLeader"
+    SPARE_VOTERS = "SpareVoters"
+    NOT_REDUNDANT = "NotRedundant"
+    NOT_FORMED = "NotFormed"
+    EVEN_REPLICAS = "EvenReplicas"
+    ODD_REPLICAS = "OddReplicas"
+
+    # StorageResize and Paused
+    GROWING = "Growing"
+    REFUSED = "Refused"
+    REQUESTED = "Requested"
+    NOT_REQUESTED = "NotRequested"
+
+    # Encrypted
+    OPTIONAL = "Optional"
+    REQUIRED = "Required"
+    PLAIN_TEXT = "PlainText"
+    CHANGING = "Changing"
+    IMAGE_TOO_OLD = "ImageTooOld"
+
+    # BackedUp
+    VERIFIED = "Verified"
+    NOT_CONFIGURED = "NotConfigured"
+    NONE_YET = "NoneYet"
+    FAILED = "Failed"
+    OVERDUE = "Overdue"
+    ARCHIVE_GAP = "ArchiveGap"
