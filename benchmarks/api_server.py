@@ -19,7 +19,7 @@ import aiohttp
 
 from benchmarks.samples import Metric, Recorder, percentile
 from benchmarks.systems import System, SystemType
-from raftkv.server.tls.certificates import read_authority, write_authority
+from raftkv.server.tls.certificates import read_ca, write_ca
 from tests.process.ports import free_port
 
 PART: Final = "A Kubernetes API server that stores its objects here"
@@ -91,9 +91,9 @@ async def _serving(system: System, directory: Path) -> AsyncIterator[aiohttp.Cli
 
 
 def _command(system: System, place: Path, port: int) -> list[str]:
-    write_authority(place / "keys", ["127.0.0.1"], time())
+    write_ca(place / "keys", ["127.0.0.1"], time())
     key = place / "key.pem"
-    key.write_bytes(read_authority(place / "keys").issue("127.0.0.1", (), time()).pem)
+    key.write_bytes(read_ca(place / "keys").issue("127.0.0.1", (), time()).pem)
     tokens = place / "tokens.csv"
     tokens.write_text(f"{_TOKEN},benchmark,1,system:masters\n")
     flags = {

@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from benchmarks.samples import ETCD, JSON, OURS
 from benchmarks.workloads import Api, Request
-from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_authority, write_authority
+from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_ca, write_ca
 from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.ports import free_port
 
@@ -359,8 +359,8 @@ class Etcd:
 def _make_certificates(directory: Path) -> Path:
     """Create a CA and a node certificate, and return the CA certificate."""
     place, now = directory / _CERTIFICATES, time.time()
-    write_authority(place, ["127.0.0.1"], now)
-    (place / _OF_NODES).write_bytes(read_authority(place).issue("127.0.0.1", (), now).pem)
+    write_ca(place, ["127.0.0.1"], now)
+    (place / _OF_NODES).write_bytes(read_ca(place).issue("127.0.0.1", (), now).pem)
     return place / CERTIFICATE_FILE
 
 

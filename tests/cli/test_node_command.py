@@ -13,7 +13,7 @@ from raftkv.cli.main import main
 from raftkv.cli.node_command import node_command
 from raftkv.server.addresses import Address
 from raftkv.server.process import StartError
-from raftkv.server.settings import Flags, ServerSettings
+from raftkv.server.settings import ALIASES, Flags, ServerSettings
 
 
 class Ran:
@@ -58,8 +58,8 @@ main()
 """
 
 
-def test_a_signal_is_heard_before_anything_is_imported() -> None:
-    """Else process 1 of a container, which has no default for it, would never end."""
+def test_a_signal_is_handled_before_anything_is_imported() -> None:
+    """PID 1 of a container has no default handler, and would ignore the signal."""
     ended = subprocess.run(
         [sys.executable, "-c", _SIGNAL_AT_THE_FIRST_IMPORT],
         capture_output=True,
@@ -80,8 +80,8 @@ def test_flags_reach_the_node(ran: Ran) -> None:
 
 
 def test_each_flag_has_an_environment_variable(ran: Ran) -> None:
-    variables = {option.envvar for option in node_command.params if isinstance(option.envvar, str)}
-    settings = (*Flags.__slots__, "config")
+    variables = {name for option in node_command.params for name in option.envvar or ()}
+    settings = (*Flags.__slots__, *ALIASES, "config")
     assert variables == {f"RAFTKV_{name.upper()}" for name in settings}
     result = invoke(
         RAFTKV_DATA="d",
@@ -108,7 +108,7 @@ def test_a_flag_wins_over_its_variable(ran: Ran) -> None:
     assert ran.settings.name == "a"
 
 
-def test_a_file_is_below_flags_and_variables(ran: Ran, tmp_path: Path) -> None:
+def test_flags_and_variables_override_the_file(ran: Ran, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
         'data = "d"\nid = "from-file"\nlog_level = "debug"\nheartbeat-ms = 100\n'
@@ -129,9 +129,9 @@ def test_a_file_is_below_flags_and_variables(ran: Ran, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        (b'adress = "a:1"\n', "node.toml: line 1: there is no setting 'adress'"),
-        (b"\naddr = 7400\n", "node.toml: line 2: addr is a string, not a whole number"),
-        (b"addr = \n", "node.toml: not TOML: "),
+        (b'adress = "a:1"\n', "node.toml: line 1: unknown setting 'adress'"),
+        (b"\naddr = 7400\n", "node.toml: line 2: addr must be a string"),
+        (b"addr = \n", "node.toml: invalid TOML: "),
         (b"\xff\xfe\x00", "node.toml: "),
         (b"#" * ((1 << 20) + 1), "node.toml: larger than"),
         (b'log-format = "xml"\n', "--log-format"),
@@ -139,9 +139,7 @@ def test_a_file_is_below_flags_and_variables(ran: Ran, tmp_path: Path) -> None:
         (b"", "Missing option '--data'"),
     ],
 )
-def test_a_file_that_makes_no_sense_exits_with_2(
-    ran: Ran, tmp_path: Path, text: bytes, says: str
-) -> None:
+def test_invalid_config_file_exits_with_2(ran: Ran, tmp_path: Path, text: bytes, says: str) -> None:
     file = tmp_path / "node.toml"
     file.write_bytes(text)
     result = invoke("--config", str(file), *(() if not text else ("--data", "d")))
@@ -151,7 +149,7 @@ def test_a_file_that_makes_no_sense_exits_with_2(
     assert invoke("--config", str(tmp_path / "none"), "--data", "d").exit_code == 2
 
 
-def test_what_is_in_force_is_printed_with_where_it_came_from(ran: Ran, tmp_path: Path) -> None:
+def test_print_config_shows_values_and_sources(ran: Ran, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('\ndata = "d"\nquota_bytes = 2_000_000\n')
     arguments = ("--config", str(file), "--addr", "127.0.0.1:80", "--print-config")
@@ -180,13 +178,41 @@ def test_the_flags_that_the_page_on_security_names_exist() -> None:
     page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
     named = set(re.findall(r"(?<![\w-])--([a-z][a-z-]*[a-z])(?![a-z*-])", page))
     assert {"tls-cert", "peer-tls-ca", "auth-token-file", "config", "print-config"} <= named
-    known = {name.replace("_", "-") for name in Flags.__slots__} | {"config", "print-config"}
+    known = {name.replace("_", "-") for name in (*Flags.__slots__, *ALIASES)}
+    known |= {"config", "print-config"}
     assert named <= known | {"audience", "cacert", "token"}, "but for those of clients"
 
 
 def test_the_help_names_every_setting(ran: Ran) -> None:
     text = invoke("--help").output
-    assert all(f"--{name.replace('_', '-')} " in text for name in Flags.__slots__)
+    for name in (*Flags.__slots__, *ALIASES):
+        assert re.search(f"--{name.replace('_', '-')}[ ,]", text), name
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "field", "expected"),
+    [
+        ("ca-dir", "certs", "ca_dir", Path("certs")),
+        ("authority", "certs", "ca_dir", Path("certs")),
+        ("history-retention", "1h", "history_keep_ms", 3_600_000),
+        ("history-keep", "1h", "history_keep_ms", 3_600_000),
+    ],
+)
+def test_both_names_of_a_setting_work_from_every_source(
+    ran: Ran, tmp_path: Path, *, name: str, value: str, field: str, expected: object
+) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(f'{name} = "{value}"')
+    variable = f"RAFTKV_{name.upper().replace('-', '_')}"
+    for arguments, env in (
+        ([f"--{name}", value], {}),
+        ([], {variable: value}),
+        ([f"--config={file}"], {}),
+    ):
+        ran.settings = None
+        assert invoke("--data", "d", *arguments, **env).exit_code == 0
+        assert getattr(ran.settings, field) == expected
+    assert f"# {variable}" in invoke("--data", "d", "--print-config", **{variable: value}).output
 
 
 @pytest.mark.parametrize(
@@ -207,7 +233,7 @@ def test_wrong_usage_exits_with_2(ran: Ran, arguments: tuple[str, ...], says: st
     assert ran.settings is None
 
 
-def test_a_start_that_fails_is_one_sentence(ran: Ran) -> None:
+def test_failed_start_prints_one_line(ran: Ran) -> None:
     ran.error = StartError("cannot listen for clients at 127.0.0.1:7400: taken")
     result = invoke("--data", "d")
     assert result.exit_code == 1

@@ -15,7 +15,7 @@ from raftkv.server.peers.connection import (
     Hello,
     ProbeReply,
     ProtocolError,
-    Refused,
+    RejectReason,
     Reply,
     decode_opening,
     decode_peer_frame,
@@ -31,24 +31,24 @@ class _Owner:
 
     incarnation = 7
 
-    def opened(self, connection: Incoming) -> tuple[Refused, str] | None:
+    def opened(self, connection: Incoming) -> tuple[RejectReason, str] | None:
         return None
 
     def check_hello(
         self, hello: Hello, certificate: Certificate | None
-    ) -> tuple[Refused, str] | None:
-        return None if hello.receiver == 2 else (Refused.WRONG_RECEIVER, "not me")
+    ) -> tuple[RejectReason, str] | None:
+        return None if hello.receiver == 2 else (RejectReason.WRONG_RECEIVER, "not me")
 
-    def greeted(self, connection: Incoming, hello: Hello) -> None: ...
+    def accepted(self, connection: Incoming, hello: Hello) -> None: ...
 
-    def answer_probe(self, sender: NodeId) -> Reply:
+    def reply_to_probe(self, sender: NodeId) -> Reply:
         return ProbeReply("n", 2, None, "running", "h:1", "http://h:2", None, None)
 
     def received(self, frame: Any) -> None:
         assert frame.receiver == 2
 
-    def refused(self, reason: Refused, origin: object, detail: str) -> None:
-        assert reason in Refused
+    def refused(self, reason: RejectReason, origin: object, detail: str) -> None:
+        assert reason in RejectReason
 
     def closed(self, connection: Incoming) -> None: ...
 
@@ -72,7 +72,7 @@ def peer_stream(data: bytes) -> None:
                 for body in reader.feed(content[start : start + step]):
                     decode_reply(body)
         except ProtocolError as error:
-            must(error.reason in Refused)
+            must(error.reason in RejectReason)
         return
     if mode % 4 == 3:
         content = PREAMBLE + b"".join(encode(Hello("c1", 1, 2, 0))) + content

@@ -176,7 +176,7 @@ async def test_a_snapshot_is_refused_and_the_log_waits_while_no_file_can_be_open
                 assert status == 200
 
         async def waits() -> bool | None:
-            return "wait for a file descriptor: open" in node.log.read_text() or None
+            return "file descriptor: open" in node.log.read_text() or None
 
         writing = asyncio.create_task(write())
         await wait_until("the log needs another file", waits, 60)

@@ -1,4 +1,4 @@
-"""How many connections a node takes where it may have few files or little memory."""
+"""Connection limits under low file descriptor and memory limits."""
 
 import resource
 from pathlib import Path
@@ -35,7 +35,7 @@ def test_clients_leave_memory_for_the_node(memory: int, plain: int, encrypted: i
     assert client_connections_max(1 << 20, memory, is_encrypted=True) == encrypted
 
 
-def test_the_limit_of_open_files_is_the_hard_one() -> None:
+def test_open_file_limit_is_raised_to_the_hard_limit() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (before[0] - 1, before[1]))
     try:
@@ -47,13 +47,13 @@ def test_the_limit_of_open_files_is_the_hard_one() -> None:
 @pytest.mark.parametrize(
     ("own", "files", "expected"),
     [
-        # A container of its own control groups, as containerd makes it.
+        # A container with its own cgroup namespace, as under containerd.
         ("0::/\n", {"memory.max": "1000"}, 1000),
         ("0::/\n", {"memory.max": "max"}, MACHINE),
-        # A service of systemd, and what holds for all of them.
+        # A systemd service, and the limit of its slice.
         ("0::/a/b\n", {"a/b/memory.max": "1000", "a/memory.max": "max"}, 1000),
         ("0::/a/b\n", {"a/b/memory.max": "max", "a/memory.max": "900"}, 900),
-        # The first version; the path is the one outside of the container.
+        # cgroup v1, where the path is the one outside the container.
         (
             "8:cpu:/docker/1\n5:hugetlb,memory:/docker/1\n0::/\n",
             {"memory/memory.limit_in_bytes": "1000", "cpu/memory.limit_in_bytes": "1"},
@@ -63,7 +63,7 @@ def test_the_limit_of_open_files_is_the_hard_one() -> None:
         ("", {}, MACHINE),
     ],
 )
-def test_the_limit_of_memory_is_the_control_groups(
+def test_memory_limit_comes_from_the_cgroup(
     tmp_path: Path, own: str, files: dict[str, str], expected: int
 ) -> None:
     (tmp_path / "proc/self").mkdir(parents=True)

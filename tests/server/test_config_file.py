@@ -1,4 +1,4 @@
-"""The configuration file: what it takes, and where it is wrong."""
+"""Parsing and writing of the configuration file."""
 
 import pytest
 
@@ -35,33 +35,33 @@ rebuild=true
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("addr", "not TOML: .*line 1"),
-        ("\naddr = 'a'\naddr = 'b'", "not TOML: .*line 3"),
-        ("\nadress = 'a:1'", "line 2: there is no setting 'adress'"),
-        ("config = 'a'", "line 1: there is no setting 'config'"),
-        ("print-config = true", "line 1: there is no setting 'print-config'"),
-        ("\n\n[node]\naddr = 'a:1'", "line 3: there is no setting 'node'"),
-        ("--addr = 'a:1'", "there is no setting '--addr'"),
-        ("addr = 7400", "line 1: addr is a string, not a whole number"),
-        ("addr = ['a:1']", "line 1: addr is a string, not a list"),
-        ("addr.port = 1", "line 1: addr is a string, not a table"),
-        ("addr = 2026-01-01", "line 1: addr is a string, not a date or time"),
+        ("addr", "TOML: .*line 1"),
+        ("\naddr = 'a'\naddr = 'b'", "TOML: .*line 3"),
+        ("\nadress = 'a:1'", "line 2: unknown setting 'adress'"),
+        ("config = 'a'", "line 1: unknown setting 'config'"),
+        ("print-config = true", "line 1: unknown setting 'print-config'"),
+        ("\n\n[node]\naddr = 'a:1'", "line 3: unknown setting 'node'"),
+        ("--addr = 'a:1'", "unknown setting '--addr'"),
+        ("addr = 7400", "line 1: addr must be a string, not an integer"),
+        ("addr = ['a:1']", "line 1: addr must be a string, not a list"),
+        ("addr.port = 1", "line 1: addr must be a string, not a table"),
+        ("addr = 2026-01-01", "line 1: addr must be a string, not a date or time"),
         ("quota-bytes = '2 bags'", "line 1: quota-bytes: '2 bags' is not a size such as"),
         ("\nelection-ms = 'soon'", "line 2: election-ms: 'soon' is not a time such as"),
-        ("quota-bytes = 1e9", "line 1: quota-bytes is a whole number, not a number"),
-        ("quota-bytes = true", "line 1: quota-bytes is a whole number, not true or false"),
-        ("drain-seconds = true", "line 1: drain-seconds is a number, not true or false"),
-        ("rebuild = 1", "line 1: rebuild is true or false, not a whole number"),
-        ("rebuild = 'true'", "line 1: rebuild is true or false, not a string"),
+        ("quota-bytes = 1e9", "line 1: quota-bytes must be an integer, not a number"),
+        ("quota-bytes = true", "line 1: quota-bytes must be an integer, not true or false"),
+        ("drain-seconds = true", "line 1: drain-seconds must be a number, not true or false"),
+        ("rebuild = 1", "line 1: rebuild must be true or false, not an integer"),
+        ("rebuild = 'true'", "line 1: rebuild must be true or false, not a string"),
         ("log-level = 'info'\nlog_level = 'info'", "line 2: log_level is given twice"),
     ],
 )
-def test_what_makes_no_sense_is_refused_with_its_line(text: str, says: str) -> None:
+def test_invalid_entry_is_rejected_with_its_line(text: str, says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         parse_config(text)
 
 
-def test_times_and_sizes_are_read_as_those_of_flags() -> None:
+def test_durations_and_sizes_are_parsed_like_flags() -> None:
     text = """
 quota-bytes = "4Gi"
 max_value_bytes = "2MiB"
@@ -80,7 +80,7 @@ history-keep = 600
     }
 
 
-def test_every_flag_has_a_kind() -> None:
+def test_every_flag_has_a_type() -> None:
     kinds = kind_of_flags()
     assert set(kinds) == set(Flags.__slots__)
     assert kinds["data"] is kinds["tls_ca"] is kinds["peers"] is str
@@ -89,7 +89,7 @@ def test_every_flag_has_a_kind() -> None:
     assert kinds["rebuild"] is bool
 
 
-def test_what_is_written_is_read_back() -> None:
+def test_written_file_round_trips() -> None:
     values: dict[str, Value] = {
         "id": 'n"1\\ \x7f\t\x01 ü 😀',
         "quota_bytes": 2**40,

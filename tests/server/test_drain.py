@@ -1,4 +1,4 @@
-"""When a node that was told to end may stop serving."""
+"""The phases of a graceful shutdown."""
 
 import asyncio
 from dataclasses import replace
@@ -9,25 +9,25 @@ from raftkv.node.events import Drained
 from raftkv.node.status import ClusterStatus, Status
 from raftkv.raft.messages import Member
 from raftkv.server import drain as drain_module
-from raftkv.server.drain import Hurry, Moment, drain, may_end, may_stop_listening
+from raftkv.server.drain import DrainProgress, Hurry, drain, may_end, may_stop_listening
 from tests.server.fakes import cluster, status
 from tests.server.waiting import until
 
 THREE = tuple(Member(n, f"n{n}", f"h{n}:1", "") for n in (1, 2, 3))
 
 
-def moment(
+def progress(
     drained_seconds: float = 8.0,
     hurried_seconds: float | None = None,
     in_flight: int = 0,
     *,
-    told_seconds: float | None = None,
+    signal_seconds: float | None = None,
     finishing_seconds: float | None = None,
     is_leader: bool = False,
     has_peers: bool = True,
-) -> Moment:
-    return Moment(
-        told_seconds=drained_seconds if told_seconds is None else told_seconds,
+) -> DrainProgress:
+    return DrainProgress(
+        signal_seconds=drained_seconds if signal_seconds is None else signal_seconds,
         drained_seconds=drained_seconds,
         finishing_seconds=finishing_seconds,
         hurried_seconds=hurried_seconds,
@@ -40,52 +40,53 @@ def moment(
 @pytest.mark.parametrize(
     ("now", "stops"),
     [
-        (moment(7.9), False),  # endpoints may still name this node
-        (moment(8.0), True),
-        (moment(8.0, in_flight=64), True),  # clients that come back would never let it end
-        (moment(8.0, is_leader=True), False),  # a successor is being found
-        (moment(10.9, is_leader=True), False),
-        (moment(11.0, is_leader=True), True),  # there is none
-        (moment(8.0, is_leader=True, has_peers=False), True),  # there can be none
-        (moment(8.0, told_seconds=0.0), True),  # drained by an administrator before
-        (moment(0.1, 0.0), True),  # asked twice
-        (moment(0.1, 0.0, is_leader=True), True),
-        (moment(0.1, told_seconds=50.0), True),  # somebody undid the drain again and again
+        (progress(7.9), False),  # load balancers may still route here
+        (progress(8.0), True),
+        (progress(8.0, in_flight=64), True),  # returning clients would delay it forever
+        (progress(8.0, is_leader=True), False),  # looking for a successor
+        (progress(10.9, is_leader=True), False),
+        (progress(11.0, is_leader=True), True),  # none was found
+        (progress(8.0, is_leader=True, has_peers=False), True),  # no successor is possible
+        (progress(8.0, signal_seconds=0.0), True),  # already drained by an administrator
+        (progress(0.1, 0.0), True),  # second signal
+        (progress(0.1, 0.0, is_leader=True), True),
+        (progress(0.1, signal_seconds=50.0), True),  # the drain was cancelled repeatedly
     ],
 )
-def test_when_a_draining_node_closes_its_listeners(now: Moment, stops: bool) -> None:
+def test_when_a_draining_node_closes_its_listeners(now: DrainProgress, stops: bool) -> None:
     assert may_stop_listening(now, drain_seconds=8.0) is stops
 
 
 @pytest.mark.parametrize(
     ("now", "ends"),
     [
-        (moment(8.1), False),  # it still listens
-        (moment(8.1, finishing_seconds=0.1), True),
-        (moment(8.0, finishing_seconds=0.05), False),  # somebody may just have connected
-        (moment(20.0, in_flight=1, finishing_seconds=12.0), False),  # nobody is cut off
-        (moment(49.9, in_flight=1, finishing_seconds=40.0), False),
-        (moment(50.0, in_flight=1, finishing_seconds=40.0), True),  # Kubernetes kills at 60
-        # An administrator's drain long ago leaves no less time.
-        (moment(90.0, in_flight=1, told_seconds=1.0, finishing_seconds=1.0), False),
-        (moment(0.2, 0.2, finishing_seconds=0.2), True),  # asked twice: at once ...
-        (moment(0.2, 0.2, in_flight=1, finishing_seconds=0.2), False),
-        (moment(2.1, 2.0, in_flight=1, finishing_seconds=2.0), True),  # ... or soon
+        (progress(8.1), False),  # it still listens
+        (progress(8.1, finishing_seconds=0.1), True),
+        (progress(8.0, finishing_seconds=0.05), False),  # a client may just have connected
+        # requests are not interrupted
+        (progress(20.0, in_flight=1, finishing_seconds=12.0), False),
+        (progress(49.9, in_flight=1, finishing_seconds=40.0), False),
+        (progress(50.0, in_flight=1, finishing_seconds=40.0), True),  # Kubernetes kills at 60
+        # An earlier drain by an administrator does not shorten this phase.
+        (progress(90.0, in_flight=1, signal_seconds=1.0, finishing_seconds=1.0), False),
+        (progress(0.2, 0.2, finishing_seconds=0.2), True),  # second signal: immediately ...
+        (progress(0.2, 0.2, in_flight=1, finishing_seconds=0.2), False),
+        (progress(2.1, 2.0, in_flight=1, finishing_seconds=2.0), True),  # ... or soon
     ],
 )
-def test_when_a_draining_node_may_end(now: Moment, ends: bool) -> None:
+def test_when_a_draining_node_may_exit(now: DrainProgress, ends: bool) -> None:
     assert may_end(now) is ends
 
 
 @pytest.mark.parametrize("seconds", [0.0, 8.0, 40.0])
 def test_the_drain_ends_before_the_pod_is_killed(seconds: float) -> None:
-    worst = moment(55.0, in_flight=9, is_leader=True)
+    worst = progress(55.0, in_flight=9, is_leader=True)
     assert may_stop_listening(worst, seconds)
     assert may_end(replace(worst, finishing_seconds=0.0))
 
 
 class DrainingNode:
-    """A driver, as far as the drain sees it."""
+    """The part of a driver that the drain uses."""
 
     def __init__(self) -> None:
         self.draining_since: float | None = None
@@ -109,7 +110,7 @@ class DrainingNode:
 
 
 class Listeners:
-    """The HTTP listeners, as far as the drain sees them."""
+    """The part of the listeners that the drain uses."""
 
     def __init__(self) -> None:
         self.owed = 0
@@ -140,7 +141,7 @@ async def some_polls() -> None:
 
 
 async def test_the_sequence(node: DrainingNode, listeners: Listeners) -> None:
-    """Not ready at once; the time and the leadership; closed listeners; the last answers."""
+    """Report not ready, wait for the time and the successor, close, finish requests."""
     node.role, node.pending_count, listeners.owed = "leader", 1, 1
     clock = asyncio.get_running_loop().time
     started_at = clock()
@@ -162,7 +163,7 @@ async def test_the_sequence(node: DrainingNode, listeners: Listeners) -> None:
         await draining
 
 
-async def test_a_drain_that_an_administrator_began_counts(
+async def test_earlier_drain_by_an_administrator_counts(
     node: DrainingNode, listeners: Listeners
 ) -> None:
     node.draining_since = asyncio.get_running_loop().time() - 9
@@ -170,7 +171,7 @@ async def test_a_drain_that_an_administrator_began_counts(
         await drain(node, listeners, 8.0, Hurry())
 
 
-async def test_a_drain_that_is_undone_while_the_process_ends_begins_again(
+async def test_drain_cancelled_during_shutdown_restarts(
     node: DrainingNode, listeners: Listeners
 ) -> None:
     draining = asyncio.ensure_future(drain(node, listeners, 8.0, Hurry()))
@@ -180,7 +181,7 @@ async def test_a_drain_that_is_undone_while_the_process_ends_begins_again(
     draining.cancel()
 
 
-async def test_a_node_that_never_was_ready_does_not_wait_to_be_forgotten(
+async def test_node_that_was_never_ready_does_not_wait(
     node: DrainingNode, listeners: Listeners
 ) -> None:
     node.caught_up = False
@@ -188,7 +189,7 @@ async def test_a_node_that_never_was_ready_does_not_wait_to_be_forgotten(
         await drain(node, listeners, 30.0, Hurry())
 
 
-async def test_a_second_signal_hurries(node: DrainingNode, listeners: Listeners) -> None:
+async def test_second_signal_shortens_the_drain(node: DrainingNode, listeners: Listeners) -> None:
     node.role = "leader"
     hurry = Hurry()
     draining = asyncio.ensure_future(drain(node, listeners, 8.0, hurry))

@@ -23,7 +23,7 @@ from raftkv.server.api.problems import Refused
 from raftkv.server.metrics import Metrics
 from raftkv.server.security import Security, SecurityError
 from raftkv.server.settings import Flags, ServerSettings, SettingsError, resolve
-from raftkv.server.tls.certificates import write_authority
+from raftkv.server.tls.certificates import write_ca
 from raftkv.server.tls.contexts import LiveContext, TlsMode
 from tests.certificates import DatedCertificate
 from tests.server.tls.test_contexts import shake
@@ -65,7 +65,7 @@ class Files:
     def restore(self, name: str) -> None:
         path = self._remove(name)
         if name == "authority":
-            write_authority(path, (), time.time())
+            write_ca(path, (), time.time())
         elif name == "access_file":
             self.write_access(*((3, "Required") if "authority" in self.paths else (0, "Optional")))
         elif name == "auth_token_file":

@@ -1,4 +1,4 @@
-"""The decision table of `--peers`, and the loop that asks until there is a cluster."""
+"""The decision table of `--peers`, and the loop that probes until there is a cluster."""
 
 import asyncio
 import logging
@@ -13,7 +13,7 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.raft.messages import Member
 from raftkv.server import formation
 from raftkv.server.addresses import Address
-from raftkv.server.formation import Found, Refuse, Verdict, Wait, decide, form_cluster
+from raftkv.server.formation import Bootstrap, Decision, Refuse, Wait, decide, form_cluster
 from raftkv.server.http.calls import Listener
 from raftkv.server.http.members import add_member
 from raftkv.server.http.routes import match_route
@@ -33,7 +33,7 @@ def peers(own: str = "n1") -> PeerList:
 
 
 def reply(peer: ListedPeer, **changes: object) -> ProbeReply:
-    """A node without cluster that was given the same list."""
+    """Return the reply of a node that has no cluster and the same list."""
     number = int(peer.label[1:])
     fresh = ProbeReply(
         name=peer.label,
@@ -48,14 +48,14 @@ def reply(peer: ListedPeer, **changes: object) -> ProbeReply:
     return msgspec.structs.replace(fresh, **changes)
 
 
-def verdict(
+def decision(
     replies: Mapping[ListedPeer, ProbeReply | None], own: ListedPeer = N1, **changes: object
-) -> Verdict:
+) -> Decision:
     return decide(peers(own.label), reply(own, **changes), replies)
 
 
-def test_the_founder_founds_when_everybody_is_fresh() -> None:
-    assert verdict({N2: reply(N2), N3: reply(N3)}) == Found(
+def test_first_node_bootstraps_when_all_nodes_are_empty() -> None:
+    assert decision({N2: reply(N2), N3: reply(N3)}) == Bootstrap(
         (
             Member(1, "n1", "h1:7401", "http://h1:7400"),
             Member(2, "n2", "h2:7401", "http://h2:7400"),
@@ -64,45 +64,45 @@ def test_the_founder_founds_when_everybody_is_fresh() -> None:
     )
 
 
-def test_a_node_alone_founds_at_once() -> None:
+def test_single_node_bootstraps_immediately() -> None:
     alone = parse_named("n1=h1:7401", "n1")
     own = reply(N1, peers_digest=alone.digest)
-    assert decide(alone, own, {}) == Found((Member(1, "n1", "h1:7401", "http://h1:7400"),))
+    assert decide(alone, own, {}) == Bootstrap((Member(1, "n1", "h1:7401", "http://h1:7400"),))
 
 
-def test_a_second_node_of_the_founders_name_founds_nothing() -> None:
-    """Started with a copied command line, it would gather the same peers for another cluster."""
+def test_duplicate_of_the_first_node_does_not_bootstrap() -> None:
+    """With a copied command line, it would enlist the same peers in a second cluster."""
     everybody = {N2: reply(N2), N3: reply(N3)}
-    decided = verdict({N1: reply(N1, member_id=77), **everybody})
+    decided = decision({N1: reply(N1, member_id=77), **everybody})
     assert isinstance(decided, Refuse)
-    assert decided.reason.startswith("another node answers at h1:7401")
+    assert decided.reason.startswith("another node is running at this node's address h1:7401")
     for own in (reply(N1), None):  # not every network lets a node reach itself
-        assert isinstance(verdict({N1: own, **everybody}), Found)
+        assert isinstance(decision({N1: own, **everybody}), Bootstrap)
 
 
 @pytest.mark.parametrize("own", [N2, N3])
-def test_the_others_never_found(own: ListedPeer) -> None:
+def test_other_nodes_never_bootstrap(own: ListedPeer) -> None:
     replies = {peer: reply(peer) for peer in (N1, N2, N3) if peer != own}
-    assert verdict(replies, own) == Wait("n1 (h1:7401) is to found the cluster")
+    assert decision(replies, own) == Wait("n1 (h1:7401) will bootstrap the cluster")
 
 
 @pytest.mark.parametrize("silent", [[N2], [N3], [N2, N3]])
-def test_silence_means_wait_and_says_for_whom(silent: list[ListedPeer]) -> None:
+def test_waits_for_silent_peers_and_names_them(silent: list[ListedPeer]) -> None:
     replies = {peer: None if peer in silent else reply(peer) for peer in (N2, N3)}
     names = ", ".join(peer.describe() for peer in silent)
-    assert verdict(replies) == Wait(f"no answer yet from {names}")
+    assert decision(replies) == Wait(f"no reply yet from {names}")
 
 
-def test_a_founder_that_lost_its_disk_does_not_found_again() -> None:
+def test_first_node_that_lost_its_disk_does_not_bootstrap_again() -> None:
     """Its peers know the cluster it was a member of under another id."""
     known = reply(N2, cluster_id="c1", lists_sender=False)
     for third in (None, reply(N3), reply(N3, cluster_id="c1", lists_sender=False)):
-        decided = verdict({N2: known, N3: third})
+        decided = decision({N2: known, N3: third})
         assert isinstance(decided, Refuse)
         assert "c1" in decided.reason
         assert "does not list this node (0000000000000001)" in decided.reason
-        # Advice to call what this version does not serve would be a dead end.
-        assert "by POST /v1/cluster/members at a member" in decided.reason
+        # The advice must name a route that exists.
+        assert "POST /v1/cluster/members" in decided.reason
         everywhere = Listener.CLIENT | Listener.ADMIN
         assert match_route("POST", "/v1/cluster/members", everywhere)[0].handler is add_member
 
@@ -110,28 +110,28 @@ def test_a_founder_that_lost_its_disk_does_not_found_again() -> None:
 @pytest.mark.parametrize("lists_sender", [True, None])
 def test_a_cluster_that_may_list_this_node_is_waited_for(lists_sender: bool | None) -> None:
     known = reply(N2, cluster_id="c1", lists_sender=lists_sender)
-    assert verdict({N2: known, N3: reply(N3)}) == Wait(
-        "n2 (h2:7401) has a cluster and is to contact this node"
+    assert decision({N2: known, N3: reply(N3)}) == Wait(
+        "n2 (h2:7401) has a cluster and will contact this node"
     )
 
 
 def test_another_list_is_refused() -> None:
     other = reply(N2, peers_digest="other")
-    assert verdict({N2: other, N3: None}) == Refuse(
-        "n2 (h2:7401) was started with another --peers list; give all nodes the same list"
+    assert decision({N2: other, N3: None}) == Refuse(
+        "n2 (h2:7401) was started with a different --peers list; give all nodes the same list"
     )
-    none = verdict({N2: reply(N2), N3: reply(N3, peers_digest=None)})
+    none = decision({N2: reply(N2), N3: reply(N3, peers_digest=None)})
     assert isinstance(none, Refuse)
     assert "without --peers" in none.reason
 
 
-def test_crossed_addresses_are_refused() -> None:
+def test_swapped_addresses_are_refused() -> None:
     crossed = {N2: reply(N3, name="n3"), N3: reply(N2, name="n2")}
-    assert verdict(crossed) == Refuse("the node at h2:7401 is n3, not n2")
+    assert decision(crossed) == Refuse("the node at h2:7401 is n3, not n2")
 
 
 def test_one_node_under_two_addresses_is_refused() -> None:
-    twice = verdict({N2: reply(N1), N3: reply(N3)})
+    twice = decision({N2: reply(N1), N3: reply(N3)})
     assert isinstance(twice, Refuse)
     assert "n1 (h1:7401) and n2 (h2:7401) are the same node" in twice.reason
 
@@ -145,7 +145,7 @@ def test_bare_nodes_with_one_name_are_refused() -> None:
     assert "same name host; give each its own --id" in decided.reason
 
 
-def test_bare_lists_agree_whoever_leaves_itself_out() -> None:
+def test_bare_lists_agree_when_each_node_omits_itself() -> None:
     first = parse_bare("h2:7401,h3:7401", Address("h1", 7401))
     second = parse_bare("h1:7401, h3:7401", Address("h2", 7401))
     third = parse_bare("h3:7401,h1:7401,h2:7401", Address("h3", 7401))
@@ -154,7 +154,7 @@ def test_bare_lists_agree_whoever_leaves_itself_out() -> None:
     assert first.digest != parse_bare("h2:7401", Address("h1", 7401)).digest
 
 
-def test_the_order_of_a_list_means_nothing() -> None:
+def test_list_order_is_irrelevant() -> None:
     again = parse_named("n3=h3:7401, n1=h1:7401 ,n2=h2:7401", "n2")
     assert again.digest == peers().digest
     assert again.founder == N1
@@ -164,7 +164,7 @@ def test_the_order_of_a_list_means_nothing() -> None:
 
 
 class FormingNode:
-    """Takes the bootstrap, and perhaps fails the first ones."""
+    """Accepts bootstrap requests, optionally failing the first ones."""
 
     def __init__(self, failures: int = 0) -> None:
         self.identity = Identity(1)
@@ -183,7 +183,7 @@ class FormingNode:
 
 
 class Network:
-    """What the peers answer, changed by the test as time passes."""
+    """The peers' replies, which the test changes over time."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.replies: dict[str, ProbeReply] = {}
@@ -211,7 +211,7 @@ def network(monkeypatch: pytest.MonkeyPatch) -> Network:
     return Network(monkeypatch)
 
 
-async def test_the_cluster_is_founded_once_when_the_last_peer_comes_up(
+async def test_cluster_is_bootstrapped_once_when_the_last_peer_starts(
     network: Network, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -220,8 +220,8 @@ async def test_the_cluster_is_founded_once_when_the_last_peer_comes_up(
     network.replies["h2:7401"] = reply(N2)
     await until("some rounds", lambda: network.rounds > 5)
     assert node.calls == []
-    waits = [text for text in caplog.messages if "no answer yet from n3" in text]
-    assert len(waits) == 1, "an unchanged reason is not told again every round"
+    waits = [text for text in caplog.messages if "no reply yet from n3" in text]
+    assert len(waits) == 1, "an unchanged reason is not logged again every round"
     network.replies["h3:7401"] = reply(N3)
     await forming
     [(cluster_id, members)] = node.calls
@@ -230,7 +230,7 @@ async def test_the_cluster_is_founded_once_when_the_last_peer_comes_up(
     assert int(cluster_id, 16)
 
 
-async def test_a_node_also_asks_who_answers_at_its_own_address(network: Network) -> None:
+async def test_node_also_probes_its_own_address(network: Network) -> None:
     network.replies = {f"h{n}:7401": reply(peer) for n, peer in ((2, N2), (3, N3))}
     network.replies["h1:7401"] = reply(N1, member_id=77)
     node = FormingNode()
@@ -242,7 +242,7 @@ async def test_a_node_also_asks_who_answers_at_its_own_address(network: Network)
     assert len(node.calls) == 1
 
 
-async def test_a_failed_bootstrap_is_tried_again_with_the_same_cluster_id(
+async def test_failed_bootstrap_is_retried_with_the_same_cluster_id(
     network: Network,
 ) -> None:
     network.replies = {"h2:7401": reply(N2), "h3:7401": reply(N3)}
@@ -252,7 +252,7 @@ async def test_a_failed_bootstrap_is_tried_again_with_the_same_cluster_id(
     assert len(set(node.calls)) == 1
 
 
-async def test_a_refusal_is_told_once_and_ends_when_its_cause_does(
+async def test_conflict_is_logged_once_and_ends_with_its_cause(
     network: Network, caplog: pytest.LogCaptureFixture
 ) -> None:
     network.replies = {"h2:7401": reply(N2, peers_digest="old"), "h3:7401": reply(N3)}
@@ -261,7 +261,7 @@ async def test_a_refusal_is_told_once_and_ends_when_its_cause_does(
     await until("some rounds", lambda: network.rounds > 5)
     [record] = caplog.records
     assert record.levelno == logging.ERROR
-    assert "another --peers list" in record.getMessage()
+    assert "--peers" in record.getMessage()
     network.replies["h2:7401"] = reply(N2)
     await forming
     assert len(node.calls) == 1

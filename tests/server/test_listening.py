@@ -20,7 +20,7 @@ from typing_extensions import override
 from raftkv.server import listening
 from raftkv.server.addresses import Address
 from raftkv.server.listening import Admit, ListeningSockets, bind, listen
-from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_authority, write_authority
+from raftkv.server.tls.certificates import CERTIFICATE_FILE, read_ca, write_ca
 from raftkv.server.tls.contexts import ServerTls, TlsFiles, TlsMode
 from tests.certificates import Authority
 from tests.server.waiting import until
@@ -61,7 +61,7 @@ async def echo(port: int, **options: Any) -> bytes:
 
 @contextmanager
 def no_descriptor_left() -> Iterator[None]:
-    """For this process, until the block ends."""
+    """Use up this process's file descriptors until the block ends."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = max(int(each.name) for each in Path("/proc/self/fd").iterdir())
     filling = []
@@ -98,10 +98,10 @@ async def test_without_a_descriptor_connections_wait_and_the_process_does_not_sp
             client.close()
         assert await echo(found.port) == b"hello"
     (told,) = caplog.records
-    assert "wait to be accepted: [Errno 24] Too many open files" in told.message
+    assert "[Errno 24] Too many open files" in told.message
 
 
-async def test_who_finds_no_room_waits_for_it_in_order() -> None:
+async def test_waiting_connections_are_admitted_in_order() -> None:
     is_open = False
     asked = 0
 
@@ -119,7 +119,7 @@ async def test_who_finds_no_room_waits_for_it_in_order() -> None:
         assert asked == 6
 
 
-async def test_who_waits_for_room_is_let_go_at_the_end() -> None:
+async def test_waiting_connection_is_closed_with_the_listener() -> None:
     async with echoing(lambda _: None) as found:
         waiting = asyncio.create_task(echo(found.port))
         await until("accepted", lambda: found._next is not None)
@@ -127,8 +127,8 @@ async def test_who_waits_for_room_is_let_go_at_the_end() -> None:
         assert await waiting == b""
 
 
-async def test_the_owner_hears_how_many_are_being_opened() -> None:
-    """Those that came in one go are no connections of their protocols yet."""
+async def test_admit_gets_the_number_of_opening_connections() -> None:
+    """Connections accepted in one batch have not reached their protocols yet."""
     heard: list[int] = []
 
     def admit(opening: int) -> Echo:
@@ -147,7 +147,7 @@ async def test_the_owner_hears_how_many_are_being_opened() -> None:
                 client.close()
 
 
-async def test_who_connects_and_shakes_no_hand_makes_room_for_who_does(
+async def test_stalled_handshake_is_evicted_for_a_new_client(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listening, "HANDSHAKES_MAX", 3)
@@ -169,15 +169,15 @@ async def test_who_connects_and_shakes_no_hand_makes_room_for_who_does(
 
 @pytest.fixture
 def own(tmp_path: Path) -> tuple[ServerTls, ssl.SSLContext]:
-    """A listener's certificate, and how a client trusts it."""
-    write_authority(tmp_path, (), time.time())
-    leaf = read_authority(tmp_path).issue("localhost", (), time.time())
+    """A listener's certificate, and a client context that trusts it."""
+    write_ca(tmp_path, (), time.time())
+    leaf = read_ca(tmp_path).issue("localhost", (), time.time())
     tls = ServerTls(None)
     tls.set_certificate(leaf.pem, leaf.names)
     return tls, ssl.create_default_context(cafile=str(tmp_path / CERTIFICATE_FILE))
 
 
-async def test_one_port_takes_tls_and_plain_text(own: tuple[ServerTls, ssl.SSLContext]) -> None:
+async def test_one_port_serves_tls_and_plain_text(own: tuple[ServerTls, ssl.SSLContext]) -> None:
     tls, context = own
     tls.context.mode = TlsMode.OPTIONAL
     async with echoing(tls=tls) as found:
@@ -186,7 +186,7 @@ async def test_one_port_takes_tls_and_plain_text(own: tuple[ServerTls, ssl.SSLCo
             assert await echo(found.port, ssl=context) == b"hello"
 
 
-async def test_what_is_spoken_may_change_and_cuts_nobody(
+async def test_changing_the_tls_mode_keeps_open_connections(
     own: tuple[ServerTls, ssl.SSLContext],
 ) -> None:
     tls, context = own
@@ -204,7 +204,7 @@ async def test_what_is_spoken_may_change_and_cuts_nobody(
                     assert await echo(found.port, **options) == expected
                     kept.append(await asyncio.open_connection("127.0.0.1", found.port, **options))
                     continue
-                with suppress(OSError):  # also of TLS
+                with suppress(OSError):  # includes TLS errors
                     assert await echo(found.port, **options) != b"hello"
         for reader, writer in kept:
             writer.write(b"still")
@@ -213,7 +213,7 @@ async def test_what_is_spoken_may_change_and_cuts_nobody(
             writer.transport.abort()
 
 
-async def test_who_speaks_plain_text_where_tls_is_needed_may_be_told(
+async def test_plain_text_client_can_get_an_explanation(
     own: tuple[ServerTls, ssl.SSLContext],
 ) -> None:
     class Refusing(Echo):
@@ -229,12 +229,12 @@ async def test_who_speaks_plain_text_where_tls_is_needed_may_be_told(
 
 
 def open_descriptors() -> int:
-    """0 where they cannot be counted."""
+    """Return 0 if the system cannot count them."""
     place = Path("/proc/self/fd")
     return len(list(place.iterdir())) if place.exists() else 0
 
 
-async def test_who_says_nothing_is_in_nobodys_way(own: tuple[ServerTls, ssl.SSLContext]) -> None:
+async def test_silent_client_does_not_block_others(own: tuple[ServerTls, ssl.SSLContext]) -> None:
     """Some protocols wait for the server to speak first."""
     tls, context = own
     tls.context.mode = TlsMode.OPTIONAL
@@ -256,7 +256,7 @@ async def test_who_says_nothing_is_in_nobodys_way(own: tuple[ServerTls, ssl.SSLC
         assert not silences, "they left by themselves"
 
 
-async def test_who_says_nothing_is_closed(
+async def test_silent_client_is_disconnected(
     own: tuple[ServerTls, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tls, _ = own
@@ -277,7 +277,7 @@ async def test_who_says_nothing_is_closed(
         await until("no descriptor is held", lambda: open_descriptors() <= before)
 
 
-async def test_of_many_who_say_nothing_the_oldest_makes_room(
+async def test_oldest_silent_client_is_evicted(
     own: tuple[ServerTls, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listening, "HANDSHAKES_MAX", 3)
@@ -293,8 +293,8 @@ async def test_of_many_who_say_nothing_the_oldest_makes_room(
             writer.transport.abort()
 
 
-def test_a_name_may_stand_for_addresses_that_this_machine_does_not_have() -> None:
-    """As "localhost" where IPv6 is switched off."""
+def test_unavailable_address_family_is_skipped() -> None:
+    """For example "localhost" on a machine without IPv6."""
     here = (socket.AF_INET, ("127.0.0.1", 0))
     elsewhere = (socket.AF_INET6, ("2001:db8::1", 0, 0, 0))
     (found,) = bind([elsewhere, here, here])
@@ -306,6 +306,6 @@ def test_a_name_may_stand_for_addresses_that_this_machine_does_not_have() -> Non
 
 async def test_an_occupied_port_is_an_error_and_leaves_nothing_open() -> None:
     async with echoing() as found:
-        with pytest.raises(OSError) as caught:  # noqa: PT011 its number is looked at
+        with pytest.raises(OSError) as caught:  # noqa: PT011 errno is checked below
             await listen(Address("127.0.0.1", found.port), lambda _: Echo())
         assert caught.value.errno == errno.EADDRINUSE

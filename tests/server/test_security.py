@@ -1,4 +1,4 @@
-"""Certificates and tokens of one process while it runs: what changes without a restart."""
+"""Certificate renewal and selection in a running node."""
 
 import shutil
 import ssl
@@ -12,7 +12,7 @@ import pytest
 from raftkv.server.metrics import Metrics
 from raftkv.server.security import Security, SecurityError
 from raftkv.server.settings import Flags, resolve
-from raftkv.server.tls.certificates import CERTIFICATE_FILE, write_authority
+from raftkv.server.tls.certificates import CERTIFICATE_FILE, write_ca
 from tests.certificates import Authority
 from tests.server.tls.test_contexts import shake
 
@@ -33,15 +33,15 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Path:
-    write_authority(tmp_path / "certs", ["n1.example"], time.time())
+def ca_dir(tmp_path: Path) -> Path:
+    write_ca(tmp_path / "certs", ["n1.example"], time.time())
     return tmp_path / "certs"
 
 
 @pytest.fixture
-def security(place: Path, clock: Clock) -> Callable[..., Security]:
+def security(ca_dir: Path, clock: Clock) -> Callable[..., Security]:
     def make(**flags: Any) -> Security:
-        settings = resolve(Flags(data=place, authority=place, **flags), "localhost")
+        settings = resolve(Flags(data=ca_dir, authority=ca_dir, **flags), "localhost")
         made = Security(settings, Metrics(), lambda _: None, clock)
         made.load()
         return made
@@ -49,9 +49,9 @@ def security(place: Path, clock: Clock) -> Callable[..., Security]:
     return make
 
 
-def shown(context: ssl.SSLContext, place: Path, name: str = "localhost") -> str:
-    """The serial number of the certificate that a client sees."""
-    client = ssl.create_default_context(cafile=str(place / CERTIFICATE_FILE))
+def presented(context: ssl.SSLContext, ca_dir: Path, name: str = "localhost") -> str:
+    """Return the serial number of the certificate that a client sees."""
+    client = ssl.create_default_context(cafile=str(ca_dir / CERTIFICATE_FILE))
     into, out = ssl.MemoryBIO(), ssl.MemoryBIO()
     here = context.wrap_bio(into, out, server_side=True)
     there = client.wrap_bio(out, into, server_hostname=name)
@@ -65,25 +65,25 @@ def shown(context: ssl.SSLContext, place: Path, name: str = "localhost") -> str:
 
 
 def test_a_node_renews_its_certificate_while_it_runs(
-    security: Callable[..., Security], place: Path, clock: Clock
+    security: Callable[..., Security], ca_dir: Path, clock: Clock
 ) -> None:
     node = security()
     assert node.clients is not None
     assert node.peers is not None
-    first = shown(node.clients.context, place)
+    first = presented(node.clients.context, ca_dir)
     clock.now += 1.9 * DAY
     node.poll()
-    assert shown(node.clients.context, place) == first
-    # Eight days at once, as on a machine that was suspended: longer than a certificate is valid.
+    assert presented(node.clients.context, ca_dir) == first
+    # Jump eight days, as on a suspended machine: longer than the certificate is valid.
     clock.now += 6.1 * DAY
     node.poll()
     second = node._leaf
     assert second is not None
-    assert second.made_at == clock.now
+    assert second.issued_at == clock.now
     assert node.warnings() == ()
 
 
-def test_links_shake_hands_with_new_and_old_certificates(
+def test_old_and_renewed_certificates_accept_each_other(
     security: Callable[..., Security], clock: Clock
 ) -> None:
     old, new = security(), security()
@@ -100,24 +100,24 @@ def test_links_shake_hands_with_new_and_old_certificates(
     assert ("DNS", "localhost") in certificate["subjectAltName"]
 
 
-def test_a_certificate_that_cannot_be_renewed_is_told_once(
-    security: Callable[..., Security], place: Path, clock: Clock, caplog: pytest.LogCaptureFixture
+def test_failed_renewal_is_logged_once(
+    security: Callable[..., Security], ca_dir: Path, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = security()
     clock.now += 3654 * DAY
     for _ in range(3):
         node.poll()
-    (told,) = [record for record in caplog.records if record.levelname == "ERROR"]
-    assert "cannot be renewed: the authority has expired; make a new one" in told.getMessage()
+    (logged,) = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert "expired" in logged.getMessage()
     assert "has expired" in node.warnings()[0]
-    # A new authority is taken into use without a restart.
-    shutil.rmtree(place)
-    write_authority(place, ["n1.example"], clock.now)
+    # A new CA is loaded without a restart.
+    shutil.rmtree(ca_dir)
+    write_ca(ca_dir, ["n1.example"], clock.now)
     node.poll()
     assert node.warnings() == ()
 
 
-def test_a_host_that_the_authority_is_not_for_ends_the_start(
+def test_host_outside_the_ca_constraints_stops_the_start(
     security: Callable[..., Security],
 ) -> None:
     for flags in (
@@ -125,46 +125,48 @@ def test_a_host_that_the_authority_is_not_for_ends_the_start(
         {"advertise_client": "http://n2.example:7400"},
         {"tls_names": "n1.example, n2.example"},
     ):
-        with pytest.raises(SecurityError, match=r"not for n2.example; make one that is: raftkv"):
+        with pytest.raises(SecurityError, match=r"raftkv certs DIR n2.example"):
             security(**flags)
 
 
 @pytest.fixture
-def bought(tmp_path: Path) -> Iterator[tuple[Authority, dict[str, Path]]]:
-    """A certificate for other names, from another authority."""
+def external(tmp_path: Path) -> Iterator[tuple[Authority, dict[str, Path]]]:
+    """A certificate for other names, from another CA."""
     other = Authority(tmp_path / "other")
     issued = other.issue("public", names="DNS:kv.example.com")
     return other, {"tls_cert": issued.cert, "tls_key": issued.key}
 
 
-def test_who_asks_for_another_name_gets_the_certificate_that_was_given(
-    security: Callable[..., Security], place: Path, bought: tuple[Authority, dict[str, Path]]
+def test_sni_selects_between_own_and_external_certificate(
+    security: Callable[..., Security], ca_dir: Path, external: tuple[Authority, dict[str, Path]]
 ) -> None:
-    other, files = bought
+    other, files = external
     node = security(tls_names="n1.example", **files)
     assert node.clients is not None
-    assert shown(node.clients.context, place) == shown(node.clients.context, place, "n1.example")
+    assert presented(node.clients.context, ca_dir) == presented(
+        node.clients.context, ca_dir, "n1.example"
+    )
     shutil.copy(other.cert, other.cert.with_name(CERTIFICATE_FILE))
-    assert shown(node.clients.context, other.cert.parent, "kv.example.com")
+    assert presented(node.clients.context, other.cert.parent, "kv.example.com")
     with pytest.raises(ssl.SSLCertVerificationError):
-        shown(node.clients.context, other.cert.parent, "localhost")
+        presented(node.clients.context, other.cert.parent, "localhost")
 
 
-def test_clients_that_need_a_certificate_need_it_by_every_name(
-    security: Callable[..., Security], place: Path, bought: tuple[Authority, dict[str, Path]]
+def test_client_certificates_are_required_for_every_server_name(
+    security: Callable[..., Security], ca_dir: Path, external: tuple[Authority, dict[str, Path]]
 ) -> None:
-    other, files = bought
+    other, files = external
     node = security(tls_ca=other.cert, **files)
     assert node.clients is not None
-    client = ssl.create_default_context(cafile=str(place / CERTIFICATE_FILE))
+    client = ssl.create_default_context(cafile=str(ca_dir / CERTIFICATE_FILE))
     with pytest.raises(ssl.SSLError):
         shake(node.clients.context, client)
     mine = other.issue("client", usage="clientAuth")
-    client = ssl.create_default_context(cafile=str(place / CERTIFICATE_FILE))
+    client = ssl.create_default_context(cafile=str(ca_dir / CERTIFICATE_FILE))
     client.load_cert_chain(mine.cert, mine.key)
     shake(node.clients.context, client)
-    mine = Authority(place / "foreign").issue("client")
-    client = ssl.create_default_context(cafile=str(place / CERTIFICATE_FILE))
+    mine = Authority(ca_dir / "foreign").issue("client")
+    client = ssl.create_default_context(cafile=str(ca_dir / CERTIFICATE_FILE))
     client.load_cert_chain(mine.cert, mine.key)
     with pytest.raises(ssl.SSLError):
         shake(node.clients.context, client)

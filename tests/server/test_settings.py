@@ -1,4 +1,4 @@
-"""What the flags of a node mean together, and which contradictions are refused."""
+"""How the flags of a node combine, and which contradictions are rejected."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -70,8 +70,8 @@ def test_a_wildcard_is_listened_on_but_never_advertised() -> None:
     assert made.peer_addr == Address("0.0.0.0", 7401)
     assert made.advertise_peer == Address("host-a", 7401)
     assert made.advertise_client == "http://host-a:7400"
-    assert "no address that a peer" in refusal(advertise_peer="0.0.0.0:1")
-    assert "no address that a client" in refusal(advertise_client="http://0.0.0.0:1")
+    assert "wildcard" in refusal(advertise_peer="0.0.0.0:1")
+    assert "wildcard" in refusal(advertise_client="http://0.0.0.0:1")
 
 
 def test_listening_beyond_loopback_without_tls_warns_once() -> None:
@@ -82,7 +82,7 @@ def test_listening_beyond_loopback_without_tls_warns_once() -> None:
     assert settings(addr="10.0.0.9:7400").http_settings().warnings == (warning,)
 
 
-def test_what_is_served_by_tls_warns_of_nothing() -> None:
+def test_tls_listeners_cause_no_warning() -> None:
     pem = Path("a.pem")
     open_to_all: dict[str, Any] = {"addr": "10.0.0.9:7400", "admin_addr": "10.0.0.9:7403"}
     for_clients: dict[str, Any] = {"tls_cert": pem, "tls_key": pem}
@@ -93,7 +93,7 @@ def test_what_is_served_by_tls_warns_of_nothing() -> None:
     assert settings(**open_to_all, **for_clients).insecure_listeners == ("peers",)
     by_peers = settings(**open_to_all, **for_peers, auth_token_file=Path("t"))
     assert by_peers.insecure_listeners == ("clients", "administrators")
-    assert "tokens can be read" in by_peers.warnings[0]
+    assert "tokens" in by_peers.warnings[0]
     assert (
         settings(**open_to_all, **for_clients, auth_token_file=Path("t"))
         .warnings[0]
@@ -101,17 +101,17 @@ def test_what_is_served_by_tls_warns_of_nothing() -> None:
     )
     both = settings(**open_to_all, **for_clients, **for_peers)
     assert (both.insecure_listeners, both.warnings) == ((), ())
-    # What only this machine can reach, and metrics, which are public by design.
+    # Loopback listeners, and metrics, which are public by design.
     assert settings(metrics_addr="10.0.0.9:7402").insecure_listeners == ()
 
 
-def test_the_advertised_url_says_how_clients_are_served() -> None:
+def test_advertised_url_has_the_listeners_scheme() -> None:
     pem = Path("a.pem")
     assert settings(tls_cert=pem, tls_key=pem).advertise_client == "https://127.0.0.1:7400"
     for given, secure, says in (
         ("h:1", True, "https://h:1"),
         ("h:1", False, "http://h:1"),
-        ("https://h:1/", False, "https://h:1"),  # something in front of the node speaks TLS
+        ("https://h:1/", False, "https://h:1"),  # behind a TLS proxy
         ("HTTP://h:1", True, "http://h:1"),
     ):
         tls: dict[str, Any] = {"tls_cert": pem, "tls_key": pem} if secure else {}
@@ -131,7 +131,7 @@ def test_limits_reach_the_node() -> None:
     assert (plain.history_keep_ms, plain.snapshot_bytes_min) == (600_000, 64 << 20)
 
 
-def test_quota_is_what_the_volume_bears(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_default_quota_fits_the_volume(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     volume = SimpleNamespace(f_blocks=1 << 18, f_frsize=4096)  # 1 GiB
     asked = []
 
@@ -150,7 +150,7 @@ def test_quota_is_what_the_volume_bears(monkeypatch: pytest.MonkeyPatch, tmp_pat
     assert settings(quota_bytes=4 << 30).node_settings("1").quota_bytes == 4 << 30, "as told"
 
 
-def test_named_peers_say_where_this_node_is_found() -> None:
+def test_named_peers_determine_the_advertised_address() -> None:
     made = settings(id="n2", addr="0.0.0.0:7400", peers=NAMED)
     assert made.peers is not None
     assert made.peers.own.label == "n2"
@@ -182,17 +182,17 @@ def test_bare_peers_name_the_node_after_its_address() -> None:
         ({"max_value_bytes": 0}, "--max-value-bytes"),
         ({"max_txn_ops": 0}, "--max-txn-ops"),
         ({"max_watchers": -1}, "--max-watchers"),
-        ({"quota_bytes": (1 << 20) - 1}, "--quota-bytes is between 1048576 and"),
+        ({"quota_bytes": (1 << 20) - 1}, "--quota-bytes must be between 1048576"),
         ({"quota_bytes": 1 << 60}, "--quota-bytes"),
         ({"snapshot_min_bytes": 0}, "--snapshot-min-bytes"),
-        ({"history_keep": "soon"}, "--history-keep: 'soon' is not a time such as"),
+        ({"history_keep": "soon"}, "--history-keep): 'soon'"),
         ({"history_keep": "0.9s"}, "--history-keep"),
         ({"history_keep": "8d"}, "--history-keep"),
         ({"history_keep": "-1m"}, "--history-keep"),
-        ({"tls_cert": Path("c")}, "--tls-cert: --tls-key is needed as well"),
-        ({"tls_ca": Path("c")}, "--tls-ca: --tls-cert and --tls-key is needed as well"),
-        ({"peer_tls_cert": Path("c"), "peer_tls_key": Path("k")}, "--peer-tls-ca is needed"),
-        ({"advertise_client": "ftp://h:1"}, "by http or https"),
+        ({"tls_cert": Path("c")}, "with --tls-key"),
+        ({"tls_ca": Path("c")}, "with --tls-cert and --tls-key"),
+        ({"peer_tls_cert": Path("c"), "peer_tls_key": Path("k")}, "with --peer-tls-ca"),
+        ({"advertise_client": "ftp://h:1"}, "http or https"),
         ({"addr": "7400"}, "--addr: '7400' is not HOST:PORT"),
         ({"addr": ":7400"}, "':7400' is not HOST:PORT"),
         ({"addr": "::1:7400"}, "brackets"),
@@ -200,7 +200,7 @@ def test_bare_peers_name_the_node_after_its_address() -> None:
         ({"addr": "h:65536"}, "port"),
         ({"addr": "h:٣"}, "port"),
         ({"addr": "http://h:1"}, "HOST:PORT"),
-        ({"addr": "h:65535"}, "--peer-addr is needed"),
+        ({"addr": "h:65535"}, "--peer-addr"),
         ({"peer_addr": "127.0.0.1:7400"}, "cannot share 127.0.0.1:7400"),
         ({"addr": "h:1", "admin_addr": "h:2"}, "cannot share h:2"),
         ({"id": "a b"}, "--id 'a b'"),
@@ -216,18 +216,18 @@ def test_bare_peers_name_the_node_after_its_address() -> None:
         ({"peers": "h:x"}, "port"),
     ],
 )
-def test_contradictions_are_refused_with_one_sentence(flags: dict[str, Any], says: str) -> None:
+def test_contradictions_are_rejected(flags: dict[str, Any], says: str) -> None:
     assert says in refusal(**flags)
 
 
-def test_a_translated_port_is_advertised_by_hand() -> None:
+def test_forwarded_port_can_be_advertised_explicitly() -> None:
     made = settings(id="n1", peers="n1=h:30001,n2=h:30002", advertise_peer="h:30001")
     assert made.peer_addr == Address("127.0.0.1", 7401)
     assert made.advertise_peer == Address("h", 30001)
 
 
 @pytest.mark.parametrize("text", ["[::1]:7400", "n-0.peers.ns.svc:7401", "127.0.0.1:1", "h:65535"])
-def test_addresses_are_written_as_they_are_read(text: str) -> None:
+def test_addresses_round_trip(text: str) -> None:
     assert str(parse_address(text)) == text
 
 

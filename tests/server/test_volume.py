@@ -1,10 +1,10 @@
-"""Whether a volume is fit for a node's data."""
+"""Detection of unsafe file systems."""
 
 from pathlib import Path
 
 import pytest
 
-from raftkv.server.volume import unfit_file_system
+from raftkv.server.volume import unsafe_file_system
 
 MOUNTS = """\
 overlay / overlay rw,relatime 0 0
@@ -25,4 +25,4 @@ server:/export /data/shared nfs4 rw,vers=4.2 0 0
     ],
 )
 def test_network_file_systems_are_found_by_the_nearest_mount(data: str, kind: str | None) -> None:
-    assert unfit_file_system(Path(data), MOUNTS) == kind
+    assert unsafe_file_system(Path(data), MOUNTS) == kind

@@ -1,4 +1,4 @@
-"""A loop that hangs ends the process; a process that was stopped does not count as one."""
+"""A hung loop terminates the process, but a suspended process is not mistaken for one."""
 
 import os
 import signal
@@ -11,18 +11,18 @@ import pytest
 from raftkv.server.watchdog import Watchdog
 
 
-def test_a_loop_that_hangs_ends_the_process(capfd: pytest.CaptureFixture[str]) -> None:
+def test_hung_loop_terminates_the_process(capfd: pytest.CaptureFixture[str]) -> None:
     ended = threading.Event()
     watchdog = Watchdog(3.0, ended.set, beat_seconds=0.01)
     try:
         assert ended.wait(10.0)
     finally:
         watchdog.close()
-    # Where it hangs is what is left to find out why.
-    assert "test_a_loop_that_hangs" in capfd.readouterr().err
+    # The traceback is the only clue to the cause.
+    assert "test_hung_loop" in capfd.readouterr().err
 
 
-def test_a_loop_that_beats_goes_on() -> None:
+def test_running_loop_is_left_alone() -> None:
     ended, beats = threading.Event(), 0
     watchdog = Watchdog(1000.0, ended.set, beat_seconds=0.001)
     try:
@@ -48,7 +48,7 @@ for line in sys.stdin:
 """
 
 
-def test_a_process_that_was_stopped_goes_on() -> None:
+def test_suspended_process_survives() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", STOPPED], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -57,7 +57,7 @@ def test_a_process_that_was_stopped_goes_on() -> None:
         assert process.stdout.readline() == "runs\n"
         os.kill(process.pid, signal.SIGSTOP)
         try:
-            # Forty times a beat, twice what ends one that hangs.
+            # Forty beats: twice the limit for a hung loop.
             threading.Event().wait(0.8)
         finally:
             os.kill(process.pid, signal.SIGCONT)

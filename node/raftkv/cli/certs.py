@@ -1,4 +1,4 @@
-"""`raftkv certs`: what a cluster needs for encrypted connections."""
+"""`raftkv certs`: create the built-in CA of a cluster."""
 
 import time
 from pathlib import Path
@@ -7,18 +7,18 @@ from typing import Final
 import click
 
 from raftkv.server.tls.certificates import (
-    AUTHORITY_DAYS,
+    CA_DAYS,
     CERTIFICATE_FILE,
     KEY_FILE,
-    write_authority,
+    write_ca,
 )
 
 _EPILOG: Final = """\b
 A cluster of three machines:
     raftkv certs certs n1.example.com n2.example.com n3.example.com
-    raftkv node --authority certs ...
+    raftkv node --ca-dir certs ...
 
-Copy DIR to all nodes, and ca.crt alone to clients. An existing authority is never replaced.
+Copy DIR to every node. Give clients only ca.crt. An existing CA is never overwritten.
 """
 
 
@@ -26,22 +26,24 @@ Copy DIR to all nodes, and ca.crt alone to clients. An existing authority is nev
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
 @click.argument("hosts", metavar="[HOST]...", nargs=-1)
 def certs_command(*, directory: Path, hosts: tuple[str, ...]) -> None:
-    """Make an authority, from which nodes make their own certificates.
+    """Create a CA from which nodes issue their own certificates.
 
-    HOST is where a node is found: a name, a domain, an address, or a network such as 10.0.0.0/8.
-    Certificates are valid there and on the node's own machine, nowhere else.
+    Each HOST is the name, domain or IP address of a node, or a network such as 10.0.0.0/8. The CA
+    is valid only for these hosts and for localhost.
     """
     try:
-        write_authority(directory, hosts, time.time())
+        write_ca(directory, hosts, time.time())
     except FileExistsError as error:
-        raise click.ClickException(f"{error.filename or error} exists; name another DIR") from None
+        raise click.ClickException(
+            f"{error.filename or error} exists; choose another DIR"
+        ) from None
     except OSError as error:
         raise click.ClickException(f"cannot write to {directory}: {error.strerror}") from None
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     click.echo(
-        f"{directory / KEY_FILE} makes certificates of this cluster: only its nodes may read it.\n"
-        f"Start each node with: raftkv node --authority {directory} ...\n"
-        f"Clients trust {directory / CERTIFICATE_FILE}, for {AUTHORITY_DAYS // 365} years: "
+        f"{directory / KEY_FILE} signs this cluster's certificates. Keep it on the nodes only.\n"
+        f"Start each node with: raftkv node --ca-dir {directory} ...\n"
+        f"Clients trust {directory / CERTIFICATE_FILE} (valid for {CA_DAYS // 365} years): "
         f"raftkv --cacert, curl --cacert."
     )

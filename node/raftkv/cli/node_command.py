@@ -1,7 +1,7 @@
 """`raftkv node`: run one node in the foreground.
 
-Where a setting comes from is decided here: the flag, its environment variable, the configuration
-file, the default, in this order. What the settings mean is `raftkv.server.settings`.
+A setting comes from its flag, its environment variable, the configuration file or its default, in
+that order. `raftkv.server.settings` validates the result.
 """
 
 import os
@@ -28,6 +28,7 @@ from raftkv.server.config_file import (
 from raftkv.server.logs import FORMATS, LEVELS
 from raftkv.server.process import StartError, run
 from raftkv.server.settings import (
+    ALIASES,
     DRAIN_SECONDS_DEFAULT,
     ELECTION_MS_DEFAULT,
     HEARTBEAT_MS_DEFAULT,
@@ -42,7 +43,7 @@ from raftkv.server.settings import (
 )
 from raftkv.text_files import decode_text
 
-# Where `click.Context.meta` keeps the places of the configuration file's entries.
+# The key in `click.Context.meta` for the location of each configuration entry.
 _LINES: Final = "raftkv.config.lines"
 
 # click treats an empty variable as unset. For these, that would silently turn protection off.
@@ -54,26 +55,33 @@ _SECURITY_SETTINGS: Final = (
 F = TypeVar("F", bound=Callable[..., None])
 
 _EPILOG: Final = """\b
-The classic demo, one line in each of three terminals:
+A local cluster, with one command in each of three terminals:
     raftkv node --id n1 --addr 127.0.0.1:7400 --data n1 --peers $PEERS
     raftkv node --id n2 --addr 127.0.0.1:7410 --data n2 --peers $PEERS
     raftkv node --id n3 --addr 127.0.0.1:7420 --data n3 --peers $PEERS
 with PEERS=n1=127.0.0.1:7401,n2=127.0.0.1:7411,n3=127.0.0.1:7421
 
-Each flag can be given as an environment variable (--addr as RAFTKV_ADDR, and so on) and in the
-file of --config (addr = "127.0.0.1:7400"). A flag goes before a variable, a variable before the
-file. --print-config shows what is in force and where it came from.
+Each flag can also be set as an environment variable (RAFTKV_ADDR for --addr) or in the --config
+file (addr = "127.0.0.1:7400"). Flags override variables, which override the file. --print-config
+shows the effective settings and their sources.
 
-The files of certificates and tokens are read again when they change.
+Certificate and token files are reloaded when they change.
 """
 
 
 def _flag(name: str, **attributes: Any) -> Callable[[F], F]:  # noqa: ANN401 - click's own types
-    """A flag with its environment variable."""
-    field = name.removeprefix("--").replace("-", "_")
+    """Declare an option with its environment variable, and with its alias if it has one."""
+    preferred = name.removeprefix("--").replace("-", "_")
+    field = ALIASES.get(preferred, preferred)
+    flags = [f"--{each.replace('_', '-')}" for each in dict.fromkeys((preferred, field))]
     if field in QUANTITIES:
         attributes["type"] = Quantity("SIZE" if "bytes" in field else "TIME", QUANTITIES[field])
-    return click.option(name, envvar=f"RAFTKV_{field.upper()}", **attributes)
+    return click.option(*flags, field, envvar=_variables(field), **attributes)
+
+
+def _variables(field: str) -> list[str]:
+    aliases = [alias for alias, target in ALIASES.items() if target == field]
+    return [f"RAFTKV_{name.upper()}" for name in (*aliases, field)]
 
 
 def _file_flag(name: str, help_text: str) -> Callable[[F], F]:
@@ -81,7 +89,7 @@ def _file_flag(name: str, help_text: str) -> Callable[[F], F]:
 
 
 def _read_config(ctx: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
-    """Make the file's entries click's defaults, below flags and variables."""
+    """Install the file's entries as click's defaults, which flags and variables override."""
     if path is None:
         return None
     try:
@@ -99,12 +107,12 @@ def _read_config(ctx: click.Context, _: click.Parameter, path: Path | None) -> P
 
 
 def _origin(ctx: click.Context, name: str) -> str:
-    """Where the value of a setting came from."""
+    """Return the source of a setting's value."""
     match ctx.get_parameter_source(name):
         case ParameterSource.COMMANDLINE:
             return "flag"
         case ParameterSource.ENVIRONMENT:
-            return f"RAFTKV_{name.upper()}"
+            return next(filter(os.environ.get, _variables(name)))
         case ParameterSource.DEFAULT_MAP:
             return str(ctx.meta[_LINES][name])
         case _:
@@ -114,7 +122,7 @@ def _origin(ctx: click.Context, name: str) -> str:
 def _effective(
     ctx: click.Context, flags: Flags, settings: ServerSettings
 ) -> dict[str, tuple[Value | None, str]]:
-    """Each setting as it is in force, also where it was derived, and where it came from."""
+    """Return the effective value and the source of each setting."""
     derived: dict[str, Value] = {
         "id": settings.name,
         "peer_addr": str(settings.peer_addr),
@@ -136,61 +144,63 @@ def _effective(
     type=click.Path(path_type=Path),
     is_eager=True,
     callback=_read_config,
-    help="TOML file with any of these settings: names without the leading dashes.",
+    help="TOML file with any of these settings, named without the leading dashes.",
 )
 @click.option(
     "--print-config",
     is_flag=True,
-    help="Print the settings in force, as such a file, and where each came from; then end.",
+    help="Print the effective settings and their sources as TOML, and exit.",
 )
 @_flag(
     "--data",
     required=True,
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Data directory; made if missing. Never shared by two nodes.",
+    help="Data directory, created if missing. Each node needs its own.",
 )
-@_flag("--id", metavar="NAME", help="Name of this node.  [default: the host's name]")
+@_flag("--id", metavar="NAME", help="Name of this node.  [default: the host name]")
 @_flag(
     "--addr",
     metavar="HOST:PORT",
     default="127.0.0.1:7400",
     show_default=True,
-    help="Where clients are served.",
+    help="Listen address for clients.",
 )
 @_flag(
-    "--peer-addr", metavar="HOST:PORT", help="Where peers connect.  [default: --addr's port + 1]"
+    "--peer-addr",
+    metavar="HOST:PORT",
+    help="Listen address for peers.  [default: --addr's port + 1]",
 )
-@_flag("--admin-addr", metavar="HOST:PORT", help="Serve calls that change the cluster only here.")
-@_flag("--metrics-addr", metavar="HOST:PORT", help="Serve metrics and health here as well.")
+@_flag("--admin-addr", metavar="HOST:PORT", help="Serve admin calls only on this address.")
+@_flag("--metrics-addr", metavar="HOST:PORT", help="Also serve metrics and probes on this address.")
 @_flag(
     "--advertise-peer",
     metavar="HOST:PORT",
-    help="Where peers find this node.  [default: as in --peers, else --peer-addr]",
+    help="Address that peers connect to.  [default: as in --peers, else --peer-addr]",
 )
 @_flag(
     "--advertise-client",
     metavar="URL",
-    help="Where clients are redirected to.  [default: --addr]",
+    help="URL that clients are redirected to.  [default: --addr]",
 )
-@_flag("--peers", metavar="LIST", help="n1=HOST:PORT,n2=... (or HOST:PORT,...): form a cluster.")
+@_flag("--peers", metavar="LIST", help="Initial members: n1=HOST:PORT,n2=... or HOST:PORT,...")
 @_flag(
     "--heartbeat-ms",
     default=HEARTBEAT_MS_DEFAULT,
     show_default=True,
-    help="How often a leader says that it leads.",
+    help="Interval between the leader's heartbeats.",
 )
 @_flag(
     "--election-ms",
     default=ELECTION_MS_DEFAULT,
     show_default=True,
-    help="Shortest silence that starts an election; at least 3 heartbeats.",
+    help="Minimum election timeout; at least 3 heartbeats.",
 )
 @_flag(
     "--drain-seconds",
     default=DRAIN_SECONDS_DEFAULT,
     show_default=True,
-    help="Serve on for so long after SIGTERM.",
+    help="How long to keep serving after SIGTERM.",
 )
 @_flag(
     "--max-value-bytes",
@@ -208,79 +218,79 @@ def _effective(
     type=int,
     default=WATCHERS_MAX_DEFAULT,
     show_default=True,
-    help="Most watches and long polls served at once.",
+    help="Maximum number of concurrent watches and long polls.",
 )
 @_flag(
     "--quota-bytes",
-    help="Size of the store beyond which only what makes room is accepted.  [default: 2 GiB, or a "
-    "quarter of the volume less 50 MiB if that is smaller]",
+    help="Store size above which only writes that free space are accepted.  [default: 2 GiB, or a "
+    "quarter of the volume minus 50 MiB if that is smaller]",
 )
 @_flag(
-    "--history-keep",
+    "--history-retention",
     metavar="TIME",
     default=HISTORY_KEEP_DEFAULT,
     show_default=True,
-    help="How long replaced and removed values can still be read and watched.",
+    help="How long old revisions remain available to reads and watches.",
 )
 @_flag(
     "--snapshot-min-bytes",
     default=SNAPSHOT_BYTES_MIN_DEFAULT,
     show_default=True,
-    help="Make a snapshot when the log has grown by so much.",
+    help="Take a snapshot when the log has grown by this much.",
 )
-@_file_flag("--tls-cert", "Serve clients and administrators by TLS, with this certificate (PEM).")
-@_file_flag("--tls-key", "Its key, without a password.")
-@_file_flag("--tls-ca", "Clients must have a certificate of one of these authorities.")
-@_file_flag("--peer-tls-cert", "Encrypt links between nodes; names this node's host (PEM).")
-@_file_flag("--peer-tls-key", "Its key, without a password.")
-@_file_flag("--peer-tls-ca", "The authorities whose certificates make a peer.")
+@_file_flag("--tls-cert", "Certificate (PEM) for TLS on the client and admin listeners.")
+@_file_flag("--tls-key", "Unencrypted private key for --tls-cert.")
+@_file_flag("--tls-ca", "Require client certificates issued by one of these CAs.")
+@_file_flag("--peer-tls-cert", "Certificate (PEM) for peer connections; must match this host.")
+@_file_flag("--peer-tls-key", "Unencrypted private key for --peer-tls-cert.")
+@_file_flag("--peer-tls-ca", "CAs that issue the certificates of peers.")
 @_flag(
-    "--authority",
+    "--ca-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Encrypt links between nodes, and serve clients by HTTP and HTTPS: with a certificate that"
-    " the node makes from ca.crt and ca.key of this directory (`raftkv certs`), and renews.",
+    help="Directory with ca.crt and ca.key (see `raftkv certs`). The node issues and renews its own"
+    " certificate, encrypts peer connections, and serves clients over HTTP and HTTPS.",
 )
 @_flag(
     "--tls-names",
     metavar="LIST",
-    help="More names for that certificate, by which clients find this node.",
+    help="Additional host names and IP addresses for that certificate.",
 )
-@_file_flag("--auth-token-file", "Who may do what: lines 'SHA256-OF-TOKEN ROLE [KEY-PREFIX]'.")
-@_file_flag("--access-file", "For an operator: whom to trust, and how to speak to them (JSON).")
+@_file_flag("--auth-token-file", "Require tokens. Each line: SHA256-OF-TOKEN ROLE [KEY-PREFIX].")
+@_file_flag("--access-file", "TLS mode, trusted CAs and grants (JSON), as the operator writes.")
 @_flag(
     "--audit",
     type=click.Choice(WHAT),
     default=WHAT[0],
     show_default=True,
-    help="Beside refusals, log who changes the cluster, or who writes too: JSON lines.",
+    help="What to audit besides denied requests: cluster changes, or writes as well.",
 )
 @_flag("--rebuild", is_flag=True, help="Discard the store and rebuild it from the log.")
 @_flag(
     "--runtime-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Directory that a reboot empties: remembers that the store's files were written since."
-    "  [default: the system's for temporary files]",
+    help="A directory that is cleared on reboot, used to detect unsynced store files."
+    "  [default: the system's temporary directory]",
 )
 @_flag(
     "--stop-at-eof",
     is_flag=True,
-    help="End as at Ctrl-C when standard input ends: for whoever starts nodes as children.",
+    help="Shut down when standard input is closed; for nodes run as child processes.",
 )
 @_flag(
     "--log-format",
     type=click.Choice(FORMATS),
     default="text",
     show_default=True,
-    help="How log lines are written to standard error.",
+    help="Format of the log on standard error.",
 )
 @_flag(
     "--log-level",
     type=click.Choice(LEVELS),
     default="info",
     show_default=True,
-    help="The least important lines that are logged.",
+    help="Minimum level of logged messages.",
 )
 @click.pass_context
 def node_command(
@@ -292,14 +302,14 @@ def node_command(
 ) -> None:
     """Run one node in the foreground.
 
-    With --peers and an empty data directory, the nodes of the list form a cluster by
-    themselves; without, the node waits to be bootstrapped or added. SIGTERM drains it, Ctrl-C
-    ends it at once but in order.
+    With --peers and an empty data directory, the listed nodes form a cluster automatically.
+    Otherwise a new node waits to be bootstrapped or added. SIGTERM drains the node; Ctrl-C shuts
+    it down cleanly without waiting.
     """
     for name in _SECURITY_SETTINGS:
-        variable = f"RAFTKV_{name.upper()}"
-        if os.environ.get(variable) == "" and ctx.params[name] is None:
-            raise click.UsageError(f"{variable} is empty; give it a value or unset it")
+        for variable in _variables(name):
+            if os.environ.get(variable) == "" and ctx.params[name] is None:
+                raise click.UsageError(f"{variable} is empty; give it a value or unset it")
     flags = Flags(**given)
     try:
         settings = resolve(flags, socket.gethostname())

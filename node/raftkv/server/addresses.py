@@ -1,4 +1,4 @@
-"""Network addresses as people write them: "HOST:PORT". Pure."""
+"""Parsing and formatting of "HOST:PORT" addresses."""
 
 from dataclasses import dataclass
 
@@ -9,7 +9,7 @@ _LOOPBACK_NAMES = frozenset({"localhost", "ip6-localhost"})
 
 @dataclass(frozen=True, slots=True, order=True)
 class Address:
-    """A host name or IP address, and a port. ``str`` gives back what `parse_address` takes."""
+    """A host name or IP address with a port. ``str()`` is the inverse of `parse_address`."""
 
     host: str
     port: int
@@ -20,22 +20,21 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it."""
         return self.host in _LOOPBACK_NAMES or self.host == "::1" or self.host.startswith("127.")
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether it means every interface: fit for listening, not for being found."""
+        """Whether the address means all interfaces, so that it can be bound but not advertised."""
         return self.host in {"0.0.0.0", "::"}  # noqa: S104
 
 
 def parse_address(text: str) -> Address:
-    """The address in ``text``; an IPv6 host stands in brackets. Raises ValueError, a sentence."""
+    """Parse "HOST:PORT", with an IPv6 host in brackets. Raises ValueError."""
     host, colon, port_text = text.strip().rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise ValueError(f"{text!r} is not HOST:PORT (an IPv6 address stands in brackets)")
+        raise ValueError(f"{text!r} is not HOST:PORT (put an IPv6 address in brackets)")
     if not colon or not host or any(char.isspace() or char in "/,=@[]" for char in host):
         raise ValueError(f"{text!r} is not HOST:PORT")
     if not (port_text.isascii() and port_text.isdigit() and 0 < int(port_text[:6]) < 65536):

@@ -1,11 +1,11 @@
-"""The configuration file of a node: TOML, whose keys are the names of the flags. Pure.
+"""The TOML configuration file of a node, whose keys are the names of the flags.
 
     addr = "0.0.0.0:7400"
     quota-bytes = "4Gi"
     peers = "n1=10.0.0.1:7401,n2=10.0.0.2:7401,n3=10.0.0.3:7401"
 
-Dashes may be underscores. A key that is no flag, a value of another type and a key given twice are
-refused with their line. What a flag or an environment variable says goes before the file.
+Underscores may replace dashes. Unknown keys, duplicates and values of the wrong type are rejected
+with their line number. Flags and environment variables override the file.
 """
 
 import json
@@ -16,13 +16,13 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, Final, NamedTuple, get_args, get_type_hints
 
-from raftkv.server.settings import QUANTITIES, Flags
+from raftkv.server.settings import ALIASES, QUANTITIES, Flags
 
 FILE_BYTES_MAX: Final = 1 << 20
 
 _KINDS: Final = {
     str: "a string",
-    int: "a whole number",
+    int: "an integer",
     float: "a number",
     bool: "true or false",
 }
@@ -30,18 +30,16 @@ Value = str | int | float | bool
 
 
 class ConfigError(ValueError):
-    """The file is refused; the message names the line or the key."""
+    """The file is invalid. The message names the line or key."""
 
 
 class Entry(NamedTuple):
-    """One key of the file."""
-
     value: Value
     line: int
 
 
 def kind_of_flags() -> dict[str, type[Value]]:
-    """For each field of `Flags`, what a file gives for it."""
+    """Return the TOML type of each field of `Flags`."""
     kinds: dict[str, type[Value]] = {}
     for name, hint in get_type_hints(Flags).items():
         [kind] = [each for each in get_args(hint) or (hint,) if each is not NoneType]
@@ -50,30 +48,31 @@ def kind_of_flags() -> dict[str, type[Value]]:
 
 
 def parse_config(text: str) -> dict[str, Entry]:
-    """The entries by the names of the fields of `Flags`. Raises ConfigError."""
+    """Return the entries, keyed by the field names of `Flags`. Raises ConfigError."""
     try:
-        table = tomllib.loads(text + "\n")  # else the last line has no number in an error
+        table = tomllib.loads(text + "\n")  # so that an error on the last line has a number
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"not TOML: {error}") from None
+        raise ConfigError(f"invalid TOML: {error}") from None
     kinds = kind_of_flags()
     entries: dict[str, Entry] = {}
     for key, value in table.items():
         line = _line_of(key, text)
         name = key.replace("-", "_")
+        name = ALIASES.get(name, name)
         kind = kinds.get(name)
         if kind is None:
-            raise ConfigError(f"line {line}: there is no setting {key!r}")
+            raise ConfigError(f"line {line}: unknown setting {key!r}")
         if name in entries:
-            raise ConfigError(f"line {line}: {key} is given twice, with a dash and an underscore")
+            raise ConfigError(f"line {line}: {key} is given twice, in different spellings")
         plain = _quantity(name, value, f"line {line}: {key}")
-        if not _is_of(kind, plain):
-            raise ConfigError(f"line {line}: {key} is {_KINDS[kind]}, not {_shown(value)}")
+        if not _has_type(kind, plain):
+            raise ConfigError(f"line {line}: {key} must be {_KINDS[kind]}, not {_type_name(value)}")
         entries[name] = Entry(plain, line)
     return entries
 
 
-def _quantity(name: str, value: Any, place: str) -> Any:  # noqa: ANN401
-    """A time or a size as its flag wants it, however it is written; any other value as it is."""
+def _quantity(name: str, value: Any, location: str) -> Any:  # noqa: ANN401
+    """Convert a duration or size to the unit of its flag. Return other values unchanged."""
     if name == "history_keep" and type(value) in (int, float):
         return str(value)
     if name not in QUANTITIES or not isinstance(value, str):
@@ -81,16 +80,16 @@ def _quantity(name: str, value: Any, place: str) -> Any:  # noqa: ANN401
     try:
         return QUANTITIES[name](value)
     except ValueError as error:
-        raise ConfigError(f"{place}: {error}") from None
+        raise ConfigError(f"{location}: {error}") from None
 
 
-def _is_of(kind: type[Value], value: object) -> bool:
+def _has_type(kind: type[Value], value: object) -> bool:
     if kind is float:
         return type(value) in (int, float)
     return type(value) is kind
 
 
-def _shown(value: object) -> str:
+def _type_name(value: object) -> str:
     if isinstance(value, dict):
         return "a table"
     if isinstance(value, list):
@@ -99,7 +98,7 @@ def _shown(value: object) -> str:
 
 
 def _line_of(key: str, text: str) -> int:
-    """Where a key of the top level stands: TOML's reader does not tell."""
+    """Return the line of a top-level key, which tomllib does not report."""
     pattern = re.compile(rf"""\s*(?:\[+\s*)?["']?{re.escape(key)}["']?\s*[=.\]]""")
     for number, line in enumerate(text.splitlines(), start=1):
         if pattern.match(line):
@@ -108,9 +107,9 @@ def _line_of(key: str, text: str) -> int:
 
 
 def write_config(settings: Mapping[str, tuple[Value | None, str]]) -> str:
-    """A file that `parse_config` takes: each setting with a comment on where it came from.
+    """Format the settings as a configuration file, with each one's source in a comment.
 
-    What is not set stands there as a comment.
+    Unset settings are written as comments.
     """
     lines = []
     for name, (value, origin) in settings.items():
@@ -121,5 +120,5 @@ def write_config(settings: Mapping[str, tuple[Value | None, str]]) -> str:
 
 
 def _toml(value: Any) -> str:  # noqa: ANN401 a `Value`
-    # A string of JSON is a string of TOML, but for one character.
+    # A JSON string is a valid TOML string, except for DEL.
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -1,8 +1,8 @@
-"""Who waits for the disk: the kernel for the log's writes, a thread for all else.
+"""Asynchronous disk I/O: the kernel syncs the log, and threads do everything else.
 
-Owned by the driver. Each lane performs its submissions one at a time, in order; each completion is
-handed back to the event loop. A thread makes only single long calls: it does no work of its own
-between them, so the interpreter lock comes back to the loop within a switch interval.
+Each lane performs its submissions one at a time, in order, and delivers completions on the event
+loop. The threads only make long system calls and do no work in between, so the loop gets the
+interpreter lock back within one switch interval.
 """
 
 import asyncio
@@ -18,12 +18,13 @@ from raftkv.storage.disk import DiskError, DiskResult, Fdatasync, Lane, Pwrite
 from raftkv.storage.os_disk import KernelSync, OsDisk
 
 JOIN_SECONDS_MAX: Final = 2.0
-# What is written on the loop goes to the page cache, 0.1 ms of copying; more is left to the thread.
+# A write on the loop only copies to the page cache, about 0.1 ms at this size. Larger ones use the
+# thread.
 LOOP_WRITE_BYTES_MAX: Final = 256 << 10
 
 
 class DiskThread:
-    """Performs disk submissions off the loop. Methods are called on the loop's thread."""
+    """Performs disk submissions in a thread. Call its methods from the event loop."""
 
     def __init__(
         self,
@@ -32,38 +33,34 @@ class DiskThread:
         synced: Callable[[float], None],
         name: str = "disk",
     ) -> None:
-        """Hand completions to ``done`` and the seconds of durable writes to ``synced``.
-
-        Both are called on the loop's thread. ``name`` is the thread's.
-        """
+        """``done`` gets each completion, ``synced`` the duration of each sync, both on the loop."""
         self._disk = disk
         self._done = done
         self._synced = synced
         self._loop = asyncio.get_running_loop()
         self._queue: SimpleQueue[SubmitDisk | None] = SimpleQueue()
-        # Submission number -> when it was handed in (loop time); the first one is the oldest.
+        # Submission number -> loop time of submission, oldest first.
         self._in_flight: dict[int, float] = {}
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
     def submit(self, submission: SubmitDisk) -> None:
-        """Perform the submission's operations; its completion is handed to ``done``."""
+        """Queue the operations; ``done`` is called when they complete."""
         self._in_flight[submission.submission] = self._loop.time()
         self._queue.put(submission)
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is in flight."""
         return not self._in_flight
 
     def oldest_age_seconds(self) -> float:
-        """For how long the oldest submission has been in flight; 0 if none is."""
+        """Return the age of the oldest submission in flight, or 0."""
         for submitted_at in self._in_flight.values():
             return self._loop.time() - submitted_at
         return 0.0
 
     def close(self) -> None:
-        """End the thread after what is in flight; one that hangs in the kernel is left behind."""
+        """Stop the thread after pending work. Abandon it if it hangs in the kernel."""
         self._queue.put(None)
         self._thread.join(JOIN_SECONDS_MAX)
 
@@ -77,7 +74,7 @@ class DiskThread:
             seconds = time.perf_counter() - started_at
             try:
                 self._loop.call_soon_threadsafe(self._finish, submission, results, seconds)
-            except RuntimeError:  # the loop was closed: the process is ending
+            except RuntimeError:  # the loop is closed: the process is exiting
                 return
 
     def _finish(
@@ -90,11 +87,11 @@ class DiskThread:
 
 
 class WalLane:
-    """The log's lane: what is written for every request takes no thread, if the kernel waits.
+    """The lane of the write-ahead log, which avoids a thread if the kernel can sync asynchronously.
 
-    A frame and its fdatasync (`raftkv.storage.wal.Wal.append`) are written from the loop and made
-    durable by the kernel; anything else goes to a `DiskThread`. Never both at once, and nothing
-    overtakes: no segment is written to while its fdatasync runs.
+    A frame (`Wal.append`) is written from the loop, and the kernel performs its fdatasync. All
+    other operations go to a `DiskThread`. The two never run concurrently and order is preserved, so
+    no segment is written during its fdatasync.
     """
 
     def __init__(
@@ -103,31 +100,32 @@ class WalLane:
         done: Callable[[DiskDone], None],
         synced: Callable[[float], None],
     ) -> None:
-        """See `DiskThread`. Only the thread is used until `use_kernel`."""
+        """Take the callbacks of `DiskThread`, which does all the work until `use_kernel`."""
         self._disk = disk
         self._done = done
         self._synced = synced
         self._loop = asyncio.get_running_loop()
         self._thread = DiskThread(disk, done, synced, "disk")
         self._kernel: KernelSync | None = None
-        # What the kernel makes durable now, since when (loop time), and what came meanwhile.
+        # The submission that the kernel is syncing, its start (loop time), and those queued behind
+        # it.
         self._in_kernel: SubmitDisk | None = None
         self._in_kernel_since = 0.0
         self._waiting: deque[SubmitDisk] = deque()
 
     def use_kernel(self, kernel: KernelSync) -> None:
-        """From now on let ``kernel`` wait for the disk."""
+        """Let ``kernel`` perform the fdatasync of later appends."""
         self._kernel = kernel
         self._loop.add_reader(kernel.fileno, kernel.collect)
 
     def submit(self, submission: SubmitDisk) -> None:
-        """Perform the submission's operations; its completion is handed to ``done``."""
+        """Start or queue the operations; ``done`` is called when they complete."""
         if self._in_kernel is not None:
             self._waiting.append(submission)
-        elif not self._thread.is_idle or not self._begin_in_kernel(submission):
+        elif not self._thread.is_idle or not self._start_in_kernel(submission):
             self._thread.submit(submission)
 
-    def _begin_in_kernel(self, submission: SubmitDisk) -> bool:
+    def _start_in_kernel(self, submission: SubmitDisk) -> bool:
         match submission.ops:
             case (Pwrite(chunks=chunks) as write, Fdatasync() as sync):
                 pass
@@ -136,11 +134,11 @@ class WalLane:
         kernel = self._kernel
         if kernel is None or sum(map(len, chunks)) > LOOP_WRITE_BYTES_MAX:
             return False
-        began_at = time.perf_counter()
+        started_at = time.perf_counter()
 
-        def ended(error: DiskError | None) -> None:
+        def on_synced(error: DiskError | None) -> None:
             self._in_kernel = None
-            self._synced(time.perf_counter() - began_at)
+            self._synced(time.perf_counter() - started_at)
             self._done(DiskDone(submission.submission, [None, None] if error is None else error))
             while self._waiting and self._in_kernel is None:
                 self.submit(self._waiting.popleft())
@@ -150,32 +148,30 @@ class WalLane:
         except DiskError as error:
             self._done(DiskDone(submission.submission, error))
             return True
-        # One that the kernel does not take goes to the thread, which writes the same once more.
-        if not kernel.start(sync, ended):
+        # If the kernel declines the sync, the thread repeats the write and syncs it.
+        if not kernel.start(sync, on_synced):
             return False
         self._in_kernel, self._in_kernel_since = submission, self._loop.time()
         return True
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is in flight."""
         return self._in_kernel is None and self._thread.is_idle
 
     def oldest_age_seconds(self) -> float:
-        """For how long the oldest submission has been in flight; 0 if none is."""
+        """Return the age of the oldest submission in flight, or 0."""
         if self._in_kernel is not None:
             return self._loop.time() - self._in_kernel_since
         return self._thread.oldest_age_seconds()
 
     def close(self) -> None:
-        """See `DiskThread.close`."""
         if self._kernel is not None:
             self._loop.remove_reader(self._kernel.fileno)
         self._thread.close()
 
 
 class DiskLanes:
-    """All lanes: a `WalLane`, and a `DiskThread` for what takes long."""
+    """A `WalLane` for the log, and a `DiskThread` for bulk work."""
 
     def __init__(
         self,
@@ -183,7 +179,7 @@ class DiskLanes:
         done: Callable[[DiskDone], None],
         synced: Callable[[float], None],
     ) -> None:
-        """See `DiskThread`; ``synced`` hears only of the lane that requests wait for."""
+        """Take the callbacks of `DiskThread`. Only the log's syncs are reported to ``synced``."""
         self._disk = disk
         self._wal = WalLane(disk, done, synced)
         self._lanes: dict[Lane, WalLane | DiskThread] = {
@@ -192,26 +188,23 @@ class DiskLanes:
         }
 
     def start(self) -> bool:
-        """Ask the disk what the kernel offers; whether it waits. Once the disk may be used."""
+        """Enable kernel syncs if available, and return whether they are. Needs a usable disk."""
         kernel = self._disk.kernel_sync()
         if kernel is not None:
             self._wal.use_kernel(kernel)
         return kernel is not None
 
     def submit(self, submission: SubmitDisk) -> None:
-        """Perform the submission's operations in its lane."""
         self._lanes[submission.lane].submit(submission)
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is in flight."""
         return all(lane.is_idle for lane in self._lanes.values())
 
     def oldest_age_seconds(self, lane: Lane) -> float:
-        """For how long the oldest submission of this lane has been in flight; 0 if none is."""
+        """Return the age of the oldest submission in flight in ``lane``, or 0."""
         return self._lanes[lane].oldest_age_seconds()
 
     def close(self) -> None:
-        """See `DiskThread.close`."""
         for lane in self._lanes.values():
             lane.close()

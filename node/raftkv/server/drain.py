@@ -1,14 +1,13 @@
-"""The orderly end of a node: when it may stop serving.
+"""Graceful shutdown, in two phases.
 
-    serving    From the first moment the node says that it is not ready and every answer closes
-               its connection, but its listeners stay open, because endpoints need time to forget
-               it; a leader hands leadership on. Ends when that time has passed and the node leads
-               nobody any more (or hand-over turned out to be impossible).
-    finishing  The listeners are closed, so clients that come back go elsewhere; whoever is
-               connected is still answered. Ends when nothing is in flight.
+    serving    The node reports not ready and closes each connection after its response, but
+               keeps listening, because load balancers need time to remove it. A leader
+               transfers leadership. Ends once the drain time has passed and the node no longer
+               leads (or no successor was found).
+    finishing  The listeners are closed, so new connections go elsewhere, while open ones are
+               still served. Ends when nothing is in flight.
 
-Called by `raftkv.server.process`, which closes everything else when `drain` returns. Both phases
-end in bounded time, before Kubernetes would kill the pod.
+Both phases end before Kubernetes would kill the pod.
 """
 
 import asyncio
@@ -20,94 +19,93 @@ from raftkv.server.driver import Driver
 
 _LOG: Final = logging.getLogger(__name__)
 
-# Kubernetes kills after 60 s (terminationGracePeriodSeconds): whatever is in flight, end before.
+# Kubernetes kills the pod after 60 s (terminationGracePeriodSeconds), so always finish earlier.
 DRAIN_SECONDS_LIMIT: Final = 50.0
-# How long a leader keeps trying to find a successor once everything else is done.
+# How long a leader keeps looking for a successor after the drain time has passed.
 HAND_OVER_SECONDS_MAX: Final = 3.0
-# How long requests in flight are waited for after somebody asked twice.
+# How long to wait for requests in flight after a second signal.
 HURRY_SECONDS_MAX: Final = 2.0
-# What connected just before the listeners closed gets so long to say what it wants.
+# Time for a client that connected just before the listeners closed to send its request.
 FINISH_SECONDS_MIN: Final = 0.1
 POLL_SECONDS: Final = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
-    """What there is to know when it is asked whether the node may stop serving."""
+class DrainProgress:
+    """The inputs to the decision whether to enter the next phase."""
 
-    told_seconds: float  # since the process was told to end
-    # Since the drain began: before the process was told, if an administrator asked for it.
+    signal_seconds: float  # since the first signal
+    # Since the drain started, which an administrator may have requested before the signal.
     drained_seconds: float
-    finishing_seconds: float | None  # since the listeners were closed; None: they are open
-    hurried_seconds: float | None  # since a second signal came; None: none did
-    in_flight: int  # requests and answers that have not left
+    finishing_seconds: float | None  # since the listeners closed; None while they are open
+    hurried_seconds: float | None  # since the second signal, if any
+    in_flight: int  # unfinished requests and unsent responses
     is_leader: bool
-    has_peers: bool  # other voters, one of which could lead
+    has_peers: bool  # other voters, which could take over
 
 
-def may_stop_listening(moment: Moment, drain_seconds: float) -> bool:
-    """Whether the node may close its listeners now."""
-    if moment.hurried_seconds is not None or moment.told_seconds >= DRAIN_SECONDS_LIMIT:
+def may_stop_listening(progress: DrainProgress, drain_seconds: float) -> bool:
+    """Return whether the listeners can be closed."""
+    if progress.hurried_seconds is not None or progress.signal_seconds >= DRAIN_SECONDS_LIMIT:
         return True
-    if moment.drained_seconds < drain_seconds:
+    if progress.drained_seconds < drain_seconds:
         return False
-    leads_others = moment.is_leader and moment.has_peers
-    return not leads_others or moment.drained_seconds >= drain_seconds + HAND_OVER_SECONDS_MAX
+    leads_others = progress.is_leader and progress.has_peers
+    return not leads_others or progress.drained_seconds >= drain_seconds + HAND_OVER_SECONDS_MAX
 
 
-def may_end(moment: Moment) -> bool:
-    """Whether the node may close its connections now."""
-    if moment.finishing_seconds is None:
+def may_end(progress: DrainProgress) -> bool:
+    """Return whether the remaining connections can be closed."""
+    if progress.finishing_seconds is None:
         return False
-    if moment.told_seconds >= DRAIN_SECONDS_LIMIT:
+    if progress.signal_seconds >= DRAIN_SECONDS_LIMIT:
         return True
-    if moment.hurried_seconds is not None and moment.hurried_seconds >= HURRY_SECONDS_MAX:
+    if progress.hurried_seconds is not None and progress.hurried_seconds >= HURRY_SECONDS_MAX:
         return True
-    return moment.in_flight == 0 and moment.finishing_seconds >= FINISH_SECONDS_MIN
+    return progress.in_flight == 0 and progress.finishing_seconds >= FINISH_SECONDS_MIN
 
 
 class Hurry:
-    """Remembers since when somebody does not want to wait any longer."""
+    """Records when a second signal asked for a faster shutdown."""
 
     def __init__(self) -> None:
         self.since: float | None = None
 
     def begin(self) -> None:
-        """Called at the second signal."""
         if self.since is None:
             self.since = asyncio.get_running_loop().time()
 
 
 class Listeners(Protocol):
-    """What a drain needs of the HTTP listeners."""
+    """The part of the listeners that a drain uses."""
 
     def in_flight(self) -> int:
-        """Requests, and answers that have not left this process."""
+        """Return the number of unfinished requests and unsent responses."""
         ...
 
     def close(self) -> None:
-        """Accept no further connection; those that exist go on."""
+        """Stop accepting connections, and keep serving the open ones."""
         ...
 
 
 async def drain(node: Driver, listeners: Listeners, drain_seconds: float, hurry: Hurry) -> None:
-    """Take the node out of service; returns when its connections may be closed.
+    """Take the node out of service, and return when its connections can be closed.
 
-    ``drain_seconds`` counts from an earlier start of the drain, if an administrator asked for
-    one. A node that never was ready does not wait: nobody was ever sent to it.
+    If an administrator already started a drain, ``drain_seconds`` counts from then. A node that was
+    never ready does not wait, because no traffic was routed to it.
     """
     clock = asyncio.get_running_loop().time
-    told_at = clock()
+    signalled_at = clock()
     finishing_at: float | None = None
     if not node.status().caught_up:
         drain_seconds = 0.0
     _LOG.info("draining for %g s", drain_seconds)
     while not node.stopped.done():
-        if node.draining_since is None:  # also when somebody undoes it meanwhile
+        if node.draining_since is None:  # also if the drain was cancelled meanwhile
             await node.drain(draining=True)
         now = clock()
-        moment = Moment(
-            told_seconds=now - told_at,
+        progress = DrainProgress(
+            signal_seconds=now - signalled_at,
             drained_seconds=now - (node.draining_since or now),
             finishing_seconds=None if finishing_at is None else now - finishing_at,
             hurried_seconds=None if hurry.since is None else now - hurry.since,
@@ -115,9 +113,9 @@ async def drain(node: Driver, listeners: Listeners, drain_seconds: float, hurry:
             is_leader=node.status().role == "leader",
             has_peers=len(node.cluster().voters) > 1,
         )
-        if finishing_at is None and may_stop_listening(moment, drain_seconds):
+        if finishing_at is None and may_stop_listening(progress, drain_seconds):
             listeners.close()
             finishing_at = now
-        elif may_end(moment):
+        elif may_end(progress):
             return
         await asyncio.sleep(POLL_SECONDS)

@@ -1,12 +1,11 @@
-"""A listening address whose owner decides who gets in, also when file descriptors run out.
+"""Listening sockets with admission control, which survive running out of file descriptors.
 
-The event loops' own servers are not used, because they take every connection there is. When no
-descriptor is left, uvloop then resets connections or closes the listener for good, and asyncio
-spins and fills the log. Here the owner is asked for each connection before it is served, and those
-that cannot be taken now wait in the kernel's queue.
+The event loops' own servers accept every connection. When descriptors run out, uvloop resets
+connections or closes the listener permanently, and asyncio spins and floods the log. Here a
+callback admits each connection, and the rest wait in the kernel's backlog.
 
-One port can take TLS and plain text: a handshake begins with a byte that no request does. Whoever
-connects and says nothing is treated as one who does not finish a handshake.
+One port can serve both TLS and plain text, because no request starts with the first byte of a TLS
+handshake. A client that sends nothing is treated like one that does not finish its handshake.
 """
 
 import asyncio
@@ -28,44 +27,44 @@ from raftkv.server.tls.contexts import (
 _LOG: Final = logging.getLogger(__name__)
 
 BACKLOG: Final = 1024
-# Connections taken in one go; what is to be done for those that exist comes in between.
-ACCEPTED_AT_ONCE: Final = 64
+# Connections accepted per callback, so that existing ones are served in between.
+ACCEPT_BATCH: Final = 64
 PAUSE_SECONDS: Final = 0.05
-TELL_AGAIN_SECONDS: Final = 30.0
-# Handshakes under way, beyond which the oldest ends if it has had this long.
+LOG_INTERVAL_SECONDS: Final = 30.0
+# With this many handshakes pending, the oldest is cancelled if it has had the minimum time.
 HANDSHAKES_MAX: Final = 64
 HANDSHAKE_SECONDS_MIN: Final = 1.0
 _HANDSHAKE: Final = b"\x16"  # the first byte of TLS
-_NOT_OF_THIS_MACHINE: Final = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL})
+_UNAVAILABLE_ERRNOS: Final = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL})
 
-#: The protocol for a new connection; None: it has to wait. Given how many others are being opened,
-#: of which some may have reached their protocols this moment.
+#: Returns the protocol for a new connection, or None if it must wait. The argument is the number of
+#: connections being opened, some of which may already have reached their protocols.
 Admit = Callable[[int], asyncio.Protocol | None]
 
 
 class ListeningSockets:
-    """The sockets of one address. Made by `listen`."""
+    """The sockets of one address, created by `listen`."""
 
     def __init__(self, sockets: list[socket.socket], admit: Admit, tls: LiveContext | None) -> None:
         self._sockets = sockets
         self._admit = admit
         self._tls = tls
         self._loop = asyncio.get_running_loop()
-        # Connections that are not their protocol's yet, and since when (loop time), oldest first.
+        # Connections not yet handed to their protocol, with their start (loop time), oldest first.
         self._opening: dict[asyncio.Task[None], float] = {}
-        self._next: socket.socket | None = None  # accepted, and waits for its owner to have room
+        self._next: socket.socket | None = None  # accepted, but not yet admitted
         self._pause: asyncio.TimerHandle | None = None
-        self._told_at = float("-inf")  # when a failure to accept was logged last
+        self._logged_at = float("-inf")  # when a failed accept was last logged
         self._resume()
 
     @property
     def port(self) -> int:
-        """The port, also when any free one was asked for."""
+        """The bound port, which is useful after binding port 0."""
         port: int = self._sockets[0].getsockname()[1]
         return port
 
     def close(self) -> None:
-        """Accept nobody any more. Connections that exist go on."""
+        """Stop accepting. Open connections are not affected."""
         if self._pause is not None:
             self._pause.cancel()
         for listening in self._sockets:
@@ -76,25 +75,25 @@ class ListeningSockets:
             self._next.close()
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(ACCEPTED_AT_ONCE):
+        for _ in range(ACCEPT_BATCH):
             try:
                 self._next, _ = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
-            except OSError as error:  # most likely for want of a file descriptor
-                self._tell(error)
+            except OSError as error:  # most likely out of file descriptors
+                self._log_failure(error)
                 self._wait()
                 return
-            if not self._take_next():
+            if not self._admit_next():
                 self._wait()
                 return
 
-    def _take_next(self) -> bool:
-        """Serve the connection that was accepted last, if its owner has room for it."""
+    def _admit_next(self) -> bool:
+        """Serve the pending connection if it is admitted. Return False if it must wait."""
         if self._next is None:
             return True
         if self._tls is not None:
-            self._end_slow_handshake()
+            self._cancel_slow_handshake()
         protocol = self._admit(len(self._opening))
         if protocol is None:
             return False
@@ -105,14 +104,14 @@ class ListeningSockets:
         return True
 
     def _wait(self) -> None:
-        """Accept nobody for a moment."""
+        """Pause accepting briefly."""
         for listening in self._sockets:
             self._loop.remove_reader(listening)
         self._pause = self._loop.call_later(PAUSE_SECONDS, self._resume)
 
     def _resume(self) -> None:
         self._pause = None
-        if not self._take_next():
+        if not self._admit_next():
             self._wait()
             return
         for listening in self._sockets:
@@ -122,7 +121,7 @@ class ListeningSockets:
         connection.setblocking(False)
         options: dict[str, Any] = {}
         tls = self._tls
-        # Whoever is interested hears of a failed handshake from the TLS context.
+        # The TLS context reports failed handshakes itself.
         with suppress(OSError):
             if tls is not None and not await self._is_plain(connection, tls):
                 options = {
@@ -135,7 +134,7 @@ class ListeningSockets:
             await self._loop.connect_accepted_socket(lambda: protocol, connection, **options)
 
     async def _is_plain(self, connection: socket.socket, tls: LiveContext) -> bool:
-        """Whether plain text is spoken on it. Raises OSError if nothing is; it is closed then."""
+        """Return whether the client uses plain text. Close it and raise OSError if it is silent."""
         if tls.mode is TlsMode.DISABLED:
             return True
         if tls.mode is TlsMode.REQUIRED and tls.refuse_plain is None:
@@ -158,43 +157,45 @@ class ListeningSockets:
         finally:
             self._loop.remove_reader(connection)
 
-    def _end_slow_handshake(self) -> None:
-        """Let those who connect and say nothing not be in the way of others."""
+    def _cancel_slow_handshake(self) -> None:
+        """Cancel the oldest handshake, so that silent clients cannot block others."""
         if len(self._opening) < HANDSHAKES_MAX:
             return
-        oldest, began_at = next(iter(self._opening.items()))
-        if self._loop.time() - began_at >= HANDSHAKE_SECONDS_MIN:
+        oldest, started_at = next(iter(self._opening.items()))
+        if self._loop.time() - started_at >= HANDSHAKE_SECONDS_MIN:
             oldest.cancel()
 
-    def _tell(self, error: OSError) -> None:
+    def _log_failure(self, error: OSError) -> None:
         now = self._loop.time()
-        if now - self._told_at >= TELL_AGAIN_SECONDS:
-            self._told_at = now
-            _LOG.warning("connections to port %d wait to be accepted: %s", self.port, error)
+        if now - self._logged_at >= LOG_INTERVAL_SECONDS:
+            self._logged_at = now
+            _LOG.warning("cannot accept connections on port %d: %s", self.port, error)
 
 
 async def listen(
     address: Address, admit: Admit, tls: LiveContext | None = None
 ) -> ListeningSockets:
-    """Listen at all that ``address`` stands for. Raises OSError."""
-    found = await asyncio.get_running_loop().getaddrinfo(
+    """Listen on every address that ``address`` resolves to. Raises OSError."""
+    resolved = await asyncio.get_running_loop().getaddrinfo(
         address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )
-    return ListeningSockets(bind((family, place) for family, *_, place in found), admit, tls)
+    return ListeningSockets(
+        bind((family, sockaddr) for family, *_, sockaddr in resolved), admit, tls
+    )
 
 
-def bind(places: Iterable[tuple[int, Any]]) -> list[socket.socket]:
-    """Sockets at these places, each an address family and an address of it. Raises OSError.
+def bind(addresses: Iterable[tuple[int, Any]]) -> list[socket.socket]:
+    """Bind a socket for each (family, address) pair. Raises OSError.
 
-    "localhost" names an IPv6 address also where there is no IPv6: one place is enough.
+    One success is enough, because "localhost" resolves to an IPv6 address even without IPv6.
     """
     sockets: list[socket.socket] = []
     missing: OSError | None = None
-    for family, place in dict.fromkeys(places):
+    for family, sockaddr in dict.fromkeys(addresses):
         try:
-            listening = socket.create_server(place, family=family, backlog=BACKLOG)
+            listening = socket.create_server(sockaddr, family=family, backlog=BACKLOG)
         except OSError as error:
-            if error.errno in _NOT_OF_THIS_MACHINE:
+            if error.errno in _UNAVAILABLE_ERRNOS:
                 missing = error
                 continue
             for each in sockets:

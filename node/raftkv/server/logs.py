@@ -1,7 +1,7 @@
-"""How a node's log lines look: text for people, JSON for machines, always on standard error.
+"""Log formatting: text or JSON, always on standard error.
 
-Modules log with the standard library; what every line carries beside its message (which node,
-in which term and role) is added here, so that lines of several nodes can be read together.
+Modules use the standard `logging` package. The node's name, term and role are added to every line
+here, so that the logs of several nodes can be merged.
 """
 
 import logging
@@ -16,7 +16,7 @@ FORMATS: Final = ("text", "json")
 
 
 class LogContext:
-    """What every line carries; kept current by the process as the node's role changes."""
+    """The fields added to every line. The process updates them when the role changes."""
 
     def __init__(self, node: str) -> None:
         self.node = node
@@ -24,7 +24,7 @@ class LogContext:
         self.role = "starting"
 
     def __call__(self, _logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-        """Add the context: a structlog processor."""
+        """Add the fields, as a structlog processor."""
         event["node"] = self.node
         event["term"] = self.term
         event["role"] = self.role
@@ -39,7 +39,7 @@ def _escape(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict
 
 
 def configure_logging(context: LogContext, log_format: str, level: str) -> None:
-    """Send all log lines of this process to standard error, in one of `FORMATS`."""
+    """Send all log lines of this process to standard error, in one of the `FORMATS`."""
     stamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
     renderers: list[structlog.typing.Processor] = [
         structlog.stdlib.ProcessorFormatter.remove_processors_meta
@@ -55,7 +55,7 @@ def configure_logging(context: LogContext, log_format: str, level: str) -> None:
             structlog.dev.ConsoleRenderer(
                 colors=sys.stderr.isatty(),
                 pad_event_to=0,
-                # Not the default: it shows local variables, hence clients' values.
+                # The default formatter would print local variables, including clients' values.
                 exception_formatter=structlog.dev.plain_traceback,
             )
         )

@@ -52,7 +52,7 @@ from raftkv.server.recovery import Recovery
 from raftkv.server.security import Security, SecurityError
 from raftkv.server.settings import ServerSettings
 from raftkv.server.tls.contexts import LiveContext
-from raftkv.server.volume import unfit_file_system
+from raftkv.server.volume import unsafe_file_system
 from raftkv.server.watchdog import BEAT_SECONDS, Watchdog
 from raftkv.storage.errors import StorageError
 from raftkv.storage.os_disk import OsDisk
@@ -145,7 +145,7 @@ class NodeProcess:
         self._watchdog: Watchdog | None = None
         self._listeners = _HttpListeners()
         self._server: HttpServer | None = None  # of clients
-        self._plain_clients = None if settings.authority is None else PlainClients()
+        self._plain_clients = None if settings.ca_dir is None else PlainClients()
         if self._plain_clients is not None:
             self._metrics.registry.register(self._plain_clients)
         end = partial(self._on_signal, 0.0)
@@ -270,7 +270,7 @@ class NodeProcess:
         tls: LiveContext | None = None
         if security.clients is not None and not is_open:
             tls = security.clients.context if is_for_clients else security.clients.admin_context
-            if self._settings.authority is not None:
+            if self._settings.ca_dir is not None:
                 tls.refuse_plain = server.refuse_plain
         with _explain_bind(what, address):
             await self._listeners.add(server, address, tls)
@@ -337,7 +337,7 @@ class NodeProcess:
             mounts = Path("/proc/self/mounts").read_text()
         except OSError:
             return  # another system
-        kind = unfit_file_system(self._settings.data.resolve(), mounts)
+        kind = unsafe_file_system(self._settings.data.resolve(), mounts)
         if kind is not None:
             _LOG.warning(
                 "%s is on a file system of the kind %s: after a failure of the network or of its "

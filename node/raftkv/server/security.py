@@ -22,7 +22,7 @@ from raftkv.server.tls.contexts import PeerTls, ServerTls, TlsMode
 from raftkv.server.tls.validity import Validity, check_bundle, fingerprints, rfc3339, validities
 
 if TYPE_CHECKING:
-    from raftkv.server.tls.certificates import Authority, Leaf
+    from raftkv.server.tls.certificates import Ca, Leaf
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class Security:
     ) -> None:
         """``on_peer_refused`` gets the reason for each failed handshake on the peer port."""
         tls, peer_tls = settings.tls, settings.peer_tls
-        has_ca = settings.authority is not None
+        has_ca = settings.ca_dir is not None
         self._settings = settings
         self._metrics = metrics
         self._clock = clock
@@ -68,7 +68,7 @@ class Security:
         self.on_rules: Callable[[], None] = lambda: None
         self._rules = AccessRules(clients=TlsMode.OPTIONAL if tls is None else TlsMode.REQUIRED)
         self._access_sha256: str | None = None
-        self._ca: Authority | None = None
+        self._ca: Ca | None = None
         self._leaf: Leaf | None = None
         self._renewal_error = ""
         self._logged_expiry: tuple[str, ...] = ()
@@ -81,8 +81,8 @@ class Security:
         try:
             if clients is not None:
                 clients.load_cas()
-            if settings.authority is not None:
-                paths = (settings.authority / "ca.crt", settings.authority / "ca.key")
+            if settings.ca_dir is not None:
+                paths = (settings.ca_dir / "ca.crt", settings.ca_dir / "ca.key")
                 add(WatchedFiles("authority", paths, self._load_ca))
             if settings.access_file is not None:
                 add(WatchedFiles("access", (settings.access_file,), self._load_access))
@@ -90,7 +90,7 @@ class Security:
                 # An external issuer may deliver the certificate late. Until then, a node with
                 # the cluster's CA presents its own.
                 files = WatchedFiles("tls", clients.files.paths, clients.load)
-                add(files, is_required=settings.authority is None)
+                add(files, is_required=settings.ca_dir is None)
             if self.peers is not None and self.peers.files is not None:
                 add(WatchedFiles("peer_tls", self.peers.files.paths, self.peers.load))
             if self.tokens is not None and self.tokens.path is not None:
@@ -245,7 +245,7 @@ class Security:
         tls = self._settings.tls
         if self._ca is None:
             if rules.step is not Step.PLAIN or rules.clients is TlsMode.REQUIRED:
-                raise ValueError("the access file enables TLS, which requires --authority")
+                raise ValueError("the access file enables TLS, which requires --ca-dir")
             return
         allows_plain = rules.clients is not TlsMode.REQUIRED or (
             rules.step is not Step.TLS and self._settings.admin_addr is not None
@@ -258,12 +258,12 @@ class Security:
 
     def _load_ca(self) -> None:
         # Costs 6 MB, which nodes without TLS do not need.
-        from raftkv.server.tls.certificates import read_authority  # noqa: PLC0415
+        from raftkv.server.tls.certificates import read_ca  # noqa: PLC0415
 
-        assert self._settings.authority is not None
-        self._issue(read_authority(self._settings.authority))
+        assert self._settings.ca_dir is not None
+        self._issue(read_ca(self._settings.ca_dir))
 
-    def _issue(self, ca: "Authority") -> None:
+    def _issue(self, ca: "Ca") -> None:
         """Issue the node's certificate and present it to new connections. Raises ValueError."""
         assert self.clients is not None
         settings = self._settings

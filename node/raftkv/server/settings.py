@@ -1,8 +1,6 @@
-"""Everything a node process is told from outside, checked and completed.
+"""Validates the flags of `raftkv node`, and derives the immutable settings of the process.
 
-Made once by `raftkv.cli.node_command` from the command line, the environment and a configuration
-file (`raftkv.server.config_file`); frozen after.
-Whatever contradicts itself is refused here with one sentence, before anything is touched.
+Contradictory settings are rejected here, before any file is touched.
 """
 
 import re
@@ -24,13 +22,13 @@ from raftkv.text_files import BYTE_ORDER_MARK
 HEARTBEAT_MS_DEFAULT: Final = 80
 ELECTION_MS_DEFAULT: Final = 300
 DRAIN_SECONDS_DEFAULT: Final = 8.0
-# Kubernetes ends the pod after 60 s; a drain that long would be cut.
+# Kubernetes kills the pod after 60 s, so a longer drain could not finish.
 DRAIN_SECONDS_MAX: Final = 40.0
 VALUE_BYTES_MAX_DEFAULT: Final = 1 << 20
-# A value travels inside one log entry and one peer frame.
+# A value must fit in one log entry and one peer frame.
 VALUE_BYTES_MAX_MAX: Final = 16 << 20
 
-# The store's map is 64 GiB, and what makes room needs room.
+# The store's memory map is 64 GiB, and deletes and compaction need free pages too.
 QUOTA_BYTES_MAX: Final = 32 << 30
 HISTORY_KEEP_DEFAULT: Final = "10m"
 HISTORY_KEEP_MS_MIN: Final = 1_000
@@ -49,20 +47,20 @@ _NAME: Final = re.compile(r"[A-Za-z0-9._:\[\]-]{1,253}")
 
 
 def _milliseconds(text: str) -> int:
-    """A time in milliseconds, which a bare number counts."""
+    """Parse a duration into milliseconds, which is also the unit of a bare number."""
     return round(parse_seconds(text, bare_unit="ms") * 1000)
 
 
 class SettingsError(ValueError):
-    """The flags make no sense; the message is one sentence for a person."""
+    """The settings are invalid. The message is meant for the user."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Flags:
-    """The flags of `raftkv node` as they were given; None where nothing was said.
+    """The raw flags of `raftkv node`; None means not given.
 
-    The names of the fields are those of the flags, of their environment variables and of the keys
-    of a configuration file; their types are what a configuration file is checked against.
+    The field names are also those of the flags, environment variables and configuration keys (see
+    `ALIASES` too). The configuration file is checked against the field types.
     """
 
     data: Path
@@ -101,7 +99,10 @@ class Flags:
     log_level: str = "info"
 
 
-#: The fields of `Flags` that are times and sizes, and how a text gives them.
+#: The preferred names of settings that were released under another one. Both are accepted.
+ALIASES: Final = {"ca_dir": "authority", "history_retention": "history_keep"}
+
+#: The parser of each field of `Flags` that is a duration or a size.
 QUANTITIES: Final[Mapping[str, Callable[[str], float]]] = {
     "heartbeat_ms": _milliseconds,
     "election_ms": _milliseconds,
@@ -114,28 +115,27 @@ QUANTITIES: Final[Mapping[str, Callable[[str], float]]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSettings:
-    """A consistent set of settings of one node process."""
+    """The validated settings of a node process."""
 
     name: str
     addr: Address
     peer_addr: Address
-    admin_addr: Address | None  # None: changing cluster calls are served on ``addr``
+    admin_addr: Address | None  # None: admin calls are served on ``addr``
     metrics_addr: Address | None  # None: metrics are served on ``addr`` only
-    advertise_peer: Address  # where peers find this node
-    advertise_client: str  # "http(s)://host:port", where clients may be redirected to
-    tls: TlsFiles | None  # None: clients and administrators are served in plain text
-    peer_tls: TlsFiles | None  # None: links between nodes are plain text, and trusted
-    #: The directory of the cluster's authority, from which the node makes its own certificate.
-    authority: Path | None
-    tls_names: tuple[str, ...]  # of that certificate, beside the host that peers find
-    token_file: Path | None  # None: whoever can connect may do everything
-    access_file: Path | None  # of an operator, who says the same and more while the node runs
-    audits_writes: bool  # beside refusals, and changes of the cluster
+    advertise_peer: Address  # the address that peers connect to
+    advertise_client: str  # "http(s)://host:port", the target of redirects
+    tls: TlsFiles | None  # None: the client and admin listeners use plain text
+    peer_tls: TlsFiles | None  # None: peer connections are unencrypted and unauthenticated
+    ca_dir: Path | None  # the cluster's CA, from which the node issues its own certificate
+    tls_names: tuple[str, ...]  # names for that certificate, besides the peer host
+    token_file: Path | None
+    access_file: Path | None  # TLS mode and grants, written by the operator
+    audits_writes: bool  # in addition to denied requests and cluster changes
     peers: PeerList | None  # None: wait for bootstrap, or to be added
     data: Path
-    runtime_dir: Path | None  # None: the system's directory for temporary files
+    runtime_dir: Path | None  # None: the system's temporary directory
     rebuild: bool  # discard the state machine's store and rebuild it from the log
-    stop_at_eof: bool  # end when standard input ends
+    stop_at_eof: bool  # exit when standard input is closed
     heartbeat_ms: int
     election_ms: int
     drain_seconds: float
@@ -143,7 +143,7 @@ class ServerSettings:
     etcd_value_bytes_max: int
     txn_ops_max: int
     watchers_max: int
-    quota_bytes: int | None  # None: what the volume under ``data`` bears
+    quota_bytes: int | None  # None: derived from the size of the volume
     history_keep_ms: int
     snapshot_bytes_min: int
     log_format: str  # "text" or "json"
@@ -151,19 +151,19 @@ class ServerSettings:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """What an administrator should know; logged at the start and told by `/v1/status`."""
+        """Warnings about the settings, logged at startup and shown in `/v1/status`."""
         insecure = self._insecure
         if not insecure:
             return ()
         listed = ", ".join(f"{what} ({address})" for what, address in insecure.items())
         warning = f"listening beyond loopback without TLS for {listed}"
         if self.token_file is not None and insecure.keys() - {"peers"}:
-            warning += "; tokens can be read on their way"
+            warning += "; tokens are sent unencrypted"
         return (warning,)
 
     @property
     def insecure_listeners(self) -> tuple[str, ...]:
-        """Who is listened for beyond loopback in plain text."""
+        """The names of the plain-text listeners that are reachable beyond loopback."""
         return tuple(self._insecure)
 
     @property
@@ -173,7 +173,7 @@ class ServerSettings:
             ("peers", self.peer_addr, self.peer_tls),
             ("administrators", self.admin_addr, self.tls),
         )
-        if self.authority is not None:
+        if self.ca_dir is not None:
             return {}
         return {
             what: address
@@ -182,7 +182,7 @@ class ServerSettings:
         }
 
     def node_settings(self, version: str) -> NodeSettings:
-        """The node class's share. Looks at the memory and the volume; raises OSError."""
+        """Return the settings of `Node`. Inspects memory and volume, and may raise OSError."""
         tick_ms = self.heartbeat_ms / _TICKS_PER_HEARTBEAT
         election_ticks = round(self.election_ms / tick_ms)
         return NodeSettings(
@@ -203,7 +203,7 @@ class ServerSettings:
         )
 
     def http_settings(self) -> HttpSettings:
-        """The HTTP layer's share."""
+        """Return the settings of the API listeners."""
         return HttpSettings(
             node_name=self.name,
             value_bytes_max=self.value_bytes_max,
@@ -212,12 +212,12 @@ class ServerSettings:
             watchers_max=self.watchers_max,
             warnings=self.warnings,
             insecure_listeners=self.insecure_listeners,
-            takes_both=self.authority is not None,
+            takes_both=self.ca_dir is not None,
         )
 
 
 def resolve(flags: Flags, hostname: str) -> ServerSettings:
-    """Complete and check what the command line gave. Raises SettingsError."""
+    """Validate ``flags`` and fill in defaults. Raises SettingsError."""
     try:
         return _resolve(flags, hostname)
     except SettingsError:
@@ -235,17 +235,17 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
     _check_distinct(addr, peer_addr, admin_addr, metrics_addr)
     name, peers, advertise_peer = _resolve_peers(flags, peer_addr, hostname)
     if _NAME.fullmatch(name) is None:
-        raise SettingsError(f"--id {name!r} is not made of letters, digits and . _ - alone")
+        raise SettingsError(f"--id {name!r} may contain only letters, digits and . _ -")
     tls = _tls_files("tls", flags.tls_cert, flags.tls_key, flags.tls_ca)
     peer_tls = _tls_files(
         "peer-tls", flags.peer_tls_cert, flags.peer_tls_key, flags.peer_tls_ca, needs_ca=True
     )
     if flags.authority is not None and peer_tls is not None:
         raise SettingsError(
-            "--authority: the node makes its certificate for peers itself; omit --peer-tls-cert"
+            "--ca-dir (--authority) issues the peer certificate; omit --peer-tls-cert"
         )
     if flags.authority is None and flags.tls_names is not None:
-        raise SettingsError("--tls-names: --authority is needed as well")
+        raise SettingsError("--tls-names requires --ca-dir (--authority)")
     scheme = "http" if tls is None else "https"
     advertise_client = _client_url(scheme, flags.advertise_client, _reachable(addr, hostname))
     return ServerSettings(
@@ -258,7 +258,7 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
         advertise_client=advertise_client,
         tls=tls,
         peer_tls=peer_tls,
-        authority=flags.authority,
+        ca_dir=flags.authority,
         tls_names=_tls_names(advertise_client, flags.tls_names),
         token_file=flags.auth_token_file,
         access_file=flags.access_file,
@@ -296,7 +296,7 @@ def _optional_address(flag: str, text: str | None) -> Address | None:
 
 def _check_numbers(flags: Flags) -> None:
     if not 10 <= flags.heartbeat_ms <= 10_000:
-        raise SettingsError("--heartbeat-ms is between 10 and 10000")
+        raise SettingsError("--heartbeat-ms must be between 10 and 10000")
     if flags.election_ms < 3 * flags.heartbeat_ms:
         # A single lost heartbeat must not start an election.
         raise SettingsError(
@@ -304,9 +304,9 @@ def _check_numbers(flags: Flags) -> None:
             f"of {flags.heartbeat_ms} ms"
         )
     if flags.election_ms > 60_000:
-        raise SettingsError("--election-ms is at most 60000")
+        raise SettingsError("--election-ms must be at most 60000")
     if not 0 <= flags.drain_seconds <= DRAIN_SECONDS_MAX:
-        raise SettingsError(f"--drain-seconds is between 0 and {DRAIN_SECONDS_MAX:g}")
+        raise SettingsError(f"--drain-seconds must be between 0 and {DRAIN_SECONDS_MAX:g}")
     for flag, number, least, most in (
         (
             "--max-value-bytes",
@@ -325,23 +325,23 @@ def _check_numbers(flags: Flags) -> None:
         ("--snapshot-min-bytes", flags.snapshot_min_bytes, 1, SNAPSHOT_BYTES_MIN_MAX),
     ):
         if not least <= number <= most:
-            raise SettingsError(f"{flag} is between {least} and {most}")
+            raise SettingsError(f"{flag} must be between {least} and {most}")
 
 
 def _history_keep_ms(text: str) -> int:
     try:
         keep_ms = round(parse_seconds(text) * 1000)
     except ValueError as error:
-        raise SettingsError(f"--history-keep: {error}") from None
+        raise SettingsError(f"--history-retention (--history-keep): {error}") from None
     if not HISTORY_KEEP_MS_MIN <= keep_ms <= HISTORY_KEEP_MS_MAX:
-        raise SettingsError(f"--history-keep {text} is not between 1s and 7d")
+        raise SettingsError("--history-retention (--history-keep) must be between 1s and 7d")
     return keep_ms
 
 
 def _tls_files(
     prefix: str, cert: Path | None, key: Path | None, ca: Path | None, *, needs_ca: bool = False
 ) -> TlsFiles | None:
-    """The files that belong together; none of them, or all that are needed."""
+    """Return a group of TLS files, which must be either complete or absent."""
     flags = {f"--{prefix}-cert": cert, f"--{prefix}-key": key, f"--{prefix}-ca": ca}
     given = [flag for flag, path in flags.items() if path is not None]
     if not given:
@@ -349,12 +349,12 @@ def _tls_files(
     if cert is None or key is None or (needs_ca and ca is None):
         needed = list(flags) if needs_ca else list(flags)[:2]
         missing = [flag for flag in needed if flags[flag] is None]
-        raise SettingsError(f"{' and '.join(given)}: {' and '.join(missing)} is needed as well")
+        raise SettingsError(f"{' and '.join(given)} must be used with {' and '.join(missing)}")
     return TlsFiles(cert, key, ca)
 
 
 def _tls_names(advertise_client: str, more: str | None) -> tuple[str, ...]:
-    """By what names clients find the node."""
+    """Return the names under which clients reach the node."""
     host = parse_address(advertise_client.rpartition("://")[2]).host
     listed = (more or "").removeprefix(BYTE_ORDER_MARK).split(",")
     return (host, *(name.strip() for name in listed if name.strip()))
@@ -362,7 +362,7 @@ def _tls_names(advertise_client: str, more: str | None) -> tuple[str, ...]:
 
 def _default_peer_addr(addr: Address) -> Address:
     if addr.port == 65535:
-        raise SettingsError("--peer-addr is needed: there is no port above 65535 to default to")
+        raise SettingsError("--peer-addr is required when the port of --addr is 65535")
     return Address(addr.host, addr.port + 1)
 
 
@@ -376,24 +376,26 @@ def _check_distinct(*addresses: Address | None) -> None:
 def _resolve_peers(
     flags: Flags, peer_addr: Address, hostname: str
 ) -> tuple[str, PeerList | None, Address]:
-    """The node's name, its peers, and where they find it."""
+    """Return the node's name, its peer list and its advertised peer address."""
     given = _optional_address("--advertise-peer", flags.advertise_peer)
     if given is not None and given.is_wildcard:
-        raise SettingsError(f"--advertise-peer {given} is no address that a peer could reach")
+        raise SettingsError(
+            f"--advertise-peer {given} is a wildcard, which peers cannot connect to"
+        )
     advertised = given or _reachable(peer_addr, hostname)
     name = hostname if flags.id is None else flags.id
     if flags.peers is None:
         return name, None, advertised
     if not is_named(flags.peers):
         peers = parse_bare(flags.peers, advertised)
-        # Several nodes of one machine share its name, so the address is the better default.
+        # Nodes on one machine share a host name, so the address is the better default.
         return flags.id or peers.own.label, peers, peers.own.address
     peers = parse_named(flags.peers, name)
     listed = peers.own.address
     if given is None and listed.port != peer_addr.port:
         raise SettingsError(
             f"--peers lists {name} at {listed}, but it listens for peers at {peer_addr}; "
-            "set --peer-addr, or --advertise-peer if the port is translated on the way"
+            "set --peer-addr, or --advertise-peer if the port is forwarded"
         )
     if given is not None and given != listed:
         raise SettingsError(f"--peers lists {name} at {listed}, but --advertise-peer is {given}")
@@ -405,15 +407,15 @@ def _reachable(address: Address, hostname: str) -> Address:
 
 
 def _client_url(scheme: str, given: str | None, default: Address) -> str:
-    """``scheme``: what this node speaks; a URL that is given whole may say otherwise."""
+    """Return the advertised client URL. ``scheme`` applies unless ``given`` has its own."""
     if given is None:
         return f"{scheme}://{default}"
     given_scheme, separator, rest = given.rpartition("://")
     if separator:
         scheme = given_scheme.lower()
     if scheme not in ("http", "https"):
-        raise SettingsError(f"--advertise-client {given}: a client comes by http or https")
+        raise SettingsError(f"--advertise-client {given}: the scheme must be http or https")
     address = _address("--advertise-client", rest.removesuffix("/"))
     if address.is_wildcard:
-        raise SettingsError(f"--advertise-client {given} is no address that a client could reach")
+        raise SettingsError(f"--advertise-client {given} is a wildcard, which clients cannot use")
     return f"{scheme}://{address}"

@@ -1,11 +1,10 @@
-"""Ends a process whose event loop hangs.
+"""A thread that terminates the process if its event loop hangs.
 
-The stall ladder of the node class runs on the loop, and so does apply. When the file system itself
-stops, as under fsfreeze, a write to the store hangs, and with it the loop: nobody is left to count
-the seconds. This thread is.
+The node's own stall detection runs on the event loop, and so does apply. If the file system stops,
+as under fsfreeze, a write to the store blocks the loop, and only another thread can notice.
 
-It counts wake-ups, not seconds: a process that was stopped (SIGSTOP, a paused machine) wakes up
-once, and its loop runs before the next.
+The thread counts wake-ups, not seconds. A process that was suspended (SIGSTOP, a paused machine)
+wakes up once, and its loop runs before the next wake-up.
 """
 
 import faulthandler
@@ -21,12 +20,12 @@ BEAT_SECONDS: Final = 1.0
 
 
 def end_process() -> None:
-    """Leave at once, without anything that could hang as well."""
+    """Exit immediately, skipping cleanup that could hang too."""
     os._exit(1)
 
 
 class Watchdog:
-    """Owned by `raftkv.server.process`, whose loop calls `beat` every `BEAT_SECONDS`."""
+    """Expects the event loop to call `beat` every `BEAT_SECONDS`."""
 
     def __init__(
         self,
@@ -34,30 +33,28 @@ class Watchdog:
         end: Callable[[], None] = end_process,
         beat_seconds: float = BEAT_SECONDS,
     ) -> None:
-        """Call ``end``, in another thread, after ``seconds_max`` without a beat."""
+        """Call ``end`` from another thread after ``seconds_max`` without a beat."""
         self._missed_max = max(1, round(seconds_max / BEAT_SECONDS))
         self._end = end
         self._beat_seconds = beat_seconds
         self._missed = 0
-        self._is_over = threading.Event()
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="watchdog", daemon=True)
         self._thread.start()
 
     def beat(self) -> None:
-        """The loop runs."""
         self._missed = 0
 
     def close(self) -> None:
-        """Watch no more."""
-        self._is_over.set()
+        self._closed.set()
 
     def _run(self) -> None:
-        while not self._is_over.wait(self._beat_seconds):
+        while not self._closed.wait(self._beat_seconds):
             self._missed += 1
             if self._missed > self._missed_max:
                 _LOG.critical(
-                    "the node cannot go on: its event loop has hung for %d s, as it does when "
-                    "the disk does not answer",
+                    "the node cannot go on: its event loop has hung for %d s, "
+                    "probably on an unresponsive disk",
                     self._missed_max,
                 )
                 faulthandler.dump_traceback()

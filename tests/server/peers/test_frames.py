@@ -1,4 +1,4 @@
-"""The peer protocol's bytes: what is read back, and what is refused before it is understood."""
+"""Framing of the peer protocol: round trips, and rejection of damaged input."""
 
 import struct
 from typing import Any
@@ -12,17 +12,17 @@ from raftkv.node.messages import ForwardReplies, ForwardWrites, PeerFrame
 from raftkv.raft.messages import Append, Entry, EntryType, Heartbeat, Message
 from raftkv.server.peers.connection import (
     BODY_BYTES_MAX,
+    KEEPALIVE_FRAME,
     MAGIC,
     OPENING_BYTES_MAX,
     PREAMBLE,
-    SIGN_OF_LIFE,
     FrameReader,
     Hello,
     Probe,
     ProbeReply,
     ProtocolError,
     Refusal,
-    Refused,
+    RejectReason,
     Welcome,
     decode_opening,
     decode_peer_frame,
@@ -52,7 +52,7 @@ def stream(*values: Any) -> bytes:
 
 
 def header(length: int, crc: int = 0) -> bytes:
-    """What begins a frame of ``length`` bytes, with the checksum of that."""
+    """Return the length field of a frame, with its checksum."""
     encoded = struct.pack("<I", length)
     return encoded + struct.pack("<II", google_crc32c.value(encoded), crc)
 
@@ -63,7 +63,7 @@ def reader() -> FrameReader:
     return made
 
 
-def refused_of(data: bytes, made: FrameReader | None = None) -> Refused:
+def refused_of(data: bytes, made: FrameReader | None = None) -> RejectReason:
     with pytest.raises(ProtocolError) as caught:
         for _ in (made or reader()).feed(data):
             pass
@@ -71,8 +71,8 @@ def refused_of(data: bytes, made: FrameReader | None = None) -> Refused:
 
 
 @given(st.data())
-def test_a_stream_cut_anywhere_gives_the_same_frames(data: st.DataObject) -> None:
-    whole = PREAMBLE + stream(FRAMES[0]) + SIGN_OF_LIFE + stream(FRAMES[2], FRAMES[0])
+def test_stream_split_anywhere_yields_the_same_frames(data: st.DataObject) -> None:
+    whole = PREAMBLE + stream(FRAMES[0]) + KEEPALIVE_FRAME + stream(FRAMES[2], FRAMES[0])
     cuts = sorted(data.draw(st.lists(st.integers(0, len(whole)), max_size=8)))
     pieces = [whole[a:b] for a, b in zip([0, *cuts], [*cuts, len(whole)], strict=True)]
     made = reader()
@@ -80,14 +80,14 @@ def test_a_stream_cut_anywhere_gives_the_same_frames(data: st.DataObject) -> Non
     assert [decode_peer_frame(body) for body in bodies] == [FRAMES[0], FRAMES[2], FRAMES[0]]
 
 
-def test_faults_row_08_slices_of_one_byte() -> None:
+def test_stream_in_single_bytes() -> None:
     made = reader()
     bodies = [body for number in PREAMBLE + stream(*FRAMES) for body in made.feed(bytes([number]))]
     assert [decode_peer_frame(body) for body in bodies] == FRAMES
 
 
 @given(st.integers(0, 10_000), st.integers(0, 7))
-def test_faults_row_09_a_flipped_bit_never_reaches_the_node(position: int, bit: int) -> None:
+def test_flipped_bit_never_reaches_the_node(position: int, bit: int) -> None:
     data = bytearray(PREAMBLE + stream(FRAMES[2]))
     position %= len(data)
     data[position] ^= 1 << bit
@@ -96,8 +96,8 @@ def test_faults_row_09_a_flipped_bit_never_reaches_the_node(position: int, bit: 
 
 
 @given(st.integers(0, 31))
-def test_faults_row_09_a_flipped_bit_of_a_length_is_not_waited_for(bit: int) -> None:
-    """The bytes that are missing would come from the frames behind it, for an hour."""
+def test_flipped_bit_in_the_length_is_detected_immediately(bit: int) -> None:
+    """Otherwise the reader would wait for an hour's worth of later frames."""
     data = bytearray(encode(FRAMES[2])[0])
     data[bit // 8] ^= 1 << bit % 8
     with pytest.raises(ProtocolError):
@@ -107,28 +107,28 @@ def test_faults_row_09_a_flipped_bit_of_a_length_is_not_waited_for(bit: int) -> 
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", Refused.NOT_RAFTKV),
-        (b"\x16\x03\x01\x02\x00\x01\x00", Refused.NOT_RAFTKV),
-        (b"\x00", Refused.NOT_RAFTKV),
-        (b"RAFT!", Refused.NOT_RAFTKV),
-        (MAGIC + struct.pack("<H", 1), Refused.VERSION),
-        (PREAMBLE + header(2**32 - 1), Refused.OVERSIZED),
-        (PREAMBLE + header(BODY_BYTES_MAX + 1), Refused.OVERSIZED),
-        (PREAMBLE + header(3, 12345) + b"abc", Refused.CHECKSUM),
-        (PREAMBLE + struct.pack("<III", 3, 0, 12345), Refused.CHECKSUM),
+        (b"GET / HTTP/1.1\r\n\r\n", RejectReason.NOT_RAFTKV),
+        (b"\x16\x03\x01\x02\x00\x01\x00", RejectReason.NOT_RAFTKV),
+        (b"\x00", RejectReason.NOT_RAFTKV),
+        (b"RAFT!", RejectReason.NOT_RAFTKV),
+        (MAGIC + struct.pack("<H", 1), RejectReason.VERSION),
+        (PREAMBLE + header(2**32 - 1), RejectReason.OVERSIZED),
+        (PREAMBLE + header(BODY_BYTES_MAX + 1), RejectReason.OVERSIZED),
+        (PREAMBLE + header(3, 12345) + b"abc", RejectReason.CHECKSUM),
+        (PREAMBLE + struct.pack("<III", 3, 0, 12345), RejectReason.CHECKSUM),
     ],
 )
-def test_faults_row_27_garbage_is_refused_with_a_reason(data: bytes, reason: Refused) -> None:
+def test_garbage_is_rejected_with_a_reason(data: bytes, reason: RejectReason) -> None:
     assert refused_of(data) == reason
 
 
-def test_a_stranger_may_not_send_much() -> None:
+def test_unidentified_peer_has_a_small_frame_limit() -> None:
     made = FrameReader(expects_preamble=True)
-    assert refused_of(PREAMBLE + header(OPENING_BYTES_MAX + 1), made) == Refused.OVERSIZED
+    assert refused_of(PREAMBLE + header(OPENING_BYTES_MAX + 1), made) == RejectReason.OVERSIZED
 
 
-def test_an_incomplete_frame_is_not_looked_at_again_for_every_piece() -> None:
-    """A peer that sends a large frame in tiny pieces must not make us copy it each time."""
+def test_incomplete_frame_is_not_parsed_again_for_every_chunk() -> None:
+    """A large frame that arrives in tiny chunks must not be copied each time."""
     made = reader()
     head, body = encode(FRAMES[1])
     assert list(made.feed(PREAMBLE + head)) == []
@@ -140,14 +140,14 @@ def test_an_incomplete_frame_is_not_looked_at_again_for_every_piece() -> None:
 
 
 @pytest.mark.parametrize("body", [b"\xc1", b"\x90", b"\x93\x01\x02\x03", b"\xff" * 40])
-def test_a_body_of_another_shape_is_malformed(body: bytes) -> None:
+def test_body_of_the_wrong_type_is_malformed(body: bytes) -> None:
     for decode in (decode_opening, decode_reply, decode_peer_frame):
         with pytest.raises(ProtocolError) as caught:
             decode(body)
-        assert caught.value.reason == Refused.MALFORMED
+        assert caught.value.reason == RejectReason.MALFORMED
 
 
-def test_openings_and_replies_survive_the_wire() -> None:
+def test_openings_and_replies_round_trip() -> None:
     for opening in (HELLO, Probe(7)):
         assert decode_opening(encode(opening)[1]) == opening
     probe_reply = ProbeReply("n1", 1, None, "uninitialised", "a:1", "http://a:2", "d", None)
@@ -156,7 +156,7 @@ def test_openings_and_replies_survive_the_wire() -> None:
 
 
 def test_golden_bytes() -> None:
-    """The encoding is spoken between versions: a change here needs a new protocol version."""
+    """Different versions share this encoding: changing it needs a new protocol version."""
     head, body = encode(frame(Heartbeat(1, 2, 7, 3, 4, 5)))
     assert body.hex() == "94a26331010291970701020703040" + "5"
     assert head == header(len(body), google_crc32c.value(body))
@@ -164,6 +164,6 @@ def test_golden_bytes() -> None:
     assert b"".join(encode(Welcome())).hex() == "03000000fec2452a9f907d7d920b00"
     assert encode(HELLO)[1].hex() == "9601a2633101020000"
     assert encode(Probe(7))[1].hex() == "920207"
-    # As the first release says them.
+    # As encoded by the first release.
     assert decode_opening(bytes.fromhex("9501a26331010200")) == HELLO
     assert decode_reply(bytes.fromhex("910b")) == Welcome()

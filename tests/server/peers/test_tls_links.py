@@ -1,4 +1,4 @@
-"""Encrypted links between nodes: whose certificate makes a peer, and what a new one changes."""
+"""TLS between nodes: which certificates are accepted, and how they are rotated."""
 
 import asyncio
 import shutil
@@ -13,7 +13,7 @@ from raftkv.node.events import PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
 from raftkv.raft.messages import Append, Entry, EntryType, Member
 from raftkv.server import listening
-from raftkv.server.peers.connection import Refused, probe
+from raftkv.server.peers.connection import RejectReason, probe
 from raftkv.server.tls.contexts import PeerTls, TlsFiles
 from tests.certificates import Authority, Issued
 from tests.server.peers.test_transport import Host, connect, heartbeat
@@ -23,7 +23,7 @@ BOTH_LOOPS = True
 
 
 class Peers:
-    """An authority, and the nodes that have certificates of it."""
+    """A CA and the nodes that hold its certificates."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -33,7 +33,7 @@ class Peers:
     async def start(
         self, member_id: int, issued: Issued | None = None, authority: Authority | None = None
     ) -> Host:
-        """A node with ``issued``, else with a good certificate, that trusts ``authority``."""
+        """Start a node that presents ``issued`` or a valid default, and trusts ``authority``."""
         host = Host(member_id)
         files = self.files(member_id)
         self.put(member_id, issued or self.authority.issue(f"n{member_id}"), authority)
@@ -72,14 +72,14 @@ def reload(host: Host) -> None:
 
 @asynccontextmanager
 async def trying(left: Host, right: Host) -> AsyncIterator[None]:
-    """``left`` keeps trying to connect to ``right``, in vain."""
+    """Let ``left`` keep trying, and failing, to connect to ``right``."""
     left.transport.set_peers("c1", [right.member()])
     yield
     assert left.node.links() == []
     assert right.node.frames() == []
 
 
-async def test_frames_pass_between_peers_of_one_authority(peers: Peers) -> None:
+async def test_frames_pass_between_peers_of_one_ca(peers: Peers) -> None:
     left, right = await peers.start(1), await peers.start(2)
     await connect(left, right)
     await connect(right, left)
@@ -105,10 +105,10 @@ async def test_large_frames_pass_and_a_full_queue_drops(peers: Peers) -> None:
     assert all(each == frame for each in right.node.frames())
 
 
-async def test_another_authority_makes_no_peer(
+async def test_certificate_from_another_ca_is_rejected(
     peers: Peers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Neither the node that connects nor the one that is connected to accepts the other."""
+    """Both the connecting and the accepting node reject it."""
     caplog.set_level("INFO")
     other = Authority(peers.directory / "other", "other")
     right = await peers.start(2)
@@ -116,54 +116,52 @@ async def test_another_authority_makes_no_peer(
         await until("told", lambda: "cannot reach n2" in caplog.text)
     assert "TLS: self-signed certificate in certificate chain" in caplog.text
     async with trying(await peers.start(3, other.issue("spy"), peers.authority), right):
-        await until("refused", lambda: Refused.TLS in right.refused)
+        await until("refused", lambda: RejectReason.TLS in right.refused)
 
 
 @pytest.mark.parametrize(
     ("usage", "days"), [("serverAuth,clientAuth", -1), ("serverAuth", 1)], ids=["expired", "usage"]
 )
-async def test_a_certificate_that_is_not_valid_makes_no_peer(
-    peers: Peers, usage: str, days: int
-) -> None:
+async def test_invalid_certificate_is_rejected(peers: Peers, usage: str, days: int) -> None:
     left = await peers.start(1, peers.authority.issue("bad", usage=usage, days=days))
     right = await peers.start(2)
     async with trying(left, right):
-        await until("refused", lambda: Refused.TLS in right.refused)
+        await until("refused", lambda: RejectReason.TLS in right.refused)
 
 
 def stranger(authority: Authority) -> PeerTls:
-    """Somebody who trusts the nodes, and has no certificate."""
+    """Return a client that trusts the nodes but has no certificate."""
     tls = PeerTls(None)
     tls.client.current = authority.client_context()
     return tls
 
 
-async def test_no_certificate_and_no_tls_make_no_peer(peers: Peers) -> None:
+async def test_missing_certificate_and_plain_text_are_rejected(peers: Peers) -> None:
     right = await peers.start(2)
     plain = Host(1)
     peers.hosts.append(plain)
     await plain.listen()
     async with trying(plain, right):
-        await until("refused", lambda: Refused.TLS in right.refused)
+        await until("refused", lambda: RejectReason.TLS in right.refused)
     plain.transport.set_peers("c1", [])
     right.refused.clear()
     with pytest.raises(OSError, match=r"TLS|reset|hung up"):
         await probe(str(right.address), 1, stranger(peers.authority))
-    await until("refused", lambda: Refused.TLS in right.refused)
+    await until("refused", lambda: RejectReason.TLS in right.refused)
     with pytest.raises(OSError, match="hung up during the TLS handshake"):
         await probe(str(plain.address), 1, stranger(peers.authority))
 
 
-async def test_a_certificate_of_something_else_makes_no_known_member(peers: Peers) -> None:
-    """One authority for all purposes: a client's certificate names no member's host."""
+async def test_certificate_for_another_host_cannot_pose_as_a_member(peers: Peers) -> None:
+    """With a shared CA, a client's certificate is valid but matches no member's host."""
     left = await peers.start(1, peers.authority.issue("web", names="DNS:web.example.org"))
     right = await peers.start(2)
     right.transport.set_peers("c1", [left.member()])
     async with trying(left, right):
-        await until("refused", lambda: Refused.WRONG_CERTIFICATE in right.refused)
+        await until("refused", lambda: RejectReason.WRONG_CERTIFICATE in right.refused)
 
 
-async def test_the_host_of_the_peer_is_named_by_its_certificate(
+async def test_certificate_must_match_the_dialed_host(
     peers: Peers, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -182,7 +180,7 @@ async def test_a_host_name_is_checked_as_a_name(peers: Peers) -> None:
     await until("up", lambda: left.node.links() == [PeerUp(2)])
 
 
-async def test_a_probe_is_answered_by_tls(peers: Peers) -> None:
+async def test_probe_works_over_tls(peers: Peers) -> None:
     left, right = await peers.start(1), await peers.start(2)
     assert left.transport.tls is not None
     reply = await probe(str(right.address), 1, left.transport.tls)
@@ -199,7 +197,7 @@ async def test_links_outlive_the_replacement_of_all_certificates(peers: Peers) -
     left.transport.send(Channel.CONTROL, heartbeat(1))
     await until("frame", lambda: right.node.frames() == [heartbeat(1)])
     assert left.node.links() == [PeerUp(2)]
-    # A link that breaks is made anew with what the files hold now.
+    # A broken link reconnects with the current files.
     left.transport.set_peers("c1", [])
     await until("down", lambda: left.node.links()[-1] == PeerDown(2))
     left.node.events.clear()
@@ -209,8 +207,8 @@ async def test_links_outlive_the_replacement_of_all_certificates(peers: Peers) -
         await probe(str(right.address), 1, stranger(peers.authority))
 
 
-async def test_an_authority_is_replaced_without_an_interruption(peers: Peers) -> None:
-    """First trust both, then show the new certificate, then trust the new one alone."""
+async def test_ca_is_rotated_without_interruption(peers: Peers) -> None:
+    """Trust both CAs, then present the new certificate, then trust only the new CA."""
     left, right = await peers.start(1), await peers.start(2)
     other = Authority(peers.directory / "other", "other")
     old = {1: peers.authority.issue("old1"), 2: peers.authority.issue("old2")}
@@ -224,7 +222,7 @@ async def test_an_authority_is_replaced_without_an_interruption(peers: Peers) ->
         for member_id, host in ((1, left), (2, right)):
             peers.put(member_id, issued[member_id], *authorities)
             reload(host)
-            # New links stand whenever one node is a step ahead of the other.
+            # New links succeed whenever one node is a step ahead of the other.
             left.node.events.clear()
             await connect(left, right)
             left.transport.set_peers("c1", [])
@@ -232,7 +230,7 @@ async def test_an_authority_is_replaced_without_an_interruption(peers: Peers) ->
     assert left.refused == right.refused == []
 
 
-async def test_a_stalled_handshake_ends(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_handshake_times_out(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listening, "HANDSHAKE_SECONDS_MAX", 0.1)
     host = await peers.start(1)
     reader, writer = await asyncio.open_connection(host.address.host, host.address.port)
@@ -241,7 +239,7 @@ async def test_a_stalled_handshake_ends(peers: Peers, monkeypatch: pytest.Monkey
     writer.close()
 
 
-async def test_a_stalled_handshake_holds_nothing_up(peers: Peers) -> None:
+async def test_stalled_handshake_does_not_block_others(peers: Peers) -> None:
     left, right = await peers.start(1), await peers.start(2)
     silent = [
         await asyncio.open_connection(right.address.host, right.address.port) for _ in range(20)
@@ -251,12 +249,12 @@ async def test_a_stalled_handshake_holds_nothing_up(peers: Peers) -> None:
         writer.transport.abort()
 
 
-def test_peers_need_an_authority(tmp_path: Path) -> None:
+def test_peer_tls_requires_a_ca(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="CA"):
         PeerTls(TlsFiles(tmp_path, tmp_path, None))
 
 
-def test_a_link_of_an_old_version_of_tls_is_not_made(tmp_path: Path) -> None:
+def test_links_require_tls_1_2_and_verification(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     issued = authority.issue("n1")
     tls = PeerTls(TlsFiles(issued.cert, issued.key, authority.cert))

@@ -1,4 +1,4 @@
-"""Real sockets on loopback: who is let in, what arrives, and what happens when links break."""
+"""The peer transport on loopback sockets: admission, delivery and broken links."""
 
 import asyncio
 import socket
@@ -16,14 +16,14 @@ from raftkv.server.addresses import Address
 from raftkv.server.peers import connection as peer_connection
 from raftkv.server.peers import transport
 from raftkv.server.peers.connection import (
+    KEEPALIVE_FRAME,
     PREAMBLE,
-    SIGN_OF_LIFE,
     FrameReader,
     Hello,
     Probe,
     ProbeReply,
     Refusal,
-    Refused,
+    RejectReason,
     Welcome,
     decode_opening,
     decode_reply,
@@ -40,7 +40,7 @@ Event = FrameReceived | PeerUp | PeerDown
 
 
 class LowestDelay(Random):
-    """Reconnects as early as it may."""
+    """Always picks the shortest backoff."""
 
     def uniform(self, a: float, b: float) -> float:
         return a
@@ -48,7 +48,7 @@ class LowestDelay(Random):
 
 @dataclass
 class FakeNode:
-    """Takes the transport's events, and is who the test says it is."""
+    """Records the transport's events, and has an identity that the test sets."""
 
     member_id: int | None
     cluster_id: str | None = "c1"
@@ -74,7 +74,7 @@ class Host:
 
     def __init__(self, member_id: int | None, cluster_id: str | None = "c1") -> None:
         self.node = FakeNode(member_id, cluster_id)
-        self.refused: list[Refused] = []
+        self.refused: list[RejectReason] = []
         self.transport = PeerTransport(
             self.node.identity, self.node.post, LowestDelay(), self.refused.append
         )
@@ -126,7 +126,7 @@ def heartbeat(number: int, sender: int = 1, receiver: int = 2) -> PeerFrame:
 
 
 async def raw(host: Host) -> socket.socket:
-    """A connection to ``host`` in the test's own hands."""
+    """Open a raw connection to ``host``."""
     loop = asyncio.get_running_loop()
     sock = socket.socket()
     sock.setblocking(False)
@@ -135,7 +135,7 @@ async def raw(host: Host) -> socket.socket:
 
 
 async def read_to_end(sock: socket.socket) -> bytes:
-    """All that comes until the other end closes."""
+    """Read until the other end closes."""
     loop = asyncio.get_running_loop()
     data = b""
     async with asyncio.timeout(10):
@@ -209,7 +209,7 @@ async def test_links_come_back_after_the_peer_restarted(start: StartHost) -> Non
     await until("the frame", lambda: again.node.frames() == [heartbeat(2)])
 
 
-async def test_a_peer_is_resolved_anew_on_every_attempt(
+async def test_peer_name_is_resolved_on_every_attempt(
     start: StartHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pod comes back under its name with another IP."""
@@ -243,7 +243,7 @@ class LoopProxy:
         return getattr(self._loop, name)
 
 
-async def test_peers_that_left_are_disconnected_and_moved_ones_connected_anew(
+async def test_removed_peers_are_disconnected_and_moved_ones_reconnected(
     start: StartHost,
 ) -> None:
     left, right, other = await start(1), await start(2), await start(3)
@@ -271,7 +271,7 @@ async def test_retries_are_at_most_half_a_second_apart(start: StartHost) -> None
 async def test_a_frame_is_dropped_when_the_queue_is_full(
     start: StartHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A peer that takes nothing costs a bounded amount of memory, and one channel only."""
+    """A peer that does not read costs bounded memory, and blocks only one channel."""
     monkeypatch.setitem(transport.QUEUE_BYTES_MAX, Channel.BULK, 1 << 20)
     left, right = await start(1), await start(2)
     await connect(left, right)
@@ -293,7 +293,7 @@ async def test_a_frame_is_dropped_when_the_queue_is_full(
     await until("control traffic", lambda: right.node.frames() == [heartbeat(1)])
 
 
-async def test_a_node_without_configuration_answers_on_the_incoming_connection(
+async def test_node_without_configuration_replies_on_the_incoming_connection(
     start: StartHost,
 ) -> None:
     leader, newcomer = await start(1), await start(2, cluster_id=None)
@@ -302,8 +302,8 @@ async def test_a_node_without_configuration_answers_on_the_incoming_connection(
     await until("the answer", lambda: leader.node.frames() == [heartbeat(5, 2, 1)])
 
 
-async def test_answers_lost_with_an_incoming_connection_are_reported(start: StartHost) -> None:
-    """What was forwarded and is unanswered becomes unknown at once."""
+async def test_loss_of_an_incoming_connection_is_reported(start: StartHost) -> None:
+    """Forwarded writes without a reply get an unknown outcome immediately."""
     left, right = await start(1), await start(2)
     await connect(left, right)
     hello = Hello("c1", 2, 1, Channel.BULK, right.transport.incarnation)
@@ -315,19 +315,19 @@ async def test_answers_lost_with_an_incoming_connection_are_reported(start: Star
     await until("told", lambda: left.node.links() == [PeerUp(2), PeerDown(2), PeerUp(2)])
 
 
-# ---- who is let in --------------------------------------------------------------------------
+# ---- admission ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
-        (Hello("c2", 1, 2, 0), Refused.WRONG_CLUSTER),
-        (Hello("c1", 1, 3, 0), Refused.WRONG_RECEIVER),
-        (Hello("", 1, 2, 0), Refused.WRONG_CLUSTER),
+        (Hello("c2", 1, 2, 0), RejectReason.WRONG_CLUSTER),
+        (Hello("c1", 1, 3, 0), RejectReason.WRONG_RECEIVER),
+        (Hello("", 1, 2, 0), RejectReason.WRONG_CLUSTER),
     ],
 )
 async def test_a_hello_for_another_node_or_cluster_is_refused(
-    start: StartHost, hello: Hello, reason: Refused
+    start: StartHost, hello: Hello, reason: RejectReason
 ) -> None:
     host = await start(2)
     sock = await raw(host)
@@ -339,7 +339,7 @@ async def test_a_hello_for_another_node_or_cluster_is_refused(
     assert host.node.events == []
 
 
-async def test_a_node_without_cluster_listens_to_whoever_knows_its_id(
+async def test_node_without_cluster_accepts_any_sender_that_knows_its_id(
     start: StartHost,
 ) -> None:
     host = await start(2, cluster_id=None)
@@ -350,25 +350,25 @@ async def test_a_node_without_cluster_listens_to_whoever_knows_its_id(
     sock.close()
 
 
-async def test_a_node_that_recovers_refuses_for_now(start: StartHost) -> None:
+async def test_recovering_node_rejects_connections(start: StartHost) -> None:
     host = await start(None)
     sock = await raw(host)
     await asyncio.get_running_loop().sock_sendall(
         sock, PREAMBLE + b"".join(encode(Hello("c1", 1, 2, 0)))
     )
     await read_to_end(sock)
-    assert host.refused == [Refused.STARTING]
+    assert host.refused == [RejectReason.STARTING]
     with pytest.raises(ConnectionRefusedError, match="starting"):
         await probe(str(host.address), 1)
 
 
-async def test_a_frame_in_another_name_ends_the_connection(start: StartHost) -> None:
+async def test_frame_from_another_sender_closes_the_connection(start: StartHost) -> None:
     host = await start(2)
     sock = await greet(host, Hello("c1", 1, 2, 0))
     stolen = b"".join(encode(heartbeat(1, sender=3)))
     await asyncio.get_running_loop().sock_sendall(sock, stolen)
     await read_to_end(sock)
-    assert host.refused == [Refused.WRONG_SENDER]
+    assert host.refused == [RejectReason.WRONG_SENDER]
     assert host.node.frames() == []
 
 
@@ -380,16 +380,16 @@ def flipped() -> bytes:
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b"GET /v1/status HTTP/1.1\r\nHost: x\r\n\r\n", Refused.NOT_RAFTKV),
-        (bytes(range(255, 200, -1)), Refused.NOT_RAFTKV),
-        (b"RAFTKV\x01\x00" + bytes(8), Refused.VERSION),
-        (PREAMBLE + b"\xff" * 4 + b"\xff" * 8, Refused.OVERSIZED),
-        (PREAMBLE + b"".join(encode(heartbeat(1))), Refused.MALFORMED),
+        (b"GET /v1/status HTTP/1.1\r\nHost: x\r\n\r\n", RejectReason.NOT_RAFTKV),
+        (bytes(range(255, 200, -1)), RejectReason.NOT_RAFTKV),
+        (b"RAFTKV\x01\x00" + bytes(8), RejectReason.VERSION),
+        (PREAMBLE + b"\xff" * 4 + b"\xff" * 8, RejectReason.OVERSIZED),
+        (PREAMBLE + b"".join(encode(heartbeat(1))), RejectReason.MALFORMED),
     ],
     ids=["http", "noise", "version", "length", "not an opening"],
 )
-async def test_faults_row_27_strangers_are_cut_and_counted(
-    start: StartHost, data: bytes, reason: Refused
+async def test_foreign_protocols_are_rejected_and_counted(
+    start: StartHost, data: bytes, reason: RejectReason
 ) -> None:
     host = await start(2)
     sock = await raw(host)
@@ -399,7 +399,7 @@ async def test_faults_row_27_strangers_are_cut_and_counted(
     assert host.node.events == []
 
 
-async def test_faults_row_09_a_flipped_bit_ends_the_connection_and_peers_reconnect(
+async def test_flipped_bit_closes_the_connection_and_peers_reconnect(
     start: StartHost,
 ) -> None:
     left, right = await start(1), await start(2)
@@ -407,12 +407,12 @@ async def test_faults_row_09_a_flipped_bit_ends_the_connection_and_peers_reconne
     link = left.transport._peers[2].links[Channel.BULK].connection
     assert link is not None
     link.write((flipped(),))
-    await until("cut", lambda: right.refused == [Refused.CHECKSUM])
+    await until("cut", lambda: right.refused == [RejectReason.CHECKSUM])
     await until("up again", lambda: left.node.links() == [PeerUp(2), PeerDown(2), PeerUp(2)])
     assert right.node.frames() == []
 
 
-async def test_faults_row_08_reset_in_the_middle_of_a_frame(start: StartHost) -> None:
+async def test_reset_in_the_middle_of_a_frame(start: StartHost) -> None:
     host = await start(2)
     sock = await greet(host, Hello("c1", 1, 2, 0))
     whole = b"".join(encode(heartbeat(1)))
@@ -424,36 +424,38 @@ async def test_faults_row_08_reset_in_the_middle_of_a_frame(start: StartHost) ->
     assert host.node.frames() == [heartbeat(1)]
 
 
-async def test_strangers_are_bounded(start: StartHost, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport, "STRANGERS_MAX", 3)
+async def test_unidentified_connections_are_bounded(
+    start: StartHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport, "UNIDENTIFIED_MAX", 3)
     host = await start(2)
     waiting = [await raw(host) for _ in range(3)]
     await until("three strangers", lambda: len(host.transport._incoming) == 3)
     assert await read_to_end(await raw(host)) == b""
-    assert host.refused == [Refused.TOO_MANY]
+    assert host.refused == [RejectReason.TOO_MANY]
     for sock in waiting:
         sock.close()
 
 
-async def test_half_open_connections_are_cut_for_want_of_signs_of_life(start: StartHost) -> None:
-    """One late sweep counts once: time in which this process stood still is no evidence."""
+async def test_half_open_connections_are_closed_without_keepalives(start: StartHost) -> None:
+    """A late sweep counts once: the time that this process was suspended proves nothing."""
     host = await start(2)
     silent = await greet(host, Hello("c1", 1, 2, 0))
     alive = await greet(host, Hello("c1", 3, 2, 0))
     for _ in range(peer_connection.SILENT_SWEEPS_MAX + 1):
-        await asyncio.get_running_loop().sock_sendall(alive, SIGN_OF_LIFE)
+        await asyncio.get_running_loop().sock_sendall(alive, KEEPALIVE_FRAME)
         [connection] = [
             each for each in host.transport._incoming if each.hello and each.hello.sender == 3
         ]
         await until("heard", lambda c=connection: c._silent_sweeps == 0)  # type: ignore[misc]
         assert host.refused == []
         host.transport._sweep()
-    assert host.refused == [Refused.SILENT]
+    assert host.refused == [RejectReason.SILENT]
     assert await read_to_end(silent) == b""
     alive.close()
 
 
-async def test_sweeps_send_signs_of_life(start: StartHost) -> None:
+async def test_sweeps_send_keepalives(start: StartHost) -> None:
     left, right = await start(1), await start(2)
     await connect(left, right)
     for connection in right.transport._incoming:
@@ -466,7 +468,7 @@ async def test_sweeps_send_signs_of_life(start: StartHost) -> None:
 # ---- probes ---------------------------------------------------------------------------------
 
 
-async def test_a_probe_is_answered_and_hung_up_on(start: StartHost) -> None:
+async def test_probe_gets_a_reply_and_is_closed(start: StartHost) -> None:
     host = await start(2, cluster_id=None)
     reply = await probe(str(host.address), 1)
     assert (reply.member_id, reply.cluster_id, reply.lists_sender) == (2, None, True)
@@ -476,7 +478,7 @@ async def test_a_probe_is_answered_and_hung_up_on(start: StartHost) -> None:
     assert host.refused == []
 
 
-async def test_a_probe_of_something_else_fails_clearly(start: StartHost) -> None:
+async def test_probe_of_another_protocol_fails_clearly(start: StartHost) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(10)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -489,7 +491,7 @@ async def test_a_probe_of_something_else_fails_clearly(start: StartHost) -> None
     server.close()
 
 
-async def test_small_frames_leave_at_once_and_dead_peers_are_found(start: StartHost) -> None:
+async def test_nodelay_and_keepalive_options_are_set(start: StartHost) -> None:
     left, right = await start(1), await start(2)
     await connect(left, right)
     link = left.transport._peers[2].links[Channel.CONTROL].connection
@@ -506,49 +508,50 @@ async def test_small_frames_leave_at_once_and_dead_peers_are_found(start: StartH
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 3000
 
 
-async def test_a_peer_that_accepts_and_says_nothing_is_given_up(
+async def test_connecting_to_a_silent_peer_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its process is stopped, say: the kernel still accepts for it."""
+    """The kernel still accepts connections for a suspended process."""
     monkeypatch.setattr(peer_connection, "CONNECT_SECONDS_MAX", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
-        with pytest.raises(TimeoutError, match=r"no answer within 0\.05 s"):
+        with pytest.raises(TimeoutError, match=r"within 0\.05 s"):
             await probe(f"127.0.0.1:{port}", 1)
 
 
-async def test_who_tries_for_ever_fills_a_metric_and_not_the_log(
+async def test_repeated_rejections_are_counted_but_logged_once(
     start: StartHost, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Two links of every peer knock at a node that lost its disk, each twice a second."""
+    """Every peer's links retry a node that lost its disk twice a second."""
     host = await start(2)
     host.refused.clear()
-    for port, reason in ((1, Refused.SILENT), (2, Refused.SILENT), (3, Refused.CHECKSUM)):
+    for port, reason in (
+        (1, RejectReason.SILENT),
+        (2, RejectReason.SILENT),
+        (3, RejectReason.CHECKSUM),
+    ):
         host.transport.refused(reason, ("10.0.0.1", port), "cut")
-    assert host.refused == [Refused.SILENT, Refused.SILENT, Refused.CHECKSUM]
-    told = [record.getMessage() for record in caplog.records]
-    assert [message.split()[3:] for message in told] == [
-        ["1)", "cut", "(silent):", "cut"],
-        ["3)", "cut", "(checksum):", "cut"],
-    ]
+    assert host.refused == [RejectReason.SILENT, RejectReason.SILENT, RejectReason.CHECKSUM]
+    logged = [record.getMessage().split()[-3:] for record in caplog.records]
+    assert logged == [["1)", "(silent):", "cut"], ["3)", "(checksum):", "cut"]]
 
 
 # ---- a member whose disk exists twice ------------------------------------------------------------
 
 
-async def test_a_copy_of_a_member_is_refused_while_the_member_answers(start: StartHost) -> None:
+async def test_copy_is_rejected_while_the_member_is_running(start: StartHost) -> None:
     left, member, copy = await start(1), await start(2), await start(2)
     await connect(left, member)
     copy.transport.set_peers("c1", [left.member()])
-    await until("refused", lambda: Refused.COPY in left.refused)
+    await until("refused", lambda: RejectReason.COPY in left.refused)
     assert not copy.node.events
-    # The member itself is heard.
+    # The member itself is accepted.
     await connect(member, left)
     member.transport.send(Channel.BULK, heartbeat(1, sender=2, receiver=1))
     await until("heard", lambda: left.node.frames() == [heartbeat(1, sender=2, receiver=1)])
 
 
-async def test_a_copy_that_comes_first_is_not_heard_and_leaves_when_the_member_comes(
+async def test_copy_that_connects_first_is_paused_and_closed_when_the_member_appears(
     start: StartHost,
 ) -> None:
     left, member = await start(1), await start(2)
@@ -558,18 +561,18 @@ async def test_a_copy_that_comes_first_is_not_heard_and_leaves_when_the_member_c
     copy = await start(2)
     await connect(copy, left)
     copy.transport.send(Channel.BULK, heartbeat(1, sender=2, receiver=1))
-    # What would be an answer to the member does not reach the copy either.
+    # Replies to the member do not reach the copy either.
     left.transport.send(Channel.BULK, heartbeat(2))
     member = await start(2, port=member.address.port)
     await connect(member, left)
-    await until("cut", lambda: Refused.COPY in left.refused)
+    await until("cut", lambda: RejectReason.COPY in left.refused)
     member.transport.send(Channel.BULK, heartbeat(3, sender=2, receiver=1))
     await until("heard", lambda: bool(left.node.frames()))
     assert left.node.frames() == [heartbeat(3, sender=2, receiver=1)]
     assert not copy.node.frames()
 
 
-async def test_who_cannot_be_reached_at_the_members_address_is_cut_after_a_while(
+async def test_unconfirmed_connection_is_closed_eventually(
     start: StartHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "SWEEP_SECONDS", 0.02)
@@ -579,11 +582,11 @@ async def test_who_cannot_be_reached_at_the_members_address_is_cut_after_a_while
     left.transport.set_peers("c1", [place])
     copy = await start(2)
     copy.transport.set_peers("c1", [left.member()])
-    await until("cut", lambda: Refused.UNCONFIRMED in left.refused)
+    await until("cut", lambda: RejectReason.UNCONFIRMED in left.refused)
     assert not left.node.frames()
 
 
-async def test_a_member_of_a_version_that_says_no_incarnation_is_heard(
+async def test_member_that_sends_no_incarnation_is_accepted(
     start: StartHost,
 ) -> None:
     left, member = await start(1), await start(2)
@@ -594,7 +597,7 @@ async def test_a_member_of_a_version_that_says_no_incarnation_is_heard(
     await until("heard", lambda: left.node.frames() == [heartbeat(1, sender=2, receiver=1)])
 
 
-def test_the_opening_of_the_version_before_is_understood_and_understands() -> None:
+def test_handshake_is_compatible_with_the_previous_version() -> None:
     class OldHello(msgspec.Struct, frozen=True, array_like=True, tag=1):
         cluster_id: str
         sender: int

@@ -1,4 +1,4 @@
-"""The authority of a cluster, and what nodes make from it: judged by OpenSSL."""
+"""The built-in CA and the certificates that it issues, verified by OpenSSL."""
 
 import ssl
 import subprocess
@@ -9,11 +9,11 @@ import pytest
 from raftkv.server.tls.certificates import (
     CERTIFICATE_FILE,
     KEY_FILE,
-    Authority,
-    AuthorityError,
+    Ca,
+    CaError,
     Leaf,
-    read_authority,
-    write_authority,
+    read_ca,
+    write_ca,
 )
 from tests.certificates import Authority as OpensslAuthority
 
@@ -21,13 +21,13 @@ NOW = 1_800_000_000.0
 DAY = 86_400.0
 
 
-def authority_for(directory: Path, *hosts: str) -> Authority:
-    write_authority(directory, hosts, NOW)
-    return read_authority(directory)
+def ca_for(directory: Path, *hosts: str) -> Ca:
+    write_ca(directory, hosts, NOW)
+    return read_ca(directory)
 
 
 def openssl_verify(directory: Path, leaf: Leaf, at: float) -> str:
-    """What `openssl verify` says of ``leaf``, as strictly as Python 3.13."""
+    """Return the output of `openssl verify`, with the strictness of Python 3.13."""
     file = directory / "leaf.pem"
     file.write_bytes(leaf.pem)
     command = ["openssl", "verify", "-x509_strict", "-attime", str(int(at))]
@@ -39,8 +39,8 @@ def openssl_verify(directory: Path, leaf: Leaf, at: float) -> str:
 
 
 def test_a_leaf_is_valid_for_a_week_and_names_the_node(tmp_path: Path) -> None:
-    authority = authority_for(tmp_path, "example.com", "10.0.0.0/8")
-    leaf = authority.issue("n1.example.com", ("10.0.0.7", "N1.example.com."), NOW)
+    ca = ca_for(tmp_path, "example.com", "10.0.0.0/8")
+    leaf = ca.issue("n1.example.com", ("10.0.0.7", "N1.example.com."), NOW)
     for at in (NOW - 3000, NOW, NOW + 6.9 * DAY):
         assert openssl_verify(tmp_path, leaf, at).endswith(": OK\n")
     assert "expired" in openssl_verify(tmp_path, leaf, NOW + 7.1 * DAY)
@@ -56,8 +56,8 @@ def test_a_leaf_is_valid_for_a_week_and_names_the_node(tmp_path: Path) -> None:
         assert expected in text
 
 
-def test_the_next_one_is_made_long_before(tmp_path: Path) -> None:
-    leaf = authority_for(tmp_path).issue("localhost", (), NOW)
+def test_leaf_is_renewed_long_before_it_expires(tmp_path: Path) -> None:
+    leaf = ca_for(tmp_path).issue("localhost", (), NOW)
     assert not leaf.is_due(NOW)
     assert not leaf.is_due(NOW + 1.9 * DAY)
     assert leaf.is_due(NOW + 2.1 * DAY)
@@ -65,70 +65,70 @@ def test_the_next_one_is_made_long_before(tmp_path: Path) -> None:
     assert leaf.is_due(NOW - DAY), "the clock was set back to before it is valid"
 
 
-def test_an_authority_is_for_its_nodes_alone(tmp_path: Path) -> None:
-    authority = authority_for(tmp_path, "n1.example.com", "10.0.0.7")
+def test_ca_issues_only_for_its_hosts(tmp_path: Path) -> None:
+    ca = ca_for(tmp_path, "n1.example.com", "10.0.0.7")
     for name in ("n2.example.com", "example.com", "xn1.example.com", "10.0.0.8", "fd00::1"):
-        with pytest.raises(AuthorityError, match=f"not for {name}; make one .* DIR {name}"):
-            authority.issue(name, (), NOW)
-        with pytest.raises(AuthorityError, match=name):
-            authority.issue("localhost", (name,), NOW)
-    assert "sub.n1.example.com" in authority.issue("sub.n1.example.com", (), NOW).names
+        with pytest.raises(CaError, match=f"raftkv certs DIR {name}"):
+            ca.issue(name, (), NOW)
+        with pytest.raises(CaError, match=name):
+            ca.issue("localhost", (name,), NOW)
+    assert "sub.n1.example.com" in ca.issue("sub.n1.example.com", (), NOW).names
 
 
-def test_a_stolen_key_is_of_no_use_elsewhere(tmp_path: Path) -> None:
-    """OpenSSL refuses what `Authority.issue` would not make."""
-    authority = authority_for(tmp_path, "n1.example.com")
-    authority._is_for = lambda _: True  # type: ignore[method-assign]
+def test_stolen_key_cannot_sign_for_other_hosts(tmp_path: Path) -> None:
+    """OpenSSL enforces the name constraints that `Ca.issue` checks."""
+    ca = ca_for(tmp_path, "n1.example.com")
+    ca._permits = lambda _: True  # type: ignore[method-assign]
     for name in ("bank.example", "192.0.2.1", "2001:db8::1"):
-        leaf = authority.issue(name, (), NOW)
+        leaf = ca.issue(name, (), NOW)
         assert "permitted subtree violation" in openssl_verify(tmp_path, leaf, NOW)
 
 
-def test_an_authority_is_never_replaced_and_its_key_is_private(tmp_path: Path) -> None:
-    place = tmp_path / "new" / "certs"
-    write_authority(place, (), NOW)
-    assert (place / KEY_FILE).stat().st_mode & 0o777 == 0o600
-    before = [(place / name).read_bytes() for name in (CERTIFICATE_FILE, KEY_FILE)]
+def test_ca_is_never_overwritten_and_its_key_is_private(tmp_path: Path) -> None:
+    ca_dir = tmp_path / "new" / "certs"
+    write_ca(ca_dir, (), NOW)
+    assert (ca_dir / KEY_FILE).stat().st_mode & 0o777 == 0o600
+    before = [(ca_dir / name).read_bytes() for name in (CERTIFICATE_FILE, KEY_FILE)]
     for missing in (None, CERTIFICATE_FILE):
         if missing is not None:
-            (place / missing).unlink()
+            (ca_dir / missing).unlink()
         with pytest.raises(FileExistsError):
-            write_authority(place, (), NOW)
-    assert (place / KEY_FILE).read_bytes() == before[1]
+            write_ca(ca_dir, (), NOW)
+    assert (ca_dir / KEY_FILE).read_bytes() == before[1]
 
 
 @pytest.mark.parametrize("host", ["", "a b", "a/b", "http://n1", "n1:7401", "a..b", "x" * 64, "*"])
-def test_what_is_no_host_is_refused_and_writes_nothing(tmp_path: Path, host: str) -> None:
-    with pytest.raises(ValueError, match="neither a host's name nor an address"):
-        write_authority(tmp_path / "certs", [host], NOW)
+def test_invalid_host_is_rejected_and_writes_nothing(tmp_path: Path, host: str) -> None:
+    with pytest.raises(ValueError, match="not a host name"):
+        write_ca(tmp_path / "certs", [host], NOW)
     assert not (tmp_path / "certs").exists()
 
 
-def test_an_authority_made_by_other_tools_will_do(tmp_path: Path) -> None:
-    """As of cert-manager: any kind of key, no constraints, and not always a key identifier."""
+def test_ca_from_other_tools_is_accepted(tmp_path: Path) -> None:
+    """Like cert-manager's: any key type, no constraints, and sometimes no key identifier."""
     for kind in ("ec", "old", "rsa", "ed25519"):
-        place = tmp_path / kind
+        ca_dir = tmp_path / kind
         if kind in ("ec", "old"):
-            made = OpensslAuthority(place, is_old=kind == "old")
-            made.cert.rename(place / CERTIFICATE_FILE)
-            made._key.rename(place / KEY_FILE)
+            made = OpensslAuthority(ca_dir, is_old=kind == "old")
+            made.cert.rename(ca_dir / CERTIFICATE_FILE)
+            made._key.rename(ca_dir / KEY_FILE)
         else:
-            place.mkdir()
+            ca_dir.mkdir()
             subprocess.run(
                 [
                     *("openssl", "req", "-x509", "-newkey", kind, "-nodes", "-subj", "/CN=other"),
-                    *("-keyout", str(place / KEY_FILE), "-out", str(place / CERTIFICATE_FILE)),
+                    *("-keyout", str(ca_dir / KEY_FILE), "-out", str(ca_dir / CERTIFICATE_FILE)),
                 ],
                 check=True, capture_output=True, timeout=30,
             )  # fmt: skip
-        authority = read_authority(place)
-        now = authority._own.not_valid_before_utc.timestamp() + 60
-        leaf = authority.issue("n1.any.example", (), now)
-        client = ssl.create_default_context(cafile=str(place / CERTIFICATE_FILE))
+        ca = read_ca(ca_dir)
+        now = ca._own.not_valid_before_utc.timestamp() + 60
+        leaf = ca.issue("n1.any.example", (), now)
+        client = ssl.create_default_context(cafile=str(ca_dir / CERTIFICATE_FILE))
         client.verify_flags &= ~ssl.VERIFY_X509_STRICT
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        (place / "leaf.pem").write_bytes(leaf.pem)
-        server.load_cert_chain(place / "leaf.pem")
+        (ca_dir / "leaf.pem").write_bytes(leaf.pem)
+        server.load_cert_chain(ca_dir / "leaf.pem")
         into, out = ssl.MemoryBIO(), ssl.MemoryBIO()
         here = server.wrap_bio(into, out, server_side=True)
         there = client.wrap_bio(out, into, server_hostname="n1.any.example")
@@ -140,53 +140,53 @@ def test_an_authority_made_by_other_tools_will_do(tmp_path: Path) -> None:
         assert there.version() == "TLSv1.3"
 
 
-def test_while_one_authority_replaces_another_both_are_trusted(tmp_path: Path) -> None:
+def test_both_cas_are_trusted_during_rotation(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
-    write_authority(old, (), NOW)
-    write_authority(new, (), NOW)
+    write_ca(old, (), NOW)
+    write_ca(new, (), NOW)
     both = (old / CERTIFICATE_FILE).read_bytes() + (new / CERTIFICATE_FILE).read_bytes()
     (new / CERTIFICATE_FILE).write_bytes(both)
-    authority = read_authority(new)
-    assert authority.trusted.encode() == both
-    leaf = authority.issue("localhost", (), NOW)
-    assert leaf.issuer != read_authority(old).issue("localhost", (), NOW).issuer
+    ca = read_ca(new)
+    assert ca.trusted.encode() == both
+    leaf = ca.issue("localhost", (), NOW)
+    assert leaf.issuer != read_ca(old).issue("localhost", (), NOW).issuer
     assert openssl_verify(new, leaf, NOW).endswith(": OK\n")
 
 
-def test_an_authority_that_has_run_out_says_so(tmp_path: Path) -> None:
-    authority = authority_for(tmp_path)
+def test_expired_ca_cannot_issue(tmp_path: Path) -> None:
+    ca = ca_for(tmp_path)
     end = NOW + 3653 * DAY
-    last = authority.issue("localhost", (), end - DAY)
+    last = ca.issue("localhost", (), end - DAY)
     assert openssl_verify(tmp_path, last, end - 60).endswith(": OK\n")
-    with pytest.raises(AuthorityError, match="has expired; make a new one"):
-        authority.issue("localhost", (), end + 1)
+    with pytest.raises(CaError, match="expired"):
+        ca.issue("localhost", (), end + 1)
 
 
-def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
-    write_authority(tmp_path / "a", (), NOW)
-    write_authority(tmp_path / "b", (), NOW)
+def test_errors_name_the_unusable_file(tmp_path: Path) -> None:
+    write_ca(tmp_path / "a", (), NOW)
+    write_ca(tmp_path / "b", (), NOW)
     certificate, key = tmp_path / "a" / CERTIFICATE_FILE, tmp_path / "a" / KEY_FILE
     good_certificate, good_key = certificate.read_bytes(), key.read_bytes()
     locked = subprocess.run(
         ["openssl", "pkey", "-aes256", "-passout", "pass:secret"],
         input=good_key, check=True, capture_output=True, timeout=30,
     ).stdout  # fmt: skip
-    leaf = read_authority(tmp_path / "a").issue("localhost", (), NOW).pem
-    for changed, data, says in (
+    leaf = read_ca(tmp_path / "a").issue("localhost", (), NOW).pem
+    for changed, data, expected in (
         (certificate, b"", r"ca\.crt: no certificates in PEM"),
         (certificate, b"\0\xff" * 100, r"ca\.crt: no certificates in PEM"),
-        (certificate, leaf, r"ca\.crt: a certificate in it is not of an authority"),
+        (certificate, leaf, r"ca\.crt: .* not a CA"),
         (certificate, b"x" * (2 << 20), r"ca\.crt is larger than"),
-        (key, b"nothing", r"ca\.key is not a private key without a password"),
-        (key, locked, r"ca\.key is not a private key without a password"),
-        (key, (tmp_path / "b" / KEY_FILE).read_bytes(), "belongs to none of the certificates"),
+        (key, b"nothing", r"ca\.key is not an unencrypted"),
+        (key, locked, r"ca\.key is not an unencrypted"),
+        (key, (tmp_path / "b" / KEY_FILE).read_bytes(), "matches none"),
     ):
         certificate.write_bytes(good_certificate)
         key.write_bytes(good_key)
         changed.write_bytes(data)
-        with pytest.raises(AuthorityError, match=says) as caught:
-            read_authority(tmp_path / "a")
+        with pytest.raises(CaError, match=expected) as caught:
+            read_ca(tmp_path / "a")
         assert "PRIVATE" not in str(caught.value)
     certificate.unlink()
     with pytest.raises(FileNotFoundError, match=r"ca\.crt"):
-        read_authority(tmp_path / "a")
+        read_ca(tmp_path / "a")

@@ -1,4 +1,4 @@
-"""Certificates of a listener: who is let in, and what a replaced file changes."""
+"""TLS of a listener: which clients it accepts, and the effect of replacing its files."""
 
 import asyncio
 import os
@@ -25,8 +25,8 @@ from tests.certificates import Authority, Issued
 BOTH_LOOPS = True
 
 
-class Place:
-    """A directory in which a listener's files lie, and what happened to its handshakes."""
+class Listener:
+    """A listener's TLS files, and a record of its failed handshakes."""
 
     def __init__(self, directory: Path) -> None:
         self.servers = Authority(directory / "servers", "servers")
@@ -52,19 +52,19 @@ class Place:
         shutil.copy(authority.cert, self.files.ca)
 
     def client_context(self, issued: Issued | None = None) -> ssl.SSLContext:
-        """Trusts the listener's authority, and shows ``issued``, else the good certificate."""
+        """Return a context that trusts the listener and presents ``issued`` or a valid default."""
         return self.servers.client_context(issued or self.client)
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place(tmp_path)
+def listener(tmp_path: Path) -> Listener:
+    return Listener(tmp_path)
 
 
 def shake(
     server: ssl.SSLContext, client: ssl.SSLContext, name: str | None = "localhost"
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """A handshake without a network: the server's end and the client's. Raises SSLError."""
+    """Run a handshake in memory, and return the server and client ends. Raises SSLError."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     here = server.wrap_bio(to_server, to_client, server_side=True)
     there = client.wrap_bio(to_client, to_server, server_hostname=name)
@@ -74,7 +74,7 @@ def shake(
                 end.do_handshake()
             except ssl.SSLWantReadError:
                 continue
-    # A client of TLS 1.3 is done before the server has seen its certificate.
+    # A TLS 1.3 client finishes before the server has verified its certificate.
     for reader, writer in ((here, there), (there, here)):
         writer.write(b"x")
         assert reader.read() == b"x"
@@ -87,39 +87,42 @@ def name_of(end: ssl.SSLObject) -> str:
     return str(name)
 
 
-def test_both_ends_know_each_other(place: Place) -> None:
-    here, there = shake(place.tls.context, place.client_context())
+def test_mutual_authentication(listener: Listener) -> None:
+    here, there = shake(listener.tls.context, listener.client_context())
     assert (name_of(here), name_of(there)) == ("client", "first")
     assert there.version() == "TLSv1.3"
-    assert place.failures == []
+    assert listener.failures == []
 
 
 @pytest.mark.parametrize("has_memory_files", [True, False])
 def test_the_nodes_own_certificate_needs_no_file(
-    place: Place, monkeypatch: pytest.MonkeyPatch, has_memory_files: bool
+    listener: Listener, monkeypatch: pytest.MonkeyPatch, has_memory_files: bool
 ) -> None:
     if not has_memory_files:  # as in some builds of Python
         monkeypatch.delattr(os, "memfd_create", raising=False)
-    own = place.servers.issue("own")
-    place.tls.set_certificate(own.cert.read_bytes() + own.key.read_bytes(), ["localhost"])
-    assert name_of(shake(place.tls.context, place.client_context())[1]) == "own"
+    own = listener.servers.issue("own")
+    listener.tls.set_certificate(own.cert.read_bytes() + own.key.read_bytes(), ["localhost"])
+    assert name_of(shake(listener.tls.context, listener.client_context())[1]) == "own"
 
 
-def test_only_certificates_of_the_authority_are_let_in(place: Place) -> None:
-    foreign = Authority(place.files.cert.parent / "foreign")
-    nobody = ssl.create_default_context(cafile=str(place.servers.cert))
-    for client, says in (
+def test_only_certificates_from_the_ca_are_accepted(listener: Listener) -> None:
+    foreign = Authority(listener.files.cert.parent / "foreign")
+    nobody = ssl.create_default_context(cafile=str(listener.servers.cert))
+    for client, expected in (
         (nobody, "peer did not return a certificate"),
-        (place.client_context(foreign.issue("spy")), "unable to get local issuer certificate"),
-        (place.client_context(place.clients.issue("late", days=-1)), "certificate has expired"),
-        (place.client_context(place.clients.issue("web", usage="serverAuth")), "purpose"),
-        (place.client_context(place.servers.issue("other")), "self-signed certificate"),
+        (listener.client_context(foreign.issue("spy")), "unable to get local issuer certificate"),
+        (
+            listener.client_context(listener.clients.issue("late", days=-1)),
+            "certificate has expired",
+        ),
+        (listener.client_context(listener.clients.issue("web", usage="serverAuth")), "purpose"),
+        (listener.client_context(listener.servers.issue("other")), "self-signed certificate"),
     ):
-        place.failures.clear()
+        listener.failures.clear()
         with pytest.raises(ssl.SSLError):
-            shake(place.tls.context, client)
-        [failure] = place.failures
-        assert says in failure
+            shake(listener.tls.context, client)
+        [failure] = listener.failures
+        assert expected in failure
 
 
 @pytest.mark.parametrize(
@@ -132,66 +135,66 @@ def test_only_certificates_of_the_authority_are_let_in(place: Place) -> None:
         ([], None),
     ],
 )
-def test_http_2_is_for_who_offers_nothing_else(
-    place: Place, offered: list[str], chosen: str | None
+def test_alpn_selects_http2_only_without_http1(
+    listener: Listener, offered: list[str], chosen: str | None
 ) -> None:
-    client = place.client_context()
+    client = listener.client_context()
     if offered:
         client.set_alpn_protocols(offered)
-    _, seen = shake(place.tls.context, client)
+    _, seen = shake(listener.tls.context, client)
     assert seen.selected_alpn_protocol() == chosen
 
 
-def test_old_versions_of_tls_are_not_spoken(place: Place) -> None:
-    old = place.client_context()
+def test_old_tls_versions_are_rejected(listener: Listener) -> None:
+    old = listener.client_context()
     old.set_ciphers("ALL:@SECLEVEL=0")
     with pytest.warns(DeprecationWarning, match="TLSv1"):
         old.minimum_version = ssl.TLSVersion.TLSv1
     with pytest.warns(DeprecationWarning, match="TLSv1_1"):
         old.maximum_version = ssl.TLSVersion.TLSv1_1
     with pytest.raises(ssl.SSLError):
-        shake(place.tls.context, old)
+        shake(listener.tls.context, old)
     old.maximum_version = ssl.TLSVersion.TLSv1_2
-    _, there = shake(place.tls.context, old)
+    _, there = shake(listener.tls.context, old)
     assert there.version() == "TLSv1.2"
 
 
-def test_a_new_certificate_counts_from_the_next_connection_on(place: Place) -> None:
-    before = shake(place.tls.context, place.client_context())
-    place.put(place.servers.issue("second"))
-    place.reloader.poll()
-    _, there = shake(place.tls.context, place.client_context())
+def test_new_certificate_applies_to_new_connections(listener: Listener) -> None:
+    before = shake(listener.tls.context, listener.client_context())
+    listener.put(listener.servers.issue("second"))
+    listener.reloader.poll()
+    _, there = shake(listener.tls.context, listener.client_context())
     assert name_of(there) == "second"
     before[0].write(b"still here")
     assert before[1].read() == b"still here"
 
 
-def test_a_new_authority_counts_from_the_next_connection_on(place: Place) -> None:
-    other = Authority(place.files.cert.parent / "other", "other")
-    new_client = place.client_context(other.issue("new"))
+def test_new_ca_applies_to_new_connections(listener: Listener) -> None:
+    other = Authority(listener.files.cert.parent / "other", "other")
+    new_client = listener.client_context(other.issue("new"))
     with pytest.raises(ssl.SSLError):
-        shake(place.tls.context, new_client)
-    place.put_ca(other)
-    place.reloader.poll()
-    shake(place.tls.context, new_client)
+        shake(listener.tls.context, new_client)
+    listener.put_ca(other)
+    listener.reloader.poll()
+    shake(listener.tls.context, new_client)
     with pytest.raises(ssl.SSLError):
-        shake(place.tls.context, place.client_context())
+        shake(listener.tls.context, listener.client_context())
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_an_old_session_does_not_pass_a_new_authority(
-    place: Place, version: ssl.TLSVersion
+def test_session_cannot_be_resumed_after_the_ca_changes(
+    listener: Listener, version: ssl.TLSVersion
 ) -> None:
-    """Resuming a session shows no certificate."""
-    client = place.client_context()
+    """A resumed session would skip certificate verification."""
+    client = listener.client_context()
     client.maximum_version = version
-    _, there = shake(place.tls.context, client)
+    _, there = shake(listener.tls.context, client)
     session = there.session
     assert session is not None
 
     def resume() -> bool:
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-        here = place.tls.context.wrap_bio(to_server, to_client, server_side=True)
+        here = listener.tls.context.wrap_bio(to_server, to_client, server_side=True)
         again = client.wrap_bio(to_client, to_server, server_hostname="localhost", session=session)
         for _ in range(5):
             for end in (again, here):
@@ -204,47 +207,47 @@ def test_an_old_session_does_not_pass_a_new_authority(
         return bool(again.session_reused)
 
     assert resume()
-    place.put_ca(Authority(place.files.cert.parent / "other", "other"))
-    place.reloader.poll()
+    listener.put_ca(Authority(listener.files.cert.parent / "other", "other"))
+    listener.reloader.poll()
     with pytest.raises(ssl.SSLError):
         resume()
 
 
-def test_half_a_pair_keeps_the_old_one_until_it_is_whole(
-    place: Place, caplog: pytest.LogCaptureFixture
+def test_old_pair_stays_in_use_until_both_files_are_replaced(
+    listener: Listener, caplog: pytest.LogCaptureFixture
 ) -> None:
-    second = place.servers.issue("second")
-    shutil.copy(second.cert, place.files.cert)
+    second = listener.servers.issue("second")
+    shutil.copy(second.cert, listener.files.cert)
     for _ in range(3):
-        place.reloader.poll()
+        listener.reloader.poll()
     [record] = caplog.records
     assert "tls.pem and " in record.getMessage()
     assert "key values mismatch" in record.getMessage()
-    [warning] = place.reloader.warnings()
+    [warning] = listener.reloader.warnings()
     assert "tls.pem" in warning
-    value = place.metrics.registry.get_sample_value
+    value = listener.metrics.registry.get_sample_value
     assert value("raftkv_reload_failing", {"files": "tls"}) == 1
-    _, there = shake(place.tls.context, place.client_context())
+    _, there = shake(listener.tls.context, listener.client_context())
     assert name_of(there) == "first"
 
-    shutil.copy(second.key, place.files.key)
-    place.reloader.poll()
-    assert place.reloader.warnings() == ()
+    shutil.copy(second.key, listener.files.key)
+    listener.reloader.poll()
+    assert listener.reloader.warnings() == ()
     assert value("raftkv_reload_failing", {"files": "tls"}) == 0
     assert value("raftkv_reloads_total", {"files": "tls"}) == 1
-    _, there = shake(place.tls.context, place.client_context())
+    _, there = shake(listener.tls.context, listener.client_context())
     assert name_of(there) == "second"
 
 
-def test_broken_files_are_named_at_the_start(place: Place) -> None:
-    cert, key, ca = place.files.paths
+def test_broken_files_are_named_at_the_start(listener: Listener) -> None:
+    cert, key, ca = listener.files.paths
     locked = key.with_name("locked.key")
     protect = ("openssl", "pkey", "-in", str(key), "-aes256", "-passout", "pass:secret")
     subprocess.run([*protect, "-out", str(locked)], check=True, capture_output=True, timeout=30)
     noise = key.with_name("noise.pem")
     noise.write_bytes(b"\0\xff" * 1000)
     gone = key.with_name("gone.pem")
-    for files, says in (
+    for files, expected in (
         (TlsFiles(gone, key, ca), "gone.pem"),
         (TlsFiles(cert, gone, ca), "gone.pem"),
         (TlsFiles(cert, key, gone), "gone.pem"),
@@ -257,15 +260,15 @@ def test_broken_files_are_named_at_the_start(place: Place) -> None:
     ):
         with pytest.raises((OSError, ValueError)) as caught:
             ServerTls(files).load()
-        assert says in str(caught.value)
+        assert expected in str(caught.value)
 
 
 # ---- on real sockets ------------------------------------------------------------------------
 
 
 @asynccontextmanager
-async def echoing(place: Place) -> AsyncIterator[int]:
-    """The port of a listener that sends back what it gets."""
+async def echoing(listener: Listener) -> AsyncIterator[int]:
+    """Yield the port of a TLS echo server."""
 
     class Echo(asyncio.Protocol):
         @override
@@ -277,7 +280,7 @@ async def echoing(place: Place) -> AsyncIterator[int]:
             self.transport.write(data)
 
     server = await asyncio.get_running_loop().create_server(
-        Echo, "127.0.0.1", 0, ssl=place.tls.context
+        Echo, "127.0.0.1", 0, ssl=listener.tls.context
     )
     try:
         yield server.sockets[0].getsockname()[1]
@@ -302,37 +305,37 @@ def server_name(streams: Streams) -> str:
     return name_of(streams[1].get_extra_info("ssl_object"))
 
 
-async def test_a_listener_changes_its_certificate_and_authority_while_it_listens(
-    place: Place,
+async def test_listener_reloads_certificate_and_ca_while_serving(
+    listener: Listener,
 ) -> None:
-    async with echoing(place) as port:
-        old = await connect(port, place.client_context())
+    async with echoing(listener) as port:
+        old = await connect(port, listener.client_context())
         assert await echo(old, b"a") == b"a"
-        other = Authority(place.files.cert.parent / "other", "other")
-        place.put(place.servers.issue("second"))
-        place.put_ca(other)
-        place.reloader.poll()
-        new = await connect(port, place.client_context(other.issue("new")))
+        other = Authority(listener.files.cert.parent / "other", "other")
+        listener.put(listener.servers.issue("second"))
+        listener.put_ca(other)
+        listener.reloader.poll()
+        new = await connect(port, listener.client_context(other.issue("new")))
         assert server_name(old) == "first"
         assert server_name(new) == "second"
         assert await echo(new, b"b") == b"b"
         assert await echo(old, b"c") == b"c"
-        refused = await connect(port, place.client_context())
+        refused = await connect(port, listener.client_context())
         with pytest.raises((OSError, asyncio.IncompleteReadError)):
             await echo(refused, b"d")
         for streams in (old, new, refused):
             streams[1].transport.abort()
-    assert place.failures == ["unable to get local issuer certificate"]
+    assert listener.failures == ["unable to get local issuer certificate"]
 
 
-async def test_who_speaks_no_tls_is_cut_off_and_counted(place: Place) -> None:
-    async with echoing(place) as port:
+async def test_plain_text_client_is_disconnected_and_counted(listener: Listener) -> None:
+    async with echoing(listener) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
         async with asyncio.timeout(5):
             assert b"HTTP" not in await reader.read()
         writer.close()
-    [failure] = place.failures
+    [failure] = listener.failures
     assert "http request" in failure
 
 

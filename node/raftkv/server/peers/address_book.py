@@ -1,15 +1,15 @@
-"""Which process is a member: the one that answers at the member's address, and no other.
+"""Detects copies of a member: only the process at the member's address counts as the member.
 
-A copy of a member's disk (a cloned volume, a restored snapshot of one, a directory copied to
-another machine) has the member's ids, its log and its votes, and comes up believing that it is the
-member. If both were heard, they could vote for two leaders of one term. Nothing on the disk tells
-them apart, but the configuration says where the member lives, and only one process answers there.
+A copy of a member's disk (a cloned volume, a restored volume snapshot, a copied directory) has the
+member's ids, log and votes. If both processes were accepted, they could elect two leaders in one
+term. Nothing on disk distinguishes them, but only one of them runs at the address in the
+configuration.
 
-Each process draws a number, its incarnation, and says it whenever a connection is opened, from
-either side. So a node compares who calls it with whom it reaches itself at the caller's address.
-A caller whom it has not been able to compare yet has to wait.
+Each process picks a random number, its incarnation, and sends it in every handshake. A node
+compares the incarnation of an incoming connection with the one that it finds at the sender's
+address. Until it can compare them, the connection waits.
 
-Used by `raftkv.server.peers.transport`, and by the simulation. Pure.
+This module does no I/O, so the simulation uses it too.
 """
 
 from enum import Enum, auto
@@ -18,36 +18,36 @@ from raftkv.raft.messages import NodeId
 
 
 class Caller(Enum):
-    """Who calls in the name of a member."""
+    """The result of checking a connection that claims to come from a member."""
 
     MEMBER = auto()
     COPY = auto()
-    UNKNOWN = auto()  # nobody has been reached at the member's address yet
+    UNKNOWN = auto()  # the member's address has not been reached yet
 
 
 class AddressBook:
-    """What one node found at the addresses of the others."""
+    """The incarnations that this node found at its peers' addresses."""
 
     def __init__(self) -> None:
-        self._found: dict[NodeId, int] = {}  # the incarnation that answered last
-        self._reached: set[NodeId] = set()  # with whom there is a connection now
+        self._incarnations: dict[NodeId, int] = {}  # the most recent incarnation
+        self._reached: set[NodeId] = set()  # currently connected
 
     def reached(self, member: NodeId, incarnation: int) -> None:
-        """This process answers at the member's address."""
-        self._found[member] = incarnation
+        """Record the incarnation that replied at the member's address."""
+        self._incarnations[member] = incarnation
         self._reached.add(member)
 
     def lost(self, member: NodeId) -> None:
-        """There is no connection to the member's address any more."""
+        """Record that no connection to the member's address remains."""
         self._reached.discard(member)
 
     def forget(self, member: NodeId) -> None:
-        """It left, or moved to another address."""
-        self._found.pop(member, None)
+        """Drop a member that left or changed its address."""
+        self._incarnations.pop(member, None)
         self._reached.discard(member)
 
     def who_calls(self, member: NodeId, incarnation: int) -> Caller:
-        """Who it is that calls as ``member``."""
-        if self._found.get(member) == incarnation:
+        """Classify a connection from ``incarnation`` that claims to be ``member``."""
+        if self._incarnations.get(member) == incarnation:
             return Caller.MEMBER
         return Caller.COPY if member in self._reached else Caller.UNKNOWN

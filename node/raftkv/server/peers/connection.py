@@ -1,21 +1,19 @@
-"""The peer protocol: what a connection says first, how frames are cut from a stream, its two ends.
+"""The wire format of the peer protocol, and the connections that carry it.
 
-`raftkv.server.peers.transport` decides whom to connect to, whom to hear and what to send; `probe`
-is used by `raftkv.server.formation`. Nothing here outlives its socket.
-
-A connection is opened by the node that has something to say. Both ends see:
+`transport` decides which peers to connect to and what to send. The sending node opens the
+connection:
 
     preamble   "RAFTKV", protocol version (u16)             from the connecting end, once
     frame      length (u32), CRC32C of these four bytes (u32), CRC32C of the body (u32),
                body (MessagePack, ``length`` bytes)
 
-All integers are little-endian. The first frame is an `Opening`, its answer a `Reply`; then
-`PeerFrame`s follow. A frame without a body is a sign of life, from the connecting end.
+All integers are little-endian. The first frame is an `Opening`, which gets a `Reply`; `PeerFrame`s
+follow. The connecting end sends empty frames as keepalives.
 
-What does not fit is never interpreted: a wrong first byte, length, checksum or shape ends the
-connection with a reason that is counted. The length has a checksum of its own: a bit of it that
-turned would have the receiver wait for megabytes that take an hour to gather, on a connection that
-looks alive. The sender connects anew and what was lost is for Raft to repeat.
+A wrong first byte, length, checksum or structure closes the connection, and the reason is counted.
+The length has its own checksum, because a flipped bit would make the receiver wait an hour for
+megabytes on a connection that looks alive. The sender reconnects, and Raft retransmits what was
+lost.
 """
 
 import asyncio
@@ -39,9 +37,9 @@ PROTOCOL_VERSION: Final = 2
 MAGIC: Final = b"RAFTKV"
 PREAMBLE: Final = MAGIC + struct.pack("<H", PROTOCOL_VERSION)
 
-# The core keeps an Append near a megabyte; only one huge entry could come close to this.
+# Raft keeps an Append near one megabyte; only a single huge entry comes close to this limit.
 BODY_BYTES_MAX: Final = 64 << 20
-# Before a peer has said who it is, it may not make us buffer more than this.
+# The most that a peer can make us buffer before it has identified itself.
 OPENING_BYTES_MAX: Final = 4 << 10
 
 _HEADER: Final = struct.Struct("<III")
@@ -49,49 +47,49 @@ _LENGTH: Final = struct.Struct("<I")
 _CHECKSUMS: Final = struct.Struct("<II")
 
 
-class Refused(StrEnum):
-    """Why a connection was not accepted or was cut: a closed set, used as a metric's label."""
+class RejectReason(StrEnum):
+    """Why a connection was rejected or closed. The values are metric labels."""
 
     NOT_RAFTKV = "not_raftkv"  # HTTP, TLS, noise
     VERSION = "version"
     OVERSIZED = "oversized"
     CHECKSUM = "checksum"
     MALFORMED = "malformed"
-    STARTING = "starting"  # recovery has not told yet who this node is
-    WRONG_RECEIVER = "wrong_receiver"  # another node was meant; addresses are crossed or reused
+    STARTING = "starting"  # recovery has not loaded this node's identity yet
+    WRONG_RECEIVER = "wrong_receiver"  # meant for another node: a swapped or reused address
     WRONG_CLUSTER = "wrong_cluster"
-    WRONG_SENDER = "wrong_sender"  # a frame in another name than the connection's
+    WRONG_SENDER = "wrong_sender"  # a frame whose sender differs from the Hello's
     SILENT = "silent"
     TOO_MANY = "too_many"
-    TLS = "tls"  # no certificate of the peers' authority, or no TLS at all
-    WRONG_CERTIFICATE = "wrong_certificate"  # of the authority, but not of the member it claims
-    COPY = "copy"  # another process answers at the address of the member it claims to be
-    UNCONFIRMED = "unconfirmed"  # nobody could be reached there, to compare it with
+    TLS = "tls"  # no certificate from the peer CA, or no TLS at all
+    WRONG_CERTIFICATE = "wrong_certificate"  # from the peer CA, but for another host
+    COPY = "copy"  # a different process runs at the claimed member's address
+    UNCONFIRMED = "unconfirmed"  # the member's address was unreachable, so no comparison
 
 
 class ProtocolError(Exception):
-    """The other end's bytes are not what the protocol allows."""
+    """The other end violated the peer protocol."""
 
-    def __init__(self, reason: Refused) -> None:
+    def __init__(self, reason: RejectReason) -> None:
         super().__init__(reason.value)
         self.reason = reason
 
 
-# ---- the first words of a connection --------------------------------------------------------
+# ---- handshake ------------------------------------------------------------------------------
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """'I am ``sender`` of this cluster, and this is for ``receiver``', says the opening end."""
+    """The connecting end's cluster and identity, and the member that it wants to reach."""
 
     cluster_id: str
     sender: NodeId
     receiver: NodeId
     channel: int  # a `Channel`
-    incarnation: int = 0  # see `raftkv.server.peers.address_book`; 0: of a version that says none
+    incarnation: int = 0  # see `address_book`; 0 from versions that do not send it
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Ask a node who it is. Answered by one `ProbeReply`; the connection then ends."""
+    """A request for a node's identity. The connection closes after the `ProbeReply`."""
 
     sender: NodeId
 
@@ -100,20 +98,20 @@ Opening = Hello | Probe
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """Go ahead, says the process that answers at this address."""
+    """Accepts a `Hello`."""
 
     incarnation: int = 0  # as in `Hello`
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """No; the connection ends."""
+    """Rejects an opening, after which the connection closes."""
 
-    reason: str  # a `Refused`
-    detail: str  # for a person
+    reason: str  # a `RejectReason`
+    detail: str  # human-readable
 
 
 class ProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=13):
-    """What cluster formation needs to know of a node (`raftkv.server.formation`)."""
+    """A node's identity and state, as needed to form a cluster."""
 
     name: str
     member_id: NodeId
@@ -121,8 +119,8 @@ class ProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=13):
     state: str
     peer_url: str
     client_url: str
-    peers_digest: str | None  # of its own --peers list; None: started without
-    # Whether its configuration lists the asking member; None: it knows no configuration.
+    peers_digest: str | None  # of its --peers list; None if it has none
+    # Whether its configuration contains the sender of the probe; None without a configuration.
     lists_sender: bool | None
     incarnation: int = 0  # as in `Hello`
 
@@ -136,7 +134,7 @@ _reply_decoder: Final[msgspec.msgpack.Decoder[Reply]] = msgspec.msgpack.Decoder(
 
 
 def encode(value: PeerFrame | Opening | Reply) -> tuple[bytes, bytes]:
-    """A frame as header and body: two parts, so that a large body is not copied."""
+    """Return a frame's header and body, separately so that a large body is not copied."""
     body = _encode(value)
     return _header_of(body), body
 
@@ -146,56 +144,50 @@ def _header_of(body: bytes) -> bytes:
     return length + _CHECKSUMS.pack(google_crc32c.value(length), google_crc32c.value(body))
 
 
-SIGN_OF_LIFE: Final = _header_of(b"")
+KEEPALIVE_FRAME: Final = _header_of(b"")
 
 
 def decode_opening(body: bytes) -> Opening:
-    """Raises ProtocolError."""
     try:
         return _opening_decoder.decode(body)
     except ValueError:
-        raise ProtocolError(Refused.MALFORMED) from None
+        raise ProtocolError(RejectReason.MALFORMED) from None
 
 
 def decode_reply(body: bytes) -> Reply:
-    """Raises ProtocolError."""
     try:
         return _reply_decoder.decode(body)
     except ValueError:
-        raise ProtocolError(Refused.MALFORMED) from None
+        raise ProtocolError(RejectReason.MALFORMED) from None
 
 
 def decode_peer_frame(body: bytes) -> PeerFrame:
-    """Raises ProtocolError."""
     try:
         return _decode_frame(body)
     except ValueError:
-        raise ProtocolError(Refused.MALFORMED) from None
+        raise ProtocolError(RejectReason.MALFORMED) from None
 
 
-# ---- cutting a stream into frames -----------------------------------------------------------
+# ---- framing --------------------------------------------------------------------------------
 
 
 class FrameReader:
-    """Collects a connection's bytes and hands out the frames that are complete.
-
-    Bytes may come in pieces of any size. After a ProtocolError the stream is lost: close it.
-    """
+    """Splits a byte stream into frames. After a ProtocolError, close the connection."""
 
     __slots__ = ("_has_preamble", "_incomplete", "_needed", "body_bytes_max")
 
     def __init__(self, *, expects_preamble: bool) -> None:
         self._has_preamble = not expects_preamble
-        # The beginning of a frame, and how long it must be before it is worth another look.
+        # The start of an incomplete frame, and the size at which it is worth parsing again.
         self._incomplete = bytearray()
         self._needed = 0
-        #: The longest body accepted; the owner raises it when it knows the other end.
+        #: The largest body accepted. Raised once the other end is identified.
         self.body_bytes_max = OPENING_BYTES_MAX
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Yield the bodies that ``data`` completes, empty ones left out. Raises ProtocolError.
+        """Yield the non-empty bodies that ``data`` completes. Raises ProtocolError.
 
-        To be consumed to the end; ``body_bytes_max`` may be changed between two bodies.
+        Exhaust the iterator. ``body_bytes_max`` may be changed between two bodies.
         """
         if self._incomplete:
             self._incomplete += data
@@ -213,16 +205,16 @@ class FrameReader:
         while size - offset >= header_bytes:
             length, length_crc, crc = _HEADER.unpack_from(data, offset)
             if google_crc32c.value(data[offset : offset + _LENGTH.size]) != length_crc:
-                raise ProtocolError(Refused.CHECKSUM)
+                raise ProtocolError(RejectReason.CHECKSUM)
             if length > self.body_bytes_max:
-                raise ProtocolError(Refused.OVERSIZED)
+                raise ProtocolError(RejectReason.OVERSIZED)
             end = offset + header_bytes + length
             if end > size:
                 self._needed = end - offset
                 break
             body = data[offset + header_bytes : end]
             if google_crc32c.value(body) != crc:
-                raise ProtocolError(Refused.CHECKSUM)
+                raise ProtocolError(RejectReason.CHECKSUM)
             offset = end
             if body:
                 yield body
@@ -230,25 +222,25 @@ class FrameReader:
             self._incomplete += data[offset:]
 
     def _check_preamble(self, data: bytes) -> bool:
-        """Whether it is complete. Raises at the first byte that cannot be right."""
+        """Return whether the preamble is complete. Raise at the first wrong byte."""
         if data[: len(MAGIC)] != MAGIC[: len(data)]:
-            raise ProtocolError(Refused.NOT_RAFTKV)
+            raise ProtocolError(RejectReason.NOT_RAFTKV)
         if len(data) < len(PREAMBLE):
             return False
         if data[: len(PREAMBLE)] != PREAMBLE:
-            raise ProtocolError(Refused.VERSION)
+            raise ProtocolError(RejectReason.VERSION)
         self._has_preamble = True
         return True
 
 
-# ---- the ends of a connection ---------------------------------------------------------------
+# ---- connections ----------------------------------------------------------------------------
 
-#: What `ssl.SSLSocket.getpeercert` tells of a certificate that was verified.
+#: A verified certificate, as returned by `ssl.SSLSocket.getpeercert`.
 Certificate = Mapping[str, Any]
 
 CONNECT_SECONDS_MAX: Final = 2.0
 UNACKNOWLEDGED_SECONDS_MAX: Final = 3.0
-# A connection without a byte between so many sweeps (`PeerTransport`) is dead.
+# A connection that receives nothing for this many sweeps of `PeerTransport` is dead.
 SILENT_SWEEPS_MAX: Final = 5
 
 
@@ -258,10 +250,10 @@ async def open_outgoing(
     received: Callable[[PeerFrame], None] | None = None,
     tls: PeerTls | None = None,
 ) -> "Outgoing":
-    """Connect and introduce ourselves. Raises OSError, ProtocolError or ValueError.
+    """Connect and send ``opening``. Raises OSError, ProtocolError or ValueError.
 
-    ``received`` is given the frames that come back on the connection of a `Hello`. With ``tls``
-    the peer must show a certificate that names the host of ``peer_url``.
+    ``received`` gets the frames that come back after a `Hello`. With ``tls``, the peer's
+    certificate must match the host of ``peer_url``.
     """
     if tls is None or not tls.encrypts:
         return await _open(peer_url, opening, received, None)
@@ -276,7 +268,7 @@ async def open_outgoing(
 
 
 class HungUpError(ConnectionResetError):
-    """The peer ended the connection in the middle of the TLS handshake, without a word of TLS."""
+    """The peer closed the connection during the TLS handshake, without sending an alert."""
 
 
 async def _open(
@@ -289,7 +281,7 @@ async def _open(
     loop = asyncio.get_running_loop()
     connection: Outgoing | None = None
     try:
-        # Also bounds the name look-up, which has time limits of its own.
+        # The timeout includes name resolution.
         async with asyncio.timeout(CONNECT_SECONDS_MAX):
             _, connection = await loop.create_connection(
                 lambda: Outgoing(opening, received),
@@ -304,7 +296,7 @@ async def _open(
         if connection is not None:
             connection.abort()
         if isinstance(error, TimeoutError):
-            raise TimeoutError(f"no answer within {CONNECT_SECONDS_MAX:g} s") from None
+            raise TimeoutError(f"no reply within {CONNECT_SECONDS_MAX:g} s") from None
         if isinstance(error, ssl.SSLError):
             raise ConnectionError(f"TLS: {describe(error)}") from None
         was_reset = isinstance(error, ConnectionError) and not isinstance(
@@ -321,19 +313,19 @@ async def _open(
 
 
 async def probe(peer_url: str, sender: NodeId, tls: PeerTls | None = None) -> ProbeReply:
-    """Ask the node at ``peer_url`` who it is. Raises OSError (also TimeoutError) or ValueError."""
+    """Request the identity of the node at ``peer_url``. Raises OSError or ValueError."""
     try:
         connection = await open_outgoing(peer_url, Probe(sender), tls=tls)
     except ProtocolError as error:
         raise ConnectionError(f"not a raftkv peer port of this version: {error}") from None
     connection.abort()
     if not isinstance(connection.opening_reply, ProbeReply):
-        raise ConnectionError("the node did not say who it is")
+        raise ConnectionError("the node did not identify itself")
     return connection.opening_reply
 
 
 class Connection(asyncio.Protocol):
-    """What both ends have in common."""
+    """The base class of both ends of a peer connection."""
 
     def __init__(self, reader: FrameReader) -> None:
         self._reader = reader
@@ -341,16 +333,15 @@ class Connection(asyncio.Protocol):
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclass of asyncio's.
+        # uvloop's transports do not subclass asyncio's.
         self._transport = cast("asyncio.Transport", transport)
         _set_socket_options(transport.get_extra_info("socket"))
 
     def write(self, parts: Iterable[bytes]) -> None:
-        """Send bytes as they are."""
         self._transport.writelines(parts)
 
     def send(self, frame: PeerFrame, queue_bytes_max: int) -> bool:
-        """Whether ``frame`` was taken: not when more than ``queue_bytes_max`` wait already."""
+        """Send ``frame`` unless over ``queue_bytes_max`` are queued. Return whether it was sent."""
         if self._transport.is_closing() or self.queued_bytes() > queue_bytes_max:
             return False
         self.write(encode(frame))
@@ -358,20 +349,19 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is not encrypted."""
+        """Whether the connection is unencrypted."""
         return self._transport.get_extra_info("sslcontext") is None
 
     def queued_bytes(self) -> int:
-        """What the kernel has not taken yet."""
+        """Return the number of bytes not yet passed to the kernel."""
         return self._transport.get_write_buffer_size()
 
     def abort(self) -> None:
-        """End it at once."""
         self._transport.abort()
 
 
 class Outgoing(Connection):
-    """The end that connected: introduces itself, then sends, and hears what comes back."""
+    """The connecting end: sends the opening and then frames, and receives replies."""
 
     def __init__(self, opening: Opening, received: Callable[[PeerFrame], None] | None) -> None:
         super().__init__(FrameReader(expects_preamble=False))
@@ -403,23 +393,23 @@ class Outgoing(Connection):
     def _on_frame(self, body: bytes) -> None:
         frame, opening = decode_peer_frame(body), self._opening
         if self._received is None or not isinstance(opening, Hello):
-            raise ProtocolError(Refused.MALFORMED)
+            raise ProtocolError(RejectReason.MALFORMED)
         if (frame.sender, frame.receiver) != (opening.receiver, opening.sender):
-            raise ProtocolError(Refused.WRONG_SENDER)
+            raise ProtocolError(RejectReason.WRONG_SENDER)
         self._received(frame)
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.reply.done():
             self.reply.set_exception(exc or ConnectionResetError("the peer hung up"))
-            self.reply.exception()  # whoever waited may have been cancelled
+            self.reply.exception()  # mark it retrieved: the waiter may have been cancelled
         if not self.ended.done():
             self.ended.set_result(None)
 
 
 def _set_socket_options(sock: socket.socket) -> None:
-    """Small frames at once, and dead peers found in seconds. Options a system lacks are left."""
-    wanted = [
+    """Disable Nagle's algorithm and detect dead peers within seconds, where supported."""
+    options = [
         (socket.IPPROTO_TCP, "TCP_NODELAY", 1),
         (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
         (socket.IPPROTO_TCP, "TCP_KEEPIDLE", 2),
@@ -427,7 +417,7 @@ def _set_socket_options(sock: socket.socket) -> None:
         (socket.IPPROTO_TCP, "TCP_KEEPCNT", 3),
         (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", int(UNACKNOWLEDGED_SECONDS_MAX * 1000)),
     ]
-    for level, name, value in wanted:
+    for level, name, value in options:
         option = getattr(socket, name, None)
         if option is not None:
             sock.setsockopt(level, option, value)

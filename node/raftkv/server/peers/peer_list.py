@@ -1,8 +1,8 @@
-"""The value of `--peers`: who is to found a cluster together. Pure.
+"""Parsing of `--peers`, the list of nodes that bootstrap a cluster together.
 
-Two forms: named, ``n1=HOST:PORT,n2=HOST:PORT``, which includes
-the node itself; and the classic bare one, ``HOST:PORT,HOST:PORT``, with or without the node
-itself. Every node is given the same list; `PeerList.digest` is how they compare it.
+The named form, ``n1=HOST:PORT,n2=HOST:PORT``, includes the node itself. The bare form,
+``HOST:PORT,HOST:PORT``, may omit it. All nodes need the same list, and compare it by
+`PeerList.digest`.
 """
 
 import hashlib
@@ -23,14 +23,14 @@ class ListedPeer:
     address: Address
 
     def describe(self) -> str:
-        """For messages: who, and where."""
+        """Return the label and address, for messages."""
         address = str(self.address)
         return address if self.label == address else f"{self.label} ({address})"
 
 
 @dataclass(frozen=True, slots=True)
 class PeerList:
-    """All entries, the node's own among them, sorted; the first one is the founder."""
+    """The sorted entries, including this node's own."""
 
     entries: tuple[ListedPeer, ...]
     own: ListedPeer
@@ -38,26 +38,25 @@ class PeerList:
 
     @property
     def founder(self) -> ListedPeer:
-        """The node whose name or address sorts first."""
+        """The node that bootstraps the cluster: the one whose name or address sorts first."""
         return self.entries[0]
 
     @property
     def others(self) -> tuple[ListedPeer, ...]:
-        """All but this node."""
         return tuple(entry for entry in self.entries if entry != self.own)
 
     @property
     def digest(self) -> str:
-        """The same on two nodes if and only if they were given the same list."""
+        """A hash that is equal on two nodes exactly if they have the same list."""
         text = ",".join(f"{entry.label}={entry.address}" for entry in self.entries)
         return hashlib.sha256(text.encode()).hexdigest()
 
 
 def parse_named(text: str, own_name: str) -> PeerList:
-    """The list in its named form. Raises ValueError, a sentence."""
+    """Parse the named form. Raises ValueError."""
     entries = []
     for part in _parts(text):
-        label, equals, address = (piece.strip() for piece in part.partition("="))
+        label, equals, address = (field.strip() for field in part.partition("="))
         if not equals or not label:
             raise ValueError(f"--peers mixes NAME=HOST:PORT with {part!r}; name all or none")
         entries.append(ListedPeer(label, _canonical(parse_address(address))))
@@ -69,7 +68,7 @@ def parse_named(text: str, own_name: str) -> PeerList:
 
 
 def parse_bare(text: str, own_address: Address) -> PeerList:
-    """The list in its bare form; this node is added if it is missing. Raises ValueError."""
+    """Parse the bare form, adding this node if it is missing. Raises ValueError."""
     own_address = _canonical(own_address)
     addresses = [_canonical(parse_address(part)) for part in _parts(text)]
     if own_address not in addresses:
@@ -79,7 +78,7 @@ def parse_bare(text: str, own_address: Address) -> PeerList:
 
 
 def is_named(text: str) -> bool:
-    """Whether ``text`` is the named form."""
+    """Return whether ``text`` uses the named form."""
     return "=" in text
 
 
@@ -104,5 +103,5 @@ def _checked(entries: list[ListedPeer], own: ListedPeer, *, is_named: bool) -> P
 
 
 def _canonical(address: Address) -> Address:
-    """Nodes compare their lists as text, and people write both names of the loopback."""
+    """Normalize "localhost", because nodes compare their lists as text."""
     return Address("127.0.0.1", address.port) if address.host == "localhost" else address

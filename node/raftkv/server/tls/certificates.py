@@ -1,10 +1,9 @@
-"""An authority for one cluster, and the certificate that each of its nodes makes from it.
+"""The built-in CA of a cluster, and the certificates that its nodes issue from it.
 
-Every node holds the authority's key, so a renewal needs nobody: a node makes its next certificate
-itself, long before the one it shows runs out. A member holds all data anyway; to keep a thief of
-the key from posing as anybody else, the authority is limited to the names of the cluster's nodes.
+Every node holds the CA key, so it can renew its own certificate without help. A member already
+holds all the data; name constraints keep a stolen key from impersonating hosts outside the cluster.
 
-Used by `raftkv.server.security` and `raftkv certs`. Times are seconds since 1970, and passed in.
+Times are Unix timestamps, passed in by the caller.
 """
 
 import ipaddress
@@ -26,13 +25,13 @@ CERTIFICATE_FILE: Final = "ca.crt"
 KEY_FILE: Final = "ca.key"
 FILE_BYTES_MAX: Final = 1 << 20
 
-AUTHORITY_DAYS: Final = 3653
+CA_DAYS: Final = 3653
 LEAF_SECONDS: Final = 7 * 86_400.0
 RENEW_SECONDS: Final = 2 * 86_400.0
-# The clocks of nodes and clients may be behind by so much.
+# How far the clocks of other nodes and clients may be behind.
 CLOCK_SKEW_SECONDS: Final = 3600.0
 
-#: What every node is called, and every authority allows.
+#: Included in every node certificate, and permitted by every built-in CA.
 LOCAL_NAMES: Final = ("localhost", "127.0.0.1", "::1")
 _LOCAL_NETWORKS: Final = ("localhost", "127.0.0.0/8", "::1/128")
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
@@ -48,8 +47,8 @@ _SigningKey = (
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 
-class AuthorityError(ValueError):
-    """The files of an authority cannot be used; a sentence that says what to do."""
+class CaError(ValueError):
+    """The CA's files cannot be used. The message is meant for the user."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,47 +57,47 @@ class Leaf:
 
     pem: bytes  # the certificate, then its key
     names: tuple[str, ...]
-    issuer: str  # SHA-256 of the authority's certificate, in hexadecimal
-    made_at: float
+    issuer: str  # SHA-256 of the CA certificate, in hexadecimal
+    issued_at: float
 
     def is_due(self, now: float) -> bool:
-        """Whether to make the next one; also when the clock was set back before this one began."""
-        return not -CLOCK_SKEW_SECONDS <= now - self.made_at < RENEW_SECONDS
+        """Return whether to renew: the certificate is old, or the clock was set back."""
+        return not -CLOCK_SKEW_SECONDS <= now - self.issued_at < RENEW_SECONDS
 
 
-class Authority:
-    """An authority that a node was given, to make its certificates from."""
+class Ca:
+    """The CA from which a node issues its certificates."""
 
     def __init__(self, certificates: Sequence[x509.Certificate], key: _SigningKey) -> None:
-        """``certificates`` are those to trust; one of them belongs to ``key``."""
+        """``certificates`` are the trusted CAs. One of them must match ``key``."""
         public = _bytes_of_public(key.public_key())
         own = next((each for each in certificates if _public_bytes(each) == public), None)
         if own is None:
-            raise AuthorityError("the key belongs to none of the certificates")
+            raise CaError("the key matches none of the certificates")
         self._own = own
         self._key = key
-        #: All authorities to trust, in PEM: two while one replaces the other.
+        #: All trusted CAs in PEM format. There are two during a rotation.
         self.trusted: Final = "".join(_pem(each).decode() for each in certificates)
 
     def issue(self, host: str, names: Iterable[str], now: float) -> Leaf:
-        """A new certificate of the node that others find at ``host`` and clients by ``names``.
+        """Issue a certificate for the peer address ``host`` and the client-facing ``names``.
 
-        Raises AuthorityError if the authority has run out, or is not for these names.
+        Raises CaError if the CA is not valid at ``now``, or does not permit these names.
         """
         ends_at = self._own.not_valid_after_utc.timestamp()
         if now >= ends_at:
-            raise AuthorityError("the authority has expired; make a new one with `raftkv certs`")
+            raise CaError("the CA has expired; create a new one with `raftkv certs`")
         if now < self._own.not_valid_before_utc.timestamp() - CLOCK_SKEW_SECONDS:
-            raise AuthorityError(f"the CA is not valid before {self._own.not_valid_before_utc}")
-        wanted = tuple(dict.fromkeys((host, *names)))
-        for name in wanted:
-            if not self._is_for(name):
-                raise AuthorityError(
-                    f"the authority is not for {name}; make one that is: raftkv certs DIR {name}"
+            raise CaError(f"the CA is not valid before {self._own.not_valid_before_utc}")
+        required = tuple(dict.fromkeys((host, *names)))
+        for name in required:
+            if not self._permits(name):
+                raise CaError(
+                    f"the CA does not permit {name}; create one that does: raftkv certs DIR {name}"
                 )
-        # What is there beside the node's names is for convenience.
-        local = (name for name in LOCAL_NAMES if name not in wanted and self._is_for(name))
-        all_names = (*wanted, *local)
+        # Local names are a convenience, so they are omitted if the CA does not permit them.
+        local = (name for name in LOCAL_NAMES if name not in required and self._permits(name))
+        all_names = (*required, *local)
         key = ec.generate_private_key(ec.SECP256R1())
         issuer_id = _extension(self._own, x509.SubjectKeyIdentifier)
         certificate = (
@@ -111,7 +110,7 @@ class Authority:
             .not_valid_after(_time(min(now + LEAF_SECONDS, ends_at)))
             .add_extension(x509.SubjectAlternativeName(map(_general_name, all_names)), False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
-            .add_extension(_key_usage(is_authority=False), True)
+            .add_extension(_key_usage(is_ca=False), True)
             .add_extension(
                 x509.ExtendedKeyUsage(
                     (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
@@ -120,7 +119,7 @@ class Authority:
             )
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
             .add_extension(
-                x509.AuthorityKeyIdentifier.from_issuer_public_key(self._own.public_key())  # type: ignore[arg-type]  # of a key that signs
+                x509.AuthorityKeyIdentifier.from_issuer_public_key(self._own.public_key())  # type: ignore[arg-type]  # a signing key
                 if issuer_id is None
                 else x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(issuer_id),
                 False,
@@ -130,8 +129,8 @@ class Authority:
         pem = _pem(certificate) + _key_pem(key)
         return Leaf(pem, all_names, fingerprint(self._own), now)
 
-    def _is_for(self, name: str) -> bool:
-        """Whether certificates with this name are valid."""
+    def _permits(self, name: str) -> bool:
+        """Return whether the CA's name constraints permit ``name``."""
         constraints = _extension(self._own, x509.NameConstraints)
         if constraints is None:
             return True
@@ -144,11 +143,11 @@ class Authority:
         )
 
 
-def make_authority(hosts: Iterable[str], now: float) -> tuple[bytes, bytes]:
-    """The certificate and the key of a new authority, in PEM.
+def create_ca(hosts: Iterable[str], now: float) -> tuple[bytes, bytes]:
+    """Return the certificate and key of a new CA, in PEM format.
 
-    It is for nodes of these ``hosts`` alone, and of this machine: names, with all that end with
-    them, addresses, and networks such as 10.0.0.0/8. Raises ValueError, a sentence.
+    The CA is limited to localhost and ``hosts``: names (including their subdomains), addresses, and
+    networks such as 10.0.0.0/8. Raises ValueError for an invalid host.
     """
     permitted = [_constraint(host) for host in dict.fromkeys((*hosts, *_LOCAL_NETWORKS))]
     key = ec.generate_private_key(ec.SECP256R1())
@@ -160,9 +159,9 @@ def make_authority(hosts: Iterable[str], now: float) -> tuple[bytes, bytes]:
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(_time(now - CLOCK_SKEW_SECONDS))
-        .not_valid_after(_time(now) + timedelta(days=AUTHORITY_DAYS))
+        .not_valid_after(_time(now) + timedelta(days=CA_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
-        .add_extension(_key_usage(is_authority=True), True)
+        .add_extension(_key_usage(is_ca=True), True)
         .add_extension(x509.NameConstraints(permitted, None), True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
         .sign(key, hashes.SHA256())
@@ -170,12 +169,9 @@ def make_authority(hosts: Iterable[str], now: float) -> tuple[bytes, bytes]:
     return _pem(certificate), _key_pem(key)
 
 
-def write_authority(directory: Path, hosts: Iterable[str], now: float) -> None:
-    """Make an authority in ``directory``. Never replaces one.
-
-    Raises OSError (FileExistsError: there is one) or ValueError, a sentence.
-    """
-    certificate, key = make_authority(hosts, now)
+def write_ca(directory: Path, hosts: Iterable[str], now: float) -> None:
+    """Create a CA in ``directory``. Raises ValueError, or FileExistsError if there is one."""
+    certificate, key = create_ca(hosts, now)
     directory.mkdir(parents=True, exist_ok=True)
     if (directory / CERTIFICATE_FILE).exists():
         raise FileExistsError(str(directory / CERTIFICATE_FILE))
@@ -185,8 +181,8 @@ def write_authority(directory: Path, hosts: Iterable[str], now: float) -> None:
             file.write(data)
 
 
-def read_authority(directory: Path) -> Authority:
-    """The authority in ``directory``. Raises OSError or AuthorityError."""
+def read_ca(directory: Path) -> Ca:
+    """Load the CA in ``directory``. Raises OSError or CaError."""
     certificate_file, key_file = directory / CERTIFICATE_FILE, directory / KEY_FILE
     certificates = parse_certificates(_read(certificate_file), str(certificate_file))
     try:
@@ -194,30 +190,30 @@ def read_authority(directory: Path) -> Authority:
     except (ValueError, TypeError, UnsupportedAlgorithm):
         key = None
     if not isinstance(key, _SigningKey):
-        raise AuthorityError(f"{key_file} is not a private key without a password, in PEM")
+        raise CaError(f"{key_file} is not an unencrypted private key in PEM format")
     try:
-        return Authority(certificates, key)
-    except AuthorityError as error:
-        raise AuthorityError(f"{certificate_file} and {key_file}: {error}") from None
+        return Ca(certificates, key)
+    except CaError as error:
+        raise CaError(f"{certificate_file} and {key_file}: {error}") from None
 
 
-def parse_certificates(data: bytes, what: str) -> list[x509.Certificate]:
-    """All certificates of authorities in ``data`` (PEM). Raises AuthorityError, which says what."""
+def parse_certificates(data: bytes, source: str) -> list[x509.Certificate]:
+    """Parse a PEM bundle of CA certificates. Raises CaError, which names ``source``."""
     try:
         certificates = x509.load_pem_x509_certificates(data)
-        are_authorities = all(
+        are_cas = all(
             (constraints := _extension(each, x509.BasicConstraints)) is not None and constraints.ca
             for each in certificates
         )
     except ValueError:
-        raise AuthorityError(f"{what}: no certificates in PEM") from None
-    if not are_authorities:
-        raise AuthorityError(f"{what}: a certificate in it is not of an authority")
+        raise CaError(f"{source}: no certificates in PEM format") from None
+    if not are_cas:
+        raise CaError(f"{source}: contains a certificate that is not a CA")
     return certificates
 
 
 def fingerprint(certificate: x509.Certificate) -> str:
-    """SHA-256 of the whole certificate, in hexadecimal."""
+    """Return the SHA-256 of the certificate, in hexadecimal."""
     return certificate.fingerprint(hashes.SHA256()).hex()
 
 
@@ -228,26 +224,26 @@ def _general_name(name: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
-        return x509.DNSName(_checked_name(name))
+        return x509.DNSName(_normalize_host(name))
 
 
 def _constraint(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_network(host, strict=False))
     except ValueError:
-        return x509.DNSName(_checked_name(host))
+        return x509.DNSName(_normalize_host(host))
 
 
-def _checked_name(name: str) -> str:
-    """A host's name as certificates have it, in lower case and without the last dot."""
+def _normalize_host(name: str) -> str:
+    """Validate a host name, and return it in lower case without a trailing dot."""
     name = name.lower().removesuffix(".")
     if len(name) > _NAME_LENGTH_MAX or not all(map(_LABEL.fullmatch, name.split("."))):
-        raise AuthorityError(f"{name!r} is neither a host's name nor an address")
+        raise CaError(f"{name!r} is not a host name or IP address")
     return name
 
 
 def _is_within(name: x509.GeneralName, constraint: x509.GeneralName) -> bool:
-    """Both of one kind (RFC 5280, 4.2.1.10)."""
+    """Match a name against a constraint of the same type (RFC 5280, 4.2.1.10)."""
     if isinstance(name, x509.IPAddress) and isinstance(constraint, x509.IPAddress):
         address, network = name.value, constraint.value
         return (
@@ -255,8 +251,8 @@ def _is_within(name: x509.GeneralName, constraint: x509.GeneralName) -> bool:
             and isinstance(network, ipaddress.IPv4Network | ipaddress.IPv6Network)
             and address in network
         )
-    wanted, given = str(constraint.value).lower(), str(name.value)
-    return not wanted or given == wanted or given.endswith("." + wanted.removeprefix("."))
+    required, given = str(constraint.value).lower(), str(name.value)
+    return not required or given == required or given.endswith("." + required.removeprefix("."))
 
 
 # ---- parts of certificates ------------------------------------------------------------------
@@ -266,15 +262,15 @@ def _subject(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:_COMMON_NAME_LENGTH_MAX])])
 
 
-def _key_usage(*, is_authority: bool) -> x509.KeyUsage:
+def _key_usage(*, is_ca: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
-        digital_signature=not is_authority,
+        digital_signature=not is_ca,
         content_commitment=False,
         key_encipherment=False,
         data_encipherment=False,
         key_agreement=False,
-        key_cert_sign=is_authority,
-        crl_sign=is_authority,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
         encipher_only=False,
         decipher_only=False,
     )
@@ -288,7 +284,7 @@ def _extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extens
 
 
 def _hash_for(key: _SigningKey) -> hashes.SHA256 | None:
-    """Edwards curves have their own."""
+    """Return the signature hash. EdDSA has its own built in."""
     if isinstance(key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey):
         return None
     return hashes.SHA256()
@@ -315,7 +311,7 @@ def _public_bytes(certificate: x509.Certificate) -> bytes:
 
 
 def _bytes_of_public(key: object) -> bytes:
-    return key.public_bytes(  # type: ignore[attr-defined,no-any-return]  # all kinds have it
+    return key.public_bytes(  # type: ignore[attr-defined,no-any-return]  # every key type
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
 
@@ -324,5 +320,5 @@ def _read(path: Path) -> bytes:
     with path.open("rb") as file:
         data = file.read(FILE_BYTES_MAX + 1)
     if len(data) > FILE_BYTES_MAX:
-        raise AuthorityError(f"{path} is larger than {FILE_BYTES_MAX} bytes")
+        raise CaError(f"{path} is larger than {FILE_BYTES_MAX} bytes")
     return data
