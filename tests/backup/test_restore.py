@@ -53,7 +53,7 @@ def make_backup() -> tuple[SnapshotInfo, bytes, Store]:
     disk = SimDisk()
     disk.perform((Mkdir(SNAPSHOTS),))
     meta = SnapshotMeta("old", EntryId(1, 3), 1, ConfState(), store.chain_hash, store.revision, 1)
-    copy = store.engine.begin_copy()
+    copy = store.engine.start_copy()
     info = run_task(disk, write_snapshot(meta, copy))
     return info, disk.read(f"{SNAPSHOTS}/{info.name}"), store
 

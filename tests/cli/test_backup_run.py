@@ -51,7 +51,7 @@ def make_backup(directory: Path) -> bytes:
     disk = OsDisk(str(directory))
     disk.perform((Mkdir(SNAPSHOTS),))
     meta = SnapshotMeta("c/1", EntryId(1, 1), 1, ConfState(), store.chain_hash, store.revision, 1)
-    copy = store.engine.begin_copy()
+    copy = store.engine.start_copy()
     info = run_task(disk, write_snapshot(meta, copy))
     copy.close()
     engines.close_clean(store.engine)

@@ -1,4 +1,4 @@
-"""The store beside the dumb model: the same log, and then everything is compared."""
+"""Applies one log to both the store and the reference model, and compares everything."""
 
 from collections.abc import Iterator, Sequence
 
@@ -17,7 +17,7 @@ from raftkv.raft.messages import Entry, EntryType
 from tests.kv.model import Model
 from tests.kv.support import KEYS, all_commands, counted_bytes, dump, entry, run
 
-# A log: what its entries hold, None for one without commands.
+# The content of each entry, or None for an entry without commands.
 logs = st.lists(st.none() | st.lists(all_commands, max_size=6), max_size=10)
 
 
@@ -36,7 +36,7 @@ def slices_of(entries: Sequence[Entry], sizes: Sequence[int]) -> Iterator[Sequen
 
 
 def state_of(store: Store) -> tuple[object, ...]:
-    """Everything that a store is and holds."""
+    """Compare the store's counters and content with the model."""
     properties = (
         store.applied_index,
         store.revision,
@@ -87,7 +87,7 @@ def check_against_model(
 def without_swept_history(
     outcomes: Sequence[Outcome] | None, expected: Sequence[Outcome] | None
 ) -> Sequence[Outcome] | None:
-    """As ``outcomes``, but sweeps count what the model knows of: no history."""
+    """Return ``outcomes`` with sweep counts as the model has them, without history records."""
     if outcomes is None or expected is None:
         return outcomes
     return tuple(
@@ -128,7 +128,7 @@ def check_leases_and_locks(store: Store, model: Model) -> None:
 
 
 def check_due(store: Store, model: Model) -> None:
-    """What is due is applied, until nothing is: then nothing is over any more."""
+    """Apply due commands until none are left, and check that nothing expired remains."""
     now = model.log_time_ms
     for _ in range(100):
         wanted = store.due(now, 3)

@@ -1,7 +1,7 @@
-"""A process that applies entries without end and says so, until it is killed.
+"""A process that applies entries and reports its progress until it is killed.
 
-`python -m tests.kv.kill_child PATH RUNTIME_DIR`: opens the store there, goes on after its last
-entry, and prints the index of each slice once it is applied. Entry ``n`` is `entry_number` of n.
+`python -m tests.kv.kill_child PATH RUNTIME_DIR` opens the store there, continues after its last
+entry, and prints the index of each applied slice. Entry ``n`` is `entry_number` of n.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""The state machine as one would write it without any thought of speed: the reference."""
+"""The reference model: the state machine written for clarity, with no regard for speed."""
 
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -16,6 +16,7 @@ from raftkv.kv.commands import (
     Condition,
     Delete,
     DeleteRange,
+    EnableEtcd,
     EtcdBranch,
     EtcdCompact,
     EtcdCompare,
@@ -40,7 +41,6 @@ from raftkv.kv.commands import (
     ReturnPrevious,
     RevokeLease,
     SortBy,
-    SpeakEtcd,
     Stamp,
     Sweep,
     Target,
@@ -121,7 +121,7 @@ class ModelOnce:
 
 
 class Model:
-    """A dictionary per revision, and what there is beside the keys now."""
+    """One dictionary per revision, plus the current leases, locks and idempotency records."""
 
     def __init__(self) -> None:
         # The whole content after each revision; 0 is the empty store.
@@ -132,10 +132,10 @@ class Model:
         self.locks: dict[bytes, ModelLock] = {}
         self.once: dict[bytes, ModelOnce] = {}
         self.grants: list[LockGrant] = []
-        self.speaks_etcd = False
+        self.etcd_enabled = False
         self.users = (1, False, {}, {})
         self._has_changed = False
-        self._leases_made = 0
+        self._leases_created = 0
 
     @property
     def revision(self) -> int:
@@ -147,7 +147,7 @@ class Model:
 
     def execute(self, command: Command) -> Outcome:
         self._has_changed = False
-        self._leases_made = 0
+        self._leases_created = 0
         if not isinstance(command, Once):
             return self._do(command)
         known = self.once.get(command.key)
@@ -173,7 +173,7 @@ class Model:
         return outcome
 
     def _change(self) -> int:
-        """Begin the revision of the present command, if it has not."""
+        """Allocate the current command's revision, unless it has one."""
         if not self._has_changed:
             self.states.append(dict(self.items))
             self._has_changed = True
@@ -190,7 +190,7 @@ class Model:
                 return self._return_previous(command)
             case DeleteRange():
                 return self._delete_range(command, command.keys_max)
-            case EtcdTxn() | EtcdGrant() | EtcdCompact() | ChangeUsers() | SpeakEtcd():
+            case EtcdTxn() | EtcdGrant() | EtcdCompact() | ChangeUsers() | EnableEtcd():
                 return self._etcd_command(command)
             case Compact() | Stamp() | Sweep() | EtcdSweep():
                 return self._keep_house(command)
@@ -204,7 +204,7 @@ class Model:
                 raise AssertionError
 
     def _keep_house(self, command: Compact | Stamp | Sweep | EtcdSweep) -> PlainOutcome:
-        """A sweep counts idempotency records: of the history there is nothing to sweep."""
+        """Count only idempotency records: the model has no history to sweep."""
         if isinstance(command, Compact):
             if command.revision > self.revision:
                 return NotYetReached(self.revision)
@@ -390,13 +390,13 @@ class Model:
     # ---- etcd's API -------------------------------------------------------------------------
 
     def _etcd_command(
-        self, command: EtcdTxn | EtcdGrant | EtcdCompact | ChangeUsers | SpeakEtcd
+        self, command: EtcdTxn | EtcdGrant | EtcdCompact | ChangeUsers | EnableEtcd
     ) -> PlainOutcome:
         match command:
             case ChangeUsers():
                 return self._change_users(command)
-            case SpeakEtcd():
-                self.speaks_etcd = True
+            case EnableEtcd():
+                self.etcd_enabled = True
                 if self.revision == 0:
                     self._change()
                 return Swept(self.revision, 0)
@@ -510,8 +510,8 @@ class Model:
     def _add_lease(
         self, ttl_ms: int, keys_max: int, *, is_private: bool = False, lock: bytes = b""
     ) -> int:
-        lease = self._change() + (self._leases_made << 46)
-        self._leases_made += 1
+        lease = self._change() + (self._leases_created << 46)
+        self._leases_created += 1
         ends_at_ms = self.log_time_ms + ttl_ms
         self.leases[lease] = ModelLease(ttl_ms, ends_at_ms, keys_max, is_private, lock)
         return lease
@@ -619,7 +619,7 @@ class Model:
 
 
 def _within(items: dict[bytes, Item], start: bytes, end: bytes | None) -> list[Item]:
-    """The items of a range as etcd's API has it, in the order of their keys."""
+    """Return the items of an etcd-style range, in key order."""
     if end == b"":
         return [items[start]] if start in items else []
     return [items[k] for k in sorted(items) if start <= k and (end is None or k < end)]

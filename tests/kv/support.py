@@ -1,4 +1,4 @@
-"""What the tests of the state machine share: entries, engines, dumps, strategies."""
+"""Helpers for the state machine tests: entries, engines, dumps and Hypothesis strategies."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -19,6 +19,7 @@ from raftkv.kv.commands import (
     Condition,
     Delete,
     DeleteRange,
+    EnableEtcd,
     EtcdBranch,
     EtcdCompact,
     EtcdCompare,
@@ -42,7 +43,6 @@ from raftkv.kv.commands import (
     ReturnPrevious,
     RevokeLease,
     SortBy,
-    SpeakEtcd,
     Stamp,
     Sweep,
     Target,
@@ -66,16 +66,16 @@ def entry(index: int, *commands: Command, term: int = 1) -> Entry:
     return Entry(term, index, EntryType.NORMAL, join_batch([encode_command(c) for c in commands]))
 
 
-def run(store: Store, *wanted: Command) -> list[Outcome]:
-    """Apply ``wanted`` as one entry."""
-    (applied,) = store.apply([entry(store.applied_index + 1, *wanted)])
+def run(store: Store, *requested: Command) -> list[Outcome]:
+    """Apply the commands as one entry."""
+    (applied,) = store.apply([entry(store.applied_index + 1, *requested)])
     assert applied.outcomes is not None
     return list(applied.outcomes)
 
 
-def one(store: Store, wanted: Command) -> Outcome:
-    """Apply ``wanted`` alone."""
-    (outcome,) = run(store, wanted)
+def one(store: Store, requested: Command) -> Outcome:
+    """Apply one command as its own entry."""
+    (outcome,) = run(store, requested)
     return outcome
 
 
@@ -83,7 +83,7 @@ COUNTED_TABLES = tuple(table for table in Table if table not in (Table.META, Tab
 
 
 def counted_bytes(engine: Engine, tables: Sequence[Table] = COUNTED_TABLES) -> int:
-    """What `Store.logical_bytes` should be, counted afresh."""
+    """Recompute `Store.logical_bytes` from the tables."""
     with engine.read() as reader:
         scans = (reader.scan(table, b"", None) for table in tables)
         return sum(len(key) + len(value) for scan in scans for key, value in scan)
@@ -199,7 +199,7 @@ once = st.builds(
 )
 stamps = st.builds(Stamp, times)
 
-# What etcd's API asks for. The last id is the greatest that there can be.
+# Commands of etcd's API. The last id is the greatest possible one.
 etcd_leases = st.sampled_from((1 << 63, (1 << 63) + 1, (1 << 64) - 1))
 any_leases = numbers | etcd_leases
 range_ends = st.sampled_from((b"", b"", None, b"b", b"\xff"))
@@ -266,7 +266,7 @@ etcd_commands = st.one_of(
     st.builds(Expire, etcd_leases),
     st.builds(RevokeLease, etcd_leases),
     st.builds(KeepLeaseAlive, etcd_leases),
-    st.builds(SpeakEtcd),
+    st.builds(EnableEtcd),
 )
 
 #: All but those that forget the past.

@@ -1,4 +1,4 @@
-"""What cannot be applied: limits that are in the command, broken entries, engines that fail."""
+"""Failures during apply: limits in commands, undecodable entries and failing engines."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -87,8 +87,8 @@ class FailingEngine:
     def read(self) -> AbstractContextManager[EngineReader]:
         return self.engine.read()
 
-    def begin_copy(self) -> EngineCopy:
-        return self.engine.begin_copy()
+    def start_copy(self) -> EngineCopy:
+        return self.engine.start_copy()
 
     def size_bytes(self) -> int:
         return self.engine.size_bytes()
@@ -98,7 +98,7 @@ class FailingEngine:
 
 
 class FailingWriter:
-    """Passes on to ``writer`` until `FailingEngine.call` raises."""
+    """Forwards to ``writer`` until `FailingEngine.call` raises."""
 
     def __init__(self, engine: FailingEngine, writer: EngineWriter) -> None:
         self.engine = engine
@@ -176,7 +176,7 @@ def test_an_engine_error_at_any_call_changes_nothing(kind: str) -> None:
             except StoreError:
                 assert state_of(store) == before
                 assert state_of(Store(engine)) == before
-                # Nor does the failure stand in the way of the next process.
+                # The next process is unaffected by the failure.
                 assert len(Store(engine).apply(second)) == 5
             else:
                 failed = False

@@ -1,4 +1,4 @@
-"""The chain hash: equal for equal logs however they are sliced, and for nothing else."""
+"""The chain hash is equal for equal logs, however they are sliced, and differs otherwise."""
 
 import pytest
 from hypothesis import given, settings
@@ -78,8 +78,8 @@ def test_the_hash_covers_index_term_type_command_outcome_and_mutation() -> None:
     assert len(hashes) == len(variants)
 
 
-def test_replicas_that_differ_in_a_value_part_at_its_next_use() -> None:
-    """Same commands, same outcomes: only the mutation tells."""
+def test_replicas_that_differ_in_a_value_diverge_at_its_next_use() -> None:
+    """Commands and outcomes are the same, so only the mutation reveals the difference."""
     hashes = set()
     for value in (b"v", b"w"):
         engine = MemoryEngine()
@@ -102,7 +102,7 @@ def test_replicas_that_differ_in_a_value_part_at_its_next_use() -> None:
         (Table.META, META_KEY, Stamp(1)),
     ],
 )
-def test_replicas_that_differ_beside_the_keys_part_at_the_next_use(
+def test_replicas_that_differ_in_a_side_table_diverge_at_its_next_use(
     table: Table, key: bytes, then: Command
 ) -> None:
     hashes = set()

@@ -1,4 +1,4 @@
-"""The change feed against the model: every place to begin, range and way of cutting."""
+"""The change feed, compared with the model for every start revision, range and page size."""
 
 from collections.abc import Sequence
 
@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftkv.kv.changes import (
-    Change,
     Changes,
     ChangesAfter,
+    KeyChange,
     LastChange,
     LastChanged,
     last_change,
@@ -37,52 +37,52 @@ wishes = st.builds(
 )
 
 
-def feed_of(engine: Engine, store_revision: int, wanted: ChangesAfter) -> list[Changes]:
-    """All pieces, each asked for where the one before ended."""
-    pieces: list[Changes] = []
+def feed_of(engine: Engine, store_revision: int, requested: ChangesAfter) -> list[Changes]:
+    """Read all pages, each starting where the previous one ended."""
+    pages: list[Changes] = []
     while True:
-        piece = read_changes(engine, store_revision, wanted)
-        pieces.append(piece)
-        assert piece.store_revision == store_revision
-        if piece.revision == store_revision:
-            return pieces
-        assert piece.revision > wanted.revision, "no piece brings the feed forward"
-        wanted = replace(wanted, revision=piece.revision)
+        page = read_changes(engine, store_revision, requested)
+        pages.append(page)
+        assert page.store_revision == store_revision
+        if page.revision == store_revision:
+            return pages
+        assert page.revision > requested.revision, "no piece brings the feed forward"
+        requested = replace(requested, revision=page.revision)
 
 
-def expected(states: Sequence[dict[bytes, Item]], wanted: ChangesAfter) -> list[Change]:
-    """What differs between each state and the one before."""
+def expected(states: Sequence[dict[bytes, Item]], requested: ChangesAfter) -> list[KeyChange]:
+    """Return the differences between consecutive states."""
     changes = []
-    for revision in range(wanted.revision + 1, len(states)):
+    for revision in range(requested.revision + 1, len(states)):
         old, new = states[revision - 1], states[revision]
         for key in sorted(old.keys() | new.keys()):
-            is_wanted = key >= wanted.start and (wanted.end is None or key < wanted.end)
+            is_wanted = key >= requested.start and (requested.end is None or key < requested.end)
             if is_wanted and old.get(key) != new.get(key):
-                before = old.get(key) if wanted.with_previous else None
-                changes.append(Change(key, revision, new.get(key), before))
+                before = old.get(key) if requested.with_previous else None
+                changes.append(KeyChange(key, revision, new.get(key), before))
     return changes
 
 
-def check(engine: Engine, content: Sequence[Command], wanted: ChangesAfter) -> None:
+def check(engine: Engine, content: Sequence[Command], requested: ChangesAfter) -> None:
     store, model = Store(engine), Model()
     store.apply([entry(1, *content)])
     for command in content:
         model.execute(command)
     for after in range(store.revision + 1):
-        asked = replace(wanted, revision=after)
+        asked = replace(requested, revision=after)
         if after < store.compacted_revision:
             with pytest.raises(RevisionCompacted) as raised:
                 read_changes(engine, store.revision, asked)
             assert raised.value.oldest == store.compacted_revision
             continue
-        pieces = feed_of(engine, store.revision, asked)
-        found = [change for piece in pieces for change in piece.changes]
+        pages = feed_of(engine, store.revision, asked)
+        found = [change for page in pages for change in page.changes]
         assert found == expected(model.states, asked)
         passed = after
-        for piece in pieces:
-            # Whole revisions: none is in two pieces.
-            assert all(passed < change.revision <= piece.revision for change in piece.changes)
-            passed = piece.revision
+        for page in pages:
+            # No revision is split across two pages.
+            assert all(passed < change.revision <= page.revision for change in page.changes)
+            passed = page.revision
     for key in KEYS:
         found_last = last_change(engine, store.revision, store.compacted_revision, LastChange(key))
         changed_at = [r for r in range(1, len(model.states)) if differs(model.states, r, key)]
@@ -100,39 +100,41 @@ def differs(states: Sequence[dict[bytes, Item]], revision: int, key: bytes) -> b
 
 
 @pytest.mark.parametrize("kind", ENGINES)
-def test_a_feed_is_whole_however_it_is_cut(kind: str) -> None:
+def test_feed_is_complete_for_any_page_size(kind: str) -> None:
     @settings(DETERMINISTIC, max_examples=150 if kind == "memory" else 40)
     @given(st.lists(commands, max_size=14), wishes)
-    def run(content: list[Command], wanted: ChangesAfter) -> None:
+    def run(content: list[Command], requested: ChangesAfter) -> None:
         with open_engine(kind) as engine:
-            check(engine, content, wanted)
+            check(engine, content, requested)
 
     run()
 
 
 @pytest.mark.parametrize("kind", ENGINES)
-def test_after_a_compaction_the_feed_goes_on_from_there(kind: str) -> None:
+def test_feed_continues_from_the_compacted_revision(kind: str) -> None:
     @settings(DETERMINISTIC, max_examples=100 if kind == "memory" else 30)
     @given(st.lists(commands, max_size=10), st.integers(0, 9), st.booleans(), wishes)
-    def run(content: list[Command], compacted: int, is_swept: bool, wanted: ChangesAfter) -> None:
+    def run(
+        content: list[Command], compacted: int, is_swept: bool, requested: ChangesAfter
+    ) -> None:
         with open_engine(kind) as engine:
             tail: list[Command] = [Compact(compacted), *[Sweep(1000)] * is_swept]
-            check(engine, [*content, *tail, Put(b"a", b"later"), Delete(b"a")], wanted)
+            check(engine, [*content, *tail, Put(b"a", b"later"), Delete(b"a")], requested)
 
     run()
 
 
-def test_a_revision_is_never_cut() -> None:
+def test_revision_is_never_split() -> None:
     with open_engine("memory") as engine:
         store = Store(engine)
         store.apply([entry(1, *(Put(b"%d" % n, b"v") for n in range(50)))])
         store.apply([entry(2, DeleteRange(b"", None, 50), Put(b"x", b""))])
         asked = ChangesAfter(50, records_max=1, bytes_max=1, with_previous=True)
-        piece = read_changes(engine, store.revision, asked)
-        assert (len(piece.changes), piece.revision) == (50, 51)
-        assert {change.previous.value for change in piece.changes if change.previous} == {b"v"}
-        piece = read_changes(engine, store.revision, replace(asked, revision=51))
-        assert (len(piece.changes), piece.revision) == (1, 52)
+        page = read_changes(engine, store.revision, asked)
+        assert (len(page.changes), page.revision) == (50, 51)
+        assert {change.previous.value for change in page.changes if change.previous} == {b"v"}
+        page = read_changes(engine, store.revision, replace(asked, revision=51))
+        assert (len(page.changes), page.revision) == (1, 52)
 
 
 def test_a_transaction_that_writes_a_key_twice_is_seen_twice() -> None:
@@ -150,13 +152,13 @@ def test_a_transaction_that_writes_a_key_twice_is_seen_twice() -> None:
         ] == [(1, b"1", None), (1, b"2", b"1"), (1, None, b"2")]
 
 
-def test_revisions_without_a_key_are_passed() -> None:
+def test_revisions_without_a_key_change_are_skipped() -> None:
     with open_engine("memory") as engine:
         store = Store(engine)
         store.apply([entry(1, GrantLease(1000, 9), Put(b"k", b""), GrantLease(1000, 9))])
         assert store.revision == 3
-        piece = read_changes(engine, 3, ChangesAfter(0, records_max=1))
-        assert ([change.revision for change in piece.changes], piece.revision) == ([2], 3)
+        page = read_changes(engine, 3, ChangesAfter(0, records_max=1))
+        assert ([change.revision for change in page.changes], page.revision) == ([2], 3)
         assert read_changes(engine, 3, ChangesAfter(3)) == Changes((), 3, 3)
 
 

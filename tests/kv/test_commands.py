@@ -1,4 +1,4 @@
-"""Commands and outcomes keep their bytes, and nothing else is taken for one of them."""
+"""The encodings of commands and outcomes are stable, and garbage does not decode."""
 
 from contextlib import suppress
 
@@ -158,8 +158,8 @@ def test_a_key_that_no_engine_could_store_does_not_decode(key: bytes, make: type
         (Increment(b"k", -1), "9406c4016bffc0"),
     ],
 )
-def test_the_bytes_of_a_command_stay_as_they_are(command: Command, encoded: str) -> None:
-    """They are in logs: a command changes by getting another tag, never another layout."""
+def test_command_encodings_are_stable(command: Command, encoded: str) -> None:
+    """They are stored in logs, so a changed command needs a new tag, never a new layout."""
     assert encode_command(command).hex() == encoded
     assert decode_command(bytes.fromhex(encoded)) == command
 
@@ -178,7 +178,7 @@ def test_the_bytes_of_a_command_stay_as_they_are(command: Command, encoded: str)
         (Returned(Written(7, 2), None), "930593010702c0"),
     ],
 )
-def test_the_bytes_of_an_outcome_stay_as_they_are(outcome: Outcome, encoded: str) -> None:
+def test_outcome_encodings_are_stable(outcome: Outcome, encoded: str) -> None:
     """They are in the chain hash, and go between nodes of two versions."""
     assert encode_outcome(outcome).hex() == encoded
     assert decode_outcome(bytes.fromhex(encoded)) == outcome
@@ -214,5 +214,5 @@ def test_the_bytes_of_an_outcome_stay_as_they_are(outcome: Outcome, encoded: str
         (EtcdTxn(EtcdBranch((), (EtcdDelete(b"a", b"b"),)), 9, 9, 9), EFFORT_MAX + 1),
     ],
 )
-def test_effort_is_that_of_what_is_done(command: Command, effort: int) -> None:
+def test_effort_reflects_the_work_of_a_command(command: Command, effort: int) -> None:
     assert effort_of(encode_command(command)) == effort

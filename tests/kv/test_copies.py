@@ -33,7 +33,7 @@ KEYS: Final = (b"a", b"b", b"later")
 
 @contextmanager
 def factory_of(kind: str, directory: Path, map_bytes: int = 1 << 20) -> Iterator[EngineFactory]:
-    """A factory as another node has it; what it opened last is closed in the end."""
+    """Provide another node's factory, and close its last engine afterwards."""
     if kind == "memory":
         yield MemoryEngineFactory()
         return
@@ -44,38 +44,38 @@ def factory_of(kind: str, directory: Path, map_bytes: int = 1 << 20) -> Iterator
 
 
 def copy_of(engine: Engine) -> bytes:
-    copy, file = engine.begin_copy(), io.BytesIO()
+    copy, file = engine.start_copy(), io.BytesIO()
     copy.write_to(file)
     copy.close()
     return file.getvalue()
 
 
 def install(factory: EngineFactory, copy: bytes) -> Engine:
-    begun = factory.begin_install()
+    begun = factory.start_install()
     begun.read_from(io.BytesIO(copy), len(copy))
     return begun.finish()
 
 
 @pytest.mark.parametrize("kind", ENGINES)
-def test_a_copy_is_the_state_of_the_moment_it_was_begun(kind: str, tmp_path: Path) -> None:
+def test_copy_holds_the_state_from_when_it_was_started(kind: str, tmp_path: Path) -> None:
     with factory_of(kind, tmp_path / "1") as source, factory_of(kind, tmp_path / "2") as target:
         store = Store(source.open())
         store.apply(LOG)
         expected = dump(store.engine, KEYS)
         chain_hash = store.chain_hash
-        copy = store.engine.begin_copy()
+        copy = store.engine.start_copy()
         store.apply([entry(4, Put(b"later", b""), Put(b"a", b"3"))])
         file = io.BytesIO(b"before")
         file.seek(6)
         copy.write_to(file)
         copy.close()
-        # It is the caller's file: what is before stays, and its position is behind the copy.
+        # The caller's earlier bytes are intact, and the position is after the copy.
         assert file.getvalue()[:6] == b"before"
         assert file.tell() == len(file.getvalue())
 
         old = Store(target.open())
         old.apply([entry(1, Put(b"of another history", b""))])
-        begun = target.begin_install()
+        begun = target.start_install()
         file.seek(6)
         begun.read_from(file, len(file.getvalue()) - 6)
         assert old.get(b"of another history") is not None, "the open engine is served until finish"
@@ -84,7 +84,7 @@ def test_a_copy_is_the_state_of_the_moment_it_was_begun(kind: str, tmp_path: Pat
         assert (installed.applied_index, installed.chain_hash) == (3, chain_hash)
         with pytest.raises(EngineError):
             old.get(b"a")
-        # It goes on as the original does.
+        # The restored store continues like the original.
         installed.apply([entry(4, Put(b"later", b""), Put(b"a", b"3"))])
         assert installed.chain_hash == store.chain_hash
         # And it is what the next process finds.
@@ -94,7 +94,7 @@ def test_a_copy_is_the_state_of_the_moment_it_was_begun(kind: str, tmp_path: Pat
 
 @pytest.mark.parametrize("kind", ENGINES)
 def test_a_key_with_a_long_history_is_copied(kind: str, tmp_path: Path) -> None:
-    """LMDB's copy ended the process where values of a fixed size outgrew a page."""
+    """LMDB's copy used to crash once a key's fixed-size values exceeded a page."""
     count = 20_000
     with (
         factory_of(kind, tmp_path / "1", 1 << 26) as source,
@@ -119,11 +119,11 @@ def test_a_memory_copy_is_the_same_bytes_for_the_same_content() -> None:
     assert copy_of(stores[0].engine) == copy_of(stores[1].engine)
 
 
-def test_a_copy_in_another_thread_lets_apply_go_on(tmp_path: Path) -> None:
+def test_copy_in_another_thread_does_not_block_apply(tmp_path: Path) -> None:
     """Through a real descriptor, while the map would have to grow and the engine is closed."""
 
     class Gate(io.FileIO):
-        """Writes the preamble only once the test let it."""
+        """Blocks before the preamble until the test releases it."""
 
         @override
         def write(self, data: Buffer, /) -> int:
@@ -136,7 +136,7 @@ def test_a_copy_in_another_thread_lets_apply_go_on(tmp_path: Path) -> None:
         store = Store(source.open())
         store.apply(LOG)
         expected = dump(store.engine, KEYS)
-        copy = store.engine.begin_copy()
+        copy = store.engine.start_copy()
         path = tmp_path / "blob"
         failures: list[BaseException] = []
 
@@ -145,14 +145,14 @@ def test_a_copy_in_another_thread_lets_apply_go_on(tmp_path: Path) -> None:
                 with Gate(path, "w") as file:
                     copy.write_to(file)
                     assert file.tell() == path.stat().st_size
-            except BaseException as error:  # noqa: BLE001 - looked at below
+            except BaseException as error:  # noqa: BLE001 - checked below
                 failures.append(error)
 
         thread = threading.Thread(target=write)
         thread.start()
         assert is_begun.wait(30)
         index = 3
-        # Half of the map and more: without the copy it would grow, and move.
+        # More than half of the map: without the open copy it would grow and move.
         while store.engine.size_bytes() <= 600_000:
             index += 1
             store.apply([entry(index, Put(b"later", os.urandom(30_000)))])
@@ -169,7 +169,7 @@ def test_a_copy_in_another_thread_lets_apply_go_on(tmp_path: Path) -> None:
         copy.close()
         target.open()
         with path.open("rb", buffering=0) as file:
-            begun = target.begin_install()
+            begun = target.start_install()
             begun.read_from(file, path.stat().st_size)
         assert dump(begun.finish(), KEYS) == expected
         assert Store(source.open()).applied_index == index
@@ -177,7 +177,7 @@ def test_a_copy_in_another_thread_lets_apply_go_on(tmp_path: Path) -> None:
 
 def test_the_map_grows_again_once_the_copy_is_closed(tmp_path: Path) -> None:
     engine = LmdbEngine(str(tmp_path / "env"), map_bytes=1 << 20)
-    copy = engine.begin_copy()
+    copy = engine.start_copy()
 
     def write_two_mebibytes() -> None:
         for number in range(20):
@@ -208,7 +208,9 @@ def test_an_installed_state_larger_than_the_map_fits(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ENGINES)
-def test_what_is_no_copy_is_refused_and_the_open_engine_goes_on(kind: str, tmp_path: Path) -> None:
+def test_invalid_copy_is_refused_and_the_open_engine_keeps_working(
+    kind: str, tmp_path: Path
+) -> None:
     with factory_of(kind, tmp_path / "1") as source, factory_of(kind, tmp_path / "2") as target:
         original = Store(source.open())
         original.apply(LOG)
@@ -219,20 +221,20 @@ def test_what_is_no_copy_is_refused_and_the_open_engine_goes_on(kind: str, tmp_p
         future = bytearray(copy)
         future[19] += 1
         refused = {
-            "no copy": b"",
-            "begin with": bytes(len(copy)),
-            "by the engine": other + copy[PREAMBLE_BYTES:],
-            "of format": bytes(future),
+            "too few": b"",
+            "starts with": bytes(len(copy)),
+            "from the engine": other + copy[PREAMBLE_BYTES:],
+            "record format": bytes(future),
         }
         for message, data in refused.items():
-            begun = target.begin_install()
+            begun = target.start_install()
             with pytest.raises(EngineError, match=message):
                 begun.read_from(io.BytesIO(data), len(data))
             begun.abort()
         for length in (PREAMBLE_BYTES, len(copy) // 2, len(copy) - 1):
-            # As long as it says, and cut short behind its back.
+            # The announced size is consistent, but the data file is truncated.
             for size in (length, len(copy)):
-                begun = target.begin_install()
+                begun = target.start_install()
                 with pytest.raises(EngineError):
                     begun.read_from(io.BytesIO(copy[:length]), size)
                 begun.abort()
@@ -251,7 +253,7 @@ def test_an_aborted_install_leaves_the_open_engine(kind: str, tmp_path: Path) ->
         original.apply(LOG)
         copy = copy_of(original.engine)
         store = Store(target.open())
-        begun = target.begin_install()
+        begun = target.start_install()
         begun.read_from(io.BytesIO(copy), len(copy))
         begun.abort()
         begun.abort()
@@ -264,7 +266,7 @@ def test_an_aborted_install_leaves_the_open_engine(kind: str, tmp_path: Path) ->
 
 def test_a_file_that_cannot_be_written_is_an_os_error(tmp_path: Path) -> None:
     class Full(io.FileIO):
-        """Takes the preamble; its descriptor takes nothing more."""
+        """Accepts the preamble, but writes to its descriptor fail."""
 
         @override
         def write(self, data: Buffer, /) -> int:
@@ -273,7 +275,7 @@ def test_a_file_that_cannot_be_written_is_an_os_error(tmp_path: Path) -> None:
     with factory_of("lmdb", tmp_path / "1") as source:
         store = Store(source.open())
         store.apply(LOG)
-        copy = store.engine.begin_copy()
+        copy = store.engine.start_copy()
         with Full("/dev/full", "w") as file, pytest.raises(OSError) as raised:  # noqa: PT011
             copy.write_to(file)
         assert raised.value.errno == errno.ENOSPC
@@ -289,7 +291,7 @@ def test_a_file_that_cannot_be_read_leaves_the_open_engine(tmp_path: Path) -> No
 
     with factory_of("lmdb", tmp_path / "1") as target:
         store = Store(target.open())
-        begun = target.begin_install()
+        begun = target.start_install()
         file: BinaryIO = Broken()
         with pytest.raises(OSError, match="injected"):
             begun.read_from(file, 1 << 20)

@@ -1,4 +1,4 @@
-"""`MemoryEngine` and `LmdbEngine` are one engine to whoever uses them."""
+"""`MemoryEngine` and `LmdbEngine` behave identically."""
 
 import io
 import os
@@ -69,7 +69,7 @@ def perform(target: EngineReader | EngineWriter, operation: Operation) -> object
 
 
 def transact(engine: Engine, operations: list[Operation], *, is_committed: bool) -> list[object]:
-    engine.commit()  # a write that fails goes back to here
+    engine.commit()  # a failed write rolls back to here
     results: list[object] = []
     try:
         with engine.write() as writer:
@@ -128,14 +128,14 @@ class EnginesMachine(RuleBasedStateMachine):
 
     @rule(operations=st.lists(changes, max_size=8))
     def install_a_copy_from_before_a_write(self, operations: list[Operation]) -> None:
-        copies = [engine.begin_copy() for engine in self.engines]
+        copies = [engine.start_copy() for engine in self.engines]
         self.write(operations, True)
         engines: list[Engine] = []
         for copy, factory in zip(copies, self.factories, strict=True):
             file = io.BytesIO()
             copy.write_to(file)
             copy.close()
-            install = factory.begin_install()
+            install = factory.start_install()
             file.seek(0)
             install.read_from(file, len(file.getvalue()))
             engines.append(install.finish())
@@ -201,7 +201,7 @@ def test_a_killed_process_leaves_the_writes_up_to_a_commit(kind: str, tmp_path: 
 
 
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
-def test_a_closed_engine_says_so(kind: str) -> None:
+def test_closed_engine_raises(kind: str) -> None:
     with open_engine(kind) as engine:
         engine.close()
         with pytest.raises(EngineError), engine.read():
@@ -227,7 +227,7 @@ def test_lmdb_map_grows_on_demand(tmp_path: Path) -> None:
             writer.put(Table.REV, number.to_bytes(10, "big"), os.urandom(1) * 100_000)
     engine.commit()
     engine.close()
-    # Opened again with a map smaller than its file, it goes on.
+    # It still works when reopened with a map smaller than its file.
     engine = LmdbEngine(str(tmp_path / "env"), map_bytes=1 << 20)
     with engine.write() as writer:
         writer.put(Table.REV, b"one more", bytes(100_000))

@@ -1,4 +1,4 @@
-"""Which environment may be used again after a restart."""
+"""When an LMDB environment is reused after a restart, and when it is rebuilt."""
 
 import errno
 import io
@@ -71,7 +71,7 @@ def test_rebuilt_when_missing_unreadable_or_of_another_format(is_clean: bool) ->
     assert isinstance(decide(other, SAME), Rebuild)
 
 
-def test_env_state_that_is_not_whole_is_unreadable() -> None:
+def test_incomplete_env_state_is_unreadable() -> None:
     state = EnvironmentState(FORMAT, True, SAME)
     data = encode_state(state)
     assert decode_state(data) == state
@@ -82,7 +82,7 @@ def test_env_state_that_is_not_whole_is_unreadable() -> None:
 
 
 @pytest.mark.parametrize("is_clean", [False, True])
-def test_no_flipped_bit_of_env_state_vouches_for_more_than_was_written(
+def test_no_flipped_bit_makes_env_state_more_trusting(
     is_clean: bool,
 ) -> None:
     data = encode_state(EnvironmentState(FORMAT, is_clean, OTHERS[0]))
@@ -98,11 +98,11 @@ def test_no_flipped_bit_of_env_state_vouches_for_more_than_was_written(
 
 
 class CrashError(Exception):
-    """The process ends here."""
+    """Simulates the death of the process."""
 
 
 class CrashingFiles(Files):
-    """Ends the process before its ``crash_at``-th effect, and remembers what is durable."""
+    """Crashes before effect number ``crash_at``, and tracks what is durable."""
 
     def __init__(self, root: Path, boot_id: str, crash_at: int | None = None) -> None:
         self.state_file = root / "env.state"
@@ -171,7 +171,7 @@ class CrashingFiles(Files):
 
 
 class Scene:
-    """A data directory, and the processes that live on it one after the other."""
+    """A data directory, and the successive processes that use it."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
@@ -203,7 +203,7 @@ class Scene:
         return data_file.stat().st_ino if data_file.exists() else None
 
     def lose_power(self, decoy: bytes, *, is_durable: bool, loses_state: bool) -> None:
-        """What is not durable is replaced by what must never be read."""
+        """Replace everything that is not durable with data that must never be read."""
         self.boot = "boot 2"
         for name in ("env.new",) if is_durable else ("env", "env.new"):
             data_file = self.root / name / "data.mdb"
@@ -216,7 +216,7 @@ class Scene:
                 self.files.state_file.unlink(missing_ok=True)
 
     def found(self) -> int:
-        """What the next process finds: an applied index, its data checked."""
+        """Return the applied index that the next process finds, after checking its data."""
         engine = self.factory().open()
         store = Store(engine)
         expected = Store(MemoryEngine())
@@ -233,7 +233,7 @@ LOG: Final = [entry(1, Put(b"a", b"1")), entry(2, Put(b"a", b"2")), entry(3, Del
 
 @pytest.fixture(scope="module")
 def decoy(tmp_path_factory: pytest.TempPathFactory) -> bytes:
-    """A data file that LMDB opens without complaint, with content nobody committed."""
+    """Return a data file that LMDB opens without complaint, but that was never committed."""
     path = tmp_path_factory.mktemp("decoy")
     engine = LmdbEngine(str(path), map_bytes=1 << 20)
     Store(engine).apply([entry(index, Put(b"decoy", b"")) for index in range(1, 100)])
@@ -251,14 +251,14 @@ def do_rebuild(factory: LmdbEngineFactory) -> None:
 
 
 def do_install(factory: LmdbEngineFactory) -> None:
-    """Beside an open engine, as `do_close_clean`; the copy holds what every scene holds."""
+    """Install a copy while an engine is open. The copy holds the same data as every scene."""
     files = factory._files
     assert isinstance(files, CrashingFiles)
     crash_at, files.crash_at = files.crash_at, None
     factory.open()
     files.steps, files.crash_at = 0, crash_at
     copy = copy_of_log()
-    install = factory.begin_install()
+    install = factory.start_install()
     install.read_from(io.BytesIO(copy), len(copy))
     install.finish()
 
@@ -267,7 +267,7 @@ def copy_of_log() -> bytes:
     with TemporaryDirectory() as directory:
         engine = LmdbEngine(directory, map_bytes=1 << 20)
         Store(engine).apply(LOG)
-        copy, file = engine.begin_copy(), io.BytesIO()
+        copy, file = engine.start_copy(), io.BytesIO()
         copy.write_to(file)
         copy.close()
         engine.close()
@@ -290,7 +290,7 @@ PREPARATIONS: Final[dict[str, bool | None]] = {"new": None, "killed": False, "cl
 @pytest.mark.parametrize("prepared", PREPARATIONS)
 @pytest.mark.parametrize("action", [do_open, do_rebuild, do_install, do_close_clean])
 @pytest.mark.parametrize("end", ["kill", "power", "power, old name"])
-def test_a_crash_at_any_step_leaves_the_truth_or_nothing(
+def test_crash_at_any_step_leaves_correct_data_or_an_empty_store(
     tmp_path: Path,
     decoy: bytes,
     prepared: str,
@@ -312,13 +312,13 @@ def test_a_crash_at_any_step_leaves_the_truth_or_nothing(
             pass
         factory._close()  # as the end of a process does: nothing is synced
 
-        # Nothing is lost by a kill, unless it was to be thrown away.
+        # A kill loses nothing, unless the store was being discarded anyway.
         had_data = is_clean is not None and action not in (do_rebuild, do_install)
         if end == "kill":
             assert scene.found() in ((3,) if had_data else (0, 3))
         else:
-            # Every step of a clean close comes after its sync. Otherwise only that is durable
-            # which was closed clean before, and not opened since.
+            # Every step of a clean close follows its sync. Otherwise, data is durable only if it
+            # was closed cleanly before and has not been opened since.
             was_synced = is_clean is True and not is_complete and scene.inode() == inode
             # Its open of the engine counts too.
             was_synced = was_synced and action is not do_install
@@ -412,9 +412,7 @@ def test_damage_that_lmdb_itself_notices_is_rebuilt(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"short", b"x" * 33])
-def test_a_mount_nonce_that_was_not_written_whole_is_drawn_again(
-    tmp_path: Path, content: bytes
-) -> None:
+def test_incomplete_mount_nonce_is_regenerated(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "nonce"
     path.write_bytes(content)
     nonce = Files().mount_nonce(path)
@@ -466,7 +464,7 @@ def test_sigkill_amid_transactions_leaves_index_and_data_in_agreement(
             for _ in range(slices_before_kill):
                 printed = int(child.stdout.readline())
             child.kill()
-            # It went on until the signal: its last words may lie beyond.
+            # It kept applying until the signal, so it may be ahead of the last line read.
             for line in child.stdout.read().splitlines():
                 printed = max(printed, int(line or b"0"))
         factory = LmdbEngineFactory(path, runtime_dir)
@@ -490,10 +488,10 @@ def test_sigkill_amid_transactions_leaves_index_and_data_in_agreement(
 
 
 class FailingFiles(Files):
-    """A disk that refuses some removals, and does not take what is written back."""
+    """A disk that fails some removals and reports write-back errors."""
 
-    stuck = ""  # begins the names of files that cannot be removed
-    lost: str | None = None  # what the kernel says of what was written
+    stuck = ""  # name prefix of the files that cannot be removed
+    lost: str | None = None  # the write-back error that the kernel reports
 
     @override
     def remove(self, path: Path) -> None:
@@ -535,16 +533,16 @@ def test_a_store_that_is_distrusted_is_rebuilt_though_one_of_the_removals_fails(
     factory._close()
 
 
-def test_a_failed_write_back_is_told_while_the_store_is_open_and_to_the_next_who_opens_it(
+def test_failed_write_back_is_reported_to_the_current_and_the_next_process(
     tmp_path: Path,
 ) -> None:
     files = FailingFiles()
     factory = filled(tmp_path, files)
     factory.check_written()
     files.lost = "No space left on device"
-    with pytest.raises(EngineError, match=r"the disk did not take .*: No space left on device"):
+    with pytest.raises(EngineError, match=r"failed to store .*: No space left on device"):
         factory.check_written()
-    factory._close()  # killed before it could say so
+    factory._close()  # killed before it could record the failure
     lost = iter(["Input/output error"])
 
     class Told(WriteBack):
@@ -565,7 +563,7 @@ def test_a_failed_write_back_is_told_while_the_store_is_open_and_to_the_next_who
     factory._close()
 
 
-def test_the_kernel_is_asked_about_a_file_that_is_well(tmp_path: Path) -> None:
+def test_healthy_file_reports_no_write_back_error(tmp_path: Path) -> None:
     path = tmp_path / "data"
     path.write_bytes(bytes(100_000))
     write_back = WriteBack(path)
@@ -598,9 +596,9 @@ def test_a_fault_within_the_store_makes_the_next_process_rebuild_it(
         assert (applied_index, factory.rebuild_reason) == (3, None)
     else:
         assert applied_index == 0
-        assert "the last process ended within it: Fatal Python error" in str(factory.rebuild_reason)
+        assert "crashed while using it: Fatal Python error" in str(factory.rebuild_reason)
     factory._close()
-    # Once: what was built anew is trusted.
+    # Only once: the rebuilt store is trusted.
     factory = LmdbEngineFactory(str(tmp_path / "kv"), str(tmp_path))
     factory.open()
     assert factory.rebuild_reason is None

@@ -11,6 +11,7 @@ from raftkv.kv.commands import (
     Compact,
     Comparison,
     Delete,
+    EnableEtcd,
     EtcdBranch,
     EtcdCompact,
     EtcdCompare,
@@ -29,7 +30,6 @@ from raftkv.kv.commands import (
     RevokeLease,
     SetAlarm,
     SortBy,
-    SpeakEtcd,
     Stamp,
     Sweep,
     Target,
@@ -62,7 +62,7 @@ LEASE = ETCD_LEASE | 0x1234
 @pytest.fixture
 def store() -> Store:
     store = Store(MemoryEngine())
-    run(store, SpeakEtcd())
+    run(store, EnableEtcd())
     return store
 
 
@@ -71,10 +71,10 @@ def txn(
     compares: tuple[EtcdCompare, ...] = (),
     orelse: tuple[EtcdOp, ...] = (),
     keys_max: int = 100,
-    looks_max: int = 100,
+    scans_max: int = 100,
     result_bytes_max: int = 1 << 20,
 ) -> EtcdTxn:
-    return EtcdTxn(EtcdBranch(compares, ops, orelse), keys_max, looks_max, result_bytes_max)
+    return EtcdTxn(EtcdBranch(compares, ops, orelse), keys_max, scans_max, result_bytes_max)
 
 
 def mod_is(key: bytes, revision: int, end: bytes | None = b"") -> EtcdCompare:
@@ -87,14 +87,14 @@ def value(key: bytes, comparison: Comparison, wanted: bytes) -> EtcdCompare:
 
 def test_an_empty_store_takes_its_first_revision_once() -> None:
     store = Store(MemoryEngine())
-    assert not store.speaks_etcd
-    assert run(store, SpeakEtcd(), SpeakEtcd()) == [Swept(1, 0), Swept(1, 0)]
-    assert store.speaks_etcd
-    assert Store(store.engine).speaks_etcd
+    assert not store.etcd_enabled
+    assert run(store, EnableEtcd(), EnableEtcd()) == [Swept(1, 0), Swept(1, 0)]
+    assert store.etcd_enabled
+    assert Store(store.engine).etcd_enabled
     assert one(store, Put(b"k", b"")) == Written(2, 1)
     older = Store(MemoryEngine())
     run(older, Put(b"k", b""), Put(b"k", b""))
-    assert one(older, SpeakEtcd()) == Swept(2, 0)
+    assert one(older, EnableEtcd()) == Swept(2, 0)
 
 
 def test_conditional_write_or_current_item(store: Store) -> None:
@@ -206,12 +206,12 @@ def test_transaction_limits(store: Store) -> None:
     run(store, *(Put(b"%d" % n, bytes(100)) for n in range(5)))
     everything = EtcdRange(b"0", None)
     too_many = EtcdRefused(6, EtcdReason.TOO_MANY_KEYS)
-    assert isinstance(one(store, txn(everything, looks_max=5)), Branched)
-    assert one(store, txn(everything, looks_max=4)) == too_many
-    assert one(store, txn(everything, everything, looks_max=9)) == too_many
-    assert one(store, txn(replace(everything, revision=5), looks_max=3)) == too_many
+    assert isinstance(one(store, txn(everything, scans_max=5)), Branched)
+    assert one(store, txn(everything, scans_max=4)) == too_many
+    assert one(store, txn(everything, everything, scans_max=9)) == too_many
+    assert one(store, txn(replace(everything, revision=5), scans_max=3)) == too_many
     compare = mod_is(b"0", 9, end=None)
-    assert one(store, txn(compares=(compare,), looks_max=4)) == too_many
+    assert one(store, txn(compares=(compare,), scans_max=4)) == too_many
     too_large = EtcdRefused(6, EtcdReason.TOO_LARGE)
     assert one(store, txn(everything, result_bytes_max=504)) == too_large
     assert one(store, txn(EtcdDelete(b"0", None, True), result_bytes_max=504)) == too_large

@@ -1,4 +1,4 @@
-"""Compaction: what can still be read, and that sweeping removes just what cannot."""
+"""Compaction: what remains readable, and that sweeping removes only the unreadable records."""
 
 import pytest
 from hypothesis import given, settings
@@ -78,7 +78,7 @@ def test_a_sweep_is_bounded_resumes_and_frees_the_quota() -> None:
     assert store.get_at(b"other", 13) is None
 
 
-def test_a_sweep_looks_at_a_bounded_number_of_bytes() -> None:
+def test_sweep_scans_a_bounded_number_of_bytes() -> None:
     store = Store(MemoryEngine())
     for _ in range(2):
         run(store, *(Put(b"%d" % n, bytes(1 << 20)) for n in range(6)))
@@ -113,7 +113,7 @@ def test_a_swept_store_reads_as_the_model_and_holds_no_more_than_that(kind: str)
                 if at >= oldest:
                     for key in KEYS:
                         assert store.get_at(key, at) == items.get(key)
-            # Of each key one record for each of the revisions left, and none that is of no use.
+            # Each key has one record per remaining revision, and no obsolete ones.
             useful = {
                 (item.key, item.mod_revision)
                 for items in model.states[oldest:]

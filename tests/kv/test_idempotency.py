@@ -1,4 +1,4 @@
-"""Idempotency records: told again, never done again."""
+"""Idempotency records: a repeated request is replayed, never executed again."""
 
 import pytest
 
@@ -125,7 +125,7 @@ def test_every_applied_outcome_is_kept_without_values(
     assert store.once_bytes < 150
 
 
-def test_a_place_in_a_queue_is_no_outcome_to_keep() -> None:
+def test_queued_lock_outcome_is_not_stored() -> None:
     store = Store(MemoryEngine())
     wanted = once(AcquireLock(b"l", b"b", 50, 500, 9))
     run(store, AcquireLock(b"l", b"a", 50, 0, 9))
@@ -148,12 +148,12 @@ def test_a_record_ends_only_by_a_sweep_after_its_time() -> None:
         Swept(1, 0),
         Replayed(1, Written(1, 1)),
     ]
-    # Its time is over, and nobody swept: it is told again rather than done again.
+    # Expired but not swept yet, so it is still replayed.
     assert run(store, Stamp(1), wanted) == [Swept(1, 0), Replayed(1, Written(1, 1))]
     assert run(store, Sweep(9), wanted) == [Swept(1, 1), Written(2, 2)]
 
 
-def test_records_are_counted_and_swept_in_bounded_pieces() -> None:
+def test_records_are_counted_and_swept_in_bounded_batches() -> None:
     store = Store(MemoryEngine())
     run(store, *(once(Put(b"k", b""), b"%d" % n) for n in range(10)))
     tables = (Table.ONCE, Table.ONCE_END)

@@ -1,4 +1,4 @@
-"""Leases: what ends with them, and when."""
+"""When leases end, and what ends with them."""
 
 import pytest
 
@@ -60,7 +60,7 @@ def test_a_lease_ends_only_by_an_expire_that_apply_checks_again() -> None:
         Swept(2, 0),
         LeaseRevoked(2, 0),
     ]
-    # Over by log time, and still there: a keepalive saves it.
+    # Due by log time but not expired yet, so a keepalive renews it.
     assert run(store, Stamp(99), KeepLeaseAlive(1), Expire(1)) == [
         Swept(2, 0),
         LeaseGranted(2, 1, 100),
@@ -76,7 +76,7 @@ def test_a_lease_ends_only_by_an_expire_that_apply_checks_again() -> None:
     assert empty_tables(store)
 
 
-def test_what_is_due_comes_in_order_of_its_end_and_no_more_than_asked_for() -> None:
+def test_due_leases_come_in_expiry_order_up_to_the_limit() -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(300, 9), GrantLease(100, 9), GrantLease(200, 9), GrantLease(400, 9))
     assert store.due(300, 9) == [Expire(2), Expire(3), Expire(1)]
@@ -84,7 +84,7 @@ def test_what_is_due_comes_in_order_of_its_end_and_no_more_than_asked_for() -> N
     assert store.due(300, 0) == []
 
 
-def test_what_is_due_at_once_deletes_a_bounded_number_of_keys() -> None:
+def test_one_expiry_batch_deletes_a_bounded_number_of_keys() -> None:
     store = Store(MemoryEngine())
     run(store, *(GrantLease(100, 9000) for _ in range(4)))
     for lease, count in ((1, 10), (2, KEYS_EXPIRED_TOGETHER), (3, 1)):
@@ -96,7 +96,7 @@ def test_what_is_due_at_once_deletes_a_bounded_number_of_keys() -> None:
     assert store.due(100, 9) == [Expire(3), Expire(4)]
 
 
-def test_a_lease_takes_a_revision_when_it_is_made_and_ends_but_not_when_kept() -> None:
+def test_grant_and_end_take_a_revision_but_a_keepalive_does_not() -> None:
     store = Store(MemoryEngine())
     assert run(
         store,
@@ -118,7 +118,7 @@ def test_a_lease_takes_a_revision_when_it_is_made_and_ends_but_not_when_kept() -
     ]
 
 
-def test_the_keys_of_a_lease_vanish_together_at_one_revision() -> None:
+def test_keys_of_a_lease_are_deleted_at_one_revision() -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(100, 3), Put(b"a", b"", None, 1), Put(b"b", b"", None, 1))
     run(store, Put(b"c", b"", None, 1), Put(b"free", b""))
@@ -130,7 +130,7 @@ def test_the_keys_of_a_lease_vanish_together_at_one_revision() -> None:
     assert store.logical_bytes == counted_bytes(store.engine)
 
 
-def test_a_lease_has_no_more_keys_than_it_may() -> None:
+def test_lease_key_limit_is_enforced() -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(100, 1), Put(b"a", b"1", None, 1))
     assert run(
@@ -142,7 +142,7 @@ def test_a_lease_has_no_more_keys_than_it_may() -> None:
     ) == [LeaseFull(2), Written(3, 2), Deleted(4, 1), Written(5, 1)]
 
 
-def test_a_put_says_anew_to_which_lease_its_key_belongs() -> None:
+def test_put_replaces_the_lease_of_its_key() -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(100, 9), GrantLease(100, 9), Put(b"k", b"", None, 1))
     run(store, Put(b"k", b"", None, 2))
@@ -201,7 +201,7 @@ def test_each_ttl_in_a_transaction_is_a_lease_of_its_own() -> None:
     assert third < 2**53, "a number that JSON can carry"
 
 
-def test_a_lease_is_revoked_only_if_all_that_hangs_on_it_has_the_prefix() -> None:
+def test_prefixed_revoke_requires_all_keys_and_the_lock_to_match() -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(100, 9), Put(b"a/1", b"", None, 1), Put(b"b", b"", None, 1))
     assert run(store, RevokeLease(1, b"a/")) == [LeaseForbidden(3)]

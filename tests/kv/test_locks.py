@@ -102,7 +102,7 @@ def test_a_place_in_the_queue_is_kept_and_its_ticket_is_the_newest() -> None:
         assert not list(reader.scan(Table.LOCK, b"", None))
 
 
-def test_a_request_that_was_given_up_takes_nothing_from_a_retry_elsewhere() -> None:
+def test_abandoned_request_does_not_cancel_a_retry_on_another_node() -> None:
     store = Store(MemoryEngine())
     run(store, acquire(b"a"), acquire(b"b", wait_ms=50), acquire(b"b", wait_ms=50))
     # The first request of b leaves, while the second waits; and once the lock was granted.
@@ -115,11 +115,11 @@ def test_a_request_that_was_given_up_takes_nothing_from_a_retry_elsewhere() -> N
     assert store.lock_count == 1
 
 
-def test_who_waited_for_too_long_is_passed_over() -> None:
+def test_timed_out_waiter_is_skipped() -> None:
     store = Store(MemoryEngine())
     run(store, acquire(b"a"), acquire(b"b", wait_ms=10), acquire(b"c", wait_ms=20))
     run(store, Stamp(10))
-    # The one whose time is over takes up no room, and asking again is a new place.
+    # A timed-out waiter does not count towards the limit, and asking again queues it afresh.
     assert run(store, acquire(b"b", wait_ms=30, waiters_max=2)) == [LockQueued(4, 4)]
     _, grants = apply(store, ReleaseLock(LOCK, 1))
     assert grants == (LockGrant(LOCK, 3, 5, 100),)
@@ -129,7 +129,7 @@ def test_who_waited_for_too_long_is_passed_over() -> None:
     assert store.lock_count == 0
 
 
-def test_a_lock_goes_on_when_its_lease_expires_or_is_revoked() -> None:
+def test_lock_passes_on_when_its_lease_expires_or_is_revoked() -> None:
     store = Store(MemoryEngine())
     run(store, acquire(b"a"), acquire(b"b", wait_ms=500), acquire(b"c", wait_ms=500))
     run(store, Put(b"session", b"a", None, 1), Stamp(100))
@@ -161,21 +161,21 @@ def test_a_lock_is_kept_alive_by_its_token_or_as_a_lease() -> None:
     assert run(store, KeepLockAlive(LOCK, 2), KeepLockAlive(b"other", 1)) == [LockLost(1)] * 2
 
 
-def test_a_waiter_leaves_the_queue_or_gives_back_what_came_too_late() -> None:
+def test_waiter_leaves_the_queue_or_releases_a_late_grant() -> None:
     store = Store(MemoryEngine())
     run(store, acquire(b"a"), acquire(b"b", wait_ms=50), acquire(b"c", wait_ms=50))
     assert run(store, LeaveLock(LOCK, 2, releases=True)) == [LockReleased(4)]
     assert run(store, LeaveLock(LOCK, 2, releases=True)) == [LockReleased(4)]
     _, grants = apply(store, ReleaseLock(LOCK, 1))
     assert grants == (LockGrant(LOCK, 3, 5, 100),)
-    # It has the lock by now: kept, or given up for good.
+    # It holds the lock by now, and either keeps or releases it.
     assert run(store, LeaveLock(LOCK, 3, releases=False)) == [LockHeld(5, 5, 100)]
     assert run(store, LeaveLock(LOCK, 3, releases=True)) == [LockReleased(6)]
     assert run(store, LeaveLock(LOCK, 3, releases=True)) == [LockReleased(6)]
     assert store.lock_count == 0
 
 
-def test_who_got_the_lock_at_once_gives_it_back_unless_it_asked_again() -> None:
+def test_immediate_holder_releases_on_leave_unless_it_asked_again() -> None:
     store = Store(MemoryEngine())
     run(store, acquire(b"a"))
     for ticket in (0, 2):
@@ -183,14 +183,14 @@ def test_who_got_the_lock_at_once_gives_it_back_unless_it_asked_again() -> None:
     assert run(store, LeaveLock(LOCK, 1, releases=False)) == [LockHeld(1, 1, 100)]
     assert run(store, LeaveLock(LOCK, 1, releases=True)) == [LockReleased(2)]
     assert find_lock(store.engine, LOCK) is None
-    # A request that was given up, and a retry through another node that was told of the lock.
+    # An abandoned request, and a retry through another node that was granted the lock.
     assert run(store, acquire(b"a"), acquire(b"a")) == [LockHeld(3, 3, 100)] * 2
     for ticket in (0, 3):
         assert run(store, LeaveLock(LOCK, ticket, releases=True)) == [LockReleased(3)]
     assert find_lock(store.engine, LOCK) is not None
 
 
-def test_a_fenced_write_is_done_just_while_the_lock_is_held_under_its_token() -> None:
+def test_fenced_write_succeeds_only_while_the_lock_is_held_under_its_token() -> None:
     store = Store(MemoryEngine())
     run(store, acquire(b"a"), acquire(b"b", wait_ms=500))
 
@@ -202,7 +202,7 @@ def test_a_fenced_write_is_done_just_while_the_lock_is_held_under_its_token() ->
         LockLost(3),
         LockLost(3),
     ]
-    # Its time is over, and nobody ended it: the lock is lost by an Expire only.
+    # Due but not expired yet: only an Expire ends the lock.
     assert run(store, Stamp(100), fenced(1)) == [Swept(3, 0), Written(4, 2)]
     run(store, Expire(1))
     assert run(store, fenced(1), fenced(5), fenced(5)) == [

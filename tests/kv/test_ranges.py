@@ -1,4 +1,4 @@
-"""Ranges against the model: every piece, revision, order and way of cutting."""
+"""Range reads, compared with the model for every revision, order and page size."""
 
 from collections.abc import Sequence
 
@@ -31,69 +31,71 @@ ranges = st.builds(
 )
 
 
-def whole_range(engine: Engine, store_revision: int, wanted: Range) -> list[Page]:
-    """All pieces, each asked for where the one before ended."""
+def whole_range(engine: Engine, store_revision: int, requested: Range) -> list[Page]:
+    """Read all pages, each starting where the previous one ended."""
     pages: list[Page] = []
     while True:
-        page = read_range(engine, store_revision, wanted)
+        page = read_range(engine, store_revision, requested)
         pages.append(page)
-        assert page.revision == (wanted.revision or store_revision)
-        assert len(page.items) + len(page.prefixes) <= wanted.limit
+        assert page.revision == (requested.revision or store_revision)
+        assert len(page.items) + len(page.prefixes) <= requested.limit
         if page.resume is None:
             return pages
-        place = "end" if wanted.is_descending else "start"
-        wanted = replace(wanted, **{place: page.resume})
+        place = "end" if requested.is_descending else "start"
+        requested = replace(requested, **{place: page.resume})
         assert len(pages) < 100, "no piece brings the range forward"
 
 
-def expected(items: dict[bytes, Item], wanted: Range) -> tuple[list[Item], list[bytes]]:
-    keys = [k for k in items if k >= wanted.start and (wanted.end is None or k < wanted.end)]
+def expected(items: dict[bytes, Item], requested: Range) -> tuple[list[Item], list[bytes]]:
+    keys = [
+        k for k in items if k >= requested.start and (requested.end is None or k < requested.end)
+    ]
     found: list[Item] = []
     prefixes: list[bytes] = []
-    for key in sorted(keys, reverse=wanted.is_descending):
-        at = key.find(wanted.delimiter, wanted.prefix_bytes) if wanted.delimiter else -1
+    for key in sorted(keys, reverse=requested.is_descending):
+        at = key.find(requested.delimiter, requested.prefix_bytes) if requested.delimiter else -1
         if at < 0:
-            found.append(items[key] if wanted.with_values else replace(items[key], value=b""))
-        elif key[: at + len(wanted.delimiter)] not in prefixes:
-            prefixes.append(key[: at + len(wanted.delimiter)])
+            found.append(items[key] if requested.with_values else replace(items[key], value=b""))
+        elif key[: at + len(requested.delimiter)] not in prefixes:
+            prefixes.append(key[: at + len(requested.delimiter)])
     return found, prefixes
 
 
-def check(engine: Engine, content: Sequence[Command], wanted: Range) -> None:
+def check(engine: Engine, content: Sequence[Command], requested: Range) -> None:
     store, model = Store(engine), Model()
     store.apply([entry(1, *content)])
     for command in content:
         model.execute(command)
     for revision, items in enumerate(model.states):
         if revision:
-            asked = replace(wanted, revision=revision)
+            asked = replace(requested, revision=revision)
             pages = whole_range(engine, store.revision, asked)
             found = [item for page in pages for item in page.items]
             prefixes = [prefix for page in pages for prefix in page.prefixes]
-            assert (found, prefixes) == expected(items, wanted)
+            assert (found, prefixes) == expected(items, requested)
             counted = whole_range(engine, store.revision, replace(asked, count_only=True))
-            plain = expected(items, replace(wanted, delimiter=b""))[0]
+            plain = expected(items, replace(requested, delimiter=b""))[0]
             assert sum(page.count for page in counted) == len(plain)
             assert not any(page.items or page.prefixes for page in counted)
-    now = whole_range(engine, store.revision, wanted)
-    assert [item for page in now for item in page.items] == expected(model.items, wanted)[0]
+    now = whole_range(engine, store.revision, requested)
+    assert [item for page in now for item in page.items] == expected(model.items, requested)[0]
 
 
 @settings(DETERMINISTIC, max_examples=300)
 @given(st.lists(commands, max_size=12), ranges)
-def test_a_range_in_memory_is_the_model(content: list[Command], wanted: Range) -> None:
-    check(MemoryEngine(), content, wanted)
+def test_range_in_memory_matches_the_model(content: list[Command], requested: Range) -> None:
+    check(MemoryEngine(), content, requested)
 
 
 @settings(DETERMINISTIC, max_examples=60)
 @given(st.lists(commands, max_size=12), ranges)
-def test_a_range_in_lmdb_is_the_model(content: list[Command], wanted: Range) -> None:
+def test_range_in_lmdb_matches_the_model(content: list[Command], requested: Range) -> None:
     with open_engine("lmdb") as engine:
-        check(engine, content, wanted)
+        check(engine, content, requested)
 
 
-def test_a_piece_looks_at_no_more_keys_than_it_may() -> None:
-    """Also where nothing is found: all keys were deleted, and the past has to be searched."""
+def test_page_scans_no_more_keys_than_its_limit() -> None:
+    """This holds even if nothing is found: all keys were deleted, so the history is searched."""
     engine = MemoryEngine()
     store = Store(engine)
     keys = [b"%03d" % number for number in range(100)]

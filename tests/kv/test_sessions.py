@@ -1,7 +1,7 @@
-"""Long random lives of leases, locks and idempotency keys, against the model.
+"""Long random histories of leases, locks and idempotency keys, compared with the model.
 
-Hypothesis seldom guesses the id of a lease that exists. Here the model says which there are, and
-commands name those, more often than not; the random numbers come from a fixed seed.
+Hypothesis rarely guesses the id of an existing lease. Here most commands use ids taken from the
+model. The seed is fixed.
 """
 
 from collections import Counter
@@ -57,7 +57,7 @@ OWNERS = (b"w", b"x", b"y", b"z")
 
 
 class Life:
-    """Draws commands that fit what there is, and lets the model do them."""
+    """Generates commands that fit the model's state, and applies them to it."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
@@ -185,7 +185,7 @@ class Life:
         return self.random.choice(wanted)
 
 
-def test_leases_locks_and_records_live_as_in_the_model() -> None:
+def test_leases_locks_and_records_match_the_model() -> None:
     seen: Counter[str] = Counter()
     grants = 0
     for seed in range(150):
@@ -225,7 +225,7 @@ def test_leases_locks_and_records_live_as_in_the_model() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_lives_leave_the_same_tables_and_hashes_however_they_are_sliced(seed: int) -> None:
+def test_slicing_does_not_affect_tables_or_hashes(seed: int) -> None:
     life = Life(1000 + seed)
     entries = entries_of(life.log())
     with open_engine("lmdb") as lmdb:

@@ -1,4 +1,4 @@
-"""The store against a dumb model, and what it promises beside."""
+"""The store, compared with the reference model, and its other guarantees."""
 
 import pytest
 from hypothesis import given, settings
@@ -18,7 +18,7 @@ ENGINES = ["memory", "lmdb"]
 
 @settings(DETERMINISTIC, max_examples=300)
 @given(logs, st.lists(st.integers(1, 4), max_size=6))
-def test_the_store_in_memory_is_the_model(
+def test_store_in_memory_matches_the_model(
     log: list[list[Command] | None], sizes: list[int]
 ) -> None:
     check_against_model(MemoryEngine(), log, sizes)
@@ -26,7 +26,7 @@ def test_the_store_in_memory_is_the_model(
 
 @settings(DETERMINISTIC, max_examples=60)
 @given(logs, st.lists(st.integers(1, 4), max_size=6))
-def test_the_store_in_lmdb_is_the_model(log: list[list[Command] | None], sizes: list[int]) -> None:
+def test_store_in_lmdb_matches_the_model(log: list[list[Command] | None], sizes: list[int]) -> None:
     with open_engine("lmdb") as engine:
         check_against_model(engine, log, sizes)
 
@@ -121,7 +121,7 @@ def test_an_entry_without_commands_takes_an_index_but_no_revision() -> None:
     assert (store.applied_index, store.revision) == (4, 1)
 
 
-def test_a_key_that_is_created_again_begins_again() -> None:
+def test_recreated_key_restarts_its_version() -> None:
     store = Store(MemoryEngine())
     run(store, Put(b"k", b"1"), Put(b"k", b"2"), Delete(b"k"))
     (outcome,) = run(store, Append(b"k", b"3", 9))

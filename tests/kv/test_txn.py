@@ -1,4 +1,4 @@
-"""Transactions: what they compare, that they are atomic, what fails them."""
+"""Transactions: compares, atomicity and failures."""
 
 import pytest
 
@@ -131,7 +131,7 @@ def test_a_missing_key_has_no_value_and_numbers_of_zero() -> None:
             assert one(store, Txn(zero, (), (), 0, 0)) == TxnDone(0, True, ())
 
 
-def test_the_other_branch_is_done_when_one_compare_does_not_hold() -> None:
+def test_failure_branch_runs_when_one_compare_does_not_hold() -> None:
     store = Store(MemoryEngine())
     compares = (
         Compare(b"k", Target.VERSION, Comparison.EQUAL, 0),
@@ -151,12 +151,12 @@ def test_the_other_branch_is_done_when_one_compare_does_not_hold() -> None:
         (DeleteRange(b"", None, 1), TooManyKeys(2)),
         (Put(b"k", b"", None, 99), LeaseNotFound(2)),
         (Put(b"k", b"", Condition(exists=True)), ConditionFailed(2, 0)),
-        # The key's revision as the operations before left it: one that is taken back.
+        # The key's revision after the earlier operations, which is then rolled back.
         (Delete(b"text", Condition(revisions=(2,))), ConditionFailed(2, 1)),
         (ReadKey(b"large"), TooLarge(2, 105)),
     ],
 )
-def test_an_operation_that_cannot_be_done_takes_all_back(last: TxnOp, reason: object) -> None:
+def test_failed_operation_rolls_back_the_transaction(last: TxnOp, reason: object) -> None:
     engine = MemoryEngine()
     store = Store(engine)
     run(store, Put(b"text", b"text"), Put(b"large", bytes(100)))
@@ -185,7 +185,7 @@ def test_an_operation_that_cannot_be_done_takes_all_back(last: TxnOp, reason: ob
     assert tables[3:] == before[0][3:]
 
 
-def test_a_transaction_changes_no_more_keys_than_it_may() -> None:
+def test_transaction_key_limit_is_enforced() -> None:
     store = Store(MemoryEngine())
     run(store, *(Put(b"%d" % n, b"") for n in range(5)))
     for ops, at in [

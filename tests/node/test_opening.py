@@ -49,7 +49,7 @@ def disk_with_log(*, has_snapshot: bool) -> SimDisk:
                 1,
                 FORMAT,
             )
-            info = run_task(disk, write_snapshot(meta, store.engine.begin_copy()))
+            info = run_task(disk, write_snapshot(meta, store.engine.start_copy()))
             run_task(disk, wal.append_snapshot(info, installs=False))
     disk.kill()
     return disk

@@ -222,12 +222,12 @@ def test_what_members_said_about_etcds_api_does_not_count_for_long() -> None:
 
 def test_one_node_alone_lets_the_commands_of_etcds_api_come() -> None:
     alone = Alone()
-    assert not alone.node.speaks_etcd
+    assert not alone.node.etcd_enabled
     alone.handle(Look(wants_etcd=True))
     alone.handle(Tick())
     alone.settle()
     alone.handle()
-    assert alone.node.speaks_etcd
+    assert alone.node.etcd_enabled
 
 
 def test_new_commands_need_a_recent_report_from_every_member() -> None:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
-from raftkv.kv.changes import Change, Changes, ChangesAfter, read_changes
+from raftkv.kv.changes import Changes, ChangesAfter, KeyChange, read_changes
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
 from raftkv.node.events import Answer, Consistency, ReadRequest, Stale
@@ -85,7 +85,7 @@ class _Follower:
         self._least = 0  # what the beginning must have seen
         self.start: int | None = None  # None: it has not begun
         self.after: int | None = None  # it was told everything up to here
-        self.told: list[Change] = []
+        self.told: list[KeyChange] = []
 
     def pause(self) -> None:
         """Ask again after some time."""

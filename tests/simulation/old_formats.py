@@ -13,7 +13,7 @@ from unittest.mock import patch
 import msgspec
 
 from raftkv.kv import store
-from raftkv.kv.commands import Command, EtcdCommand, EtcdSweep, SpeakEtcd, decode_batch
+from raftkv.kv.commands import Command, EnableEtcd, EtcdCommand, EtcdSweep, decode_batch
 from raftkv.node import reports
 from raftkv.node.messages import ReportRequest
 from raftkv.raft import ConfState
@@ -52,7 +52,7 @@ def _shortened(value: object) -> Any:
 
 def _decode_batch(data: bytes) -> tuple[Command, ...]:
     commands = decode_batch(data)
-    if any(isinstance(command, EtcdCommand | EtcdSweep | SpeakEtcd) for command in commands):
+    if any(isinstance(command, EtcdCommand | EtcdSweep | EnableEtcd) for command in commands):
         raise ValueError("a command that this version does not know")
     return commands
 

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from raftkv.kv.changes import Change
+from raftkv.kv.changes import KeyChange
 from raftkv.kv.commands import EtcdSweep, Sweep, decode_batch, encode_command
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import Item, Outcome, Returned
@@ -161,13 +161,13 @@ class Oracle:
             assert found == known, f"equal stores: {found}, and the model has {known}"
 
     def check_told(
-        self, told: Iterable[Change], start: int, end: int, first: bytes, last: bytes | None
+        self, told: Iterable[KeyChange], start: int, end: int, first: bytes, last: bytes | None
     ) -> None:
         """Whether these were the changes of a range of keys after ``start`` up to ``end``.
 
         Ordered, unique, reliable and atomic; of what changed within one revision the last counts.
         """
-        by_revision: dict[int, dict[bytes, Change]] = {}
+        by_revision: dict[int, dict[bytes, KeyChange]] = {}
         before = start
         for change in told:
             assert before <= change.revision <= end, f"watch order: told {change} after {before}"

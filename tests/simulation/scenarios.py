@@ -338,11 +338,11 @@ def member_of_an_older_version(seed: int) -> None:
         """As a client does, that asks again and again."""
         assert leader.process is not None
         deadline = script.world.now + seconds
-        while script.world.now < deadline and not leader.process.node.speaks_etcd:
+        while script.world.now < deadline and not leader.process.node.etcd_enabled:
             script.cluster.deliver(leader, leader.process, Look(wants_etcd=True))
             again = script.world.now + 0.1
             script.until(lambda: script.world.now >= again, "a moment")  # noqa: B023
-        return leader.process.node.speaks_etcd
+        return leader.process.node.etcd_enabled
 
     late.process.is_older = True
     if wait_for_etcd(2.0):

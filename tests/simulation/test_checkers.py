@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.kv.changes import Change, ChangesAfter, read_changes
+from raftkv.kv.changes import ChangesAfter, KeyChange, read_changes
 from raftkv.kv.commands import (
     Append,
     Command,
@@ -51,7 +51,7 @@ def fed() -> tuple[Oracle, Store]:
     return oracle, store
 
 
-def told(store: Store) -> list[Change]:
+def told(store: Store) -> list[KeyChange]:
     wanted = ChangesAfter(0, with_previous=True)
     return list(read_changes(store.engine, store.revision, wanted).changes)
 
@@ -146,32 +146,32 @@ def test_a_retry_that_is_told_another_outcome_than_the_first_is_refused() -> Non
         oracle.check()
 
 
-def _lose_one(changes: list[Change]) -> list[Change]:
+def _lose_one(changes: list[KeyChange]) -> list[KeyChange]:
     return changes[:1] + changes[2:]
 
 
-def _double_one(changes: list[Change]) -> list[Change]:
+def _double_one(changes: list[KeyChange]) -> list[KeyChange]:
     return [*changes[:2], changes[0], *changes[2:]]
 
 
-def _swap_two(changes: list[Change]) -> list[Change]:
+def _swap_two(changes: list[KeyChange]) -> list[KeyChange]:
     return [changes[1], changes[0], *changes[2:]]
 
 
-def _other_previous(changes: list[Change]) -> list[Change]:
+def _other_previous(changes: list[KeyChange]) -> list[KeyChange]:
     change = changes[2]
-    return [*changes[:2], Change(change.key, change.revision, change.item, None), *changes[3:]]
+    return [*changes[:2], KeyChange(change.key, change.revision, change.item, None), *changes[3:]]
 
 
-def _from_nowhere(changes: list[Change]) -> list[Change]:
-    return [*changes, Change(b"z", changes[-1].revision, Item(b"z", b"", 5, 5, 1), None)]
+def _from_nowhere(changes: list[KeyChange]) -> list[KeyChange]:
+    return [*changes, KeyChange(b"z", changes[-1].revision, Item(b"z", b"", 5, 5, 1), None)]
 
 
 @pytest.mark.parametrize(
     "doctor", [_lose_one, _double_one, _swap_two, _other_previous, _from_nowhere]
 )
 def test_a_watcher_that_was_told_otherwise_is_refused(
-    doctor: Callable[[list[Change]], list[Change]],
+    doctor: Callable[[list[KeyChange]], list[KeyChange]],
 ) -> None:
     oracle, store = fed()
     with pytest.raises(AssertionError):

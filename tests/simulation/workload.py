@@ -101,7 +101,7 @@ class Clients:
         if self._etcd is None or self._world.now < ETCD_FROM_SECONDS or process is None:
             return False
         self._cluster.is_etcd_wanted = True
-        if process.node.speaks_etcd:
+        if process.node.etcd_enabled:
             if self._etcd.random() < 0.1:
                 self._change_users(machine, process)
             return self._etcd.random() < 0.5

@@ -318,7 +318,7 @@ def restore(
     member = Member(identity.member_id, settings.name, settings.peer_url, settings.client_url)
     run_task(disk, _receive(info, pieces))
     engines.rebuild("a backup is restored")
-    building = engines.begin_install()
+    building = engines.start_install()
     run_task(disk, load(info.name, building))
     engine = building.finish()
     revision = restoring.restore(engine, FOUNDING_ENTRY.index, since)
@@ -334,7 +334,7 @@ def restore(
         state_bytes=engine.size_bytes(),
         record_format=FORMAT,
     )
-    copy = engine.begin_copy()
+    copy = engine.start_copy()
     try:
         run_task(disk, _begin_log(identity, meta, copy, rng, settings.segment_bytes))
     finally:
@@ -368,7 +368,7 @@ def save_state(disk: Disk, engines: EngineFactory, rng: Random) -> SnapshotInfo:
             state_bytes=store.engine.size_bytes(),
             record_format=FORMAT,
         )
-        copy = store.engine.begin_copy()
+        copy = store.engine.start_copy()
         try:
             snapshot = run_task(disk, write_snapshot(meta, copy))
         finally:

@@ -1,11 +1,10 @@
-"""What changed after a revision, in order: what watches are made of.
+"""The change feed behind watches: the changes after a revision, in order.
 
-Called by `raftkv.node.reads`. REV holds every change under its revision, so a piece of the feed
-is one scan of it, bounded like every read, in a transaction of its own.
-Whole revisions only: what changed together is told together. So a piece may be larger than its
-bounds by one revision, which holds at most 10,000 changes.
+REV stores every change under its revision, so a page of the feed is one bounded scan in its own
+transaction. Pages contain whole revisions only, so that changes made together are delivered
+together. A page may therefore exceed its bounds by one revision, which has at most 10,000 changes.
 
-Leases and locks take revisions that hold no change of a key; such a revision is passed silently.
+Revisions taken by leases and locks change no key, and are skipped.
 """
 
 from typing import Final
@@ -29,49 +28,47 @@ _REV_KEY_END: Final = b"\xff" * 10
 
 
 class ChangesAfter(msgspec.Struct, frozen=True):
-    """Query: the changes of keys with ``start`` <= key < ``end`` (None: no end) after a revision.
+    """A query for the changes after ``revision`` to keys in [``start``, ``end``).
 
-    Answered with `Changes`, which may end before the newest revision: ask again after its own.
+    An ``end`` of None is unbounded. The resulting `Changes` may stop before the latest revision; to
+    continue, query again from its ``revision``.
     """
 
     revision: int
     start: bytes = b""
     end: bytes | None = None
-    records_max: int = 500  # to look at, whether they are in the range or not
-    bytes_max: int = 1 << 20  # of all records looked at, and of previous values
+    records_max: int = 500  # records to scan, whether or not they are in the range
+    bytes_max: int = 1 << 20  # of all scanned records and previous values
     with_previous: bool = False
-    # Those of the compacted revision are wanted, too, if they are there.
-    may_begin_compacted: bool = False
+    # Also accept the changes at the compacted revision itself, if they still exist.
+    may_start_compacted: bool = False
 
 
-class Change(msgspec.Struct, frozen=True, gc=False):
-    """One change of one key."""
-
+class KeyChange(msgspec.Struct, frozen=True, gc=False):
     key: bytes
     revision: int
-    item: Item | None  # as it was stored; None: the key was removed
-    previous: Item | None = None  # as it was before, if asked for and if it existed
+    item: Item | None  # the stored item, or None for a deletion
+    previous: Item | None = None  # if requested, and if the key existed
 
 
 class Changes(msgspec.Struct, frozen=True):
-    """All changes of the range after the revision asked for and up to ``revision``."""
+    """All changes in the range after the queried revision, up to ``revision``."""
 
-    changes: tuple[Change, ...]  # ascending; those of one revision in the order they were made
+    changes: tuple[KeyChange, ...]  # in the order they were made
     revision: int
-    store_revision: int  # that of the store: there is more if it is greater
+    store_revision: int  # more changes may follow if this is greater than ``revision``
 
 
 class LastChange(msgspec.Struct, frozen=True):
-    """Query: when ``key`` changed last, also by being removed. Answered with `LastChanged`."""
+    """A query for the last write or deletion of ``key``. The result is `LastChanged`."""
 
     key: bytes
 
 
 class LastChanged(msgspec.Struct, frozen=True):
-    """The item now, and the revision that stored or removed it last.
+    """The current item, and the revision that last stored or deleted it.
 
-    ``changed_at`` is 0 for a key that never existed, or that was removed before
-    ``compacted_revision``.
+    ``changed_at`` is 0 if the key never existed or was deleted before ``compacted_revision``.
     """
 
     item: Item | None
@@ -80,17 +77,16 @@ class LastChanged(msgspec.Struct, frozen=True):
     compacted_revision: int
 
 
-def read_changes(engine: Engine, store_revision: int, wanted: ChangesAfter) -> Changes:
-    """The changes after ``wanted.revision``, which the store has reached.
+def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Changes:
+    """Return a page of the changes after ``query.revision``, which the store has reached.
 
-    Raises:
-        RevisionCompacted: some of them are forgotten.
+    Raise `RevisionCompacted` if some of them have been compacted.
     """
-    found: list[Change] = []
-    records_left, bytes_left = wanted.records_max, wanted.bytes_max
-    revision = wanted.revision
+    found: list[KeyChange] = []
+    records_left, bytes_left = query.records_max, query.bytes_max
+    revision = query.revision
     with engine.read() as reader:
-        if wanted.may_begin_compacted:
+        if query.may_start_compacted:
             check_changes_are_left(reader, revision)
         else:
             check_not_compacted(reader, revision)
@@ -102,31 +98,30 @@ def read_changes(engine: Engine, store_revision: int, wanted: ChangesAfter) -> C
             records_left -= 1
             bytes_left -= len(record)
             key = decode_key(record)
-            if key < wanted.start or (wanted.end is not None and key >= wanted.end):
+            if key < query.start or (query.end is not None and key >= query.end):
                 continue
-            before = _previous(reader, key, at) if wanted.with_previous else None
+            before = _previous(reader, key, at) if query.with_previous else None
             bytes_left -= 0 if before is None else len(before.value)
-            found.append(Change(key, revision, decode_item(at, record), before))
+            found.append(KeyChange(key, revision, decode_item(at, record), before))
     return Changes(tuple(found), store_revision, store_revision)
 
 
 def _previous(reader: EngineReader, key: bytes, at: bytes) -> Item | None:
-    """What the change ``at`` superseded: a record of the history, as it no longer is current."""
+    """Return the item that the change at ``at`` superseded, which is now in the history."""
     before = reader.hist_floor(key, rev_key_before(at))
     return None if before is None else _item(reader, before)
 
 
 def last_change(
-    engine: Engine, store_revision: int, compacted_revision: int, wanted: LastChange
+    engine: Engine, store_revision: int, compacted_revision: int, query: LastChange
 ) -> LastChanged:
-    """When the key changed last."""
     with engine.read() as reader:
-        current = reader.get(Table.CUR, wanted.key)
+        current = reader.get(Table.CUR, query.key)
         if current is not None:
             at: bytes | None = current_rev_key(current)
         else:
-            # Of a key that is gone, the tombstone is the last record.
-            at = reader.hist_floor(wanted.key, rev_key_last(store_revision))
+            # The last record of a deleted key is its tombstone.
+            at = reader.hist_floor(query.key, rev_key_last(store_revision))
         item = None if current is None or at is None else _item(reader, at)
     changed_at = 0 if at is None else revision_of(at)
     return LastChanged(item, changed_at, store_revision, compacted_revision)

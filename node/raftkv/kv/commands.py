@@ -1,11 +1,11 @@
-"""What a client may ask of the state machine, and what it answers: values with one encoding.
+"""The commands of the state machine, and their encoding.
 
-A command is encoded once, by the node that received the request; the same bytes go to the
-leader, the write-ahead log, the peers and apply. Apply depends on nothing but these bytes and the
-state, or replicas would differ: every limit that it must enforce is inside the command.
+A command is encoded once, by the node that received the request. The same bytes go to the leader,
+the write-ahead log, the peers and the store. Applying it may depend only on these bytes and the
+state, or replicas would diverge, so every limit that apply enforces is part of the command.
 
-An entry's data is a *batch*: the commands that one turn of the leader's loop gathered, in order.
-Each keeps its own outcome and its own revision; the batch only amortises the cost of an entry.
+An entry's data is a *batch*: the commands that the leader collected in one turn, in order. Each has
+its own outcome and revision; batching only amortizes the cost of an entry.
 """
 
 from collections.abc import Sequence
@@ -16,11 +16,11 @@ import msgspec
 
 from raftkv.kv.users import Role, User
 
-# Decoding checks it, so that no entry holds a key that an engine could not store.
+# Checked when decoding, so that no entry contains a key that an engine cannot store.
 Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=511)]
 
 
-Bound = Annotated[bytes, msgspec.Meta(max_length=511)]  # of a range: no engine seeks farther
+Bound = Annotated[bytes, msgspec.Meta(max_length=511)]  # a range bound, limited like a key
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -35,10 +35,10 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Store ``value`` under ``key``; a lease it was attached to before lets it go.
+    """Store ``value`` under ``key``, detaching it from any previous lease.
 
-    At most one of ``lease`` and ``ttl_ms`` is not 0: attach the key to that lease, or to a new
-    one of its own, which ends with the key.
+    At most one of ``lease`` and ``ttl_ms`` is non-zero. The key is attached to that lease, or to a
+    new private lease that ends with the key.
     """
 
     key: Key
@@ -49,14 +49,14 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Remove ``key``; removing a missing key is no error and takes no revision."""
+    """Remove ``key``. A missing key is not an error and takes no revision."""
 
     key: Key
     condition: Condition | None = None
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Append ``suffix`` to the value of ``key``, creating it; `TooLarge` beyond the limit."""
+    """Append ``suffix`` to the value of ``key``, creating it if needed, or return `TooLarge`."""
 
     key: Key
     suffix: bytes
@@ -73,16 +73,16 @@ class Increment(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
 
 
 class ReturnPrevious(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """Do ``command``; answered by `Returned` with the item as it was before, if it is done."""
+    """Apply ``command`` and, if it succeeds, return the previous item in `Returned`."""
 
     command: Put | Delete | Append | Increment
 
 
 class DeleteRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """Remove the keys with ``start`` <= key < ``end`` (None: no end), all or none.
+    """Atomically remove the keys in [``start``, ``end``), where None is unbounded.
 
-    They share one revision. `TooManyKeys` if there are more than ``keys_max``, which is at most
-    65,535: their records are told apart by a sub-revision of two bytes.
+    The deletions share one revision. The outcome is `TooManyKeys` if there are more than
+    ``keys_max``, which is at most 65,535 because a sub-revision has two bytes.
     """
 
     start: Bound
@@ -91,7 +91,7 @@ class DeleteRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5)
 
 
 class Target(IntEnum):
-    """What of a key a `Compare` looks at; all numbers are 0 for a key that does not exist."""
+    """The attribute of a key that a `Compare` tests. All numbers are 0 for a missing key."""
 
     VALUE = 0  # bytes; a missing key has none, so that only "!=" holds
     VERSION = 1
@@ -101,8 +101,6 @@ class Target(IntEnum):
 
 
 class Comparison(IntEnum):
-    """How a `Compare` compares what is there with what it holds."""
-
     EQUAL = 0
     NOT_EQUAL = 1
     LESS = 2
@@ -110,7 +108,7 @@ class Comparison(IntEnum):
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One condition of a `Txn`: present ``target`` of ``key``, ``comparison``, ``value``."""
+    """One condition of a `Txn`: "the ``target`` of ``key`` is ``comparison`` ``value``"."""
 
     key: Key
     target: Target
@@ -119,7 +117,7 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReadKey(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """In a `Txn` only: the item under ``key``, as the operations before left it. `Got`."""
+    """Read ``key`` inside a `Txn`, after the preceding operations. The result is `Got`."""
 
     key: Key
 
@@ -128,11 +126,11 @@ TxnOp = Put | Delete | Append | Increment | DeleteRange | ReadKey
 
 
 class Txn(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """If all ``compares`` hold do ``success``, else ``failure``, in order: all or nothing.
+    """Atomically run ``success`` if all ``compares`` hold, and ``failure`` otherwise.
 
-    All changes share one revision, and an operation sees those before it. If one cannot be done,
-    nothing changes and the answer is `TxnFailed`. At most ``keys_max`` keys may be changed
-    (`TooManyKeys`), and `ReadKey` may gather at most ``result_bytes_max`` (`TooLarge`).
+    All changes share one revision, and each operation sees the earlier ones. If one fails, nothing
+    changes and the outcome is `TxnFailed`. At most ``keys_max`` keys may be changed
+    (`TooManyKeys`), and `ReadKey` may return at most ``result_bytes_max`` in total (`TooLarge`).
     """
 
     compares: tuple[Compare, ...]
@@ -143,9 +141,9 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class GrantLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """Make a lease that ends ``ttl_ms`` of log time after its grant or last keepalive.
+    """Create a lease that expires ``ttl_ms`` of log time after its grant or last keepalive.
 
-    At most ``keys_max`` keys may be attached to it, so that its end is one bounded command.
+    At most ``keys_max`` keys may be attached to it, which bounds the work of ending it.
     """
 
     ttl_ms: Annotated[int, msgspec.Meta(ge=1)]
@@ -153,15 +151,15 @@ class GrantLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12)
 
 
 class KeepLeaseAlive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """Let the lease live for its whole ttl again. Takes no revision."""
+    """Renew the lease for its full TTL. This takes no revision."""
 
     lease: int
 
 
 class RevokeLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
-    """End the lease: its keys are deleted, its lock goes to the next waiter.
+    """End the lease: delete its keys and pass its lock to the next waiter.
 
-    With ``prefix``, only if all its keys begin with that (`LeaseForbidden`).
+    With ``prefix``, the outcome is `LeaseForbidden` unless all its keys start with it.
     """
 
     lease: int
@@ -171,9 +169,9 @@ class RevokeLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14
 class AcquireLock(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
     """Take the lock ``name`` for ``owner``, or queue for it if ``wait_ms`` is not 0.
 
-    The same owner gets the lock, or its place in the queue, that it has already; the ticket for the
-    place is a new one each time, and only the newest is any good. Nobody waits
-    for longer than ``wait_ms`` of log time; at most ``waiters_max`` do at once (`LockBusy`).
+    A repeated request by the same owner keeps the lock or the place in the queue, but gets a new
+    ticket that replaces the old one. A waiter times out after ``wait_ms`` of log time. With
+    ``waiters_max`` waiters queued, the outcome is `LockBusy`.
     """
 
     name: Key
@@ -184,25 +182,24 @@ class AcquireLock(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15
 
 
 class KeepLockAlive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
-    """As `KeepLeaseAlive`, by the fencing token."""
+    """Renew the lock that is held under the fencing ``token``."""
 
     name: Key
     token: int
 
 
 class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
-    """Give the lock to the next waiter, or nobody."""
+    """Release the lock, passing it to the next waiter if there is one."""
 
     name: Key
     token: int
 
 
 class LeaveLock(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
-    """The waiter with ``ticket`` waits no longer; nothing if its owner asked again since.
+    """Remove the waiter with ``ticket`` from the queue, unless its owner has asked again since.
 
-    Who was granted the lock at once has its token for a ticket.
-
-    If it got the lock meanwhile it keeps it (`LockHeld`), or gives it up if ``releases``.
+    If the waiter has already been granted the lock, it keeps it (`LockHeld`), or releases it if
+    ``releases`` is set. For a lock that was granted without waiting, the token is the ticket.
     """
 
     name: Key
@@ -210,18 +207,16 @@ class LeaveLock(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
     releases: bool
 
 
-# ---- what etcd's API asks for ---------------------------------------------------------------
+# ---- etcd's API -----------------------------------------------------------------------------
 
-#: Leases with ids that clients chose have this bit, so that none is ever the id of another kind,
-#: which is a revision.
+#: This bit marks lease ids that clients chose, so that they cannot collide with other lease ids,
+#: which are revisions.
 ETCD_LEASE: Final = 1 << 63
 #: Lease IDs below this are reserved: they equal the revision that created the lease.
 NEGATIVE_LEASE_MIN: Final = 1 << 46
 
 
 class SortBy(IntEnum):
-    """What the items of an `EtcdRange` are ordered by."""
-
     KEY = 0
     VERSION = 1
     CREATE_REVISION = 2
@@ -230,10 +225,10 @@ class SortBy(IntEnum):
 
 
 class EtcdCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One condition of an `EtcdBranch`, as `Compare`, on all keys of a range.
+    """One condition of an `EtcdBranch`: a `Compare` that must hold for every key in a range.
 
-    A range without keys counts as one key that does not exist. Such a key has no value, which no
-    comparison meets. Ranges are those of `EtcdRange`.
+    An empty range counts as one missing key, which fails every comparison of its value. Ranges are
+    written as in `EtcdRange`.
     """
 
     start: Key
@@ -244,10 +239,10 @@ class EtcdCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class EtcdRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
-    """In an `EtcdTxn` only: the items of a range. Answered by `Selected`.
+    """Read a range inside an `EtcdTxn`. The result is `Selected`.
 
-    ``end``: b"" for the key ``start`` alone, None for all from there on. All numbers are 0 where
-    nothing is asked. Without an order the items are taken in that of their keys.
+    An ``end`` of b"" selects only ``start``, and None is unbounded. Numeric options are 0 when
+    unset. Without a sort order, items are in key order.
     """
 
     start: Key
@@ -255,7 +250,7 @@ class EtcdRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     revision: int = 0
     limit: Annotated[int, msgspec.Meta(ge=0)] = 0
     sort_by: SortBy = SortBy.KEY
-    is_descending: bool | None = None  # None: no order
+    is_descending: bool | None = None  # None for no sort order
     min_mod_revision: int = 0
     max_mod_revision: int = 0
     min_create_revision: int = 0
@@ -265,16 +260,16 @@ class EtcdRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
 
 
 class EtcdPut(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
-    """In an `EtcdTxn` only: store a value. Answered by `Written`, or `Returned`."""
+    """Store a value inside an `EtcdTxn`. The result is `Written` or `Returned`."""
 
     key: Key
-    value: bytes | None  # None: the one that is there
-    lease: int | None = 0  # None: the one that is there
+    value: bytes | None  # None keeps the current value
+    lease: int | None = 0  # None keeps the current lease
     with_previous: bool = False
 
 
 class EtcdDelete(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
-    """In an `EtcdTxn` only: remove a range, as `EtcdRange` has it. Answered by `Removed`."""
+    """Remove a range, written as in `EtcdRange`, inside an `EtcdTxn`. The result is `Removed`."""
 
     start: Key
     end: Bound | None = b""
@@ -282,7 +277,7 @@ class EtcdDelete(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42)
 
 
 class EtcdBranch(msgspec.Struct, frozen=True, array_like=True, tag=43):
-    """If all ``compares`` hold do ``success``, else ``failure``, in order. `Branched`."""
+    """Run ``success`` if all ``compares`` hold, else ``failure``. The result is `Branched`."""
 
     compares: tuple[EtcdCompare, ...] = ()
     success: "tuple[EtcdOp, ...]" = ()
@@ -293,24 +288,24 @@ EtcdOp = EtcdRange | EtcdPut | EtcdDelete | EtcdBranch
 
 
 class EtcdTxn(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """Do ``branch``, all or nothing, with one revision for all changes.
+    """Run ``branch`` atomically, with one revision for all changes.
 
-    All compares, also those of branches within, see the store as it was before; each operation
-    sees those before it. If one cannot be done, nothing changes and the answer is `EtcdRefused`.
-    At most ``keys_max`` keys may be changed, ``looks_max`` be looked at in ranges, and
-    ``result_bytes_max`` be gathered.
+    All compares, including nested ones, see the store as it was before the transaction. Each
+    operation sees the earlier ones. If one fails, nothing changes and the outcome is `EtcdRefused`.
+    The limits are on changed keys (``keys_max``), keys scanned in ranges (``scans_max``) and
+    returned bytes (``result_bytes_max``).
     """
 
     branch: EtcdBranch
     keys_max: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
-    looks_max: Annotated[int, msgspec.Meta(ge=0)]
+    scans_max: Annotated[int, msgspec.Meta(ge=0)]
     result_bytes_max: int
 
 
 class EtcdGrant(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=31):
-    """Make the lease ``lease``, which has the bit `ETCD_LEASE`. Takes no revision.
+    """Create the lease ``lease``, which has the `ETCD_LEASE` bit set.
 
-    Neither do its end, if it has no keys, and a keepalive.
+    This takes no revision. Neither does renewing the lease, or ending it if it has no keys.
     """
 
     lease: Annotated[int, msgspec.Meta(ge=0)]
@@ -318,22 +313,22 @@ class EtcdGrant(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=31):
 
 
 class EtcdCompact(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
-    """As `Compact`, but what is compacted already is refused (`EtcdRefused`)."""
+    """Like `Compact`, but an already compacted revision gives `EtcdRefused`."""
 
     revision: int
 
 
-class SpeakEtcd(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):
-    """By the leader, once all members know them: from now on these commands may come.
+class EnableEtcd(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):
+    """Enable the commands of etcd's API. The leader proposes this once all members support them.
 
-    An empty store takes its first revision, as etcd's clients expect none to be at 0.
+    An empty store takes its first revision, because etcd's clients never expect revision 0.
     """
 
 
 class EtcdSweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
-    """As `Sweep`, but what was changed at the compacted revision itself stays.
+    """Like `Sweep`, but keep the changes at the compacted revision itself.
 
-    So a watch may begin there, and finds removals and previous values.
+    A watch can then start at that revision, and still see deletions and previous values.
     """
 
     records_max: int
@@ -370,16 +365,16 @@ class SetAlarm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
 COMMAND_LEVEL: Final = 1
 
 KeyCommand = Put | Delete | Append | Increment
-#: What a fence may stand before.
+#: Commands that a `Fenced` may wrap.
 Fenceable = (
     KeyCommand | ReturnPrevious | DeleteRange | Txn | GrantLease | KeepLeaseAlive | RevokeLease
 )
-#: What is about a lock itself, and may be asked for once.
+#: Lock commands, which a `Once` may wrap.
 LockCommand = AcquireLock | KeepLockAlive | ReleaseLock
 
 
 class Fenced(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
-    """Do ``command`` if the lock ``name`` is still held under ``token``, else `LockLost`."""
+    """Apply ``command`` if lock ``name`` is still held under ``token``, else return `LockLost`."""
 
     name: Key
     token: int
@@ -387,34 +382,35 @@ class Fenced(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
 
 
 class Compact(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
-    """Forget the history before ``revision``; it is gone at once, its room bit by bit."""
+    """Compact the history before ``revision``. `Sweep` commands free its space later."""
 
     revision: int
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
-    """By the leader: free the room of at most ``records_max`` compacted or expired records."""
+    """Remove up to ``records_max`` compacted or expired records. Proposed by the leader."""
 
     records_max: int
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
-    """By the leader: end the lease if its time is over by log time, else nothing."""
+    """End the lease if it is due by log time. Proposed by the leader."""
 
     lease: int
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
-    """By the leader, first in a batch: log time advances by ``elapsed_ms``."""
+    """Advance log time by ``elapsed_ms``. The leader puts this first in a batch."""
 
     elapsed_ms: Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Once(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
-    """Do ``command`` unless the idempotency ``key`` was used in the last ``keep_ms``.
+    """Apply ``command`` unless the idempotency ``key`` was used in the last ``keep_ms``.
 
-    Used with the same ``fingerprint`` of the request: `Replayed` with what came of it then, less
-    any values. Used with another: `IdempotencyMismatch`. Nothing changes in either case.
+    If it was used with the same request ``fingerprint``, the outcome is `Replayed`, with the
+    earlier outcome minus its values. With another fingerprint it is `IdempotencyMismatch`. Nothing
+    changes in either case.
     """
 
     key: Annotated[bytes, msgspec.Meta(min_length=1, max_length=128)]
@@ -423,12 +419,12 @@ class Once(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
     command: Fenceable | LockCommand | Fenced
 
 
-#: What clients may ask for, bare or inside `Fenced` and `Once`.
+#: Commands from clients of the HTTP API.
 ClientCommand = Fenceable | LockCommand | LeaveLock | Fenced | Once | Compact
-#: What they may ask for by etcd's API, once all members know it (`SpeakEtcd`).
+#: Commands from clients of etcd's API, once it is enabled.
 EtcdCommand = EtcdTxn | EtcdGrant | EtcdCompact | ChangeUsers | EtcdGrantNegative | SetAlarm
-#: What only the leader adds to the log.
-LeaderCommand = Sweep | Expire | Stamp | SpeakEtcd | EtcdSweep
+#: Commands that only the leader proposes.
+LeaderCommand = Sweep | Expire | Stamp | EnableEtcd | EtcdSweep
 Command = ClientCommand | EtcdCommand | LeaderCommand
 
 
@@ -440,17 +436,16 @@ _BATCH_DECODER: Final[msgspec.msgpack.Decoder[tuple[Command, ...]]] = msgspec.ms
 
 
 def encode_command(command: Command) -> bytes:
-    """The bytes of one command, as they go into a batch and to the leader."""
     return _ENCODER.encode(command)
 
 
 def decode_command(data: bytes) -> Command:
-    """Inverse of `encode_command`. Raises ``ValueError`` on anything else."""
+    """Decode a command. Raise ``ValueError`` if it is malformed."""
     return _COMMAND_DECODER.decode(data)
 
 
 def join_batch(commands: Sequence[bytes]) -> bytes:
-    """An entry's data from encoded commands, without encoding any of them again."""
+    """Build an entry's data from encoded commands, without re-encoding them."""
     count = len(commands)
     if count < 16:
         header = bytes((0x90 | count,))  # msgpack fixarray
@@ -462,21 +457,21 @@ def join_batch(commands: Sequence[bytes]) -> bytes:
 
 
 def count_commands(data: bytes) -> int:
-    """How many commands a batch made by `join_batch` holds, without decoding any."""
+    """Return the number of commands in a batch, without decoding them."""
     if data[0] == 0xDC:
         return int.from_bytes(data[1:3], "big")
     return data[0] & 0x0F
 
 
 def decode_batch(data: bytes) -> tuple[Command, ...]:
-    """Inverse of `join_batch`. Raises ``ValueError`` on anything else."""
+    """Decode a batch. Raise ``ValueError`` if it is malformed."""
     return _BATCH_DECODER.decode(data)
 
 
-#: What a batch may hold of `effort_of` its commands, unless it is a single one.
+#: The limit on the total `effort_of` a batch's commands, unless it has only one.
 EFFORT_MAX: Final = 256
-# By a command's tag. One that may touch thousands of keys stands alone; one that may read or write
-# a whole value for a few bytes counts as some that do not.
+# A command that may touch thousands of keys gets its own batch. A short command that may read or
+# write a whole value counts as several ordinary ones.
 _ALONE: Final = EFFORT_MAX + 1
 _LARGE: Final = 16
 
@@ -488,11 +483,11 @@ def _tag(kind: type[msgspec.Struct]) -> int:
 
 
 def _tag_of(command: bytes) -> int:
-    return command[1]  # behind the head of a short array
+    return command[1]  # after the one-byte header of a msgpack fixarray
 
 
 def is_once(command: bytes) -> bool:
-    """Whether an encoded command is a `Once`, without decoding it."""
+    """Return whether an encoded command is a `Once`, without decoding it."""
     return _tag_of(command) == _ONCE_TAG
 
 
@@ -507,9 +502,9 @@ _ETCD_TXN_TAG: Final = _tag(EtcdTxn)
 
 
 def effort_of(command: bytes) -> int:
-    """How much of the loop's time an encoded command may take, where 1 is a write of one key.
+    """Estimate the event-loop time that an encoded command needs. Writing one key costs 1.
 
-    What is gathered into one entry is applied at once, so it is bounded by effort.
+    An entry is applied without interruption, so batches are limited by effort.
     """
     tag = _tag_of(command)
     if tag == _ETCD_TXN_TAG:
@@ -525,7 +520,7 @@ def effort_of(command: bytes) -> int:
 
 
 def _effort_of_branch(branch: EtcdBranch) -> int:
-    """Kubernetes writes by nothing else: a write of one key on a condition is to share entries."""
+    """Estimate a branch. Kubernetes' single-key conditional writes must be able to batch."""
     effort = sum(1 if compare.end == b"" else _ALONE for compare in branch.compares)
     return effort + max(_effort_of_ops(branch.success), _effort_of_ops(branch.failure))
 

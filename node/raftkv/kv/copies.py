@@ -1,7 +1,7 @@
-"""How the copy of an engine begins: which engine made it, and in which format its records are.
+"""The preamble of an engine copy, which names the engine and the record format.
 
-Without it a node would open what it cannot read: a snapshot sent by another version, or one made
-by the other engine. The rest of a copy is the engine's own affair. Called by both engines.
+It keeps a node from opening a snapshot that it cannot read, such as one from another version or
+from the other engine. Each engine defines the remainder of its copies.
 """
 
 import struct
@@ -17,26 +17,23 @@ PREAMBLE_BYTES: Final = _PREAMBLE.size
 
 
 def encode_preamble(engine_name: str) -> bytes:
-    """The first bytes of a copy by the engine of that name (up to 8 bytes of ASCII)."""
+    """Return the preamble for an engine, whose name is up to 8 ASCII characters."""
     return _PREAMBLE.pack(_MAGIC, engine_name.encode().ljust(8), FORMAT)
 
 
 def read_preamble(file: BinaryIO, size: int, engine_name: str) -> int:
-    """Leave ``file`` behind the preamble; how many of the ``size`` bytes follow it.
+    """Consume the preamble, and return how many of the ``size`` bytes follow it.
 
-    Raises:
-        EngineError: this version, or the engine of that name, did not make this copy.
+    Raise `EngineError` if the copy has another record format or comes from another engine.
     """
     data = file.read(PREAMBLE_BYTES) if size >= PREAMBLE_BYTES else b""
     if len(data) < PREAMBLE_BYTES:
-        raise EngineError(f"{size} bytes are no copy of an engine")
+        raise EngineError(f"{size} bytes are too few for an engine copy")
     magic, name, record_format = _PREAMBLE.unpack(data)
     if magic != _MAGIC:
-        raise EngineError(f"a copy of an engine does not begin with {magic!r}")
+        raise EngineError(f"not an engine copy: it starts with {magic!r}")
     if name.rstrip() != engine_name.encode():
-        raise EngineError(f"a copy by the engine {name.rstrip()!r}, not {engine_name!r}")
+        raise EngineError(f"the copy is from the engine {name.rstrip()!r}, not {engine_name!r}")
     if record_format != FORMAT:
-        raise EngineError(
-            f"a copy with records of format {record_format}; this version has {FORMAT}"
-        )
+        raise EngineError(f"the copy has record format {record_format}; this version has {FORMAT}")
     return size - PREAMBLE_BYTES

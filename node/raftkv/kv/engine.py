@@ -1,16 +1,17 @@
-"""What the state machine asks of an ordered store: tables, one writer, readers, copies.
+"""The interface of the ordered storage engine under the state machine.
 
-`LmdbEngine` (production) and `MemoryEngine` (simulation) implement it; a hypothesis test holds
-them equal. Table keys are 1 to 511 bytes (LMDB's limit), order is bytewise. Calls are
-synchronous and short: apply runs on the event loop, in slices of two milliseconds. In a thread of
-its own each call would wait for the interpreter lock, which takes longer than the call.
+`LmdbEngine` (production) and `MemoryEngine` (simulation) implement it, and a Hypothesis test checks
+that they behave alike. Keys are 1 to 511 bytes (LMDB's limit) and sort bytewise. An engine knows
+nothing about commands or revisions; `raftkv.kv.records` defines what its bytes mean.
 
-An engine knows nothing of commands or revisions; what its bytes mean is in `raftkv.kv.records`.
+Calls are synchronous and short, because entries are applied on the event loop in slices of about
+two milliseconds. In a separate thread, each call would wait longer for the GIL than it takes to
+run.
 
-An engine never syncs: the write-ahead log is the durable truth, and what an engine holds after a
-power loss is discarded. It commits now and then, whole writes only: after a killed process it is as
-some earlier entry left it, and goes on from there. Any `EngineError` at apply stops the node, or it
-would differ from others.
+An engine never syncs. The write-ahead log is the source of truth, and the engine's content is
+discarded after a power loss. It commits periodically, and only whole writes, so after a process
+crash it holds the state as of some earlier entry. An `EngineError` during apply stops the node,
+which would otherwise diverge from its peers.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,113 +25,109 @@ Pair = tuple[bytes, bytes]
 
 
 class Table(IntEnum):
-    """The tables that hold one value under a key.
+    """The tables that store one value per key.
 
-    Beside them there is the *history*: many equally long values under one key, sorted. It has
-    methods of its own, because a key of 511 bytes leaves no room for a revision behind it.
+    There is also the *history*, which stores many sorted fixed-size values per key. It has its own
+    methods, because a 511-byte key leaves no space to append a revision.
     """
 
     META = 0  # applied index, revision, chain hash, counts; chain hashes of earlier indexes
-    CUR = 1  # key -> where its latest record is, and metadata
+    CUR = 1  # key -> position of its latest record, and metadata
     REV = 2  # revision (8 bytes) + sub-revision (2 bytes) -> key, metadata, value
-    LEASE = 3  # id -> ttl, end, count of keys, lock
-    ATTACHED = 4  # lease id + the key's place in REV -> key
-    DEADLINE = 5  # end of log time + lease id -> nothing
+    LEASE = 3  # id -> ttl, expiry, key count, lock
+    ATTACHED = 4  # lease id + the key's position in REV -> key
+    DEADLINE = 5  # expiry in log time + lease id -> nothing
     LOCK = 6  # name -> token, owner, queue
-    ONCE = 7  # idempotency key -> end, fingerprint, outcome
-    ONCE_END = 8  # end of log time + idempotency key -> nothing
+    ONCE = 7  # idempotency key -> expiry, fingerprint, outcome
+    ONCE_END = 8  # expiry in log time + idempotency key -> nothing
 
 
 class StoreError(Exception):
-    """The state machine cannot go on; the node must stop, or it would diverge."""
+    """The state machine has failed. The node must stop, or it would diverge."""
 
 
 class EngineError(StoreError):
-    """The engine failed, in a way that says nothing about the command that met it."""
+    """The engine has failed, for a reason unrelated to the command being applied."""
 
 
 class EngineReader(Protocol):
-    """A view of all that was written."""
+    """A view of everything written so far, committed or not."""
 
-    def get(self, table: Table, key: bytes) -> bytes | None:
-        """The value under ``key``, or None."""
-        ...
+    def get(self, table: Table, key: bytes) -> bytes | None: ...
 
     def scan(
         self, table: Table, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[Pair]:
-        """Pairs with ``start`` <= key < ``end`` (None: no end), ascending unless ``reverse``.
+        """Iterate over the pairs in [``start``, ``end``), ascending unless ``reverse``.
 
-        An empty ``start`` means the first key. Valid only until the next write.
+        An empty ``start`` and an ``end`` of None are unbounded. The next write invalidates the
+        iterator.
         """
         ...
 
     def hist_floor(self, key: bytes, value: bytes) -> bytes | None:
-        """The greatest value in the history of ``key`` that is <= ``value``, or None."""
+        """Return the greatest value in the history of ``key`` that is <= ``value``, or None."""
         ...
 
     def hist_keys(
         self, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[bytes]:
-        """The keys that have a history, as `scan` gives those of a table."""
+        """Iterate over the keys that have a history, with the same bounds as `scan`."""
         ...
 
 
 class EngineWriter(EngineReader, Protocol):
-    """Writes, and sees what it wrote."""
+    """A writer that reads its own writes."""
 
-    def put(self, table: Table, key: bytes, value: bytes) -> None:
-        """Store ``value`` under ``key``, replacing what was there."""
-        ...
+    def put(self, table: Table, key: bytes, value: bytes) -> None: ...
 
     def putmulti(self, table: Table, pairs: Sequence[Pair]) -> None:
         """`put` all pairs in one call; fastest when they are sorted."""
         ...
 
     def append(self, table: Table, pairs: Sequence[Pair]) -> None:
-        """Store pairs whose keys ascend and are greater than all that ``table`` holds.
+        """Store pairs whose keys ascend and are greater than every key in ``table``.
 
-        Leaves no room between them for others, as `putmulti` does.
-
-        Raises:
-            EngineError: The keys are not as said.
+        Unlike `putmulti`, this fills pages completely. Raise `EngineError` if a key is out of
+        order.
         """
         ...
 
     def delete(self, table: Table, key: bytes) -> bool:
-        """Remove ``key``; whether it was there."""
+        """Remove ``key``, and return whether it existed."""
         ...
 
     def hist_add(self, pairs: Sequence[Pair]) -> None:
-        """Add to the history of each key one value, 10 bytes long; no matter if it is there."""
+        """Add a 10-byte value to the history of each key. Duplicates are ignored."""
         ...
 
     def hist_delete(self, key: bytes, value: bytes) -> bool:
-        """Remove one value from the history of ``key``; whether it was there."""
+        """Remove one value from the history of ``key``, and return whether it existed."""
         ...
 
 
 class EngineCopy(Protocol):
-    """The state of one moment, for a snapshot: what `Engine.begin_copy` pinned.
+    """A point-in-time view for a snapshot, pinned by `Engine.start_copy`.
 
-    The one view that may outlive a slice: until it is closed, no page of that state is
-    reused, so the engine grows by what is written meanwhile. The engine may be closed or replaced
-    in between; the copy still has its state.
+    This is the only view that may outlive a slice. Its pages are not reused until it is closed, so
+    the engine grows with concurrent writes. It stays valid even if the engine is closed or
+    replaced.
     """
 
     def write_to(self, file: BinaryIO) -> None:
-        """Write the state at the position of ``file``: once, blocking, long, in any thread.
+        """Write the state at the current position of ``file``. Call it once, from any thread.
 
-        A file with a descriptor (``fileno``) must be unbuffered: it is written behind its back.
+        This blocks for a long time. A file that has a descriptor must be unbuffered, because the
+        engine writes to the descriptor directly.
 
         Raises:
-            OSError: the file cannot be written.
-            EngineError: the state cannot be read.
+            OSError: The file cannot be written.
+            EngineError: The state cannot be read.
         """
         ...
 
     def close(self) -> None:
-        """Let the state go. The caller's duty, in the engine's thread, not during `write_to`."""
+        """Release the state. Call this from the engine's thread, and not during `write_to`."""
         ...
 
 
@@ -138,25 +135,28 @@ class Engine(Protocol):
     """An open store. After an `EngineError` it may only be closed."""
 
     def write(self) -> AbstractContextManager[EngineWriter]:
-        """What is written within is committed together: when it ends, or some writes later.
+        """Open an atomic write, which is committed when it ends or with a later write.
 
-        At most one at a time, and no reader beside it. An exception that leaves it takes the engine
-        back to its last commit. Leaving may raise `EngineError`, with the same effect.
+        No other writer or reader may be open. An exception inside the block rolls the engine back
+        to its last commit, and so does an `EngineError` on exit.
         """
         ...
 
     def read(self) -> AbstractContextManager[EngineReader]:
-        """All that was written. Must not outlive one slice."""
+        """Open a view of everything written. It must not outlive one slice."""
         ...
 
-    def begin_copy(self) -> EngineCopy:
-        """Commit, and pin that, to be copied while writes go on. The caller bounds how many."""
+    def start_copy(self) -> EngineCopy:
+        """Commit and pin the state, to be copied while writes continue.
+
+        The caller must limit the number of open copies.
+        """
         ...
 
     def size_bytes(self) -> int:
-        """Bytes of storage in use."""
+        """Return the bytes of storage in use."""
         ...
 
     def close(self) -> None:
-        """Release the store; what was committed stays for the next process."""
+        """Close the store. Committed data remains for the next process."""
         ...

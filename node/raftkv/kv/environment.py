@@ -1,17 +1,18 @@
-"""Which LMDB environment may be used again after a restart: the decision, without the I/O.
+"""The decision whether an LMDB environment can be reused after a restart.
 
-LMDB runs here without any sync, so after a power loss its file may hold any mixture of old and new
-pages, and nothing in the file tells. What tells is a small file beside it, ``env.state``: it says
-under which circumstances the environment was opened last, and whether it was synced and closed
-since. While the same kernel still runs and the volume was not unmounted, the page cache holds all
-that a killed process ever wrote; then, or after a clean close, the environment is good.
+LMDB runs without syncing, so after a power loss its file may hold any mix of old and new pages,
+with nothing in the file to show it. A small separate file, ``env.state``, records the circumstances
+under which the environment was last opened, and whether it has been synced and closed since. The
+environment is trusted after a clean close. It is also trusted if the same kernel is still running
+and the volume was never unmounted, because the page cache then holds all that a killed process
+wrote.
 
-That is so as long as the disk takes what the kernel writes back: pages that it did not take leave
-the page cache like any others, and older ones are read in their place. So the kernel is asked, and
-whoever ends because something failed sees to it that ``env.state`` is not believed.
+That assumes that write-back succeeds: the kernel evicts pages that it failed to write like any
+others, and later reads return their old content. So the node checks for write-back errors, and
+invalidates ``env.state`` whenever it exits because of a failure.
 
-In any other case the environment is thrown away and rebuilt from snapshot and log, which are the
-durable truth. Called by `raftkv.kv.lmdb_environment`, which gathers the facts.
+In every other case the environment is discarded and rebuilt from the snapshot and the log.
+`raftkv.kv.lmdb_environment` gathers the facts and does the I/O.
 """
 
 from typing import BinaryIO, Final, Protocol
@@ -23,53 +24,53 @@ from raftkv.kv.records import FORMAT
 
 
 class EngineInstall(Protocol):
-    """An engine that is being filled from an `EngineCopy`, beside the open one.
+    """A new engine being restored from an `EngineCopy` while the current one stays open.
 
-    Ends with `finish` or `abort`, one of which is the caller's duty.
+    The caller must end it with `finish` or `abort`.
     """
 
     def read_from(self, file: BinaryIO, size: int) -> None:
-        """Take in the ``size`` bytes of a copy at the position of ``file``: once, long, any thread.
+        """Read a copy of ``size`` bytes from ``file``. Call it once, from any thread; it blocks.
 
         Raises:
-            OSError: the file cannot be read, or the data directory not written.
-            EngineError: it is not a copy that this engine can use.
+            OSError: The file cannot be read, or the data directory cannot be written.
+            EngineError: This engine cannot use the copy.
         """
         ...
 
     def finish(self) -> Engine:
-        """Close the open engine and put this one in its place.
+        """Close the current engine and replace it with this one.
 
-        Only after `read_from` returned, in the engine's thread. A process killed in between
-        finds an empty engine, or this one.
+        Call this from the engine's thread, after `read_from` has returned. A crash part-way leaves
+        either an empty engine or this one.
 
         Raises:
-            EngineError: the disk fails. There may be no engine then: the node must stop.
+            EngineError: The disk failed. There may be no engine now, so the node must stop.
         """
         ...
 
     def abort(self) -> None:
-        """Forget what was read. The open engine was never touched."""
+        """Discard what was read, leaving the current engine untouched."""
         ...
 
 
 class EngineFactory(Protocol):
-    """Opens the node's engine at start, or begins a new one when the old one is in doubt.
+    """Opens the node's engine at startup, or creates a new one if the old one is in doubt.
 
-    At most one engine of a factory is open: `open` and `rebuild` close the one before. All
-    methods raise `EngineError` when the disk fails.
+    At most one engine is open: `open` and `rebuild` close the previous one. All methods raise
+    `EngineError` if the disk fails.
     """
 
     def open(self) -> Engine:
-        """The engine as the last process left it, if that can be trusted; else an empty one."""
+        """Return the engine as the last process left it if it can be trusted, else an empty one."""
         ...
 
     def rebuild(self, reason: str) -> Engine:
-        """An empty engine in place of whatever was there; ``reason`` is for a person."""
+        """Replace the engine with an empty one. ``reason`` is for the log."""
         ...
 
-    def begin_install(self) -> EngineInstall:
-        """Begin an engine with the state of a copy, to replace the open one. One at a time."""
+    def start_install(self) -> EngineInstall:
+        """Start restoring a replacement engine from a copy. Only one install may run at a time."""
         ...
 
     def close_clean(self, engine: Engine) -> None:
@@ -77,21 +78,21 @@ class EngineFactory(Protocol):
         ...
 
     def check_written(self) -> None:
-        """Raise `EngineError` if the disk did not take what the open engine wrote. Cheap."""
+        """Raise `EngineError` if write-back of the open engine has failed. This is cheap."""
         ...
 
     def distrust(self) -> None:
-        """Let no later `open` trust what there is: something failed. Raises nothing."""
+        """Make the next `open` rebuild the engine, after a failure. This never raises."""
         ...
 
 
 class Circumstances(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What must not have changed for the page cache to vouch for an environment."""
+    """The facts that must be unchanged for the page cache to be trusted."""
 
     boot_id: str  # of the running kernel
     device: int  # of the environment's data file
     inode: int
-    mount_nonce: str  # drawn once while the volume is mounted; lost when it is unmounted
+    mount_nonce: str  # random, and lost when the volume is unmounted
 
 
 class EnvironmentState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -103,11 +104,11 @@ class EnvironmentState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Reuse(msgspec.Struct, frozen=True):
-    """The environment holds exactly what was committed to it."""
+    """The environment holds exactly what was committed to it, and can be reused."""
 
 
 class Rebuild(msgspec.Struct, frozen=True):
-    """The environment must be discarded; ``reason`` is for a person."""
+    """The environment must be discarded. ``reason`` is for the log."""
 
     reason: str
 
@@ -116,12 +117,12 @@ _DECODER: Final = msgspec.json.Decoder(EnvironmentState)
 
 
 def encode_state(state: EnvironmentState) -> bytes:
-    """The bytes of ``env.state``: one line of JSON, since people will look at it."""
+    """Encode ``env.state`` as one line of JSON, so that administrators can read it."""
     return msgspec.json.encode(state) + b"\n"
 
 
 def decode_state(data: bytes) -> EnvironmentState | None:
-    """Inverse of `encode_state`; None for anything else."""
+    """Decode ``env.state``, or return None if it is malformed."""
     try:
         return _DECODER.decode(data)
     except ValueError:
@@ -129,11 +130,11 @@ def decode_state(data: bytes) -> EnvironmentState | None:
 
 
 def decide(recorded: EnvironmentState | None, present: Circumstances | None) -> Reuse | Rebuild:
-    """Whether the environment may be used again.
+    """Decide whether the environment can be reused.
 
     Args:
-        recorded: what ``env.state`` says; None if it is missing or unreadable.
-        present: how things are now; None if there is no environment at all.
+        recorded: The content of ``env.state``, or None if it is missing or unreadable.
+        present: The current circumstances, or None if there is no environment.
     """
     if recorded is None:
         return Rebuild("env.state is missing or unreadable")

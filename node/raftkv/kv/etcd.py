@@ -45,7 +45,7 @@ from raftkv.kv.outcomes import (
     Swept,
     Written,
 )
-from raftkv.kv.ranges import Range, read_piece
+from raftkv.kv.ranges import Range, read_page
 from raftkv.kv.records import ALARMS_KEY, ETCD_KEY, USERS_KEY, Lease, decode_number, encode_number
 from raftkv.kv.slice import TIME_MS_MAX, Slice
 from raftkv.kv.txn import compares, number_of
@@ -65,8 +65,8 @@ _SORT_KEYS: Final[dict[SortBy, Callable[[Item], bytes | int]]] = {
 
 def enable_etcd_api(slice_: Slice) -> Swept:
     """Enable these commands. An empty store moves to revision 1, where etcd starts."""
-    if not slice_.speaks_etcd:
-        slice_.speaks_etcd = True
+    if not slice_.etcd_enabled:
+        slice_.etcd_enabled = True
         slice_.note(Table.META, ETCD_KEY, b"1")
         if slice_.revision == 0:
             slice_.take_revision()
@@ -165,7 +165,7 @@ class _Transaction:
         self._slice = slice_
         self._revision = slice_.revision  # before the transaction
         self._keys_max = txn.keys_max
-        self._scans_left = txn.looks_max
+        self._scans_left = txn.scans_max
         self._bytes_left = txn.result_bytes_max
         self.op_count = 0  # in the selected branches
         self.reads_past = False
@@ -304,7 +304,7 @@ class _Transaction:
             scan_max=scan_max,
             bytes_max=max(self._bytes_left, 0) + 1,
         )
-        page = read_piece(self.past, self._revision, query)
+        page = read_page(self.past, self._revision, query)
         for item in page.items:
             self._count_bytes(item)
         if page.resume is not None or len(page.items) == scan_max:

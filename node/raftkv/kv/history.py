@@ -1,20 +1,18 @@
-"""The past: what may be read of it, what compaction forgets, how its room is freed.
+"""Compaction of the key history, and the incremental sweep that frees its space.
 
-Called by `raftkv.kv.store` for `Compact` and `Sweep`, and by whoever reads at a revision.
-
-A compaction takes effect at once, as one number; a read at that revision or later finds the same
-as before. What it made useless goes bit by bit. A record is useless as soon as the one that
-superseded it can be read at all revisions that are left, and a tombstone together with what it
-removed. So a sweep goes through REV upwards, once and for all, and for each record removes the one
-before it of the same key: the cost is that of the changes there were, not that of the keys there
-are, however often the store is compacted.
+A compaction only sets one number, so it takes effect immediately. Reads at that revision or later
+are unaffected. The obsolete records are then removed in small steps. A record is obsolete once its
+successor is visible at every remaining revision, and a tombstone is obsolete together with the
+record it deleted. A sweep therefore walks REV upwards, visiting each record only once, and removes
+each record's predecessor. Its cost is proportional to the number of changes, not to the number of
+keys, however often the store is compacted.
 """
 
 from typing import Final
 
 from raftkv.kv.commands import Compact, EtcdSweep, Sweep
 from raftkv.kv.engine import EngineReader, StoreError, Table
-from raftkv.kv.idempotency import forget_expired
+from raftkv.kv.idempotency import remove_expired
 from raftkv.kv.outcomes import Compacted, NotYetReached, Swept
 from raftkv.kv.records import (
     META_KEY,
@@ -28,7 +26,7 @@ from raftkv.kv.records import (
 )
 from raftkv.kv.slice import Slice
 
-# Bytes of records that one sweep looks at. Part of what apply does: all versions must agree on it.
+# Record bytes that one sweep scans. This affects apply, so all versions must agree on it.
 _SWEEP_BYTES_MAX: Final = 4 << 20
 
 LOG_TIME_KEY: Final = b"log_time"
@@ -36,8 +34,8 @@ _COMPACTED_KEY: Final = b"compacted"
 _SWEPT_KEY: Final = b"swept"
 
 
-class RevisionCompacted(StoreError):  # noqa: N818 - an answer to a read, not a fault
-    """A read at a revision that was compacted; ``oldest`` is the first that can be read."""
+class RevisionCompacted(StoreError):  # noqa: N818 - the result of a read, not a fault
+    """A read at a compacted revision. ``oldest`` is the first revision that can be read."""
 
     def __init__(self, oldest: int) -> None:
         super().__init__(f"revisions before {oldest} are compacted")
@@ -45,7 +43,7 @@ class RevisionCompacted(StoreError):  # noqa: N818 - an answer to a read, not a 
 
 
 def check_not_compacted(reader: EngineReader, revision: int) -> None:
-    """Raise `RevisionCompacted` unless the store can be read as it was at ``revision``."""
+    """Raise `RevisionCompacted` unless the store can be read at ``revision``."""
     data = reader.get(Table.META, META_KEY)
     oldest = 0 if data is None else decode_meta(data).compacted_revision
     if revision < oldest:
@@ -53,9 +51,9 @@ def check_not_compacted(reader: EngineReader, revision: int) -> None:
 
 
 def check_changes_are_left(reader: EngineReader, revision: int) -> None:
-    """Raise `RevisionCompacted` unless all changes after ``revision`` are there.
+    """Raise `RevisionCompacted` unless all changes after ``revision`` are available.
 
-    Those of the compacted revision itself may be, as `EtcdSweep` leaves them.
+    The changes at the compacted revision itself may still be, because `EtcdSweep` keeps them.
     """
     data = reader.get(Table.META, META_KEY)
     meta = Meta() if data is None else decode_meta(data)
@@ -65,7 +63,7 @@ def check_changes_are_left(reader: EngineReader, revision: int) -> None:
 
 
 def compact(slice_: Slice, command: Compact) -> Compacted | NotYetReached:
-    """Forget what is before a revision. Takes none itself: no key changed."""
+    """Compact the history before a revision. This changes no key, so it takes no revision."""
     if command.revision > slice_.revision:
         return NotYetReached(slice_.revision)
     if command.revision > slice_.compacted_revision:
@@ -75,17 +73,17 @@ def compact(slice_: Slice, command: Compact) -> Compacted | NotYetReached:
 
 
 def sweep(slice_: Slice, command: Sweep | EtcdSweep) -> Swept:
-    """Remove what is expired or compacted, as far as the command's bound allows."""
+    """Remove expired and compacted records, up to the command's limit."""
     last_revision = slice_.compacted_revision
     if isinstance(command, EtcdSweep):
         last_revision -= 1
-    count = forget_expired(slice_, command.records_max)
+    count = remove_expired(slice_, command.records_max)
     count += _sweep_history(slice_, last_revision, command.records_max - count)
     return Swept(slice_.revision, count)
 
 
 def is_swept(swept: bytes, last_revision: int) -> bool:
-    """Whether nothing up to a revision is left to be removed from the history."""
+    """Return whether the sweep has passed ``last_revision``."""
     return last_revision <= 0 or swept >= rev_key_last(last_revision)
 
 
@@ -94,7 +92,7 @@ def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
         return 0
     last = rev_key_last(last_revision)
     writer = slice_.write()
-    # What there is to remove, before anything is: a scan ends with the first write.
+    # Collect the records before removing any, because a write invalidates the scan.
     seen: list[tuple[bytes, bytes, bytes | None]] = []
     size_bytes = 0
     swept = last
@@ -110,10 +108,10 @@ def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
         if before is not None:
             superseded = writer.get(Table.REV, before)
             assert superseded is not None, "the history names a record that REV does not have"
-            slice_.forget_record(before, key, superseded)
+            slice_.remove_record(before, key, superseded)
             count += 1
         if tombstone is not None:
-            slice_.forget_record(at, key, tombstone)
+            slice_.remove_record(at, key, tombstone)
             count += 1
     slice_.swept = swept
     slice_.note(Table.META, _SWEPT_KEY, swept)

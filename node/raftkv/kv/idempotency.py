@@ -1,8 +1,8 @@
-"""Idempotency records: what came of a request is told again instead of done again.
+"""Idempotency records, which let a retried request return its first outcome.
 
-Called by `raftkv.kv.store`. A record is made by the command itself, in its transaction, so that
-of duplicates in the log only the first takes effect, whichever node they came through. It stays
-until a `Sweep` after its time, never less.
+A command writes its own record in the same transaction. If the log contains duplicates, only the
+first takes effect, whichever nodes they came through. A record stays at least until it expires, and
+is then removed by a `Sweep`.
 """
 
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from raftkv.kv.slice import Slice
 
 
 def recall(slice_: Slice, once: Once) -> Replayed | IdempotencyMismatch | None:
-    """The answer to a request whose key was used before; None: it was not, do it."""
+    """Return the outcome for a key that was used before, or None if the key is new."""
     data = slice_.get(Table.ONCE, once.key)
     if data is None:
         return None
@@ -34,15 +34,15 @@ def recall(slice_: Slice, once: Once) -> Replayed | IdempotencyMismatch | None:
     if record.fingerprint != once.fingerprint:
         return IdempotencyMismatch(slice_.revision)
     outcome = decode_outcome(record.outcome)
-    assert not isinstance(outcome, Replayed), "what is stored was not replayed itself"
+    assert not isinstance(outcome, Replayed), "a replayed outcome is never stored"
     return Replayed(slice_.revision, outcome)
 
 
 def remember(slice_: Slice, once: Once, outcome: PlainOutcome) -> None:
-    """Store what came of ``once``, less any values.
+    """Store the outcome of ``once``, without any values.
 
-    Except `LockQueued`, which is no end: a retry asks again, and finds the owner's place in the
-    queue or the lock itself.
+    `LockQueued` is not final, so it is not stored. A retry runs again, and finds either the owner's
+    place in the queue or the lock itself.
     """
     if isinstance(outcome, LockQueued):
         return
@@ -55,19 +55,19 @@ def remember(slice_: Slice, once: Once, outcome: PlainOutcome) -> None:
     slice_.once_count += 1
 
 
-def forget_expired(slice_: Slice, count_max: int) -> int:
-    """Remove at most ``count_max`` records whose time is over; how many."""
+def remove_expired(slice_: Slice, count_max: int) -> int:
+    """Remove up to ``count_max`` expired records, and return how many were removed."""
     if slice_.once_count == 0 or count_max <= 0:
         return 0
     end = encode_number(slice_.log_time_ms + 1)
-    over = slice_.scan(Table.ONCE_END, b"", end, count_max)
+    expired = slice_.scan(Table.ONCE_END, b"", end, count_max)
     before = slice_.logical_bytes
-    for place, _ in over:
-        slice_.set(Table.ONCE, place[8:], None)
-        slice_.set(Table.ONCE_END, place, None)
+    for expiry_key, _ in expired:
+        slice_.set(Table.ONCE, expiry_key[8:], None)
+        slice_.set(Table.ONCE_END, expiry_key, None)
     slice_.once_bytes += slice_.logical_bytes - before
-    slice_.once_count -= len(over)
-    return len(over)
+    slice_.once_count -= len(expired)
+    return len(expired)
 
 
 def _without_values(outcome: PlainOutcome) -> Outcome:

@@ -1,7 +1,6 @@
-"""What commands do to single keys and to ranges of them.
+"""Commands on single keys and key ranges, alone or inside a transaction.
 
-Called by `raftkv.kv.store` and, for the operations of a transaction, by `raftkv.kv.txn`. A
-command that cannot be done changes nothing and takes no revision.
+A command that fails changes nothing and takes no revision.
 """
 
 import re
@@ -51,7 +50,6 @@ _COUNTER_MAX: Final = 2**63 - 1
 
 
 def do_key_command(slice_: Slice, command: KeyCommand) -> KeyOutcome:
-    """Do one command to one key."""
     if isinstance(command, Put):
         return put(slice_, command)
     current = slice_.look_up(command.key)
@@ -67,7 +65,7 @@ def do_key_command(slice_: Slice, command: KeyCommand) -> KeyOutcome:
 
 
 def put(slice_: Slice, command: Put) -> KeyOutcome:
-    """Store a value; the lease of the key is the one that the command names, or none."""
+    """Store a value. The key ends up attached to the command's lease, or to none."""
     key = command.key
     current = slice_.look_up(key)
     condition = command.condition
@@ -75,21 +73,21 @@ def put(slice_: Slice, command: Put) -> KeyOutcome:
         return _condition_failed(slice_, current)
     lease = command.lease
     if lease:
-        known = slice_.lease(lease)
-        if known is None:
+        record = slice_.lease(lease)
+        if record is None:
             return LeaseNotFound(slice_.revision)
         is_attached = current is not None and current.lease == lease
-        if known.key_count >= known.keys_max and not is_attached:
+        if record.key_count >= record.keys_max and not is_attached:
             return LeaseFull(slice_.revision)
     elif command.ttl_ms:
         lease = slice_.add_lease(command.ttl_ms, 1, is_private=True)
     return slice_.store(key, command.value, current, lease)
 
 
-def return_previous(slice_: Slice, wanted: ReturnPrevious) -> KeyOutcome | Returned:
-    """Do the command within; if it is done, add the item as it was before."""
-    previous = slice_.item(wanted.command.key)
-    outcome = do_key_command(slice_, wanted.command)
+def return_previous(slice_: Slice, command: ReturnPrevious) -> KeyOutcome | Returned:
+    """Apply the inner command and, if it succeeds, also return the previous item."""
+    previous = slice_.item(command.command.key)
+    outcome = do_key_command(slice_, command.command)
     if isinstance(outcome, Written | Deleted | Incremented):
         return Returned(outcome, previous)
     return outcome
@@ -105,7 +103,7 @@ def delete_range(slice_: Slice, command: DeleteRange, keys_max: int) -> Deleted 
 
 
 def remove_all(slice_: Slice, keys: list[bytes]) -> None:
-    """Remove ``keys``, which exist."""
+    """Remove ``keys``, which must all exist."""
     for key in keys:
         current = slice_.look_up(key)
         assert current is not None, "a key that is to be removed does not exist"
@@ -141,7 +139,7 @@ def _increment(
 
 
 def _counter(value: bytes) -> int | None:
-    """The decimal number that ``value`` is, if it has 64 bits with sign; else None."""
+    """Parse ``value`` as a signed 64-bit decimal number, or return None."""
     if _COUNTER.match(value) is None:
         return None
     number = int(value)
@@ -153,7 +151,7 @@ def _lease(current: Current | None) -> int:
 
 
 def _holds(condition: Condition | None, current: Current | None) -> bool:
-    """Whether ``condition`` is met. A key that does not exist has none of any revisions."""
+    """Return whether ``condition`` is met. A missing key matches no revision."""
     if condition is None:
         return True
     if condition.exists is not None and condition.exists != (current is not None):

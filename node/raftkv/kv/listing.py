@@ -1,7 +1,6 @@
-"""Reads leases and locks, one or a bounded piece of all. Called by `raftkv.node.reads`.
+"""Queries for leases and locks, singly or a page at a time.
 
-Each call opens a transaction of its own and reads at most what it is asked for: it runs
-on the event loop.
+Each call opens its own transaction and reads no more than requested, as it runs on the event loop.
 """
 
 from itertools import islice
@@ -24,7 +23,7 @@ _LEASE_MAX: Final = 2**64 - 1
 
 
 class HeldLock(msgspec.Struct, frozen=True):
-    """A lock that is held, with the lease it is held by."""
+    """A held lock and its lease."""
 
     name: bytes
     lock: Lock
@@ -32,7 +31,7 @@ class HeldLock(msgspec.Struct, frozen=True):
 
 
 def find_lease(engine: Engine, lease: int) -> tuple[Lease, tuple[bytes, ...]] | None:
-    """A lease and its keys, the one written longest ago first; None: there is no such lease."""
+    """Return a lease and its keys, least recently written first, or None if it does not exist."""
     if not 0 < lease <= _LEASE_MAX:
         return None
     with engine.read() as reader:
@@ -44,7 +43,7 @@ def find_lease(engine: Engine, lease: int) -> tuple[Lease, tuple[bytes, ...]] | 
 
 
 def list_leases(engine: Engine, after: int, limit: int) -> list[tuple[int, Lease]]:
-    """The first ``limit`` leases with ids greater than ``after``, in order."""
+    """Return the first ``limit`` leases with ids greater than ``after``."""
     if after >= _LEASE_MAX:
         return []
     start = encode_number(max(after + 1, 0))
@@ -54,7 +53,7 @@ def list_leases(engine: Engine, after: int, limit: int) -> list[tuple[int, Lease
 
 
 def find_lock(engine: Engine, name: bytes) -> HeldLock | None:
-    """The lock ``name``; None: nobody holds it."""
+    """Return the lock ``name``, or None if it is not held."""
     if not 0 < len(name) <= KEY_BYTES_MAX:
         return None
     with engine.read() as reader:
@@ -63,9 +62,9 @@ def find_lock(engine: Engine, name: bytes) -> HeldLock | None:
 
 
 def list_locks(engine: Engine, after: bytes, limit: int) -> list[HeldLock]:
-    """The first ``limit`` locks with names after ``after`` (b"": from the first), in order."""
+    """Return the first ``limit`` locks whose names sort after ``after``."""
     with engine.read() as reader:
-        # LMDB seeks no key longer than it can hold: step over ``after`` itself instead.
+        # Appending a byte to ``after`` could exceed LMDB's key limit, so skip it with a filter.
         locks = reader.scan(Table.LOCK, after[:KEY_BYTES_MAX], None)
         found = list(islice((pair for pair in locks if pair[0] > after), max(limit, 0)))
         return [_held(reader, name, data) for name, data in found]

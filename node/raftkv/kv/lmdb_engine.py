@@ -1,17 +1,14 @@
-"""The production engine: LMDB without any sync of its own.
+"""The production engine: LMDB, without any syncing.
 
-The only module of the state machine that touches LMDB. The files around an environment are the
-matter of `raftkv.kv.lmdb_environment`.
+This is the only module that uses LMDB. `raftkv.kv.lmdb_environment` manages the surrounding files.
 
-One transaction is open at any time. Readers use it as well as writers, so that they see all that
-was written, and what some hundred puts changed is committed together: a commit costs more than one.
-A process that is killed loses what was not committed, and finds it in the log. LMDB must not be
-used across a fork, nor the transaction in another thread.
+One write transaction is always open. Readers use it too, so they see everything written. A commit
+costs more than a put, so a few hundred puts share one; a killed process loses the uncommitted ones
+and replays them from the log. LMDB must not be used across a fork, nor the transaction from another
+thread. py-lmdb releases the GIL on every call, so writes are batched into one `putmulti` per slice.
 
-py-lmdb releases the interpreter lock at every call, so calls are few: `putmulti` per slice.
-
-Two things would unmap the memory that a copy in another thread reads: growing the map, and closing
-the environment. Both wait for the copy.
+Growing the map or closing the environment would unmap memory that a copy is reading in another
+thread, so both are deferred until the copy is closed.
 """
 
 import io
@@ -36,19 +33,19 @@ from raftkv.kv.engine import (
 # Address space, not memory or disk: the file grows as it is used.
 MAP_BYTES_DEFAULT: Final = 64 << 30
 
-# What may wait for the next commit, if each record takes a page: bounds the memory of the open
-# transaction, and the time that a commit holds the event loop.
+# Limit on uncommitted data, counting a page per record. It bounds both the open transaction's
+# memory and the time for which a commit blocks the event loop.
 _UNCOMMITTED_BYTES: Final = 4 << 20
 _PAGE_BYTES: Final = 4096
-NAME: Final = "lmdb"  # of the engine, in the copies that it makes
-_COPIED_BYTES: Final = 1 << 20  # at a time
+NAME: Final = "lmdb"  # the engine's name in its copies
+_COPIED_BYTES: Final = 1 << 20  # per read
 _HISTORY: Final = b"hist"
-# With less than this free, a failed write is put down to the want of it: more than one slice takes.
-_NO_ROOM_BYTES: Final = 16 << 20
+# A failed write is attributed to a full disk below this much free space (more than a slice uses).
+_LOW_SPACE_BYTES: Final = 16 << 20
 
 
-class _Transaction:
-    """What was written since the last commit, over all that is committed."""
+class _LmdbTransaction:
+    """The open transaction: the committed state plus everything written since."""
 
     __slots__ = ("_databases", "_history", "_txn", "written_bytes")
 
@@ -56,10 +53,10 @@ class _Transaction:
         self._databases = engine.databases
         self._history = engine.history
         self._txn = txn
-        self.written_bytes = 0  # at most: see `_UNCOMMITTED_BYTES`
+        self.written_bytes = 0  # an upper bound, see `_UNCOMMITTED_BYTES`
 
-    # Without ``buffers`` LMDB returns bytes, which its type hints cannot tell: hence the casts.
-    # `get` is called for every read, and does without.
+    # Without ``buffers``, LMDB returns bytes, but its type hints do not say so; hence the casts.
+    # `get` is on the hot path, so it avoids the cost of calling `cast`.
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         return self._txn.get(key, None, self._databases[table])  # type: ignore[return-value]
@@ -87,7 +84,7 @@ class _Transaction:
     def hist_floor(self, key: bytes, value: bytes) -> bytes | None:
         with self._txn.cursor(self._history) as cursor:
             if cursor.set_range_dup(key, value):
-                # At the least value that is not less: it itself, or the one before.
+                # The cursor is at the first value >= ``value``: use it if equal, else step back.
                 is_found = cursor.value() == value or cursor.prev_dup()
             else:
                 is_found = cursor.set_key(key) and cursor.last_dup()
@@ -124,8 +121,8 @@ class _Transaction:
 
     def append(self, table: Table, pairs: Sequence[Pair]) -> None:
         self._count(pairs)
-        # LMDB splits a full page in two halves, of which the first stays half full when keys only
-        # grow. Appending leaves it full: of 256-byte values, 341 bytes a record and not 372.
+        # LMDB splits a full page in half, so with ascending keys every page stays half full.
+        # Appending keeps pages full: 341 instead of 372 bytes per record for 256-byte values.
         with self._txn.cursor(self._databases[table]) as cursor:
             _, added = cursor.putmulti(pairs, append=True)
         if added != len(pairs):
@@ -148,8 +145,8 @@ class _Transaction:
         self.written_bytes += sum([_PAGE_BYTES + len(value) for _, value in pairs])
 
 
-class _Copy:
-    """An `EngineCopy`: a read transaction of its own, copied page by page without the free ones."""
+class _LmdbCopy:
+    """An `EngineCopy`: a separate read transaction, copied page by page without free pages."""
 
     def __init__(self, engine: "LmdbEngine") -> None:
         self._engine = engine
@@ -165,7 +162,7 @@ class _Copy:
             try:
                 descriptor = file.fileno()
             except io.UnsupportedOperation:
-                # A simulated disk: LMDB writes to descriptors only.
+                # A simulated disk has no descriptor, and LMDB can only write to one.
                 with tempfile.TemporaryFile(buffering=0) as pages:
                     self._env.copyfd(pages.fileno(), True, self._txn)
                     pages.seek(0)
@@ -173,7 +170,7 @@ class _Copy:
             else:
                 self._env.copyfd(descriptor, True, self._txn)
         except lmdb.Error as error:
-            # LMDB's own numbers are negative, the others are the system's.
+            # LMDB's own error codes are negative, and errno values are positive.
             code = getattr(error, "code", 0)
             if code > 0:
                 raise OSError(code, f"LMDB: {error}") from error
@@ -191,13 +188,11 @@ class _Copy:
 
 
 class LmdbEngine:
-    """An `Engine` in one LMDB environment: the directory ``path``, created if it is missing.
+    """An `Engine` in the LMDB environment at ``path``, which is created if necessary.
 
-    ``map_bytes`` is the address space to begin with; it doubles when half of it is used and no
-    copy is open, so one write may take at most a quarter of it.
-
-    Raises:
-        EngineError: the environment cannot be opened.
+    ``map_bytes`` is the initial address space. It doubles when half is used and no copy is open, so
+    one write may use at most a quarter of it. Raise `EngineError` if the environment cannot be
+    opened.
     """
 
     def __init__(self, path: str, *, map_bytes: int = MAP_BYTES_DEFAULT) -> None:
@@ -217,21 +212,20 @@ class LmdbEngine:
         try:
             # Indexed by Table.
             self.databases = tuple(self.env.open_db(table.name.lower().encode()) for table in Table)
-            # Not dupfixed, though all values are as long: LMDB's copy of an environment (0.9.36)
-            # reads wild memory in a key whose fixed-size values outgrew a page, 200 of them.
+            # Not dupfixed, although all values have the same size: copying an environment in LMDB
+            # 0.9.36 reads invalid memory once a key's fixed-size values exceed a page (about 200).
             self.history = self.env.open_db(_HISTORY, dupsort=True)
         except lmdb.Error as error:
             self.env.close()
             raise EngineError(f"LMDB in {path}: {error}") from error
         self._map_bytes: int = self.env.info()["map_size"]
         self._page_bytes: int = self.env.stat()["psize"]
-        self._copies: set[_Copy] = set()  # open ones; they keep the environment open
+        self._copies: set[_LmdbCopy] = set()  # open copies keep the environment open
         self._is_open = True
-        self._begin()
+        self._open_transaction()
 
     @contextmanager
     def read(self) -> Iterator[EngineReader]:
-        """See `Engine.read`."""
         self._check_open()
         try:
             yield self._transaction
@@ -240,13 +234,12 @@ class LmdbEngine:
 
     @contextmanager
     def write(self) -> Iterator[EngineWriter]:
-        """See `Engine.write`."""
         self._check_open()
         try:
             yield self._transaction
         except BaseException as error:
             self._txn.abort()
-            self._begin()
+            self._open_transaction()
             if isinstance(error, lmdb.Error):
                 raise self._failed(error) from error
             raise
@@ -254,46 +247,45 @@ class LmdbEngine:
             self.commit()
 
     def commit(self) -> None:
-        """Let what was written outlive this process."""
+        """Commit, so that the writes survive this process (but not a power loss)."""
         try:
             self._txn.commit()
         except lmdb.Error as error:
             raise self._failed(error) from error
         finally:
-            self._begin()
+            self._open_transaction()
 
-    def _begin(self) -> None:
+    def _open_transaction(self) -> None:
         try:
             if self.size_bytes() > self._map_bytes // 2 and not self._copies:
                 self._map_bytes *= 2
                 self.env.set_mapsize(self._map_bytes)
             self._txn = self.env.begin(write=True)
-            self._transaction = _Transaction(self, self._txn)
+            self._transaction = _LmdbTransaction(self, self._txn)
         except lmdb.Error as error:
             raise EngineError(f"LMDB: {error}") from error
 
     def _failed(self, error: lmdb.Error) -> EngineError:
-        """What LMDB says of a write cut short is "Input/output error", also of a full disk."""
-        said = f"LMDB: {error}"
+        """Convert an LMDB error, adding a hint if the disk is full: LMDB only reports EIO."""
+        message = f"LMDB: {error}"
         path = self.env.path()
         free_bytes = shutil.disk_usage(path).free
-        if free_bytes < _NO_ROOM_BYTES:
-            said += f" (No space left on device: {free_bytes} bytes are free for {path})"
-        return EngineError(said)
+        if free_bytes < _LOW_SPACE_BYTES:
+            message += f" (No space left on device: {free_bytes} bytes are free for {path})"
+        return EngineError(message)
 
-    def begin_copy(self) -> EngineCopy:
-        """See `Engine.begin_copy`."""
+    def start_copy(self) -> EngineCopy:
         self._check_open()
         self.commit()
         try:
-            copy = _Copy(self)
+            copy = _LmdbCopy(self)
         except lmdb.Error as error:
             raise EngineError(f"LMDB: {error}") from error
         self._copies.add(copy)
         return copy
 
     def end_copy(self, copy: EngineCopy) -> None:
-        """Forget ``copy``, which was closed; if the engine was too, the environment ends now."""
+        """Unregister a closed copy, and close the environment if the engine is closed too."""
         self._copies = {other for other in self._copies if other is not copy}
         if not self._copies:
             if self._is_open:
@@ -302,12 +294,12 @@ class LmdbEngine:
                 self.env.close()
 
     def size_bytes(self) -> int:
-        """Bytes of the data file up to its last page, also those free for reuse, when committed."""
+        """Return the committed size of the data file, including pages that are free for reuse."""
         pages: int = self.env.info()["last_pgno"] + 1
         return pages * self._page_bytes
 
     def sync(self) -> None:
-        """Make all that was written durable: only before a clean close."""
+        """Make all writes durable. This is only needed before a clean close."""
         self.commit()
         try:
             self.env.sync(True)
@@ -315,7 +307,6 @@ class LmdbEngine:
             raise EngineError(f"LMDB: {error}") from error
 
     def close(self) -> None:
-        """See `Engine.close`."""
         if self._is_open:
             self._txn.abort()
         self._is_open = False
@@ -328,17 +319,15 @@ class LmdbEngine:
 
 
 def check_copied(path: str, size_bytes: int) -> None:
-    """Whether the environment in ``path``, copied from elsewhere, has all the pages it names.
+    """Raise `EngineError` unless ``path`` is an environment with all the pages it refers to.
 
-    LMDB opens one that was cut short, and ends the process when it reads a page that is missing.
-
-    Raises:
-        EngineError: it does not, or is no environment.
+    LMDB opens a truncated file without complaint, and crashes the process on reading a missing
+    page.
     """
     try:
         with lmdb.open(path, readonly=True, lock=False, create=False) as env:
-            named_bytes: int = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
+            expected_bytes: int = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
     except lmdb.Error as error:
         raise EngineError(f"LMDB in {path}: {error}") from error
-    if named_bytes != size_bytes:
-        raise EngineError(f"LMDB in {path}: {size_bytes} bytes, not {named_bytes}: cut short")
+    if expected_bytes != size_bytes:
+        raise EngineError(f"LMDB in {path}: {size_bytes} bytes, not {expected_bytes}: truncated")

@@ -1,14 +1,13 @@
-"""The files around the LMDB environment of a node: opened, rebuilt, replaced, closed clean.
+"""Opening, rebuilding, replacing and cleanly closing a node's LMDB environment.
 
-The only module of the state machine that touches files. Layout of the directory that
-`LmdbEngineFactory` is given:
+This is the only module of the state machine that manages files. Its directory contains:
 
     env/          the environment in use: data.mdb, lock.mdb
-    env.new/      one that a rebuild or an install had begun
-    env.state     whether env/ may be trusted: `raftkv.kv.environment`
+    env.new/      an environment being built by a rebuild or an install
+    env.state     whether env/ can be trusted (`raftkv.kv.environment`)
 
-Why no sync is safe: a killed process leaves its writes in the page cache, where LMDB's order
-(pages first, then the meta page that names them) holds; and what a power loss leaves is not read.
+Not syncing is safe for two reasons. A killed process leaves its writes in the page cache, in LMDB's
+order (data pages, then the meta page). And after a power loss the environment is never read.
 """
 
 import contextlib
@@ -36,75 +35,71 @@ from raftkv.kv.lmdb_engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_cop
 from raftkv.kv.records import FORMAT
 
 _DATA_FILE: Final = "data.mdb"
-_COPIED_BYTES: Final = 1 << 20  # at a time
+_COPIED_BYTES: Final = 1 << 20  # per read
 _NONCE_BYTES: Final = 32  # hexadecimal digits
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-# Linux' call that reports failed writes of a file without waiting for any. Without giving up the
-# interpreter lock, as it takes a microsecond.
+# The Linux call that reports write-back errors without waiting for any write. PyDLL keeps the GIL,
+# because the call takes only a microsecond.
 _SYNC_FILE_RANGE: Final = getattr(ctypes.PyDLL(None, use_errno=True), "sync_file_range", None)
 if _SYNC_FILE_RANGE is not None:
     _SYNC_FILE_RANGE.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 _WAIT_BEFORE: Final = 1
 _WRITE_ERRORS: Final = frozenset({errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS})
-# For removing two small files from a disk that may not answer.
+# Timeout for removing two small files from a disk that may be hung.
 _DISTRUST_SECONDS_MAX: Final = 2.0
 
 
 class WriteBack:
-    """Asks the kernel whether it could write to the disk what is in the page cache of a file.
+    """Detects write-back errors of one file.
 
-    It tells whoever has the file open, and whoever opens it next if nobody was told.
+    The kernel reports an error to every open descriptor, or to the next one opened if none saw it.
     """
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_RDONLY)
 
     def error(self) -> str | None:
-        """What went wrong since the last question; None: nothing, or this system does not tell."""
+        """Return the error since the last call, or None if there is none or no way to know."""
         if _SYNC_FILE_RANGE is None:
             return None
-        # Far behind the end of the file there is nothing to wait for.
+        # A range far beyond the end of the file has nothing to wait for.
         if _SYNC_FILE_RANGE(self._descriptor, 1 << 50, 1, _WAIT_BEFORE) == 0:
             return None
         number = ctypes.get_errno()
         return os.strerror(number) if number in _WRITE_ERRORS else None
 
     def close(self) -> None:
-        """Ask no more."""
         os.close(self._descriptor)
 
 
 class Files:
-    """Every effect of `LmdbEngineFactory` on the file system; tests crash between any two."""
+    """All file system access of `LmdbEngineFactory`, so that tests can crash between calls."""
 
     def read(self, path: Path) -> bytes | None:
-        """The content of a file; None if it cannot be read, whatever the reason."""
+        """Return a file's content, or None if it cannot be read for any reason."""
         try:
             return path.read_bytes()
         except OSError:
             return None
 
     def make_directory(self, path: Path) -> None:
-        """Make ``path`` and its parents, as far as they are missing."""
         path.mkdir(parents=True, exist_ok=True)
 
     def write(self, path: Path, data: bytes) -> None:
-        """Write and sync a file; its name is durable after `sync_directory`."""
+        """Write and sync a file. Its name is durable after `sync_directory`."""
         with path.open("wb") as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
 
     def rename(self, source: Path, target: Path) -> None:
-        """Atomic for readers; durable after `sync_directory`."""
+        """Rename atomically. The new name is durable after `sync_directory`."""
         source.rename(target)
 
     def remove(self, path: Path) -> None:
-        """Remove a file, if it is there."""
         path.unlink(missing_ok=True)
 
     def remove_tree(self, path: Path) -> None:
-        """Remove a directory with all that it holds, if it is there."""
         if path.exists():
             shutil.rmtree(path)
 
@@ -117,9 +112,9 @@ class Files:
             os.close(descriptor)
 
     def copy_from(self, file: BinaryIO, size: int, target: Path) -> int:
-        """Copy up to ``size`` bytes from the position of ``file`` to a new file; how many."""
+        """Copy up to ``size`` bytes from ``file`` to a new file, and return the count."""
         left = size
-        # For the node's own user only, as the files that LMDB makes.
+        # Owner-only, like the files that LMDB creates.
         descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb", buffering=0) as copy:
             while left:
@@ -132,45 +127,44 @@ class Files:
         return size - left
 
     def watch(self, path: Path) -> WriteBack:
-        """From now on the kernel can be asked about what is written to the file ``path``."""
         return WriteBack(path)
 
     def boot_id(self) -> str:
-        """Names the running kernel; where the system has no name for it, equal to nothing."""
+        """Return the kernel's boot id, or a random value that matches nothing if it has none."""
         try:
             return _BOOT_ID.read_text().strip()
         except OSError:
             return os.urandom(_NONCE_BYTES // 2).hex()
 
     def mount_nonce(self, path: Path) -> str:
-        """The nonce in the file ``path``, drawn if it is missing.
+        """Return the nonce in the file ``path``, creating it if necessary.
 
-        The file's owner is checked, since the directory may be shared with other users. One that
-        can be neither trusted nor created yields a nonce that equals no other.
+        The file's owner is checked, because other users may share the directory. If it can be
+        neither trusted nor created, return a random nonce that matches nothing.
         """
-        drawn = os.urandom(_NONCE_BYTES // 2).hex()
+        fresh = os.urandom(_NONCE_BYTES // 2).hex()
         try:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         except OSError:
-            return drawn
+            return fresh
         with os.fdopen(descriptor, "r+b") as file:
             if os.fstat(descriptor).st_uid != os.geteuid():
-                return drawn
+                return fresh
             found = file.read(_NONCE_BYTES + 1)
             if len(found) == _NONCE_BYTES:
                 return found.decode("ascii", "replace")
-            # New, or its creator was killed before it wrote, or `spoil_on_fault` did its work.
+            # The file is new, was left incomplete by a crash, or holds a fault report.
             file.seek(0)
             file.truncate()
-            file.write(drawn.encode())
-        return drawn
+            file.write(fresh.encode())
+        return fresh
 
     def spoil_on_fault(self, path: Path) -> None:
-        """Let a fault of this process overwrite the nonce in the file ``path``.
+        """Make a fatal signal overwrite the nonce in the file ``path``.
 
-        LMDB reads its file as memory: a page that the disk cannot read ends the process with
-        SIGBUS, a damaged one perhaps with SIGSEGV or SIGABRT. What the next process finds is no
-        nonce, but the place of the fault.
+        LMDB maps its file into memory, so an unreadable page kills the process with SIGBUS, and a
+        corrupt one may cause SIGSEGV or SIGABRT. The next process then finds a traceback instead of
+        the nonce, and rebuilds the environment.
         """
         with contextlib.suppress(OSError):
             self._spoiled = path.open("r+b", buffering=0)
@@ -178,17 +172,17 @@ class Files:
 
 
 class LmdbEngineFactory:
-    """The `EngineFactory` of production: one environment under ``path`` (module docstring).
+    """The production `EngineFactory`, with one environment under ``path``.
 
     Args:
-        path: a directory on the data volume, made if it is missing.
-        runtime_dir: a directory that is lost no later than the data volume is unmounted (in a pod:
-            an emptyDir); default: the system's directory for temporary files.
-        force_rebuild: the first `open` discards what is there.
-        map_bytes: see `LmdbEngine`.
-        catches_faults: a fault of this process (SIGSEGV, SIGBUS) makes the next one rebuild; one
-            factory of a process may do this.
-        files: how to touch the file system.
+        path: A directory on the data volume, created if necessary.
+        runtime_dir: A directory that does not outlive the data volume's mount, such as an emptyDir
+            in a pod. Defaults to the system's temporary directory.
+        force_rebuild: Discard the existing environment at the first `open`.
+        map_bytes: See `LmdbEngine`.
+        catches_faults: Make the next process rebuild after a SIGSEGV or SIGBUS in this one. Only
+            one factory per process may set this.
+        files: The file system access, replaceable in tests.
     """
 
     def __init__(
@@ -213,26 +207,25 @@ class LmdbEngineFactory:
         self._engine: LmdbEngine | None = None
         self._write_back: WriteBack | None = None  # of the data file of ``_engine``
         self._install: LmdbEngineInstall | None = None
-        # Why the last `open` or `rebuild` gave an empty engine; None if it gave the old one.
+        # Why the last `open` or `rebuild` returned an empty engine, or None if it reused one.
         self.rebuild_reason: str | None = None
 
     def open(self) -> LmdbEngine:
-        """See `EngineFactory.open`."""
         if self._force_rebuild:
             self._force_rebuild = False
-            return self._rebuild("it was asked for")
+            return self._rebuild("a rebuild was requested")
         self._close()
         try:
             self._files.make_directory(self._path)
             fault = self._last_fault()
             if fault is not None:
-                return self._rebuild(f"the last process ended within it: {fault}")
+                return self._rebuild(f"the previous process crashed while using it: {fault}")
             verdict = decide(self._recorded_state(), self._circumstances())
             if isinstance(verdict, Rebuild):
                 return self._rebuild(verdict.reason)
-            # What an install left that was cut short.
+            # Left over from an interrupted install.
             self._files.remove_tree(self._new_environment)
-            # Before the first write: from now on only these circumstances vouch for it.
+            # Clear the clean flag before the first write: now only the circumstances count.
             self._record(is_clean=False)
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
@@ -242,53 +235,49 @@ class LmdbEngineFactory:
             return self._rebuild(str(error))
 
     def rebuild(self, reason: str) -> LmdbEngine:
-        """See `EngineFactory.rebuild`."""
         return self._rebuild(reason)
 
-    def begin_install(self) -> "LmdbEngineInstall":
-        """See `EngineFactory.begin_install`."""
+    def start_install(self) -> "LmdbEngineInstall":
         assert self._install is None, "one install at a time"
         self._install = LmdbEngineInstall(self)
         return self._install
 
     def fill_new_environment(self, file: BinaryIO, size: int) -> None:
-        """The work of `EngineInstall.read_from`: called in any thread, touches env.new alone."""
+        """Implement `EngineInstall.read_from`. This touches only env.new, in any thread."""
         left = read_preamble(file, size, NAME)
         self._files.remove_tree(self._new_environment)
         self._files.make_directory(self._new_environment)
         copied = self._files.copy_from(file, left, self._new_environment / _DATA_FILE)
         if copied < left:
-            raise EngineError(f"a copy that ends {left - copied} bytes early")
+            raise EngineError(f"the copy ends {left - copied} bytes early")
         check_copied(str(self._new_environment), copied)
-        # The check of the tables, here where it may take its time.
+        # Open the tables once as a check, here where it cannot block the event loop.
         LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes).close()
 
     def end_install(self, *, is_finished: bool) -> LmdbEngine | None:
-        """The work of `EngineInstall.finish` and of `EngineInstall.abort`, which returns None."""
+        """Implement `EngineInstall.finish`, or `EngineInstall.abort`, which returns None."""
         self._install = None
         try:
             if not is_finished:
                 self._files.remove_tree(self._new_environment)
                 return None
             self._close()
-            self._forget_state()
+            self._remove_state()
             self._replace_environment()
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
         return self._open_environment(self.rebuild_reason)
 
     def check_written(self) -> None:
-        """See `EngineFactory.check_written`."""
         error = None if self._write_back is None else self._write_back.error()
         if error is not None:
-            raise EngineError(f"the disk did not take what was written to {self._path}: {error}")
+            raise EngineError(f"the disk failed to store writes to {self._path}: {error}")
 
     def distrust(self) -> None:
-        """See `EngineFactory.distrust`.
+        """Remove the nonce and ``env.state``. Either removal is enough to force a rebuild.
 
-        Two files vouch together, and either is enough to remove. Neither removal is synced: what
-        could undo it is a power loss or an unmount, and then the environment is not trusted either.
-        A file system that has become read-only has to be unmounted before a node can start.
+        Neither is synced: only a power loss or an unmount could undo them, and both force a rebuild
+        anyway. A file system that has become read-only must be unmounted before a node can start.
         """
 
         def remove() -> None:
@@ -297,13 +286,12 @@ class LmdbEngineFactory:
             with contextlib.suppress(OSError):
                 self._files.remove(self._state_file)
 
-        # A disk that hangs must not keep the process from ending.
+        # A hung disk must not keep the process from exiting.
         thread = threading.Thread(target=remove, name="distrust", daemon=True)
         thread.start()
         thread.join(_DISTRUST_SECONDS_MAX)
 
     def close_clean(self, engine: Engine) -> None:
-        """See `EngineFactory.close_clean`."""
         assert engine is self._engine, "not the engine of this factory"
         self._engine.sync()
         self._close()
@@ -314,12 +302,12 @@ class LmdbEngineFactory:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
 
     def _rebuild(self, reason: str) -> LmdbEngine:
-        """New directory, rename, mark. A crash anywhere leaves no env.state: it begins again."""
+        """Build an empty environment. A crash leaves no env.state, so the rebuild restarts."""
         files = self._files
         self._close()
         try:
             files.make_directory(self._path)
-            self._forget_state()
+            self._remove_state()
             files.remove_tree(self._new_environment)
             files.make_directory(self._new_environment)
             LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes).close()
@@ -328,13 +316,13 @@ class LmdbEngineFactory:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
         return self._open_environment(reason)
 
-    def _forget_state(self) -> None:
-        """First, and durably: a half removed environment must not be called clean."""
+    def _remove_state(self) -> None:
+        """Durably remove env.state first, so that a half-removed environment is never trusted."""
         self._files.remove(self._state_file)
         self._files.sync_directory(self._path)
 
     def _replace_environment(self) -> None:
-        """The new environment takes the place of the old, and is vouched for."""
+        """Move the new environment into place and record its state."""
         self._files.remove_tree(self._environment)
         self._files.rename(self._new_environment, self._environment)
         # Its directory sync makes both renames durable.
@@ -347,7 +335,7 @@ class LmdbEngineFactory:
             self._write_back = self._files.watch(self._environment / _DATA_FILE)
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
-        # What an earlier process wrote, and did not hear of.
+        # Catch write-back errors that the previous process never saw.
         self.check_written()
         self._engine = LmdbEngine(str(self._environment), map_bytes=self._map_bytes)
         self.rebuild_reason = rebuild_reason
@@ -382,7 +370,7 @@ class LmdbEngineFactory:
         return self._runtime_dir / f"raftkv-mount-{directory.st_dev:x}-{directory.st_ino:x}"
 
     def _last_fault(self) -> str | None:
-        """What `Files.spoil_on_fault` left; None: nothing."""
+        """Return the first line of a report left by `Files.spoil_on_fault`, if any."""
         found = self._files.read(self._nonce_file()) or b""
         return found.decode(errors="replace").split("\n")[0] if found.startswith(b"Fatal") else None
 
@@ -398,7 +386,7 @@ class LmdbEngineFactory:
 
 
 class LmdbEngineInstall:
-    """The `EngineInstall` of an `LmdbEngineFactory`: the environment in env.new."""
+    """An `EngineInstall` that builds the environment in env.new."""
 
     def __init__(self, factory: LmdbEngineFactory) -> None:
         self._factory = factory
@@ -406,14 +394,12 @@ class LmdbEngineInstall:
         self._is_over = False
 
     def read_from(self, file: BinaryIO, size: int) -> None:
-        """See `EngineInstall.read_from`."""
         assert not self._is_filled, "read_from is called once"
         assert not self._is_over, "the install is over"
         self._factory.fill_new_environment(file, size)
         self._is_filled = True
 
     def finish(self) -> LmdbEngine:
-        """See `EngineInstall.finish`."""
         assert self._is_filled, "nothing was installed"
         assert not self._is_over, "the install is over"
         self._is_over = True
@@ -422,7 +408,6 @@ class LmdbEngineInstall:
         return engine
 
     def abort(self) -> None:
-        """See `EngineInstall.abort`."""
         if not self._is_over:
             self._is_over = True
             self._factory.end_install(is_finished=False)

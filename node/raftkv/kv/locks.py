@@ -1,20 +1,18 @@
-"""Locks: one holder at a time, a replicated queue of those who wait, a fencing token.
+"""Locks with one holder, a replicated queue of waiters, and fencing tokens.
 
-Called by `raftkv.kv.store` and, when the lease of a lock ends, by `raftkv.kv.leases`. The token
-is the revision of the grant, so that a later holder always has a greater one, and it is the id of
-the lock's lease: the lock is held as long as that lease exists. A command grants at most one lock,
-which makes the id new.
+The token is the revision of the grant, so each holder has a higher token than the previous one. It
+is also the id of the lock's lease, and the lock is held as long as that lease exists. A command
+grants at most one lock, which keeps these ids unique.
 
-A waiter has a ticket, the revision that queued it, or in which its owner asked again: an owner has
-one place, and the latest to ask in its name has the ticket. So a request that was given up, and
-leaves with its old ticket while another already asks elsewhere, takes nothing away; for one that
-was granted the lock at once the token is the ticket. When a waiter
-gets the lock the slice says so (`LockGrant`), because the command that made it happen is somebody
-else's.
+Each waiter has a ticket: the revision at which it was queued, or at which its owner last asked
+again. An owner has one place in the queue, and only its latest ticket is valid. An abandoned
+request that leaves with an old ticket therefore cannot cancel a newer request by the same owner. If
+the lock was granted without waiting, the token is the ticket. When a waiter gets the lock, the
+slice records a `LockGrant`, because the command that caused it came from another client.
 
-A lock whose lease is over by log time, but not ended yet, is held: no other gets it, and its fenced
-writes are done. Log time may be a little behind when a lease is made, so that looking at it here
-could end a lock before its ttl; only the leader, who knows by how much, says when it is over.
+A lock whose lease is due but has not been expired is still held, and its fenced writes succeed. Log
+time may lag when a lease is created, so checking it here could end a lock before its TTL. Only the
+leader knows by how much it lags, so only the leader expires leases.
 """
 
 from typing import Final
@@ -34,25 +32,24 @@ from raftkv.kv.outcomes import (
 from raftkv.kv.records import Lock, Waiter, decode_lock, encode_lock
 from raftkv.kv.slice import Slice
 
-# Keys that may be attached to the lease of a lock. Part of what apply does: all versions must
-# agree on it.
+# Keys that may be attached to a lock's lease. This affects apply, so all versions must agree.
 _LEASE_KEYS_MAX: Final = 10_000
 
 
 def look_up(slice_: Slice, name: bytes) -> Lock | None:
-    """The lock ``name``; None: nobody holds it."""
+    """Return the lock ``name``, or None if it is not held."""
     data = slice_.get(Table.LOCK, name)
     return None if data is None else decode_lock(data)
 
 
 def is_held(slice_: Slice, name: bytes, token: int) -> bool:
-    """Whether a write fenced by ``token`` may still be done."""
+    """Return whether a write fenced by ``token`` is still allowed."""
     lock = look_up(slice_, name)
     return lock is not None and lock.token == token
 
 
 def acquire(slice_: Slice, command: AcquireLock) -> LockHeld | LockQueued | LockBusy:
-    """Take the lock, or a place in its queue; either again, with a new life, for its owner."""
+    """Take the lock or join its queue. A repeated request renews the owner's lock or place."""
     lock = look_up(slice_, command.name)
     if lock is None:
         slice_.lock_count += 1
@@ -65,11 +62,11 @@ def acquire(slice_: Slice, command: AcquireLock) -> LockHeld | LockQueued | Lock
         return _renew(slice_, lock)
     waiters = _alive(slice_, lock)
     until_ms = slice_.after(command.wait_ms)
-    for place, waiter in enumerate(waiters):
+    for position, waiter in enumerate(waiters):
         if waiter.owner == command.owner:
             ticket = slice_.take_revision()
             until_ms = max(waiter.until_ms, until_ms)
-            waiters[place] = replace(waiter, ticket=ticket, until_ms=until_ms)
+            waiters[position] = replace(waiter, ticket=ticket, until_ms=until_ms)
             _set(slice_, command.name, replace(lock, waiters=tuple(waiters)))
             return LockQueued(slice_.revision, ticket)
     if command.wait_ms == 0 or len(waiters) >= command.waiters_max:
@@ -81,7 +78,7 @@ def acquire(slice_: Slice, command: AcquireLock) -> LockHeld | LockQueued | Lock
 
 
 def keep_alive(slice_: Slice, command: KeepLockAlive) -> LockHeld | LockLost:
-    """Let a lock be held for its whole ttl again."""
+    """Renew a lock for its full TTL."""
     lock = look_up(slice_, command.name)
     if lock is None or lock.token != command.token:
         return LockLost(slice_.revision)
@@ -89,9 +86,9 @@ def keep_alive(slice_: Slice, command: KeepLockAlive) -> LockHeld | LockLost:
 
 
 def leave(slice_: Slice, command: LeaveLock) -> int | LockHeld | LockReleased:
-    """Take a waiter out of the queue; a number: it holds the lock by that token, and gives it up.
+    """Remove a waiter from the queue. An unknown ticket has already left.
 
-    A ticket that is not there any more has left already.
+    Return a token if the waiter has been granted the lock since, and the caller must release it.
     """
     lock = look_up(slice_, command.name)
     if lock is None:
@@ -108,7 +105,7 @@ def leave(slice_: Slice, command: LeaveLock) -> int | LockHeld | LockReleased:
 
 
 def pass_on(slice_: Slice, name: bytes) -> None:
-    """The lease of the lock ended: the first who still waits gets it, or nobody holds it."""
+    """Grant a lock whose lease has ended to the first live waiter, or free it."""
     lock = look_up(slice_, name)
     assert lock is not None, "a lease names a lock that is not held"
     waiters = _alive(slice_, lock)
@@ -136,7 +133,7 @@ def _renew(slice_: Slice, lock: Lock) -> LockHeld:
 
 
 def _alive(slice_: Slice, lock: Lock) -> list[Waiter]:
-    """Those whose time to wait is not over."""
+    """Return the waiters that have not timed out."""
     return [waiter for waiter in lock.waiters if slice_.log_time_ms < waiter.until_ms]
 
 

@@ -1,7 +1,7 @@
 """The engine of the simulation: sorted dictionaries with LMDB's semantics.
 
-A write gathers its changes apart and merges them when it ends. What it replaced is kept until the
-next commit, which comes some writes later, as in `LmdbEngine`. A hypothesis test holds them equal.
+A write collects its changes separately and merges them when it ends. An undo log keeps the replaced
+values until the next commit, which comes a few writes later, as in `LmdbEngine`.
 """
 
 import heapq
@@ -28,14 +28,14 @@ from raftkv.kv.engine import (
 )
 
 _NAME: Final = "memory"  # in copies
-_UNCOMMITTED_CHANGES: Final = 100  # with more, the end of a write commits
+_UNCOMMITTED_CHANGES: Final = 100  # a write that exceeds this commits when it ends
 
 
-# What a table is sorted by.
-Place = TypeVar("Place", bytes, Pair)
+# The sort key of a table.
+SortKey = TypeVar("SortKey", bytes, Pair)
 
 
-def _set(table: "SortedDict[Place, bytes]", key: Place, value: bytes | None) -> None:
+def _set(table: "SortedDict[SortKey, bytes]", key: SortKey, value: bytes | None) -> None:
     if value is None:
         table.pop(key, None)
     else:
@@ -43,44 +43,42 @@ def _set(table: "SortedDict[Place, bytes]", key: Place, value: bytes | None) -> 
 
 
 class Tables:
-    """What was written. Survives the engine, as page cache survives a process, once committed."""
+    """The stored data. Once committed it outlives the engine, as the page cache does a process."""
 
     def __init__(self) -> None:
         self.tables: tuple[SortedDict[bytes, bytes], ...] = tuple(SortedDict() for _ in Table)
-        # The history as one more sorted table: key and value -> value.
+        # The history, as one more sorted table: (key, value) -> value.
         self.history: SortedDict[Pair, bytes] = SortedDict()
-        self._replaced: list[Callable[[], None]] = []  # since the last commit: to put it back
+        self._replaced: list[Callable[[], None]] = []  # undo log since the last commit
 
     def change(
-        self, table: "SortedDict[Place, bytes]", changes: "Mapping[Place, bytes | None]"
+        self, table: "SortedDict[SortKey, bytes]", changes: "Mapping[SortKey, bytes | None]"
     ) -> None:
-        """Make ``changes`` to one of the tables; None removes."""
+        """Apply ``changes`` to one table. A value of None deletes the key."""
         for key, value in changes.items():
             self._replaced.append(partial(_set, table, key, table.get(key)))
             _set(table, key, value)
 
     def commit(self) -> None:
-        """Let what was written survive."""
         self._replaced.clear()
 
     def commit_if_large(self) -> None:
-        """`commit`, if much was written since the last time."""
         if len(self._replaced) > _UNCOMMITTED_CHANGES:
             self.commit()
 
     def roll_back(self) -> None:
-        """Be as at the last commit."""
+        """Undo everything since the last commit."""
         while self._replaced:
             self._replaced.pop()()
 
     def encode(self) -> bytes:
-        """All that is committed: the same bytes for the same content."""
+        """Serialize the committed data. Equal content gives equal bytes."""
         named = {table.name: list(self.tables[table].items()) for table in Table}
         return msgspec.msgpack.encode((named, list(self.history)))
 
     @staticmethod
     def decode(data: bytes) -> "Tables":
-        """Inverse of `encode`. Raises `EngineError` for anything else."""
+        """Deserialize a copy. Raise `EngineError` if it is malformed."""
         try:
             named, history = _COPY_DECODER.decode(data)
         except ValueError as error:
@@ -97,37 +95,41 @@ _COPY_DECODER: Final = msgspec.msgpack.Decoder(tuple[dict[str, list[Pair]], list
 
 def _check_key(key: bytes) -> None:
     if not 1 <= len(key) <= KEY_BYTES_MAX:
-        raise EngineError(f"a key of {len(key)} bytes; 1 to {KEY_BYTES_MAX} are possible")
+        raise EngineError(f"a key has {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}")
 
 
 def _scan(
-    table: SortedDict[Place, bytes],
-    over: Mapping[Place, bytes | None],
-    start: Place,
-    end: Place | None,
+    table: SortedDict[SortKey, bytes],
+    overlay: Mapping[SortKey, bytes | None],
+    start: SortKey,
+    end: SortKey | None,
     *,
     reverse: bool,
-) -> Iterator[tuple[Place, bytes]]:
-    """`EngineReader.scan` of ``table`` with the changes ``over`` it."""
+) -> Iterator[tuple[SortKey, bytes]]:
+    """Scan ``table`` with the uncommitted changes in ``overlay`` applied."""
     committed = table.irange(start, end, inclusive=(True, False), reverse=reverse)
     added = sorted(
-        (key for key in over if key not in table and start <= key and (end is None or key < end)),
+        (
+            key
+            for key in overlay
+            if key not in table and start <= key and (end is None or key < end)
+        ),
         reverse=reverse,
     )
     for key in heapq.merge(committed, added, reverse=reverse):
-        value = over[key] if key in over else table[key]
+        value = overlay[key] if key in overlay else table[key]
         if value is not None:
             yield key, value
 
 
 class _View:
-    """The tables with changes laid over them: none, for a reader."""
+    """The tables with an overlay of changes, which is empty for a reader."""
 
     def __init__(self, engine: "MemoryEngine") -> None:
         self._engine = engine
         self._tables = engine.tables.tables
         self._history = engine.tables.history
-        # Per table the keys changed so far; None: deleted.
+        # The changed keys of each table. None marks a deletion.
         self._changes: tuple[dict[bytes, bytes | None], ...] = tuple({} for _ in Table)
         self._hist_changes: dict[Pair, bytes | None] = {}
 
@@ -143,20 +145,20 @@ class _View:
         return _scan(self._tables[table], self._changes[table], start, end, reverse=reverse)
 
     def hist_floor(self, key: bytes, value: bytes) -> bytes | None:
-        places = (key, b""), (key, value + b"\0")
-        found = _scan(self._history, self._hist_changes, *places, reverse=True)
+        bounds = (key, b""), (key, value + b"\0")
+        found = _scan(self._history, self._hist_changes, *bounds, reverse=True)
         return next((value for _, value in found), None)
 
     def hist_keys(
         self, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[bytes]:
-        places = (start, b""), None if end is None else (end, b"")
-        found = _scan(self._history, self._hist_changes, *places, reverse=reverse)
+        bounds = (start, b""), None if end is None else (end, b"")
+        found = _scan(self._history, self._hist_changes, *bounds, reverse=reverse)
         return (key for key, _ in groupby(key for (key, _), _ in found))
 
 
-class _Reader(_View):
-    """What was written. No write may end while it is open, so that the tables are one."""
+class _MemoryReader(_View):
+    """A read view. No write may end while it is open, which keeps it consistent."""
 
     def __enter__(self) -> Self:
         self._engine.check_open()
@@ -172,8 +174,8 @@ class _Reader(_View):
         self._engine.reader_count -= 1
 
 
-class _Writer(_View):
-    """A write: merges its changes into the tables, or takes them back to the last commit."""
+class _MemoryWriter(_View):
+    """A write that merges its changes on success, and rolls back to the last commit on error."""
 
     def __enter__(self) -> Self:
         self._engine.check_open()
@@ -234,8 +236,8 @@ class _Writer(_View):
         return existed
 
 
-class _Copy:
-    """An `EngineCopy`, made at once."""
+class _MemoryCopy:
+    """An `EngineCopy` that is serialized up front."""
 
     def __init__(self, data: bytes) -> None:
         self._data: bytes | None = encode_preamble(_NAME) + data
@@ -249,7 +251,7 @@ class _Copy:
 
 
 class MemoryEngine:
-    """An `Engine` whose storage ends with the object, unless a factory keeps its tables."""
+    """An in-memory `Engine`. Its data is lost with it unless a factory keeps the tables."""
 
     def __init__(self, tables: Tables | None = None) -> None:
         self.tables = tables if tables is not None else Tables()
@@ -258,52 +260,45 @@ class MemoryEngine:
         self._is_open = True
 
     def check_open(self) -> None:
-        """Raise `EngineError` once the engine is closed."""
         if not self._is_open:
             raise EngineError("the engine is closed")
 
     def write(self) -> AbstractContextManager[EngineWriter]:
-        """See `Engine.write`."""
-        return _Writer(self)
+        return _MemoryWriter(self)
 
     def read(self) -> AbstractContextManager[EngineReader]:
-        """See `Engine.read`; a write that ends while a reader is open is a bug and asserted."""
-        return _Reader(self)
+        return _MemoryReader(self)
 
     def commit(self) -> None:
-        """Let what was written outlive this engine."""
         self.check_open()
         self.tables.commit()
 
-    def begin_copy(self) -> EngineCopy:
-        """See `Engine.begin_copy`."""
+    def start_copy(self) -> EngineCopy:
         self.commit()
-        return _Copy(self.tables.encode())
+        return _MemoryCopy(self.tables.encode())
 
     def size_bytes(self) -> int:
-        """Bytes of all keys and values, counted afresh: for tests and slow status calls."""
+        """Count the bytes of all keys and values. This is slow."""
         of_tables = (len(k) + len(v) for table in self.tables.tables for k, v in table.items())
         return sum(of_tables) + sum(len(k) + len(v) for k, v in self.tables.history)
 
     def close(self) -> None:
-        """See `Engine.close`: any later use raises `EngineError`."""
         self._is_open = False
 
 
 class MemoryEngineFactory:
     """An `EngineFactory` that outlives the simulated process, as a disk does.
 
-    What was committed survives a killed process, as it would in the page cache; `power_loss`
-    takes everything that was not closed clean.
+    Committed data survives a killed process, as it would in the page cache. `power_loss` discards
+    it unless the engine was closed cleanly.
     """
 
     def __init__(self) -> None:
         self._tables = Tables()
         self._engine: MemoryEngine | None = None
-        self._is_clean = False  # closed clean, and not opened since
+        self._is_clean = False  # closed cleanly, and not opened since
 
     def open(self) -> MemoryEngine:
-        """See `EngineFactory.open`."""
         if self._engine is not None:
             self._engine.close()
         self._tables.roll_back()
@@ -312,35 +307,31 @@ class MemoryEngineFactory:
         return self._engine
 
     def rebuild(self, reason: str) -> MemoryEngine:
-        """See `EngineFactory.rebuild`."""
         self._tables = Tables()
         return self.open()
 
-    def begin_install(self) -> "MemoryEngineInstall":
-        """See `EngineFactory.begin_install`."""
+    def start_install(self) -> "MemoryEngineInstall":
         return MemoryEngineInstall(self)
 
     def install(self, tables: Tables) -> MemoryEngine:
-        """The work of `EngineInstall.finish`."""
+        """Implement `EngineInstall.finish`."""
         self._tables = tables
         return self.open()
 
     def close_clean(self, engine: Engine) -> None:
-        """See `EngineFactory.close_clean`."""
         assert engine is self._engine, "not the engine of this factory"
         self._engine.commit()
         engine.close()
         self._is_clean = True
 
     def check_written(self) -> None:
-        """See `EngineFactory.check_written`: memory takes everything."""
+        """Do nothing: writes to memory cannot fail."""
 
     def distrust(self) -> None:
-        """See `EngineFactory.distrust`."""
         self._tables = Tables()
 
     def power_loss(self) -> None:
-        """Lose what a machine loses that goes dark: the engine, unless it was closed clean."""
+        """Simulate a power loss, which loses the engine unless it was closed cleanly."""
         if self._engine is not None:
             self._engine.close()
         if not self._is_clean:
@@ -348,26 +339,21 @@ class MemoryEngineFactory:
 
 
 class MemoryEngineInstall:
-    """The `EngineInstall` of a `MemoryEngineFactory`."""
-
     def __init__(self, factory: MemoryEngineFactory) -> None:
         self._factory = factory
         self._tables: Tables | None = None
 
     def read_from(self, file: BinaryIO, size: int) -> None:
-        """See `EngineInstall.read_from`."""
         assert self._tables is None, "read_from is called once"
         left = read_preamble(file, size, _NAME)
         data = file.read(left)
         if len(data) < left:
-            raise EngineError(f"a copy that ends {left - len(data)} bytes early")
+            raise EngineError(f"the copy ends {left - len(data)} bytes early")
         self._tables = Tables.decode(data)
 
     def finish(self) -> MemoryEngine:
-        """See `EngineInstall.finish`."""
         assert self._tables is not None, "nothing was installed"
         return self._factory.install(self._tables)
 
     def abort(self) -> None:
-        """See `EngineInstall.abort`."""
         self._tables = None

@@ -1,7 +1,7 @@
-"""What the state machine answers to commands: values with one encoding.
+"""The outcomes of the commands in `raftkv.kv.commands`.
 
-Every answer holds the store's revision after the command. "Nothing changed" means just that: no
-revision was taken. The commands are in `raftkv.kv.commands`.
+Every outcome carries the store's revision after the command. "Nothing changed" also means that no
+revision was taken.
 """
 
 from enum import IntEnum
@@ -11,26 +11,25 @@ import msgspec
 
 
 class Written(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The key was stored; ``revision`` is the store's and the key's new revision."""
+    """The key was stored. ``revision`` is both the store's and the key's new revision."""
 
     revision: int
-    version: int  # how often the key was written since it was created; 1 when created
+    version: int  # number of writes since the key was created, starting at 1
 
     @property
     def created(self) -> bool:
-        """Whether the key did not exist before."""
         return self.version == 1
 
 
 class Deleted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """``count`` keys were removed; ``revision`` is the store's after the command."""
+    """``count`` keys were removed."""
 
     revision: int
     count: int
 
 
 class ConditionFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Nothing changed. ``mod_revision`` is the key's present one, 0 if it does not exist."""
+    """Nothing changed. ``mod_revision`` is the key's current one, or 0 if it does not exist."""
 
     revision: int
     mod_revision: int
@@ -44,7 +43,7 @@ class TooLarge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
 
 
 class Incremented(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """The key was stored with the number ``value``; the others as in `Written`."""
+    """The counter was stored with the new ``value``. The other fields are as in `Written`."""
 
     revision: int
     version: int
@@ -52,13 +51,13 @@ class Incremented(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6)
 
 
 class NotACounter(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """Nothing changed: the value is no decimal number of 64 bits with sign."""
+    """Nothing changed: the value is not a signed 64-bit decimal number."""
 
     revision: int
 
 
 class CounterOverflow(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
-    """Nothing changed: the sum with ``value``, the present number, would not fit into 64 bits."""
+    """Nothing changed: adding to the current ``value`` would overflow 64 bits."""
 
     revision: int
     value: int
@@ -71,7 +70,7 @@ class TooManyKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9)
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A key and all that is known of it."""
+    """A key with its value and metadata."""
 
     key: bytes
     value: bytes
@@ -82,14 +81,14 @@ class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Returned(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """`ReturnPrevious` was done. ``previous`` is None when the key did not exist."""
+    """The outcome of `ReturnPrevious`. ``previous`` is None if the key did not exist."""
 
     outcome: Written | Deleted | Incremented
     previous: Item | None
 
 
 class Got(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """What `ReadKey` found; None: no such key, or left out of a replayed answer."""
+    """The result of `ReadKey`: None if the key does not exist, or in a replayed outcome."""
 
     item: Item | None
 
@@ -98,26 +97,26 @@ OpOutcome = Written | Deleted | Incremented | Got
 
 
 class LeaseNotFound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """Nothing changed: there is no such lease, or no more."""
+    """Nothing changed: the lease does not exist or has ended."""
 
     revision: int
 
 
 class LeaseFull(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
-    """Nothing changed: as many keys as it may have are attached to the lease already."""
+    """Nothing changed: the lease already has its maximum number of keys."""
 
     revision: int
 
 
 class TxnDone(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """The branch was done whose outcomes these are; ``succeeded``: the compares held."""
+    """The results of the branch that ran. ``succeeded`` says whether all compares held."""
 
     revision: int
     succeeded: bool
     results: tuple[OpOutcome, ...]
 
 
-#: Why an operation of a transaction cannot be done, and with it nothing of it.
+#: Why an operation failed, which fails its whole transaction.
 TxnReason = (
     TooLarge
     | NotACounter
@@ -130,7 +129,7 @@ TxnReason = (
 
 
 class TxnFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """Nothing changed: the operation ``op`` (from 0) of the chosen branch could not be done."""
+    """Nothing changed: operation number ``op`` (from 0) of the chosen branch failed."""
 
     revision: int
     succeeded: bool
@@ -139,7 +138,7 @@ class TxnFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
 
 
 class LeaseGranted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
-    """The lease was made, or its life renewed. Its id is the revision that made it."""
+    """The lease was created or renewed. Its id is the revision that created it."""
 
     revision: int
     lease: int
@@ -147,7 +146,7 @@ class LeaseGranted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class LeaseRevoked(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
-    """The lease ended with ``count`` keys. Also what became of an `Expire`; 0 if not due."""
+    """The lease ended and ``count`` keys were removed. An `Expire` that was not due has 0."""
 
     revision: int
     count: int
@@ -168,21 +167,21 @@ class LockHeld(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
 
 
 class LockQueued(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
-    """Another holds the lock; the asker waits in its queue under ``ticket``."""
+    """The lock is held by another owner, and the requester is queued under ``ticket``."""
 
     revision: int
     ticket: int
 
 
 class LockBusy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
-    """Nothing changed: another holds the lock, and the asker would or could not wait."""
+    """Nothing changed: the lock is held, and the requester would not or could not wait."""
 
     revision: int
     owner: bytes
 
 
 class LockReleased(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
-    """The lock was given back, or the queue left."""
+    """The lock was released, or the waiter left the queue."""
 
     revision: int
 
@@ -194,20 +193,20 @@ class LockLost(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
 
 
 class Compacted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
-    """No history from before ``compacted_revision`` is left to be read."""
+    """Revisions before ``compacted_revision`` can no longer be read."""
 
     revision: int
     compacted_revision: int
 
 
 class NotYetReached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
-    """Nothing changed: a compaction to a revision that the store has not reached."""
+    """Nothing changed: the revision to compact to is in the future."""
 
     revision: int
 
 
 class Swept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
-    """Of `Sweep` and `Stamp`: ``count`` records were removed."""
+    """The outcome of `Sweep` and `Stamp`: ``count`` records were removed."""
 
     revision: int
     count: int
@@ -219,20 +218,20 @@ class IdempotencyMismatch(msgspec.Struct, frozen=True, array_like=True, gc=False
     revision: int
 
 
-# ---- of commands of etcd's API --------------------------------------------------------------
+# ---- etcd's API -----------------------------------------------------------------------------
 
 
 class Selected(msgspec.Struct, frozen=True, array_like=True, tag=31):
-    """Of `EtcdRange`: ``count`` keys are in the range, whatever else was asked."""
+    """The result of `EtcdRange`. ``count`` covers the whole range, ignoring limit and filters."""
 
     revision: int
     items: tuple[Item, ...]
     count: int
-    is_cut: bool  # there were more than the limit
+    is_cut: bool  # more items matched than the limit
 
 
 class Removed(msgspec.Struct, frozen=True, array_like=True, tag=32):
-    """Of `EtcdDelete`; with the items as they were before, if asked for."""
+    """The result of `EtcdDelete`, with the previous items if requested."""
 
     revision: int
     count: int
@@ -240,7 +239,7 @@ class Removed(msgspec.Struct, frozen=True, array_like=True, tag=32):
 
 
 class Branched(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """Of `EtcdTxn` and each `EtcdBranch`: what came of the branch that was done."""
+    """The result of an `EtcdTxn` or a nested `EtcdBranch`: that of the branch that ran."""
 
     revision: int
     succeeded: bool
@@ -253,7 +252,7 @@ EtcdOutcome = Written | Returned | Selected | Removed | Branched
 class EtcdReason(IntEnum):
     """Why a command of etcd's API was refused."""
 
-    KEY_NOT_FOUND = 1  # whose value or lease was to stay
+    KEY_NOT_FOUND = 1  # a put that keeps the value or lease needs an existing key
     LEASE_NOT_FOUND = 2
     LEASE_EXISTS = 3
     LEASE_FULL = 4
@@ -261,7 +260,7 @@ class EtcdReason(IntEnum):
     COMPACTED = 6
     TOO_MANY_KEYS = 7
     TOO_LARGE = 8
-    USERS_CHANGED = 9  # since they were looked at
+    USERS_CHANGED = 9  # since the request read them
 
 
 class EtcdRefused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):
@@ -303,7 +302,7 @@ PlainOutcome = (
 
 
 class Replayed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
-    """The answer to an earlier request with the same idempotency key; nothing changed now."""
+    """Nothing changed: this is the outcome of an earlier request with the same idempotency key."""
 
     revision: int
     outcome: PlainOutcome
@@ -313,7 +312,7 @@ Outcome = PlainOutcome | Replayed
 
 
 class LockGrant(msgspec.Struct, frozen=True, gc=False):
-    """Not an answer: the waiter with ``ticket`` got the lock by somebody else's command."""
+    """An event, not an outcome: another client's command passed the lock to waiter ``ticket``."""
 
     name: bytes
     ticket: int
@@ -326,10 +325,9 @@ _OUTCOME_DECODER: Final[msgspec.msgpack.Decoder[Outcome]] = msgspec.msgpack.Deco
 
 
 def encode_outcome(outcome: Outcome) -> bytes:
-    """The bytes of an outcome, for the peer that forwarded the command."""
     return _ENCODER.encode(outcome)
 
 
 def decode_outcome(data: bytes) -> Outcome:
-    """Inverse of `encode_outcome`. Raises ``ValueError`` on anything else."""
+    """Decode an outcome. Raise ``ValueError`` if it is malformed."""
     return _OUTCOME_DECODER.decode(data)

@@ -98,7 +98,7 @@ def _replay(engine: Engine, meta: Meta, since: Iterable[Revision]) -> Meta:
 def _repeat(slice_: Slice, revision: Revision) -> int:
     """Make the changes of one revision again; bytes of their values."""
     slice_.revision = revision.number - 1  # leases and locks took those between
-    slice_.begin_command()
+    slice_.start_command()
     size_bytes = 0
     for key, value in revision.changes:
         current = slice_.look_up(key)

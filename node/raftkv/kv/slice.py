@@ -1,15 +1,14 @@
-"""One slice of apply: the tables as the commands so far left them, written at the end.
+"""A slice: the buffered changes of a run of commands, written to the engine at the end.
 
-Owns what must hold between the tables, whatever a command means: CUR, REV and the history of keys
-say the same; ATTACHED and the counts of leases follow CUR; `logical_bytes` is what the tables
-hold. Commands are given their meaning by the modules that `raftkv.kv.store` calls.
+This module maintains the invariants between tables: CUR, REV and the history agree, ATTACHED and
+the lease key counts follow CUR, and `logical_bytes` matches the tables' content. The modules that
+`raftkv.kv.store` calls define what each command means.
 
-Used by `raftkv.kv.store` inside one write of the engine. A command sees the effects of all before
-it, whether they are in the engine or still in the slice; the changes then go out with one
-`putmulti` per table. A savepoint takes back what was done since,
-which is cheap, because nothing has gone to the engine yet; without one it costs nothing.
+A slice lives inside one write of the engine. Each command sees the effects of all earlier ones,
+whether they are in the engine or still buffered, and the changes are flushed with one `putmulti`
+per table. Rolling back to a savepoint is cheap, because nothing has reached the engine yet.
 
-Deterministic: depends on the tables, the slice's start and the commands alone.
+It is deterministic: the result depends only on the tables and the commands.
 """
 
 import struct
@@ -41,46 +40,46 @@ from raftkv.kv.records import (
 )
 from raftkv.kv.users import NO_USERS, Users
 
-_NO_CHANGE: Final = 0xFFFFFFFF
-_MUTATION: Final = struct.Struct(">BHI")  # table, bytes of key, bytes of value (or deleted)
+_DELETED: Final = 0xFFFFFFFF
+_MUTATION: Final = struct.Struct(">BHI")  # table, key length, value length (or deleted)
 _SIDE_TABLES: Final = tuple(table for table in Table if table > Table.REV)
 _SECOND_LEASE_SHIFT: Final = 46
 TIME_MS_MAX: Final = 2**63 - 1
 
 
 class _Savepoint(msgspec.Struct):
-    """What `Slice.roll_back` goes back to."""
+    """The state that `Slice.roll_back` restores."""
 
     revision: int
     has_revision: bool
     key_count: int
     logical_bytes: int
     lease_count: int
-    leases_made: int
+    leases_created: int
     changes: int
     record_count: int
     superseded_count: int
     mutation_count: int
-    # Since then: what was replaced, in order.
+    # Undo logs: the values replaced since the savepoint, in order.
     replaced_keys: list[tuple[bytes, Current | None]]
     replaced: list[tuple[Table, bytes, bytes | None]]
 
 
 class Slice:
-    """The changes of a slice over the tables as they were before it."""
+    """The changes of one slice, overlaid on the engine's tables."""
 
     def __init__(
         self,
         writer: EngineWriter,
         meta: Meta,
         *,
-        speaks_etcd: bool = False,
+        etcd_enabled: bool = False,
         users: Users = NO_USERS,
         alarms: tuple[int, ...] = (),
     ) -> None:
         self._writer = writer
         self._reader: EngineReader = writer
-        # The store's, after the commands so far: see `Meta`.
+        # The fields of `Meta` after the commands so far.
         self.revision = meta.revision
         self.key_count = meta.key_count
         self.logical_bytes = meta.logical_bytes
@@ -91,51 +90,51 @@ class Slice:
         self.lock_count = meta.lock_count
         self.once_count = meta.once_count
         self.once_bytes = meta.once_bytes
-        self.speaks_etcd = speaks_etcd
+        self.etcd_enabled = etcd_enabled
         self.users = users
         self.alarms = alarms
-        # What CUR says of the keys that the slice has looked at; None: the key does not exist.
+        # A cache of CUR for the keys that this slice has accessed. None marks a missing key.
         self._current: dict[bytes, Current | None] = {}
-        self._changed: set[bytes] = set()  # those of them that CUR must be told of
-        # New records of REV, in the order of their keys, since revisions only grow.
+        self._changed: set[bytes] = set()  # the keys that must be written back to CUR
+        # New REV records. They are in key order, because revisions only increase.
         self.records: list[Pair] = []
-        self._written_count = 0  # of them, already in the engine
-        self._record_at: dict[bytes, bytes] = {}  # the same, to look one up
+        self._written_count = 0  # how many of them are already in the engine
+        self._record_at: dict[bytes, bytes] = {}  # the same records, by key
         self._superseded: list[Pair] = []  # for the history: records that are no longer current
-        # The tables after REV: what the slice has read or changed of them.
+        # A cache of the side tables (those after REV), and the keys to write back to them.
         self._known: dict[Table, dict[bytes, bytes | None]] = {t: {} for t in _SIDE_TABLES}
         self._unwritten: dict[Table, set[bytes]] = {t: set() for t in _SIDE_TABLES}
-        # Changes beside those in ``records``, encoded for the chain hash.
+        # Changes other than those in ``records``, encoded for the chain hash.
         self.mutations: list[bytes] = []
-        # Locks that went to waiters.
+        # Locks that were passed to waiters.
         self.grants: list[LockGrant] = []
-        # Of the present command:
-        self._has_revision = False  # it took one
+        # State of the current command:
+        self._has_revision = False  # it has taken a revision
         self.changes = 0  # records with its revision
-        self._leases_made = 0
+        self._leases_created = 0
         self._savepoint: _Savepoint | None = None
 
     # ---- commands ---------------------------------------------------------------------------
 
-    def begin_command(self) -> None:
-        """What changes from now on has a revision of its own."""
+    def start_command(self) -> None:
+        """Start a command, whose changes will share a new revision."""
         self._has_revision = False
         self.changes = 0
-        self._leases_made = 0
+        self._leases_created = 0
 
     def take_revision(self) -> int:
-        """The revision of the present command, which changes something."""
+        """Return the current command's revision, allocating it on the first change."""
         if not self._has_revision:
             self.revision += 1
             self._has_revision = True
         return self.revision
 
     def after(self, duration_ms: int) -> int:
-        """The log time ``duration_ms`` from now; no later than eight bytes can say."""
+        """Return the log time ``duration_ms`` from now, capped to fit in 63 bits."""
         return min(self.log_time_ms + max(duration_ms, 0), TIME_MS_MAX)
 
     def set_savepoint(self) -> None:
-        """Begin to remember what is replaced. One at a time; `release` or `roll_back` ends it."""
+        """Start recording undo information, until `release` or `roll_back`."""
         assert self._savepoint is None, "savepoints do not nest"
         self._savepoint = _Savepoint(
             self.revision,
@@ -143,7 +142,7 @@ class Slice:
             self.key_count,
             self.logical_bytes,
             self.lease_count,
-            self._leases_made,
+            self._leases_created,
             self.changes,
             len(self.records),
             len(self._superseded),
@@ -153,17 +152,17 @@ class Slice:
         )
 
     def release(self) -> None:
-        """Keep what was done since the savepoint."""
+        """Keep the changes since the savepoint."""
         self._savepoint = None
 
     def roll_back(self) -> None:
-        """Take back everything since the savepoint: changes of keys and of their leases."""
+        """Undo all changes to keys and their leases since the savepoint."""
         point = self._savepoint
-        assert point is not None, "a savepoint to go back to"
+        assert point is not None, "there is no savepoint"
         self._savepoint = None
         self.revision, self._has_revision = point.revision, point.has_revision
         self.key_count, self.logical_bytes = point.key_count, point.logical_bytes
-        self.lease_count, self._leases_made = point.lease_count, point.leases_made
+        self.lease_count, self._leases_created = point.lease_count, point.leases_created
         self.changes = point.changes
         for at, _ in self.records[point.record_count :]:
             del self._record_at[at]
@@ -178,7 +177,7 @@ class Slice:
     # ---- keys -------------------------------------------------------------------------------
 
     def look_up(self, key: bytes) -> Current | None:
-        """What CUR says of ``key``; None: it does not exist."""
+        """Return the CUR record of ``key``, or None if it does not exist."""
         known = self._current
         if key in known:
             return known[key]
@@ -188,25 +187,24 @@ class Slice:
         return current
 
     def value(self, current: Current) -> bytes:
-        """The value of a key that exists."""
         return decode_value(self._record_of(current))
 
     def item(self, key: bytes) -> Item | None:
-        """All that is known of ``key``; None: it does not exist."""
+        """Return the item under ``key``, or None if it does not exist."""
         current = self.look_up(key)
         return None if current is None else decode_item(current.rev_key, self._record_of(current))
 
     def existing(self, start: bytes, end: bytes | None, count_max: int) -> list[bytes]:
-        """At least the first ``count_max`` keys of a range, if it has as many; else all."""
+        """Return a range's first ``count_max`` keys (or all it has), and possibly some more."""
         here = {key for key in self._changed if start <= key and (end is None or key < end)}
         stored = (key for key, _ in self._reader.scan(Table.CUR, start, end) if key not in here)
         found = [key for key in here if self._current[key] is not None]
         return sorted([*found, *islice(stored, max(0, count_max - len(found)))])
 
     def store(self, key: bytes, value: bytes, current: Current | None, lease: int = 0) -> Written:
-        """Store ``value`` under ``key``, which is ``current``, attached to ``lease`` (0: none).
+        """Store ``value`` under ``key``, whose record is ``current``.
 
-        The lease must exist.
+        ``lease`` must exist, or be 0 for none.
         """
         if current is None:
             revision, version = self.take_revision(), 1
@@ -223,11 +221,11 @@ class Slice:
         return Written(revision, version)
 
     def remove(self, key: bytes, current: Current) -> None:
-        """Remove ``key``, which is ``current``."""
+        """Remove ``key``, whose record is ``current``."""
         self.take_revision()
         at = self._record(encode_tombstone(key))
         self._superseded.append((key, current.rev_key))
-        # With the key gone from CUR, history alone knows that and since when it does not exist.
+        # The key leaves CUR, so only the history can record when it was deleted.
         self._superseded.append((key, at))
         if current.lease:
             self._move(key, current, at, 0)
@@ -259,36 +257,36 @@ class Slice:
     # ---- leases -----------------------------------------------------------------------------
 
     def lease(self, lease: int) -> Lease | None:
-        """A lease that has not ended, whether it is over by log time or not; None: no such."""
+        """Return a lease that has not ended, even if it is due, or None."""
         data = self.get(Table.LEASE, encode_number(lease)) if 0 < lease < 1 << 64 else None
         return None if data is None else decode_lease(data)
 
     def add_lease(
         self, ttl_ms: int, keys_max: int, *, is_private: bool = False, lock: bytes = b""
     ) -> int:
-        """Make a lease from now on; its id.
+        """Create a lease that starts now, and return its id.
 
-        That is the revision that made it. Only a transaction makes more than one: the next have
-        their number above it, in the bits that no revision reaches in a lifetime.
+        The id is the revision that created it. Only a transaction creates more than one lease; the
+        additional ones are numbered in high bits that no revision will ever reach.
         """
-        lease = self.take_revision() + (self._leases_made << _SECOND_LEASE_SHIFT)
-        self._leases_made += 1
+        lease = self.take_revision() + (self._leases_created << _SECOND_LEASE_SHIFT)
+        self._leases_created += 1
         while lease >= NEGATIVE_LEASE_MIN and self.lease(lease) is not None:
             lease += 1 << _SECOND_LEASE_SHIFT  # a client of etcd's API chose this ID
         ttl_ms = min(ttl_ms, TIME_MS_MAX)
-        made = Lease(ttl_ms, self.after(ttl_ms), keys_max, is_private=is_private, lock=lock)
-        self.store_lease(lease, made)
+        record = Lease(ttl_ms, self.after(ttl_ms), keys_max, is_private=is_private, lock=lock)
+        self.store_lease(lease, record)
         return lease
 
-    def store_lease(self, lease: int, made: Lease) -> None:
-        """Make a lease with an id that none has."""
+    def store_lease(self, lease: int, record: Lease) -> None:
+        """Create a lease with an unused id."""
         assert self.lease(lease) is None, "the id of a new lease is new"
-        self.set(Table.LEASE, encode_number(lease), encode_lease(made))
-        self.set(Table.DEADLINE, deadline_key(made.ends_at_ms, lease), b"")
+        self.set(Table.LEASE, encode_number(lease), encode_lease(record))
+        self.set(Table.DEADLINE, deadline_key(record.ends_at_ms, lease), b"")
         self.lease_count += 1
 
     def renew_lease(self, lease: int, known: Lease) -> None:
-        """Let ``lease``, which is ``known``, live for its whole ttl again."""
+        """Renew ``lease`` for its full TTL."""
         ends_at_ms = self.after(known.ttl_ms)
         if ends_at_ms != known.ends_at_ms:
             renewed = msgspec.structs.replace(known, ends_at_ms=ends_at_ms)
@@ -297,7 +295,7 @@ class Slice:
             self.set(Table.DEADLINE, deadline_key(ends_at_ms, lease), b"")
 
     def drop_lease(self, lease: int, known: Lease) -> None:
-        """Remove ``lease``, which is ``known``; the caller sees to its keys and its lock."""
+        """Remove ``lease``. The caller handles its keys and its lock."""
         if lease < ETCD_LEASE:
             self.take_revision()
         self.set(Table.LEASE, encode_number(lease), None)
@@ -305,11 +303,11 @@ class Slice:
         self.lease_count -= 1
 
     def attached(self, lease: int) -> list[bytes]:
-        """The keys of ``lease``, the one written longest ago first."""
+        """Return the keys of ``lease``, least recently written first."""
         return [key for _, key in self.scan(Table.ATTACHED, *attached_range(lease))]
 
     def _move(self, key: bytes, current: Current | None, at: bytes, lease: int) -> None:
-        """``key``, which was ``current``, is at ``at`` now and belongs to ``lease``."""
+        """Update ATTACHED and the key counts now that ``key`` is at ``at``, under ``lease``."""
         before = 0 if current is None else current.lease
         if current is not None and before:
             self.set(Table.ATTACHED, encode_number(before) + current.rev_key, None)
@@ -324,17 +322,17 @@ class Slice:
     def _count_key(self, lease: int, more: int) -> None:
         known = self.lease(lease)
         if known is None:
-            return  # it is ending, and its keys go one by one
+            return  # the lease is ending, and its keys are being removed
         if known.is_private and known.key_count + more == 0:
             self.drop_lease(lease, known)
             return
         counted = msgspec.structs.replace(known, key_count=known.key_count + more)
         self.set(Table.LEASE, encode_number(lease), encode_lease(counted))
 
-    # ---- the other tables -------------------------------------------------------------------
+    # ---- side tables ------------------------------------------------------------------------
 
     def get(self, table: Table, key: bytes) -> bytes | None:
-        """The value under ``key`` in a table after REV, or None."""
+        """Return the value under ``key`` in a side table, or None."""
         known = self._known[table]
         if key in known:
             return known[key]
@@ -342,7 +340,7 @@ class Slice:
         return value
 
     def set(self, table: Table, key: bytes, value: bytes | None) -> None:
-        """Store ``value`` under ``key`` in a table after REV; None: remove it."""
+        """Store ``value`` under ``key`` in a side table. None deletes the key."""
         before = self.get(table, key)
         if self._savepoint is not None:
             self._savepoint.replaced.append((table, key, before))
@@ -357,19 +355,19 @@ class Slice:
     def scan(
         self, table: Table, start: bytes, end: bytes | None, count_max: int | None = None
     ) -> list[Pair]:
-        """The first ``count_max`` (None: all) pairs of a range of a table after REV."""
+        """Return the pairs in a range of a side table, up to ``count_max`` if given."""
         self._write_table(table)
         return list(islice(self._reader.scan(table, start, end), count_max))
 
     def note(self, table: Table, key: bytes, value: bytes | None) -> None:
-        """Let the chain hash cover a change that is not in ``records``."""
-        size = _NO_CHANGE if value is None else len(value)
+        """Add a change that is not in ``records`` to the chain hash."""
+        size = _DELETED if value is None else len(value)
         self.mutations.append(_MUTATION.pack(table, len(key), size) + key + (value or b""))
 
     # ---- the engine -------------------------------------------------------------------------
 
-    def forget_record(self, at: bytes, key: bytes, record: bytes) -> None:
-        """Remove one record of REV and of the history. After `write`; not undone by a savepoint."""
+    def remove_record(self, at: bytes, key: bytes, record: bytes) -> None:
+        """Remove a record from REV and the history. Call it after `write`; it cannot be undone."""
         self._writer.delete(Table.REV, at)
         self._writer.hist_delete(key, at)
         self._record_at.pop(at, None)
@@ -377,11 +375,11 @@ class Slice:
         self.note(Table.REV, at, None)
 
     def write(self) -> EngineWriter:
-        """Write all changes so far; the writer, which now sees them.
+        """Flush all changes so far, and return the writer, which now sees them.
 
-        At the end of the slice the caller adds META in the same write of the engine.
+        At the end of the slice, the caller adds META in the same write of the engine.
         """
-        assert self._savepoint is None, "what is written cannot be taken back"
+        assert self._savepoint is None, "flushed changes cannot be rolled back"
         writer = self._writer
         stored: list[Pair] = []
         for key in sorted(self._changed):
@@ -409,7 +407,7 @@ class Slice:
         unwritten = self._unwritten[table]
         if not unwritten:
             return
-        assert self._savepoint is None, "what is written cannot be taken back"
+        assert self._savepoint is None, "flushed changes cannot be rolled back"
         known = self._known[table]
         pairs: list[Pair] = []
         for key in sorted(unwritten):
@@ -423,7 +421,6 @@ class Slice:
             self._writer.putmulti(table, pairs)
 
     def meta(self, applied_index: int, chain_hash: bytes) -> Meta:
-        """The record of META after the slice."""
         return Meta(
             applied_index,
             self.revision,

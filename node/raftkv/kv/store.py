@@ -1,12 +1,12 @@
-"""The replicated state machine: applies committed entries, answers reads.
+"""The replicated state machine: it applies committed entries and serves reads.
 
-Owns the tables of an engine. Called by the node class with entries that are committed and locally
-durable, and with reads whose index has been applied. Does no I/O beyond the engine, and must not:
-apply depends on state and entry alone, or replicas would differ.
+The node passes it entries that are committed and locally durable, and reads whose index has been
+applied. It must not do any I/O other than through the engine: applying an entry may depend only on
+the state and the entry, or replicas would diverge.
 
-Invariants: the tables hold the effects of exactly the entries up to ``applied_index``, because the
-index is written together with the effects; two replicas with the same applied index have
-the same tables and the same chain hash, however their entries were cut into slices.
+Invariants: the tables hold the effects of exactly the entries up to ``applied_index``, because that
+index is written together with the effects. Two replicas at the same index have the same tables and
+chain hash, however their entries were split into slices.
 Source: Raft paper 5.3 (apply in log order), thesis 5.1 (memory or disk state machines).
 """
 
@@ -27,6 +27,7 @@ from raftkv.kv.commands import (
     Compact,
     Delete,
     DeleteRange,
+    EnableEtcd,
     EtcdCommand,
     EtcdCompact,
     EtcdGrant,
@@ -47,7 +48,6 @@ from raftkv.kv.commands import (
     ReturnPrevious,
     RevokeLease,
     SetAlarm,
-    SpeakEtcd,
     Stamp,
     Sweep,
     Txn,
@@ -92,43 +92,38 @@ from raftkv.raft.messages import Entry, EntryType
 
 __all__ = ["AppliedEntry", "ApplyError", "RevisionCompacted", "Store", "StoreError"]
 
-#: At the multiples of this index the chain hash is kept for comparing with peers.
+#: The chain hash is saved at multiples of this index, for comparison with peers.
 HASH_INTERVAL: Final = 1024
 _HASHES_KEPT: Final = 8
-# A slice that has touched more ends: about 2 ms of work, but for the entry that went beyond.
+# A slice ends after the entry that exceeds these limits, which allow about 2 ms of work.
 SLICE_BYTES_MAX: Final = 4 << 20
 SLICE_RECORDS_MAX: Final = 1024
-#: No further lease ends with those that have so many keys: all go in one turn. One may have more.
+#: Stop adding leases to one expiry batch at this many keys. A single lease may have more.
 KEYS_EXPIRED_TOGETHER: Final = 1000
-#: Records that one proposed `Sweep` may look at: short enough for one turn of the loop.
+#: Records that one `Sweep` may scan: few enough for one turn of the event loop.
 SWEEP_RECORDS: Final = 200
 
-# What the chain hash covers of an entry: index, term and type, bytes of its data and outcomes.
+# An entry's header in the chain hash: index, term, type, and the sizes of data and outcomes.
 _LINK: Final = struct.Struct(">QQBII")
 _ENCODER: Final = msgspec.msgpack.Encoder()
 
 
 class ApplyError(StoreError):
-    """An entry cannot be applied. It is the same on all replicas: a bug, or damage to the log."""
+    """An entry cannot be applied, on any replica. The cause is a bug or a corrupt log."""
 
 
 class AppliedEntry(msgspec.Struct, frozen=True, gc=False):
-    """An entry that was applied."""
-
     index: int
     term: int
-    outcomes: tuple[Outcome, ...] | None  # one per command; None: the entry held no commands
-    grants: tuple[LockGrant, ...] = ()  # locks that went to waiters, by whatever command
+    outcomes: tuple[Outcome, ...] | None  # one per command, or None if the entry has no batch
+    grants: tuple[LockGrant, ...] = ()  # locks that its commands passed to waiters
 
 
 class Store:
-    """The state machine in ``engine``, which it must be given alone and empty or as it left it.
+    """The state machine. It needs exclusive use of ``engine``, which is empty or its own.
 
-    After an exception of a method the caller must stop. The tables are then as the last commit of
-    the engine left them.
-
-    Raises:
-        StoreError: from every method, when the engine fails.
+    Every method raises `StoreError` if the engine fails. After any exception the caller must stop,
+    and the tables are as of the engine's last commit.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -136,7 +131,7 @@ class Store:
         with engine.read() as reader:
             data = reader.get(Table.META, META_KEY)
             hashes = reader.get(Table.META, HASHES_KEY)
-            self._speaks_etcd = reader.get(Table.META, ETCD_KEY) is not None
+            self._etcd_enabled = reader.get(Table.META, ETCD_KEY) is not None
             users = reader.get(Table.META, USERS_KEY)
             #: The members with a raised NOSPACE alarm.
             self.alarms = etcd.decode_alarms(reader.get(Table.META, ALARMS_KEY) or b"")
@@ -147,66 +142,64 @@ class Store:
 
     @property
     def applied_index(self) -> int:
-        """The last entry whose effects are in the store; 0: none."""
+        """The last entry whose effects are in the store, or 0."""
         return self._meta.applied_index
 
     @property
     def revision(self) -> int:
-        """The revision of the last command that changed something; 0: none did."""
+        """The revision of the last command that changed something, or 0."""
         return self._meta.revision
 
     @property
     def chain_hash(self) -> bytes:
-        """32 bytes over all that was applied: equal on all replicas at equal indexes."""
+        """A 32-byte hash of everything applied, equal on all replicas at the same index."""
         return self._meta.chain_hash
 
     @property
     def key_count(self) -> int:
-        """How many keys exist."""
         return self._meta.key_count
 
     @property
     def logical_bytes(self) -> int:
-        """What a quota is measured by: the same on all replicas.
+        """The size that the quota applies to, which is the same on all replicas.
 
-        Bytes of all records of keys with their history, of leases, locks and idempotency records.
+        It covers keys with their history, leases, locks and idempotency records.
         """
         return self._meta.logical_bytes
 
     @property
     def log_time_ms(self) -> int:
-        """Milliseconds that entries say have passed."""
+        """The log time: milliseconds that have passed according to the entries."""
         return self._meta.log_time_ms
 
     @property
     def compacted_revision(self) -> int:
-        """The oldest revision that can be read; 0: all can."""
+        """The oldest readable revision, or 0 if the store was never compacted."""
         return self._meta.compacted_revision
 
     @property
     def is_swept(self) -> bool:
-        """Whether all room of forgotten history is free."""
-        kept = 1 if self._speaks_etcd else 0  # see `EtcdSweep`
+        """Whether all compacted history has been removed."""
+        kept = 1 if self._etcd_enabled else 0  # see `EtcdSweep`
         return is_swept(self._meta.swept, self._meta.compacted_revision - kept)
 
     @property
     def has_history(self) -> bool:
-        """Whether there may be records that only the past needs: forgetting it makes room."""
+        """Whether compacting and sweeping could free any space."""
         return self._meta.compacted_revision < self._meta.revision or not self.is_swept
 
     @property
     def lease_count(self) -> int:
-        """How many leases there are, with those of locks and of single keys."""
+        """The number of leases, including those of locks and of single keys."""
         return self._meta.lease_count
 
     @property
     def lock_count(self) -> int:
-        """How many locks are held."""
         return self._meta.lock_count
 
     @property
     def once_count(self) -> int:
-        """How many idempotency records there are."""
+        """The number of idempotency records."""
         return self._meta.once_count
 
     @property
@@ -220,52 +213,51 @@ class Store:
         return self._hashes
 
     @property
-    def speaks_etcd(self) -> bool:
-        """Whether commands of etcd's API may come: all members know them."""
-        return self._speaks_etcd
+    def etcd_enabled(self) -> bool:
+        """Whether etcd's API is enabled, which requires that all members support it."""
+        return self._etcd_enabled
 
     @property
     def is_time_needed(self) -> bool:
-        """Whether anything ends by log time, so that the leader must let it advance."""
+        """Whether anything can expire, so that the leader must advance log time."""
         # A lock with waiters is held, so it has a lease.
         return self._meta.lease_count > 0 or self._meta.once_count > 0
 
     def due(self, now_ms: int, limit: int) -> list[LeaderCommand]:
-        """What the leader should propose for log time ``now_ms``: at most ``limit`` commands.
+        """Return up to ``limit`` expiry and sweep commands that are due at log time ``now_ms``.
 
-        ``now_ms`` is what `log_time_ms` will be when they are applied. The same again until then,
-        so the caller remembers what is under way.
+        ``now_ms`` is what `log_time_ms` will be when they are applied. They are returned again
+        until then, so the caller must track which are in flight.
         """
-        is_room_left = not self.is_swept
-        if limit <= 0 or not (is_room_left or self.is_time_needed):
+        needs_sweep = not self.is_swept
+        if limit <= 0 or not (needs_sweep or self.is_time_needed):
             return []
         end = encode_number(now_ms + 1)
-        wanted: list[LeaderCommand] = []
+        commands: list[LeaderCommand] = []
         with self.engine.read() as reader:
-            if is_room_left or next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
-                sweep = EtcdSweep if self._speaks_etcd else Sweep
-                wanted.append(sweep(SWEEP_RECORDS))
-            ended = islice(reader.scan(Table.DEADLINE, b"", end), limit - len(wanted))
+            if needs_sweep or next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
+                sweep = EtcdSweep if self._etcd_enabled else Sweep
+                commands.append(sweep(SWEEP_RECORDS))
+            ended = islice(reader.scan(Table.DEADLINE, b"", end), limit - len(commands))
             key_count = 0
-            for place, _ in ended:
+            for deadline, _ in ended:
                 if key_count >= KEYS_EXPIRED_TOGETHER:
                     break
-                wanted.append(Expire(decode_number(place[8:])))
-                record = reader.get(Table.LEASE, place[8:])
+                commands.append(Expire(decode_number(deadline[8:])))
+                record = reader.get(Table.LEASE, deadline[8:])
                 assert record is not None, "DEADLINE names a lease that does not exist"
                 key_count += decode_lease(record).key_count
-        return wanted
+        return commands
 
     def apply(self, entries: Sequence[Entry]) -> list[AppliedEntry]:
-        """Apply one slice: consecutive entries, the first of them right after `applied_index`.
+        """Apply a slice of consecutive entries, starting right after `applied_index`.
 
-        All effects, the applied index, revision, hash and counts become visible together, in one
-        write of the engine. It runs on the event loop, so it ends after the entry that
-        has it touch more than it should, if there are more; the answer has as many entries as
-        were applied.
+        All effects become visible together with the applied index, revision, hash and counts, in
+        one write of the engine. Because this runs on the event loop, it stops after the entry that
+        exceeds the slice limits. The result has one element per applied entry.
 
         Raises:
-            ApplyError: an entry cannot be decoded.
+            ApplyError: An entry cannot be decoded.
         """
         if not entries:
             return []
@@ -274,7 +266,7 @@ class Store:
             slice_ = Slice(
                 writer,
                 self._meta,
-                speaks_etcd=self._speaks_etcd,
+                etcd_enabled=self._etcd_enabled,
                 users=self.users,
                 alarms=self.alarms,
             )
@@ -297,36 +289,37 @@ class Store:
             writer.put(Table.META, META_KEY, encode_meta(meta))
             if hashes is not self._hashes:
                 writer.put(Table.META, HASHES_KEY, encode_hashes(hashes))
-            if slice_.speaks_etcd and not self._speaks_etcd:
+            if slice_.etcd_enabled and not self._etcd_enabled:
                 writer.put(Table.META, ETCD_KEY, b"1")
             if slice_.users is not self.users:
                 writer.put(Table.META, USERS_KEY, encode_users(slice_.users))
             if slice_.alarms is not self.alarms:
                 writer.put(Table.META, ALARMS_KEY, etcd.encode_alarms(slice_.alarms))
-        # Only now, since the end of the write may fail too.
+        # Update the cached state only now, because ending the write can fail too.
         self._meta, self._hashes, self.alarms = meta, hashes, slice_.alarms
-        self._speaks_etcd, self.users = slice_.speaks_etcd, slice_.users
+        self._etcd_enabled, self.users = slice_.etcd_enabled, slice_.users
         return applied
 
     def look(self, txn: EtcdTxn) -> Branched | EtcdRefused:
-        """What a transaction finds that changes nothing, whatever its compares choose."""
+        """Evaluate a transaction that is read-only in every branch."""
         with self.engine.read() as reader:
-            # As nothing is changed, nothing is written.
-            slice_ = Slice(cast("EngineWriter", reader), self._meta, speaks_etcd=self._speaks_etcd)
+            # The cast is safe because a read-only transaction never writes.
+            slice_ = Slice(
+                cast("EngineWriter", reader), self._meta, etcd_enabled=self._etcd_enabled
+            )
             return etcd.transact(slice_, txn)
 
     def get(self, key: bytes) -> Item | None:
-        """The item under ``key`` now, or None."""
         with self.engine.read() as reader:
             return _get(reader, key)
 
     def get_each(self, keys: Iterable[bytes], bytes_max: int) -> list[Item | None]:
-        """The items under ``keys`` now, in one read of the engine.
+        """Return the current items under ``keys``, in one read of the engine.
 
-        No more of them than up to the one whose value takes all of them beyond ``bytes_max``.
+        The result stops after the item whose value takes the total beyond ``bytes_max``.
         """
         items: list[Item | None] = []
-        known: dict[bytes, Item | None] = {}  # many may ask for the same key
+        known: dict[bytes, Item | None] = {}  # many requests may be for the same key
         with self.engine.read() as reader:
             for key in keys:
                 item = known[key] = known.get(key) or _get(reader, key)
@@ -338,11 +331,7 @@ class Store:
         return items
 
     def get_at(self, key: bytes, revision: int) -> Item | None:
-        """The item under ``key`` as it was at ``revision``, or None.
-
-        Raises:
-            RevisionCompacted: there is no telling any more.
-        """
+        """Return the item under ``key`` at ``revision``, or raise `RevisionCompacted`."""
         last = rev_key_last(revision)
         with self.engine.read() as reader:
             check_not_compacted(reader, revision)
@@ -371,7 +360,7 @@ def _get(reader: EngineReader, key: bytes) -> Item | None:
 def _apply_entry(
     slice_: Slice, entry: Entry, chain_hash: bytes
 ) -> tuple[tuple[Outcome, ...] | None, bytes, int]:
-    """The outcomes of an entry, the chain hash after it, and the bytes that went into that."""
+    """Apply an entry. Return its outcomes, the new chain hash, and the number of bytes hashed."""
     outcomes: tuple[Outcome, ...] | None = None
     encoded_outcomes = b""
     record_count, mutation_count = len(slice_.records), len(slice_.mutations)
@@ -390,13 +379,13 @@ def _apply_entry(
     return outcomes, chain_hash, len(touched)
 
 
-# ---- what each command means ------------------------------------------------------------------
+# ---- command dispatch -------------------------------------------------------------------------
 
 
 def execute(slice_: Slice, command: Command) -> Outcome:
     """Apply one command. All its changes share one revision."""
-    slice_.begin_command()
-    if isinstance(command, Put):  # before all others: the most frequent by far
+    slice_.start_command()
+    if isinstance(command, Put):  # fast path for the most frequent command
         return keys.put(slice_, command)
     if isinstance(command, Once):
         recalled = idempotency.recall(slice_, command)
@@ -427,19 +416,19 @@ def _do(slice_: Slice, command: Command) -> PlainOutcome:
             | EtcdGrant()
             | EtcdCompact()
             | ChangeUsers()
-            | SpeakEtcd()
+            | EnableEtcd()
             | EtcdGrantNegative()
             | SetAlarm()
         ):
             return _do_etcd_command(slice_, command)
         case Stamp() | Sweep() | EtcdSweep() | Compact():
-            return _keep_house(slice_, command)
+            return _do_maintenance(slice_, command)
         case GrantLease() | KeepLeaseAlive() | RevokeLease() | Expire():
             return _do_lease_command(slice_, command)
         case AcquireLock() | KeepLockAlive() | ReleaseLock() | LeaveLock():
             return _do_lock_command(slice_, command)
         case Once():
-            raise AssertionError("Once is not inside another command")
+            raise AssertionError("Once cannot be nested in another command")
 
 
 def _do_lease_command(
@@ -479,7 +468,7 @@ def _release(slice_: Slice, token: int) -> LockReleased:
     return LockReleased(slice_.revision)
 
 
-def _do_etcd_command(slice_: Slice, command: EtcdCommand | SpeakEtcd) -> PlainOutcome:
+def _do_etcd_command(slice_: Slice, command: EtcdCommand | EnableEtcd) -> PlainOutcome:
     match command:
         case EtcdTxn():
             return etcd.transact(slice_, command)
@@ -491,11 +480,11 @@ def _do_etcd_command(slice_: Slice, command: EtcdCommand | SpeakEtcd) -> PlainOu
             return etcd.compact(slice_, command)
         case ChangeUsers():
             return etcd.change_users(slice_, command)
-        case SpeakEtcd():
+        case EnableEtcd():
             return etcd.enable_etcd_api(slice_)
 
 
-def _keep_house(slice_: Slice, command: Stamp | Sweep | EtcdSweep | Compact) -> PlainOutcome:
+def _do_maintenance(slice_: Slice, command: Stamp | Sweep | EtcdSweep | Compact) -> PlainOutcome:
     match command:
         case Stamp():
             slice_.log_time_ms = slice_.after(command.elapsed_ms)

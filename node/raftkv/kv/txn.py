@@ -1,9 +1,8 @@
-"""Transactions: conditions on several keys, then several operations, all or nothing.
+"""Transactions: compares on several keys, followed by an atomic list of operations.
 
-Called by `raftkv.kv.store`. The operations are those of `raftkv.kv.keys`, done one after the
-other over a savepoint: each sees what those before it did, their changes share one revision and
-are told apart by the sub-revision. A key may be changed more than once; the last change stands,
-its history has all of them, and its version counts each.
+The operations are those of `raftkv.kv.keys`, run in order after a savepoint. Each sees the effects
+of the previous ones. Their changes share one revision and differ in their sub-revision. A key may
+be changed more than once: the last change wins, and its history and version count all of them.
 """
 
 from typing import TypeVar
@@ -37,10 +36,9 @@ Comparable = TypeVar("Comparable", bytes, int)
 
 
 def transact(slice_: Slice, txn: Txn) -> TxnDone | TxnFailed:
-    """Do the branch of ``txn`` that its compares choose.
+    """Run the branch of ``txn`` that its compares select.
 
-    An operation's own condition counts: one that is not met fails the transaction, as anything
-    does for which an operation cannot be done.
+    If any operation fails, including on its own condition, the whole transaction is rolled back.
     """
     succeeded = all(_is_met(slice_, compare) for compare in txn.compares)
     results: list[OpOutcome] = []
@@ -57,7 +55,7 @@ def transact(slice_: Slice, txn: Txn) -> TxnDone | TxnFailed:
             outcome = TooManyKeys(slice_.revision)
         if not isinstance(outcome, OpOutcome):
             slice_.roll_back()
-            reason = _as_it_is(slice_, op, outcome)
+            reason = _after_rollback(slice_, op, outcome)
             return TxnFailed(slice_.revision, succeeded, number, reason)
         results.append(outcome)
     slice_.release()
@@ -69,14 +67,14 @@ def _do(slice_: Slice, op: TxnOp, keys_max: int) -> KeyOutcome | Got | TooManyKe
         case ReadKey():
             return Got(slice_.item(op.key))
         case DeleteRange():
-            # Before it is done: more changes than this have no sub-revisions.
+            # Limit it up front: further changes would run out of sub-revisions.
             return delete_range(slice_, op, min(op.keys_max, keys_max - slice_.changes))
         case _:
             return do_key_command(slice_, op)
 
 
-def _as_it_is(slice_: Slice, op: TxnOp, reason: TxnReason) -> TxnReason:
-    """``reason`` with revisions that there are: those of the transaction others will get."""
+def _after_rollback(slice_: Slice, op: TxnOp, reason: TxnReason) -> TxnReason:
+    """Replace the revisions in ``reason``, which were rolled back, with the current ones."""
     reason = replace(reason, revision=slice_.revision)
     if isinstance(reason, ConditionFailed):
         assert not isinstance(op, DeleteRange), "a range has no condition"
@@ -86,21 +84,21 @@ def _as_it_is(slice_: Slice, op: TxnOp, reason: TxnReason) -> TxnReason:
 
 
 def _is_met(slice_: Slice, compare: Compare) -> bool:
-    """Whether a compare holds. What cannot be compared, bytes with a number, does not."""
+    """Return whether a compare holds. Comparing bytes with a number is always false."""
     current = slice_.look_up(compare.key)
-    wanted = compare.value
+    expected = compare.value
     if compare.target is Target.VALUE:
         if current is None:
             return compare.comparison is Comparison.NOT_EQUAL
-        return isinstance(wanted, bytes) and compares(
-            slice_.value(current), compare.comparison, wanted
+        return isinstance(expected, bytes) and compares(
+            slice_.value(current), compare.comparison, expected
         )
     found = number_of(current, compare.target)
-    return isinstance(wanted, int) and compares(found, compare.comparison, wanted)
+    return isinstance(expected, int) and compares(found, compare.comparison, expected)
 
 
 def number_of(current: Current | None, target: Target) -> int:
-    """What a compare finds of a key, but for its value; 0 if it does not exist."""
+    """Return the numeric ``target`` of a key, or 0 if the key does not exist."""
     if current is None:
         return 0
     match target:
@@ -113,17 +111,16 @@ def number_of(current: Current | None, target: Target) -> int:
         case Target.LEASE:
             return current.lease
         case Target.VALUE:
-            raise AssertionError("a value is no number")
+            raise AssertionError("a value is not a number")
 
 
-def compares(found: Comparable, comparison: Comparison, wanted: Comparable) -> bool:
-    """Whether ``found`` compares with ``wanted`` as asked."""
+def compares(found: Comparable, comparison: Comparison, expected: Comparable) -> bool:
     match comparison:
         case Comparison.EQUAL:
-            return found == wanted
+            return found == expected
         case Comparison.NOT_EQUAL:
-            return found != wanted
+            return found != expected
         case Comparison.LESS:
-            return found < wanted
+            return found < expected
         case Comparison.GREATER:
-            return found > wanted
+            return found > expected

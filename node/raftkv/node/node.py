@@ -191,9 +191,9 @@ class Node:
         return 0 if self.core is None else self.core.raft.term
 
     @property
-    def speaks_etcd(self) -> bool:
+    def etcd_enabled(self) -> bool:
         """Whether this node may be given commands of etcd's API."""
-        return self.core is not None and self.core.store.speaks_etcd
+        return self.core is not None and self.core.store.etcd_enabled
 
     def start(self, now: float) -> list[Effect]:
         """Begin recovery. To be called once, before anything else."""

@@ -51,7 +51,7 @@ def open_store(recovered: Recovered, engines: EngineFactory, last: Index) -> Dis
     if store is None or store.applied_index > 0:
         store = Store(engines.rebuild(reason))
     if recovered.snapshot is not None:
-        building = engines.begin_install()
+        building = engines.start_install()
         yield from load(recovered.snapshot.name, building)
         store = Store(building.finish())
     yield from _catch_up(store, recovered, last)

@@ -6,7 +6,7 @@ with a `Report`. Nobody looks: nothing is sent.
 
 Reports decide one thing: whether commands of etcd's API may come. A node of an older version could
 not apply them. So the first client of that API lets the leader ask, and once all members have said
-that they know the commands, the leader puts `SpeakEtcd` into the log. Clients' commands come only
+that they know the commands, the leader puts `EnableEtcd` into the log. Clients' commands come only
 from nodes that have applied it. From then on every leader has it in its log, and nobody is asked
 again: it does not matter who leads, or who is down.
 

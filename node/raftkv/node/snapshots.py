@@ -188,7 +188,7 @@ class Snapshots:
         )
         self._is_making = True
         requests = self._take_requests()
-        copy = store.engine.begin_copy()
+        copy = store.engine.start_copy()
 
         def written(info: SnapshotInfo) -> None:
             copy.close()
@@ -428,7 +428,7 @@ class Snapshots:
         self.is_installing = True
 
         def recorded(_: None) -> None:
-            building = self._engines.begin_install()
+            building = self._engines.start_install()
             self._disk.start(
                 load(info.name, building), lambda _: installed(building.finish()), lane=Lane.BULK
             )

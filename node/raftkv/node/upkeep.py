@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.commands import Compact, LeaderCommand, SpeakEtcd, Stamp, encode_command
+from raftkv.kv.commands import Compact, EnableEtcd, LeaderCommand, Stamp, encode_command
 from raftkv.kv.store import Store
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import RawNode
@@ -132,8 +132,8 @@ class Upkeep:
 
     def _due(self, store: Store) -> list[Compact | LeaderCommand]:
         wanted: list[Compact | LeaderCommand] = []
-        if self.may_speak_etcd and not store.speaks_etcd:
-            wanted.append(SpeakEtcd())
+        if self.may_speak_etcd and not store.etcd_enabled:
+            wanted.append(EnableEtcd())
         oldest_kept = self._oldest_kept(store)
         if oldest_kept > store.compacted_revision:
             wanted.append(Compact(oldest_kept))

@@ -300,9 +300,9 @@ class Driver:
         return self._node.term
 
     @property
-    def speaks_etcd(self) -> bool:
+    def etcd_enabled(self) -> bool:
         """Whether the node may be given commands of etcd's API."""
-        return self._node.speaks_etcd
+        return self._node.etcd_enabled
 
     @property
     def is_swept(self) -> bool:

@@ -509,7 +509,7 @@ class TimedEngine:
         self.engine = engine
         self._observe = observe
         self.read: Callable[[], AbstractContextManager[EngineReader]] = engine.read
-        self.begin_copy: Callable[[], EngineCopy] = engine.begin_copy
+        self.start_copy: Callable[[], EngineCopy] = engine.start_copy
         self.size_bytes: Callable[[], int] = engine.size_bytes
         self.close: Callable[[], None] = engine.close
 
@@ -561,9 +561,9 @@ class TimedEngineFactory:
         """See `EngineFactory.rebuild`."""
         return TimedEngine(self._factory.rebuild(reason), self._observe)
 
-    def begin_install(self) -> EngineInstall:
-        """See `EngineFactory.begin_install`."""
-        return _TimedInstall(self._factory.begin_install(), self._observe)
+    def start_install(self) -> EngineInstall:
+        """See `EngineFactory.start_install`."""
+        return _TimedInstall(self._factory.start_install(), self._observe)
 
     def close_clean(self, engine: Engine) -> None:
         """See `EngineFactory.close_clean`."""

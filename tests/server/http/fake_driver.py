@@ -10,8 +10,8 @@ import msgspec
 
 from raftkv.kv.commands import (
     Command,
+    EnableEtcd,
     Put,
-    SpeakEtcd,
     decode_command,
     encode_command,
     join_batch,
@@ -265,8 +265,8 @@ class FakeDriver:
         return self.state.term
 
     @property
-    def speaks_etcd(self) -> bool:
-        return self.store.speaks_etcd
+    def etcd_enabled(self) -> bool:
+        return self.store.etcd_enabled
 
     @property
     def users(self):
@@ -283,7 +283,7 @@ class FakeDriver:
 
     def post(self, event: Event) -> None:
         if isinstance(event, Look) and event.wants_etcd and self.knows_etcd:
-            self.apply(encode_command(SpeakEtcd()))
+            self.apply(encode_command(EnableEtcd()))
         if isinstance(event, BackupEndRequest):
             assert event.handle == 7
             self.backups_ended += 1

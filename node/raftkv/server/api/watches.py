@@ -27,7 +27,7 @@ from contextlib import asynccontextmanager
 from time import thread_time
 from typing import Final, NamedTuple, Protocol
 
-from raftkv.kv.changes import Change, Changes, ChangesAfter
+from raftkv.kv.changes import Changes, ChangesAfter, KeyChange
 from raftkv.kv.ranges import end_of_prefix
 from raftkv.node.events import Consistency, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
@@ -80,7 +80,7 @@ class Part(NamedTuple):
 class Encoder(Protocol):
     """How a protocol says what happens. One object for all streams of a cluster that speak it."""
 
-    def encode(self, change: Change, *, with_previous: bool) -> Told:
+    def encode(self, change: KeyChange, *, with_previous: bool) -> Told:
         """One change."""
         ...
 
@@ -480,11 +480,11 @@ class Watches:
                 self._woken.set()
                 await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _tell(self, changes: Iterable[Change], after: int) -> None:
+    async def _tell(self, changes: Iterable[KeyChange], after: int) -> None:
         matched = self._match(changes)
         encoded: dict[tuple[int, bool, Encoder], Told] = {}
 
-        def encode(change: Change, encoder: Encoder, *, with_previous: bool) -> Told:
+        def encode(change: KeyChange, encoder: Encoder, *, with_previous: bool) -> Told:
             known = encoded.get((id(change), with_previous, encoder))
             if known is None:
                 known = encoder.encode(change, with_previous=with_previous)
@@ -510,9 +510,9 @@ class Watches:
                     sends.append((stream, _part(encoder, encoder.events(rest))))
         await self._send(sends)
 
-    def _match(self, changes: Iterable[Change]) -> dict[_Topic, list[Change]]:
+    def _match(self, changes: Iterable[KeyChange]) -> dict[_Topic, list[KeyChange]]:
         """What is to be told to whom."""
-        matched: dict[_Topic, list[Change]] = {}
+        matched: dict[_Topic, list[KeyChange]] = {}
         of_key, of_prefix = self._topics_of_key, self._topics_of_prefix
         for change in changes:
             key = change.key

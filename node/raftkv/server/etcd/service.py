@@ -107,7 +107,7 @@ class EtcdService:
 
         def take(call: Call, message: bytes) -> None:
             caller = self.caller(call)
-            if not self.driver.speaks_etcd:
+            if not self.driver.etcd_enabled:
                 call.run(take_when_ready(call, message))
                 return
             begin(call, caller, message)
@@ -139,7 +139,7 @@ class EtcdService:
         driver = self.driver
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT_SECONDS
-        while not driver.speaks_etcd:
+        while not driver.etcd_enabled:
             if loop.time() > deadline:
                 has_leader = driver.status().leader is not None
                 raise EtcdError(errors.NOT_YET if has_leader else errors.NO_LEADER)

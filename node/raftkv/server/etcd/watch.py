@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.kv.changes import Change, Changes, ChangesAfter
+from raftkv.kv.changes import Changes, ChangesAfter, KeyChange
 from raftkv.node.events import Consistency, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.problems import Refused
@@ -82,7 +82,7 @@ class Watch:
         self.is_live = False
         self.told_at = 0.0
 
-    def wants(self, change: Change) -> bool:
+    def wants(self, change: KeyChange) -> bool:
         """Whether a change is to be told."""
         key, end = change.key, self.end
         if change.revision <= self.position:
@@ -189,7 +189,7 @@ class WatchStream:
 class News:
     """All changes between two revisions. Watches that want the same of them share the work."""
 
-    def __init__(self, changes: Sequence[Change], revision: int, header: ResponseHeader) -> None:
+    def __init__(self, changes: Sequence[KeyChange], revision: int, header: ResponseHeader) -> None:
         self.revision = revision
         self._changes = changes
         self._header = header
@@ -216,7 +216,7 @@ class News:
         ]
 
 
-def _event(change: Change, *, with_previous: bool) -> Event:
+def _event(change: KeyChange, *, with_previous: bool) -> Event:
     previous = None
     if with_previous and change.previous is not None:
         previous = key_value(change.previous)
@@ -284,7 +284,7 @@ class Watches:
             call.on_cancel = lambda: self._leave(made)
             self._streams.add(made)
         stream = call.state
-        if self._driver.speaks_etcd and not stream.waiting and not _begins_now(request):
+        if self._driver.etcd_enabled and not stream.waiting and not _begins_now(request):
             self._do(stream, request)
             return
         stream.waiting.append(request)
@@ -354,7 +354,7 @@ class Watches:
             else:
                 await asyncio.sleep(_RETRY_SECONDS)
 
-    def _as_compacted(self, changes: Sequence[Change]) -> Sequence[Change]:
+    def _as_compacted(self, changes: Sequence[KeyChange]) -> Sequence[KeyChange]:
         """``changes``, less what was there before the compacted revision.
 
         It may still be known. But to Kubernetes its lack is the sign that a client which resumes
@@ -378,7 +378,7 @@ class Watches:
             _RECORDS_MAX,
             _BYTES_MAX,
             with_previous=watch is None or watch.with_previous,
-            may_begin_compacted=True,
+            may_start_compacted=True,
         )
         deadline = driver.deadline(_READ_SECONDS_MAX)
         request = ReadRequest(driver.next_id(), query, Consistency.LOCAL, 0, deadline)
@@ -426,7 +426,7 @@ class Watches:
             self._woken.set()
             await asyncio.sleep(_RETRY_SECONDS)
 
-    def _news(self, changes: Sequence[Change], revision: int) -> News:
+    def _news(self, changes: Sequence[KeyChange], revision: int) -> News:
         return News(changes, revision, self.etcd.header(revision))
 
     def _look(self) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.changes import Change
+from raftkv.kv.changes import KeyChange
 from raftkv.server.api.watches import Told
 from raftkv.server.http.bodies import ItemBody, item_body, text_of
 from raftkv.server.http.calls import encode
@@ -59,7 +59,7 @@ class EventEncoder:
         self.epoch = epoch
         self._id = b"id: " + epoch.encode("ascii") + b":%d\n\n"
 
-    def encode(self, change: Change, *, with_previous: bool) -> Told:
+    def encode(self, change: KeyChange, *, with_previous: bool) -> Told:
         """The event of one change. Whether it has an id depends on what follows."""
         prev: ItemBody | msgspec.UnsetType | None = msgspec.UNSET
         if with_previous:
