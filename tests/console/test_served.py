@@ -2,25 +2,19 @@
 
 import gzip
 import re
-from collections.abc import Callable, Sequence
 from importlib.resources import files
 
 import msgspec
 import pytest
 
-from raftkv.server.api.problems import UNAUTHENTICATED, Refused
-from raftkv.server.auth.access import Grant
 from raftkv.server.console import PAGE, origin_of_member, page_files, page_policy
+from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
 
 CLUSTER = FakeDriver().members
 MEMBER = CLUSTER.members[0].client_url
 TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml", "html": "text/html"}
-
-
-def nobody(_: Sequence[str]) -> Callable[[], Sequence[Grant]]:
-    raise Refused(UNAUTHENTICATED, "no token")
 
 
 def text_of(name: str) -> str:
@@ -133,7 +127,7 @@ def test_an_address_that_is_none_stops_no_page(url: str) -> None:
 
 
 async def test_the_page_needs_no_token_but_what_it_shows_does() -> None:
-    async with serving(authenticate=nobody) as served:
+    async with serving(tokens=two_tokens()) as served:
         assert (await served.ask("GET", "/")).status == 200
         assert (await served.ask("GET", "/console/app.js")).status == 200
         assert (await served.ask("GET", "/v1/cluster")).status == 401

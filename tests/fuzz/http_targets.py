@@ -26,7 +26,7 @@ async def _serve(content: bytes, step: int) -> bytes:
         HttpSettings(node_name="n1", linger_seconds=0.0),
         Metrics(),
         host="127.0.0.1",
-        authenticate=None,
+        tokens=None,
     )
     # Whoever speaks at first may hand the connection over to another protocol.
     sink = Sink()

@@ -162,6 +162,7 @@ class Taking(FakeRaft):
 
     role = SimpleNamespace(kind=Role.LEADER)
     term = 1
+    log = SimpleNamespace(first_index=1, last_index=0, term_of=lambda _: 1)
 
     def __init__(self) -> None:
         self.proposed: list[bytes] = []

@@ -257,6 +257,11 @@ def _effective(
     help="Additional host names and IP addresses for that certificate.",
 )
 @_file_flag("--auth-token-file", "Require tokens. Each line: SHA256-OF-TOKEN ROLE [KEY-PREFIX].")
+@_flag(
+    "--auth-token-ttl",
+    metavar="TIME",
+    help="How long an etcd user's token is valid. Default: until the password changes.",
+)
 @_file_flag("--access-file", "TLS mode, trusted CAs and grants (JSON), as the operator writes.")
 @_flag(
     "--audit",

@@ -491,6 +491,19 @@ def is_once(command: bytes) -> bool:
     return _tag_of(command) == _ONCE_TAG
 
 
+def is_change_of_users(command: bytes) -> bool:
+    """Return whether an encoded command is a `ChangeUsers`, without decoding it."""
+    return command.startswith(_CHANGE_USERS_START)
+
+
+def changes_users(batch: bytes) -> bool:
+    """Return whether a batch holds a `ChangeUsers`. Most batches need no decoding."""
+    return _CHANGE_USERS_START in batch and any(
+        type(command) is ChangeUsers for command in decode_batch(batch)
+    )
+
+
+_CHANGE_USERS_START: Final = encode_command(ChangeUsers(0, False))[:2]  # array header and tag
 _ONCE_TAG: Final = _tag(Once)
 _EFFORTS: Final = {
     **{_tag(kind): 1 for kind in get_args(Command)},

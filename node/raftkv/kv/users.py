@@ -40,6 +40,11 @@ class Users(msgspec.Struct, frozen=True, array_like=True):
     users: dict[str, User] = msgspec.field(default_factory=dict)
     roles: dict[str, Role] = msgspec.field(default_factory=dict)
 
+    @property
+    def were_changed(self) -> bool:
+        """Whether the cluster has ever had a user or a role."""
+        return self.revision > 1 or self.are_needed
+
 
 NO_USERS: Final = Users()
 

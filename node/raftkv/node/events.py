@@ -15,6 +15,7 @@ from raftkv.kv.commands import EtcdTxn
 from raftkv.kv.outcomes import Branched, EtcdRefused, Item, Outcome
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.users import Users
+from raftkv.node.authorization import Authorize
 from raftkv.node.messages import Channel, ConfigChanged, Failure, PeerFrame, RequestId, Transferred
 from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Index, Member, NodeId
@@ -37,6 +38,12 @@ class LeaseInfo(msgspec.Struct, frozen=True):
     ttl_ms: int
     remaining_ms: int  # of log time: it lives at least so long
     keys: tuple[bytes, ...]
+    lock: bytes = b""  # the name of the lock that is held by it, if any
+
+    @property
+    def names(self) -> tuple[bytes, ...]:
+        """The keys and the lock that end with the lease. Rights on these govern access to it."""
+        return (*self.keys, self.lock) if self.lock else self.keys
 
 
 class LeaseFound(msgspec.Struct, frozen=True):
@@ -229,6 +236,7 @@ class WriteRequest(Request[Outcome], frozen=True):
 
     command: bytes
     deadline: float  # seconds of the node's monotonic clock
+    authorize: Authorize | None = None  # None: the request does not depend on the users
 
 
 class ReadRequest(Request[Found | Stale], frozen=True):
@@ -239,6 +247,7 @@ class ReadRequest(Request[Found | Stale], frozen=True):
     min_revision: int  # wait until the store has this revision; 0: do not
     deadline: float
     max_stale_seconds: float = 0.0  # for Consistency.BOUNDED
+    authorize: Authorize | None = None
 
 
 class CancelRequest(msgspec.Struct, frozen=True):
@@ -266,6 +275,7 @@ class LockRequest(Request[Outcome], frozen=True):
     name: bytes
     wait_deadline: float
     deadline: float  # for the write itself
+    authorize: Authorize | None = None
 
 
 class ConfigChangeRequest(Request[ConfigChanged], frozen=True):
@@ -277,6 +287,7 @@ class ConfigChangeRequest(Request[ConfigChanged], frozen=True):
     change: ConfigChange
     config_index: int | None  # refuse with PRECONDITION unless this is the present one
     deadline: float
+    authorize: Authorize | None = None
 
 
 class TransferRequest(Request[Transferred], frozen=True):
@@ -287,6 +298,7 @@ class TransferRequest(Request[Transferred], frozen=True):
 
     target: NodeId | None
     deadline: float
+    authorize: Authorize | None = None
 
 
 class SnapshotRequest(Request[SnapshotTaken], frozen=True):

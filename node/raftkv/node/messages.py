@@ -34,6 +34,9 @@ class FailureCode(IntEnum):
     IDEMPOTENCY_FULL = 12  # not committed; as many idempotency records as there may be
     REFUSED = 13  # a membership change that is not allowed now; `Failure.reason` says why
     PRECONDITION = 14  # the configuration is another one than the caller meant
+    # Results of an `Authorize` callback. Never sent to a peer.
+    UNAUTHENTICATED = 15
+    FORBIDDEN = 16
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -70,6 +73,7 @@ class ForwardWrites(msgspec.Struct, frozen=True, array_like=True, tag=101):
 
     incarnation: int
     writes: tuple[tuple[RequestId, bytes], ...]
+    users_revision: int = 0  # of the users that authorized them: see `raftkv.node.authorization`
 
 
 class ForwardOrder(msgspec.Struct, frozen=True, array_like=True, tag=103):
@@ -84,6 +88,7 @@ class ForwardOrder(msgspec.Struct, frozen=True, array_like=True, tag=103):
     change: bytes
     config_index: int | None
     target: NodeId | None
+    users_revision: int = 0  # as in `ForwardWrites`
 
 
 class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, tag=102):

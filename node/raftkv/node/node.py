@@ -136,9 +136,16 @@ class Node:
             first_context=rng.getrandbits(48),
             retry_ticks=settings.election_ticks,
             count_max=settings.pending_requests_max,
+            knows_users=self.knows_users,
         )
         self.writes = Writes(settings, incarnation=incarnation, answer=self._reply, send=self._send)
-        self.orders = Orders(settings, incarnation=incarnation, answer=self._reply, send=self._send)
+        self.orders = Orders(
+            settings,
+            incarnation=incarnation,
+            answer=self._reply,
+            send=self._send,
+            users_in_force=self._users_in_force,
+        )
         self.hash_check = HashCheck(self._send, self._emit)
         self.reports = Reports(self._send, first_question=incarnation)
         self._joining = Joining(self._disk, self._reply)
@@ -194,6 +201,19 @@ class Node:
     def etcd_enabled(self) -> bool:
         """Whether this node may be given commands of etcd's API."""
         return self.core is not None and self.core.store.etcd_enabled
+
+    def knows_users(self) -> bool:
+        """Return whether the store's users are as current as can be known without a quorum."""
+        core = self.core
+        return core is not None and self.writes.user_tracker.are_known(
+            core.raft, core.store, is_caught_up=self.reads.is_caught_up
+        )
+
+    def _users_in_force(self) -> Users | None:
+        core = self.core
+        if core is None or self.writes.user_tracker.has_pending(core.raft, core.store):
+            return None
+        return core.store.users
 
     def start(self, now: float) -> list[Effect]:
         """Begin recovery. To be called once, before anything else."""
@@ -301,6 +321,7 @@ class Node:
         )
         self.core = Core(recovered.identity, recovered.wal, raft, store)
         self._told_revision = store.revision
+        self.writes.user_tracker.is_joining = raft.last_index == 0
         self.snapshots.newest = recovered.snapshot
         founding = recovered.identity.founding
         if founding is not None and raft.last_index == 0:
@@ -466,6 +487,8 @@ class Node:
         if not has_next:
             core_has_input = self._offer_reads(core) or core_has_input
         has_work = self.applying.has_any or are_reads_left or has_next
+        if writes.awaits_users and self._users_in_force() is not None:
+            writes.awaits_users, has_work = False, True
         if has_work or (core_has_input and core.raft.has_ready()):
             self._effects.append(Continue())
 

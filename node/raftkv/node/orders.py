@@ -16,6 +16,8 @@ from typing import Final
 
 import msgspec
 
+from raftkv.kv.users import Users
+from raftkv.node.authorization import refusal_of
 from raftkv.node.events import Answer, ConfigChangeRequest, TransferRequest
 from raftkv.node.messages import (
     ConfigChanged,
@@ -89,7 +91,10 @@ class Orders:
         incarnation: int,
         answer: Callable[[RequestId, Answer], None],
         send: Callable[[NodeId, PeerMessage], None],
+        users_in_force: Callable[[], Users | None],
     ) -> None:
+        """``users_in_force`` returns None while a change of the users waits to be applied."""
+        self._users_in_force = users_in_force
         self._incarnation = incarnation
         self._settings = settings
         self._answer = answer
@@ -106,11 +111,15 @@ class Orders:
     def on_change(self, request: ConfigChangeRequest) -> None:
         """A client wants to change the membership."""
         change = encode_config_change(request.change)
-        self._hold(_Order(request.id, change, request.deadline, config_index=request.config_index))
+        order = _Order(request.id, change, request.deadline, authorize=request.authorize)
+        order.config_index = request.config_index
+        self._hold(order)
 
     def on_transfer(self, request: TransferRequest) -> None:
         """A client wants leadership to move."""
-        self._hold(_Order(request.id, b"", request.deadline, target=request.target))
+        order = _Order(request.id, b"", request.deadline, authorize=request.authorize)
+        order.target = request.target
+        self._hold(order)
 
     def _hold(self, order: _Order) -> None:
         if len(self) >= _PENDING_MAX:
@@ -125,7 +134,7 @@ class Orders:
 
     def on_forward(self, sender: NodeId, message: ForwardOrder, raft: RawNode, now: float) -> None:
         """A peer takes this node for the leader: begin its order now, or give it back."""
-        origin = Origin(sender, message.incarnation, message.id)
+        origin = Origin(sender, message.incarnation, message.id, message.users_revision)
         order = _Order(message.id, message.change, now, origin, config_index=message.config_index)
         order.target = message.target
         if raft.role.kind is not Role.LEADER or not self._begin(order, raft):
@@ -183,20 +192,41 @@ class Orders:
                     self.pending.hold(order)
             return
         leader = self.pending.leader_to_ask(raft.leader_id)
-        if leader is None:
+        users = self._users_in_force()
+        if leader is None or users is None:
             return
-        orders = self.pending.take_held()
+        orders = [order for order in self.pending.take_held() if self._authorize(order, users)]
         self.pending.sent(leader, orders)
         for order in orders:
             message = ForwardOrder(
-                self._incarnation, order.id, order.command, order.config_index, order.target
+                self._incarnation,
+                order.id,
+                order.command,
+                order.config_index,
+                order.target,
+                users.revision,
             )
             self._send(leader, message)
 
+    def _authorize(self, order: _Order, users: Users) -> bool:
+        """Return whether ``users`` allow the order; refuse it otherwise."""
+        refusal = refusal_of(order.authorize, users)
+        if refusal is not None:
+            self._settle(order, refusal)
+        return refusal is None
+
     def _begin(self, order: _Order, raft: RawNode) -> bool:
         """Begin or refuse an order on the leader; False if it may be tried again."""
-        if not order.command:
-            return self._begin_transfer(order, raft)
+        users = self._users_in_force()
+        if users is None or (order.origin is not None and order.origin.is_outdated(users)):
+            return False
+        if not self._authorize(order, users):
+            return True
+        return (
+            self._begin_change(order, raft) if order.command else self._begin_transfer(order, raft)
+        )
+
+    def _begin_change(self, order: _Order, raft: RawNode) -> bool:
         try:
             change = decode_config_change(order.command)
         except ValueError:

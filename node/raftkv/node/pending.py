@@ -18,6 +18,8 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from raftkv.kv.commands import EFFORT_MAX, effort_of
+from raftkv.kv.users import Users
+from raftkv.node.authorization import UNKNOWN_REVISION, Authorize
 from raftkv.node.events import Answer
 from raftkv.node.messages import Failure, FailureCode, ForwardReplies, RequestId
 from raftkv.raft.messages import EntryId, Index, NodeId, Term
@@ -40,6 +42,11 @@ class Origin(msgspec.Struct, frozen=True):
     peer: NodeId
     incarnation: int
     id: RequestId
+    users_revision: int = UNKNOWN_REVISION  # of the users that the peer authorized it against
+
+    def is_outdated(self, users: Users) -> bool:
+        """Return whether the peer authorized the request against other users than these."""
+        return self.users_revision not in (UNKNOWN_REVISION, users.revision)
 
 
 class Pending(msgspec.Struct, eq=False):
@@ -49,6 +56,7 @@ class Pending(msgspec.Struct, eq=False):
     command: bytes  # encoded
     deadline: float
     origin: Origin | None = None
+    authorize: Authorize | None = None
     cancelled: bool = False
     is_held: bool = False  # `OnTheWay` keeps it
 

@@ -21,6 +21,7 @@ from raftkv.kv.listing import HeldLock, find_lease, find_lock, list_leases, list
 from raftkv.kv.ranges import Page, Range, read_range
 from raftkv.kv.records import Lease
 from raftkv.kv.store import RevisionCompacted, Store
+from raftkv.node.authorization import refusal_of
 from raftkv.node.events import (
     Answer,
     Consistency,
@@ -118,7 +119,9 @@ class Reads:
         first_context: int,
         retry_ticks: int,
         count_max: int,
+        knows_users: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._knows_users = knows_users
         self._answer = answer
         self._next_context = first_context
         self._retry_ticks = retry_ticks
@@ -175,18 +178,29 @@ class Reads:
         """
         if not self.is_caught_up and self.barrier_index is not None:
             self.is_caught_up = store.applied_index >= self.barrier_index
+        users = store.users
         ready = self.take_ready(store.applied_index, store.revision)
         if ready:
             found = answer_some(store, [request.query for request in ready])
+            has_users = users.were_changed
             for request, answer in zip(ready, found, strict=False):
-                self._settle(request, answer)
+                refusal = refusal_of(request.authorize, users) if has_users else None
+                self._settle(request, refusal or answer)
             self._ready.put(ready[len(found) :])
         ready = self.take_unconfirmed(store.revision, now)
+        has_clients = any(request.authorize is not None for request in ready) if ready else False
+        if has_clients and (users.are_needed or not self._knows_users()):
+            # Clients wait for a read index, or until the node knows that there are no users.
+            for request in ready:
+                if request.authorize is not None:
+                    self._put(request, self.waiting if users.are_needed else self._unconfirmed)
+            ready = [request for request in ready if request.authorize is None]
         if ready:
             found = answer_some(store, [request.query for request in ready])
             age = self.age_seconds(now)
             for request, answer in zip(ready, found, strict=False):
-                self._settle(request, answer if isinstance(answer, Failure) else Stale(answer, age))
+                result = answer if isinstance(answer, Failure) else Stale(answer, age)
+                self._settle(request, refusal_of(request.authorize, users) or result)
             self._unserved.put(ready[len(found) :])
         return bool(len(self._ready) or len(self._unserved))
 
@@ -450,7 +464,7 @@ def _answer_at_revision(store: Store, query: Get | Range | ChangesAfter) -> Foun
 
 
 def _lease_info(store: Store, lease: int, known: Lease, keys: tuple[bytes, ...] = ()) -> LeaseInfo:
-    return LeaseInfo(lease, known.ttl_ms, _remaining_ms(store, known), keys)
+    return LeaseInfo(lease, known.ttl_ms, _remaining_ms(store, known), keys, known.lock)
 
 
 def _lock_info(store: Store, held: HeldLock) -> LockInfo:

@@ -28,6 +28,7 @@ from raftkv.kv.commands import (
     ReturnPrevious,
     Txn,
     decode_command,
+    is_change_of_users,
     is_once,
     join_batch,
 )
@@ -36,6 +37,7 @@ from raftkv.kv.listing import find_lock
 from raftkv.kv.outcomes import Replayed, decode_outcome, encode_outcome
 from raftkv.kv.records import Lock
 from raftkv.kv.store import AppliedEntry, Store
+from raftkv.node.authorization import UserTracker, refusal_of
 from raftkv.node.events import (
     Answer,
     LockRequest,
@@ -61,6 +63,9 @@ _FOREIGN_DEADLINE_SECONDS = 5.0
 
 # What this node proposes by itself, to leave the queue of a lock.
 _OWN_DEADLINE_SECONDS = 5.0
+
+# A restarted node that hears from no leader for this many election timeouts assumes there is none.
+_GRACE_ELECTIONS = 5
 
 _REFUSALS = {
     FailureCode.OVERLOADED: "too many requests are in flight on the leader",
@@ -95,6 +100,9 @@ class Writes:
     ) -> None:
         self.pending = PendingWrites()
         self.upkeep = Upkeep(settings)
+        self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
+        #: Whether this leader holds writes until a change of the users has been applied.
+        self.awaits_users = False
         self.locks = LockWaits(answer, self._write_own)
         self.replies = ReplyBook()
         self.replayed_count = 0  # answers to requests that had been done before
@@ -117,7 +125,9 @@ class Writes:
         if self._is_full():
             self._answer(request.id, FULL)
         else:
-            self.pending.hold(PendingWrite(request.id, request.command, request.deadline))
+            self.pending.hold(
+                PendingWrite(request.id, request.command, request.deadline, None, request.authorize)
+            )
 
     def on_lock(self, request: LockRequest) -> None:
         """A client wants a lock, and to wait for it."""
@@ -125,7 +135,11 @@ class Writes:
             self._answer(request.id, FULL)
             return
         then = self.locks.ask(request)
-        self.pending.hold(PendingWrite(request.id, request.command, request.deadline, then=then))
+        self.pending.hold(
+            PendingWrite(
+                request.id, request.command, request.deadline, None, request.authorize, then=then
+            )
+        )
 
     def on_cancel(self, request: RequestId) -> None:
         """A client went away."""
@@ -142,7 +156,7 @@ class Writes:
     ) -> None:
         """A peer takes this node for the leader and hands it the writes of its clients."""
         for request_id, command in message.writes:
-            origin = Origin(sender, message.incarnation, request_id)
+            origin = Origin(sender, message.incarnation, request_id, message.users_revision)
             if not is_leader:
                 self.replies.add(origin, None)
             elif not _is_command(command):
@@ -177,6 +191,7 @@ class Writes:
         self._now = now
         self.locks.expire(inf if is_draining else now)
         self.upkeep.tick()
+        self.user_tracker.tick()
 
     def expire(self, now: float, no_leader: Failure) -> None:
         """Answer what waited until its deadline; ``no_leader`` says why nobody was asked."""
@@ -194,6 +209,7 @@ class Writes:
     def offer(self, raft: RawNode, store: Store, now: float) -> None:
         """Give held writes to the log: this leader's own, or by the link to the leader."""
         self._now = now
+        self.awaits_users = False
         if raft.role.kind is Role.LEADER:
             has_batch = self.pending.held_count > 0
             chores = self.upkeep.chores(raft, store, now, has_batch=has_batch)
@@ -212,10 +228,12 @@ class Writes:
         # What is beyond the bound stays held, which is to say: certainly not committed.
         bytes_max = self._settings.forwarded_bytes_max
         while self.pending.held and self.pending.forwarded_bytes < bytes_max:
-            batch = self._take_batch()
+            batch = self._take_authorized(store)
+            if not batch:
+                continue
             self.pending.sent(leader, batch)
             commands = tuple((write.id, write.command) for write in batch)
-            self._send(leader, ForwardWrites(self._incarnation, commands))
+            self._send(leader, ForwardWrites(self._incarnation, commands, store.users.revision))
 
     def settle_entry(self, entry: AppliedEntry) -> None:
         """Answer the writes that were proposed at this index, whichever entry came to be there."""
@@ -255,14 +273,19 @@ class Writes:
 
     def _propose_batch(self, raft: RawNode, store: Store, chores: Chores) -> bool:
         """Propose one entry: the chores, then held writes; False when no more can be taken now."""
-        batch, waiting = self._admit(store, self._take_batch()) if self.pending.held else ([], [])
+        batch: list[PendingWrite] = []
+        if self.pending.held:
+            self.awaits_users = self.user_tracker.has_pending(raft, store)
+            if not self.awaits_users:
+                batch = self._take_authorized(store)
+        batch, waiting = self._admit(store, batch) if batch else ([], [])
         self.pending.put_back(waiting)
         commands = [write.command for write in batch]
         size_bytes = sum(map(len, commands))
         if not chores.is_empty:
             commands[:0] = chores.commands
         if not commands:
-            return not waiting
+            return not (waiting or self.awaits_users)
         try:
             entry = raft.propose(join_batch(commands))
         except ProposalDropped:
@@ -272,7 +295,10 @@ class Writes:
             return False
         self.pending.propose(entry, batch, len(chores.commands), size_bytes)
         self.upkeep.proposed(chores, entry.index)
-        return not waiting
+        # `ChangeUsers` never shares a batch with another write: see `effort_of`.
+        is_change = len(batch) == 1 and is_change_of_users(batch[0].command)
+        self.user_tracker.proposed(entry, is_change=is_change)
+        return not (waiting or self.awaits_users)
 
     def _admit(
         self, store: Store, batch: list[PendingWrite]
@@ -315,10 +341,21 @@ class Writes:
         deadline = self._now + _OWN_DEADLINE_SECONDS
         self.pending.hold(PendingWrite(self._last_own_id, command, deadline, then=then))
 
-    def _take_batch(self) -> list[PendingWrite]:
-        return self.pending.take_batch(
-            self._settings.batch_commands_max, self._settings.batch_bytes_max
-        )
+    def _take_authorized(self, store: Store) -> list[PendingWrite]:
+        """Take the next batch, and return those of its writes that the store's users allow."""
+        settings, users = self._settings, store.users
+        batch = self.pending.take_batch(settings.batch_commands_max, settings.batch_bytes_max)
+        if not users.were_changed:
+            return batch
+        allowed = []
+        for write in batch:
+            if write.origin is not None and write.origin.is_outdated(users):
+                self._hold_again(write)
+            elif (refusal := refusal_of(write.authorize, users)) is not None:
+                self._settle(write, refusal)
+            else:
+                allowed.append(write)
+        return allowed
 
     def _is_full(self) -> bool:
         writes = self.pending

@@ -304,6 +304,10 @@ class Driver:
         """Whether the node may be given commands of etcd's API."""
         return self._node.etcd_enabled
 
+    def knows_users(self) -> bool:
+        """Return whether `users` is as current as can be known without a quorum."""
+        return self.users is not None and self._node.knows_users()
+
     @property
     def is_swept(self) -> bool:
         """Whether the disk space of all compacted history has been freed."""

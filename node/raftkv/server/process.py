@@ -134,11 +134,9 @@ class NodeProcess:
             }
         )
         self._security = Security(settings, self._metrics, driver.transport.handshake_failed)
-        tokens = self._security.tokens
         self._audit = Audit(
             settings.name,
             has_writes=settings.audits_writes,
-            name_holder=(lambda _: None) if tokens is None else tokens.name_holder,
             count_lost=self._metrics.audit_lines_lost.inc,
         )
         self._stall_exit_seconds = node_settings.disk_stall_exit_seconds
@@ -252,19 +250,13 @@ class NodeProcess:
             tls_status=self._tls_status,
             certificates=security.certificates,
         )
-        authenticate = None
-        if security.tokens is not None and not is_open:
-            tokens = security.tokens
-            authenticate = (
-                tokens.authenticate if is_for_clients else tokens.authenticate_administrator
-            )
         server = create_server(
             listener,
             self._driver,
             settings,
             self._metrics,
             host=address.host,
-            authenticate=authenticate,
+            tokens=None if is_open else security.tokens,
             audit=self._audit,
         )
         tls: LiveContext | None = None
@@ -280,9 +272,8 @@ class NodeProcess:
 
     def _apply_rules(self) -> None:
         """Ask of clients from now on what the operator says, if there is one."""
-        tokens, server = self._security.tokens, self._server
-        if tokens is not None and server is not None:
-            server.need(token=tokens.are_needed, tls=self._security.clients_need_tls)
+        if self._server is not None and self._security.clients_need_tls:
+            self._server.end_plain_connections()
 
     def _tls_status(self) -> TlsStatus | None:
         plain = self._plain_clients

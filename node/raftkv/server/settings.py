@@ -92,6 +92,7 @@ class Flags:
     access_file: Path | None = None
     audit: str = "changes"
     auth_token_file: Path | None = None
+    auth_token_ttl: str | None = None
     rebuild: bool = False
     runtime_dir: Path | None = None
     stop_at_eof: bool = False
@@ -131,6 +132,7 @@ class ServerSettings:
     token_file: Path | None
     access_file: Path | None  # TLS mode and grants, written by the operator
     audits_writes: bool  # in addition to denied requests and cluster changes
+    token_ttl_seconds: float | None  # of etcd users' tokens; None: they do not expire
     peers: PeerList | None  # None: wait for bootstrap, or to be added
     data: Path
     runtime_dir: Path | None  # None: the system's temporary directory
@@ -210,6 +212,7 @@ class ServerSettings:
             etcd_value_bytes_max=self.etcd_value_bytes_max,
             txn_ops_max=self.txn_ops_max,
             watchers_max=self.watchers_max,
+            token_ttl_seconds=self.token_ttl_seconds,
             warnings=self.warnings,
             insecure_listeners=self.insecure_listeners,
             takes_both=self.ca_dir is not None,
@@ -262,6 +265,7 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
         tls_names=_tls_names(advertise_client, flags.tls_names),
         token_file=flags.auth_token_file,
         access_file=flags.access_file,
+        token_ttl_seconds=_token_ttl_seconds(flags.auth_token_ttl),
         audits_writes=flags.audit == "writes",
         peers=peers,
         data=flags.data,
@@ -326,6 +330,19 @@ def _check_numbers(flags: Flags) -> None:
     ):
         if not least <= number <= most:
             raise SettingsError(f"{flag} must be between {least} and {most}")
+
+
+def _token_ttl_seconds(text: str | None) -> float | None:
+    if text is None:
+        return None
+    try:
+        # etcd's flag of the same name takes a number of seconds.
+        seconds = parse_seconds(f"{text}s" if text.isdigit() else text)
+    except ValueError as error:
+        raise SettingsError(f"--auth-token-ttl: {error}") from None
+    if seconds < 1:
+        raise SettingsError(f"--auth-token-ttl must be at least 1s, not {text}")
+    return seconds
 
 
 def _history_keep_ms(text: str) -> int:

@@ -15,10 +15,11 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 
 from raftkv.server.api.problems import Refused
-from raftkv.server.auth.access import Admin, Grant, ReadKey, Role, allows
+from raftkv.server.auth.access import Admin, Grant, Role, allows
 from raftkv.server.auth.access_file import AccessRules, Step, TokenRules
 from raftkv.server.auth.service_accounts import ServiceAccounts
 from raftkv.server.auth.tokens import Tokens
+from tests.server.auth.support import authenticate, authenticate_admin
 
 ISSUER = "https://kubernetes.default.svc.cluster.local"
 AUDIENCE = "raftkv.io/shop/demo"
@@ -187,38 +188,39 @@ def test_a_token_is_checked_once_and_forgotten_when_it_ends(
     tokens: Tokens, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shown = token()
-    grants = tokens.authenticate(bearer(shown))
+    grants = authenticate(tokens, bearer(shown))
     monkeypatch.setattr(ServiceAccounts, "check", None)
-    assert tokens.authenticate(bearer(shown))() == grants() == GRANTS[CHECKOUT]
+    assert authenticate(tokens, bearer(shown))() == grants() == GRANTS[CHECKOUT]
     monkeypatch.undo()
     clock.now = NOW + 3599
     tokens.forget_ended()
     assert grants()
     clock.now = NOW + 3601
     tokens.forget_ended()
-    with pytest.raises(Refused, match="not valid"):
+    with pytest.raises(Refused, match="expired"):
         grants()
     with pytest.raises(Refused, match="expired"):
-        tokens.authenticate(bearer(shown))
+        authenticate(tokens, bearer(shown))
 
 
 def test_who_has_no_grant_is_told_by_name(tokens: Tokens) -> None:
     with pytest.raises(Refused, match="shop:spy has no grant in this cluster") as caught:
-        tokens.authenticate(bearer(token(sub="system:serviceaccount:shop:spy")))
+        authenticate(tokens, bearer(token(sub="system:serviceaccount:shop:spy")))
     assert caught.value.problem.kind.status == 403
 
 
 def test_changed_rules_count_at_once_and_good_tokens_stay_known(
     tokens: Tokens, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    grants = tokens.authenticate(bearer(token()))
+    grants = authenticate(tokens, bearer(token()))
     with monkeypatch.context() as patched:
         patched.setattr(ServiceAccounts, "check", None)
         more = TokenRules(ISSUER, AUDIENCE, jwks(third=EC, first=RSA))
         tokens.follow(rules(tokens=more, of_subjects={CHECKOUT: (Grant(Role.READ),)}))
         assert grants() == (Grant(Role.READ),)
     tokens.follow(rules(of_subjects={}))
-    assert not allows(grants(), ReadKey(b"a/b")), "its grant was removed"
+    with pytest.raises(Refused, match="no grant"):
+        grants()
     for changed in (
         TokenRules(ISSUER, AUDIENCE, jwks(first=EC)),
         TokenRules(ISSUER, AUDIENCE, jwks(second=EC)),
@@ -227,39 +229,41 @@ def test_changed_rules_count_at_once_and_good_tokens_stay_known(
         None,
     ):
         tokens.follow(rules())
-        grants = tokens.authenticate(bearer(token()))
+        grants = authenticate(tokens, bearer(token()))
         tokens.follow(rules(tokens=changed))
         with pytest.raises(Refused) as caught:
             grants()
-        assert caught.value.problem.kind.status == 401
+        is_key_unknown = changed is not None and changed.jwks == jwks(second=EC)
+        assert caught.value.problem.kind.status == (503 if is_key_unknown else 401)
 
 
 def test_the_operator_may_do_everything_at_its_own_port_alone(tokens: Tokens) -> None:
     shown = bearer(token(sub=OPERATOR))
-    assert allows(tokens.authenticate_administrator(shown)(), Admin())
+    assert allows(authenticate_admin(tokens, shown)(), Admin())
     with pytest.raises(Refused) as caught:
-        tokens.authenticate(shown)
+        authenticate(tokens, shown)
     assert caught.value.problem.kind.status == 403
-    assert not allows(tokens.authenticate_administrator(bearer(token()))(), Admin())
+    assert not allows(authenticate_admin(tokens, bearer(token()))(), Admin())
     with pytest.raises(Refused, match="a token is needed"):
-        tokens.authenticate_administrator([])
+        authenticate_admin(tokens, [])
 
 
 def test_who_brings_a_backup_is_an_administrator_for_that_time(tokens: Tokens) -> None:
     shown = bearer(token())
     tokens.follow(rules(restorer=CHECKOUT, needs_token=False, of_subjects={}))
-    grants = tokens.authenticate_administrator(shown)
+    grants = authenticate_admin(tokens, shown)
     assert allows(grants(), Admin())
     tokens.follow(rules(needs_token=False, of_subjects={}))
-    assert not allows(grants(), Admin())
+    with pytest.raises(Refused, match="no grant"):
+        grants()
 
 
 def test_on_the_way_to_tls_administrators_need_no_token(tokens: Tokens) -> None:
     for step in (Step.PLAIN, Step.HEARS_BOTH, Step.SPEAKS_TLS):
         tokens.follow(rules(step=step, needs_token=False))
-        grants = tokens.authenticate_administrator([])
+        grants = authenticate_admin(tokens, [])
         assert allows(grants(), Admin())
-        assert allows(tokens.authenticate_administrator(bearer("anything"))(), Admin())
+        assert allows(authenticate_admin(tokens, bearer("anything"))(), Admin())
     tokens.follow(rules())
     with pytest.raises(Refused, match="a token is needed"):
         grants()
@@ -267,9 +271,9 @@ def test_on_the_way_to_tls_administrators_need_no_token(tokens: Tokens) -> None:
 
 def test_a_token_may_become_needed_while_somebody_watches(tokens: Tokens) -> None:
     tokens.follow(rules(needs_token=False))
-    grants = tokens.authenticate([])
+    grants = authenticate(tokens, [])
     assert allows(grants(), Admin())
-    assert allows(tokens.authenticate(bearer("of an older time"))(), Admin())
+    assert allows(authenticate(tokens, bearer("of an older time"))(), Admin())
     tokens.follow(rules())
     with pytest.raises(Refused, match="a token is needed"):
         grants()
@@ -278,7 +282,7 @@ def test_a_token_may_become_needed_while_somebody_watches(tokens: Tokens) -> Non
 def test_only_so_many_are_remembered(tokens: Tokens, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.server.auth.tokens.HOLDERS_MAX", 3)
     for number in range(5):
-        tokens.authenticate(bearer(token(jti=str(number))))
+        authenticate(tokens, bearer(token(jti=str(number))))
     assert len(tokens._holders) == len(tokens._grants) == 3
 
 
@@ -286,7 +290,7 @@ def test_a_listed_token_may_look_like_any(clock: Clock) -> None:
     tokens = Tokens(None, clock)
     digest = hashlib.sha256(b"a.b.c").digest()
     tokens.follow(rules(of_digests={digest: (Grant(Role.READ),)}))
-    assert tokens.authenticate(bearer("a.b.c"))() == (Grant(Role.READ),)
+    assert authenticate(tokens, bearer("a.b.c"))() == (Grant(Role.READ),)
 
 
 def test_a_check_is_quick_enough_for_the_event_loop(accounts: ServiceAccounts) -> None:

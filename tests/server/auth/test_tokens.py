@@ -11,6 +11,7 @@ from raftkv.server.auth.access import Grant, Role
 from raftkv.server.auth.tokens import FILE_BYTES_MAX, TokenFileError, Tokens, parse_tokens
 from raftkv.server.metrics import Metrics
 from raftkv.server.reload import Reloader, WatchedFiles
+from tests.server.auth.support import authenticate
 
 
 def digest(token: str) -> str:
@@ -76,9 +77,9 @@ def tokens(tmp_path: Path) -> Tokens:
     return loaded
 
 
-@pytest.mark.parametrize("line", ["Bearer secret", "bearer secret", "BEARER secret"])
+@pytest.mark.parametrize("line", ["Bearer secret", "bearer secret", "BEARER secret", "secret"])
 def test_a_valid_token_has_its_grants(tokens: Tokens, line: str) -> None:
-    assert tokens.authenticate([line])() == (Grant(Role.WRITE, b"a/"),)
+    assert authenticate(tokens, [line])() == (Grant(Role.WRITE, b"a/"),)
 
 
 @pytest.mark.parametrize(
@@ -99,20 +100,19 @@ def test_a_valid_token_has_its_grants(tokens: Tokens, line: str) -> None:
         ("Bearer sécret",),
         (f"Bearer {HASH}",),
         ("Basic c2VjcmV0",),
-        ("secret",),
         ("Bearer " + "a" * 65536,),
     ],
 )
 def test_anything_else_is_401(tokens: Tokens, lines: tuple[str, ...]) -> None:
     with pytest.raises(Refused) as caught:
-        tokens.authenticate([*lines])
+        authenticate(tokens, [*lines])
     problem = caught.value.problem
     assert (problem.kind.status, problem.kind.code) == (401, "unauthenticated")
     assert "ecret" not in problem.detail
 
 
 def test_a_revoked_token_is_refused_also_where_it_was_let_in(tokens: Tokens) -> None:
-    grants = tokens.authenticate(["Bearer secret"])
+    grants = authenticate(tokens, ["Bearer secret"])
     tokens.path.write_text(f"{HASH} read b/\n")
     tokens.load()
     assert grants() == (Grant(Role.READ, b"b/"),)
@@ -144,11 +144,11 @@ def test_a_broken_file_keeps_the_old_tokens_and_is_told_once(
     assert value("raftkv_reloads_total", {"files": "tokens"}) == 0
     [warning] = reloader.warnings()
     assert "line 2" in warning
-    tokens.authenticate(["Bearer secret"])
+    authenticate(tokens, ["Bearer secret"])
 
     tokens.path.write_text(f"{digest('other')} read\n")
     reloader.poll()
-    tokens.authenticate(["Bearer other"])
+    authenticate(tokens, ["Bearer other"])
     assert value("raftkv_reload_failing", {"files": "tokens"}) == 0
     assert value("raftkv_reloads_total", {"files": "tokens"}) == 1
     assert reloader.warnings() == ()
@@ -179,9 +179,9 @@ def test_a_swapped_link_is_noticed(tmp_path: Path) -> None:
     (tmp_path / "..new").symlink_to("v2")
     (tmp_path / "..new").rename(tmp_path / "..data")
     reloader.poll()
-    tokens.authenticate(["Bearer two"])
+    authenticate(tokens, ["Bearer two"])
     with pytest.raises(Refused):
-        tokens.authenticate(["Bearer one"])
+        authenticate(tokens, ["Bearer one"])
 
 
 def test_a_file_without_end_is_refused(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from tests.server.etcd.test_keys import authenticate
+from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import serving
 
@@ -45,7 +45,7 @@ async def test_keys_and_transactions():
 
 
 async def test_probes_hear_whether_there_is_a_leader():
-    async with serving(authenticate=authenticate) as served:
+    async with serving(tokens=two_tokens()) as served:
         found = await served.ask("GET", "/health?serializable=true")
         assert (found.status, found.json()) == (200, {"health": "true", "reason": ""})
         served.driver.change(leader=None)
@@ -89,7 +89,7 @@ async def test_a_watch_is_a_line_for_each_answer():
 
 
 async def test_a_user_is_known_by_a_token():
-    async with serving(authenticate=authenticate) as served:
+    async with serving(tokens=two_tokens()) as served:
         assert (await post(served, "kv/range", {"key": b64(b"k")})).status == 401
         wrong = await post(served, "auth/authenticate", {"name": "x", "password": "no"})
         assert wrong.status == 400

@@ -1,15 +1,17 @@
 """Range, Put, DeleteRange, Txn and Compact as clients of etcd expect them."""
 
 import asyncio
+import hashlib
 import json
 
 import pytest
 
 from raftkv.kv.commands import EtcdTxn, Put
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.problems import UNAUTHENTICATED, Refused
 from raftkv.server.api.settings import HttpSettings
 from raftkv.server.auth.access import Grant, Role
+from raftkv.server.auth.access_file import AccessRules
+from raftkv.server.auth.tokens import Tokens
 from raftkv.server.etcd import service
 from raftkv.server.etcd.rpc_pb2 import (
     CompactionRequest,
@@ -275,19 +277,17 @@ async def test_an_older_member_keeps_the_api_away(monkeypatch):
         assert (await client.put(b"k")).header.revision == 2
 
 
-def authenticate(lines):
-    """Two tokens; the second is limited to a prefix."""
-    grants = {
-        ("Bearer all",): [Grant(Role.ADMIN)],
-        ("Bearer some",): [Grant(Role.WRITE, b"a/")],
-    }.get(tuple(lines))
-    if grants is None:
-        raise Refused(UNAUTHENTICATED, "no")
-    return lambda: grants
+def two_tokens() -> Tokens:
+    """Return the tokens "all" and "some", which is limited to a prefix."""
+    grants = {b"all": Grant(Role.ADMIN), b"some": Grant(Role.WRITE, b"a/")}
+    tokens = Tokens(None)
+    digests = {hashlib.sha256(token).digest(): (grant,) for token, grant in grants.items()}
+    tokens.follow(AccessRules(needs_token=True, of_digests=digests))
+    return tokens
 
 
 async def test_tokens():
-    async with etcd(authenticate=authenticate) as client:
+    async with etcd(tokens=two_tokens()) as client:
         put = PutRequest(key=b"b", value=b"v")
         with pytest.raises(RpcError, match="invalid auth token"):
             await client.call("KV/Put", put)

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, etcd
-from tests.server.etcd.test_keys import authenticate
+from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import LEADER_ID, NODE_ID
 from tests.server.http.harness import until
 
@@ -60,7 +60,7 @@ async def test_the_password_of_a_user_is_a_token(client):
     request = rpc.AuthenticateRequest(name="root", password="all")
     with pytest.raises(RpcError, match="authentication is not enabled"):
         await client.call("Auth/Authenticate", request)
-    async with etcd(authenticate=authenticate) as guarded:
+    async with etcd(tokens=two_tokens()) as guarded:
         assert (await guarded.call("Auth/Authenticate", request)).token == "all"
         request.password = "wrong"
         with pytest.raises(RpcError, match="authentication failed, invalid user ID or password"):

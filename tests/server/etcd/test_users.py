@@ -7,7 +7,7 @@ import pytest
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.rpc_pb2 import Permission
 from tests.server.etcd.client import RpcError, etcd
-from tests.server.etcd.test_keys import authenticate
+from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import FakeDriver, store_at
 
 
@@ -118,7 +118,7 @@ async def test_who_watches_without_a_name_is_cut_off(client):
     watch.send(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k")))
     assert (await watch.next()).created
     await enable(client)
-    with pytest.raises(RpcError, match="invalid auth token"):
+    with pytest.raises(RpcError, match="user name is empty"):
         await watch.next()
 
 
@@ -139,8 +139,10 @@ async def test_a_new_password_ends_all_tokens(client):
         token=root,
     )
     request.name = "bare"
-    await auth(client, "UserChangePassword", request, token=root)
-    await is_refused(log_in(client, "bare", "new"), wrong)
+    with pytest.raises(RpcError, match="no_password"):
+        await auth(client, "UserChangePassword", request, token=root)
+    with pytest.raises(RpcError, match="password was given for no password user"):
+        await log_in(client, "bare", "new")
     new = await log_in(client, "ann", "new")
     await client.get(b"k", token=new)
     await auth(client, "UserDelete", rpc.AuthUserDeleteRequest(name="ann"), token=root)
@@ -185,7 +187,7 @@ async def test_rules_of_the_managers(client):
 
 
 async def test_tokens_of_files_stay_good_beside_users():
-    async with etcd(FakeDriver(store=store_at(0)), authenticate=authenticate) as client:
+    async with etcd(FakeDriver(store=store_at(0)), tokens=two_tokens()) as client:
         request = rpc.AuthUserAddRequest(name="root", password="secret")
         await is_refused(auth(client, "UserAdd", request), "invalid auth token")
         await is_refused(auth(client, "UserAdd", request, token="some"), "permission denied")

@@ -17,7 +17,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     WatchResponse,
 )
 from tests.server.etcd.client import RpcError, etcd
-from tests.server.etcd.test_keys import authenticate
+from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import until
 
@@ -266,11 +266,13 @@ async def test_a_drain_ends_streams(client):
 
 
 async def test_tokens():
-    async with etcd(authenticate=authenticate) as client:
+    async with etcd(tokens=two_tokens()) as client:
         watching = Watching(client, token="some")
         refused = await watching.create(key=b"b")
         assert (refused.watch_id, refused.canceled) == (-1, True)
-        assert refused.cancel_reason == "etcdserver: permission denied"
+        assert refused.cancel_reason == (
+            "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+        )
         assert (await watching.create(key=b"a/", range_end=b"a0")).watch_id == 0
 
 

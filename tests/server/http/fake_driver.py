@@ -22,6 +22,7 @@ from raftkv.kv.outcomes import Item, Outcome
 from raftkv.kv.records import META_KEY, Meta, encode_meta
 from raftkv.kv.store import Store
 from raftkv.node import reads
+from raftkv.node.authorization import refusal_of
 from raftkv.node.events import (
     Answer,
     BackupEndRequest,
@@ -145,6 +146,7 @@ class FakeDriver:
     knows_etcd: bool = True  # and so do all members
     knows_commands: bool = True
     is_swept: bool = True
+    before_request: Callable[[], None] = lambda: None  # for changes that overtake a request
     last_id: int = 0
     begun: dict[RequestId, asyncio.Task[Answer]] = field(default_factory=dict)
     waiting: int = 0
@@ -176,10 +178,10 @@ class FakeDriver:
         """Apply encoded commands as one entry."""
         index = self.store.applied_index + 1
         entry = Entry(1, index, EntryType.NORMAL, join_batch(commands))
-        before = self.revision
+        before, users = self.revision, self.users
         (applied,) = self.store.apply([entry])
-        for tell in self.on_users:
-            tell(self.store.users)
+        for notify in self.on_users if self.users is not users else ():
+            notify(self.users)
         if self.revision > before:
             self.on_revision(self.revision)
         return list(applied.outcomes or ())
@@ -214,6 +216,10 @@ class FakeDriver:
         return seconds
 
     async def ask(self, request: Request[Any]) -> Any:
+        self.before_request()
+        refusal = refusal_of(getattr(request, "authorize", None), self.store.users)
+        if refusal is not None:
+            return refusal
         match request:
             case ReadRequest():
                 return await self.read(request)
@@ -278,6 +284,9 @@ class FakeDriver:
 
     def all_know_commands(self) -> bool:
         return self.knows_commands
+
+    def knows_users(self) -> bool:
+        return True
 
     peer_tls = None
 

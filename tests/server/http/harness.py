@@ -12,8 +12,8 @@ from multidict import CIMultiDict
 from raftkv.server.addresses import Address
 from raftkv.server.api.settings import HttpSettings
 from raftkv.server.api.watches import Watches
-from raftkv.server.auth.access import Authenticate
 from raftkv.server.auth.audit import Audit
+from raftkv.server.auth.tokens import Tokens
 from raftkv.server.http.app import HttpServer, create_server
 from raftkv.server.http.calls import Listener
 from raftkv.server.listening import listen
@@ -141,7 +141,7 @@ async def serving(
     listener: Listener = Listener.CLIENT | Listener.ADMIN,
     settings: HttpSettings | None = None,
     host: str = "127.0.0.1",
-    authenticate: Authenticate | None = None,
+    tokens: Tokens | None = None,
     audit: Audit | None = None,
 ) -> AsyncIterator[Served]:
     """Serve on a free port until the block ends. ``host`` is what the server believes."""
@@ -154,7 +154,7 @@ async def serving(
         settings,
         metrics,
         host=host,
-        authenticate=authenticate,
+        tokens=tokens,
         audit=audit,
         is_fast=is_fast,
     )

@@ -25,13 +25,12 @@ BOTH_LOOPS = True
 class Told:
     """An audit log whose lines can be read."""
 
-    def __init__(self, tokens: Tokens | None = None, *, has_writes: bool = False) -> None:
+    def __init__(self, *, has_writes: bool = False) -> None:
         self.file = io.StringIO()
         self.lost: list[int] = []
         self.audit = Audit(
             "n1",
             has_writes=has_writes,
-            name_holder=(lambda _: None) if tokens is None else tokens.name_holder,
             count_lost=lambda: self.lost.append(1),
             file=self.file,
         )
@@ -57,8 +56,8 @@ def short(token: str) -> str:
 
 
 async def test_refusals_and_changes_of_the_cluster_are_always_told(tokens: Tokens) -> None:
-    told = Told(tokens)
-    async with serving(authenticate=tokens.authenticate, audit=told.audit) as served:
+    told = Told()
+    async with serving(tokens=tokens, audit=told.audit) as served:
         for token, method, target, body in (
             (None, "PUT", "/v1/kv/app/a", b"a-value"),
             ("nobody", "PUT", "/v1/kv/app/a", b"a-value"),
@@ -144,7 +143,6 @@ async def test_nobody_waits_for_who_does_not_read(
     audit = Audit(
         "n1",
         has_writes=True,
-        name_holder=lambda _: None,
         count_lost=lambda: lost.append(1),
         file=blocked,
     )

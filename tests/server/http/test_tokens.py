@@ -172,9 +172,7 @@ async def guarded(tokens: Tokens, listener: Listener | None = None) -> AsyncIter
         pass
 
     settings = HttpSettings("n1", take_backup=take_backup, begin_anew=take_backup)
-    async with serving(
-        driver, listener=listener, settings=settings, authenticate=tokens.authenticate
-    ) as served:
+    async with serving(driver, listener=listener, settings=settings, tokens=tokens) as served:
         yield served
 
 
@@ -363,7 +361,7 @@ async def test_a_long_answer_to_a_revoked_token_breaks_off(
     headers = CIMultiDict({"Authorization": f"Bearer {name}", "Accept": accept})
     service = Service(driver, HttpSettings(node_name="n1"), Metrics())
     listener = Listener.CLIENT | Listener.ADMIN
-    api = Api(listener, service, must_be_local=False, authenticate=tokens.authenticate)
+    api = Api(listener, service, must_be_local=False, tokens=tokens)
     stream = (await api.answer(Request("GET", f"{path}?{query}", headers, no_body))).stream
     assert stream is not None
     assert await anext(stream)

@@ -189,6 +189,7 @@ def test_all_that_a_transaction_touches_is_stated() -> None:
         WriteKey(b"b"),
         ToReadKey(b"c"),
         WriteKey(b"d"),
+        ToReadKey(b"d"),
         WriteRange(b"e", b"f"),
         WriteKey(b"f"),
     ]

@@ -5,8 +5,10 @@ a `Caller` who may have that done (`raftkv.server.auth.access`). `Service` gives
 and reads its answers; what cannot be done leaves it as `Refused` (`raftkv.server.api.problems`).
 """
 
+import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -25,6 +27,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.kv.ranges import Page, Range
+from raftkv.kv.users import Users
 from raftkv.node.events import (
     BackupEndRequest,
     BackupOpened,
@@ -43,15 +46,27 @@ from raftkv.node.events import (
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
 from raftkv.server.api.problems import (
+    DEADLINE,
+    FORBIDDEN,
     FUTURE_REVISION,
     INTERNAL,
+    UNAUTHENTICATED,
+    UNINITIALISED,
     Refused,
     problem_of,
     problem_of_outcome,
 )
 from raftkv.server.api.settings import HttpSettings
 from raftkv.server.api.watches import Wanted, Watches, is_cut_off
-from raftkv.server.auth.access import Caller, ReadLease, WriteLease, has_every_prefix
+from raftkv.server.auth.access import (
+    NODE,
+    Caller,
+    ReadLease,
+    ReadRange,
+    WriteLease,
+    WriteRange,
+    has_every_prefix,
+)
 from raftkv.server.driver import Driver
 from raftkv.server.metrics import Metrics
 
@@ -63,6 +78,11 @@ LOCK_WAITERS_MAX: Final = 1000
 TXN_RESULT_BYTES_MAX: Final = 4 << 20  # items that the reads of a transaction may gather
 
 TIMEOUT_SECONDS_DEFAULT: Final = 5.0
+# How long a node tries to catch up with the users before it relies on its own copy.
+_CATCH_UP_SECONDS: Final = 2.0
+_POLL_USERS_SECONDS: Final = 0.02
+# How often waiting requests are checked against the token files.
+_RECHECK_SECONDS: Final = 1.0
 _PLACE_LIVES_ON_MS: Final = 1000  # of who waits for a lock
 _BACKUP_PIECE_BYTES: Final = 256 << 10
 # An empty range: all that is asked is how far the store is.
@@ -115,6 +135,8 @@ class Service:
         self.settings = settings
         self.metrics = metrics
         self.started_at = time.monotonic()
+        self._rechecks: set[Callable[[], None]] = set()
+        driver.on_users.append(self._recheck_waiting)
 
     @cached_property
     def watches(self) -> Watches:
@@ -134,30 +156,38 @@ class Service:
 
     # ---- commands ---------------------------------------------------------------------------
 
-    async def write(self, command: Command, timeout_seconds: float) -> Done:
+    async def write(self, command: Command, timeout_seconds: float, caller: Caller) -> Done:
         """Apply ``command`` through the log."""
-        request = self.write_request(encode_command(command), timeout_seconds)
+        request = self.write_request(encode_command(command), timeout_seconds, caller)
         return self.done(await self.driver.ask(request))
 
-    def write_request(self, command: bytes, timeout_seconds: float) -> WriteRequest:
+    def write_request(self, command: bytes, timeout_seconds: float, caller: Caller) -> WriteRequest:
         """To apply an encoded command."""
         driver = self.driver
-        return WriteRequest(driver.next_id(), command, driver.deadline(timeout_seconds))
+        return WriteRequest(
+            driver.next_id(), command, driver.deadline(timeout_seconds), caller.authorize
+        )
 
     async def take_lock(
-        self, command: Command, name: bytes, wait_seconds: float, timeout_seconds: float
+        self,
+        command: Command,
+        name: bytes,
+        wait_seconds: float,
+        timeout_seconds: float,
+        caller: Caller,
     ) -> Done:
         """Apply ``command``, which acquires the lock ``name``, and wait for it."""
         driver = self.driver
-        answer = await driver.ask(
-            LockRequest(
-                driver.next_id(),
-                encode_command(command),
-                name,
-                wait_deadline=driver.deadline(wait_seconds),
-                deadline=driver.deadline(timeout_seconds),
-            )
+        request = LockRequest(
+            driver.next_id(),
+            encode_command(command),
+            name,
+            wait_deadline=driver.deadline(wait_seconds),
+            deadline=driver.deadline(timeout_seconds),
+            authorize=caller.authorize,
         )
+        async with self.until_revoked(caller):
+            answer = await driver.ask(request)
         if isinstance(answer, LockQueued) and driver.status().state is State.DRAINING:
             answer = Failure(FailureCode.STOPPED, "this node is leaving: wait at another one")
         return self.done(answer)
@@ -186,12 +216,14 @@ class Service:
 
     # ---- queries ----------------------------------------------------------------------------
 
-    async def read(self, query: Query, how: HowToRead, kind: type[Kind]) -> Reading[Kind]:
+    async def read(
+        self, query: Query, how: HowToRead, kind: type[Kind], caller: Caller
+    ) -> Reading[Kind]:
         """Ask the node; what it finds is of ``kind``."""
-        answer = await self.driver.ask(self.read_request(query, how))
+        answer = await self.driver.ask(self.read_request(query, how, caller))
         return reading(answer, how.consistency, kind)
 
-    def read_request(self, query: Query, how: HowToRead) -> ReadRequest:
+    def read_request(self, query: Query, how: HowToRead, caller: Caller) -> ReadRequest:
         """To answer ``query``."""
         driver = self.driver
         consistency, min_revision, timeout_seconds, max_stale_seconds = how
@@ -202,12 +234,15 @@ class Service:
             min_revision,
             driver.deadline(timeout_seconds),
             max_stale_seconds,
+            caller.authorize,
         )
 
-    async def barrier(self, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT) -> int:
+    async def barrier(
+        self, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, caller: Caller = NODE
+    ) -> int:
         """The store's revision, once this node has all that was acknowledged before."""
         how = HowToRead(timeout_seconds=timeout_seconds)
-        return (await self.read(_NOTHING, how, Page)).found.revision
+        return (await self.read(_NOTHING, how, Page, caller)).found.revision
 
     async def next_page(self, first: Range, page: Page, limit: int, seconds: float) -> Page:
         """What follows ``page`` of a range that began with ``first``: at most ``limit`` items.
@@ -220,7 +255,7 @@ class Service:
         assert page.resume is not None, "the range is complete"
         piece = resumed(first, page.revision, page.resume, limit)
         here = HowToRead(Consistency.LOCAL, page.revision, seconds)
-        return (await self.read(piece, here, Page)).found
+        return (await self.read(piece, here, Page, NODE)).found
 
     async def backup(self) -> BackupOpened:
         """A file of the store as it is now. To be read with `pieces`, to the end."""
@@ -246,7 +281,7 @@ class Service:
             driver.post(BackupEndRequest(handle))
 
     async def begin_watch(
-        self, wanted: Wanted, after: int | None, timeout_seconds: float
+        self, wanted: Wanted, after: int | None, timeout_seconds: float, caller: Caller
     ) -> Changes:
         """The first changes after a revision; without one none, at the present revision.
 
@@ -255,15 +290,125 @@ class Service:
         this node has heard of one lately.
         """
         if after is None:
-            revision = await self.barrier(timeout_seconds)
+            revision = await self.barrier(timeout_seconds, caller)
             return Changes((), revision, revision)
+        await self.confirm_users(caller, timeout_seconds)
+        caller.recheck()
         status = self.driver.status()
         if after > status.revision or is_cut_off(status):
-            revision = await self.barrier(timeout_seconds)
+            revision = await self.barrier(timeout_seconds, caller)
             if after > revision:
                 detail = f"revision {after} is in the future: the store is at {revision}"
                 raise Refused(FUTURE_REVISION, detail)
         return unless_failed(await self.watches.read(wanted, after))
+
+    # ---- authorization ----------------------------------------------------------------------
+
+    def must_confirm_users(self, caller: Caller) -> bool:
+        """Return whether `confirm_users` would wait."""
+        driver = self.driver
+        if caller.is_exempt:
+            return False
+        return driver.users is None or driver.users.are_needed or not driver.knows_users()
+
+    async def confirm_users(
+        self, caller: Caller, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
+    ) -> None:
+        """Wait until this node has the users in force. Call it before authorizing a stream."""
+        if self.must_confirm_users(caller):
+            # A local read waits for exactly that, if it has an `Authorize` callback.
+            how = HowToRead(Consistency.LOCAL, timeout_seconds=timeout_seconds)
+            request = self.read_request(_NOTHING, how, NODE)
+            request = msgspec.structs.replace(request, authorize=lambda _: None)
+            unless_failed(await self.driver.ask(request))
+
+    async def authorize_on_node(self, caller: Caller) -> None:
+        """Authorize an operation on this node alone, which must also work without a quorum."""
+        if not self.must_confirm_users(caller):
+            return
+        driver = self.driver
+        identity = driver.identity
+        if identity is not None and identity.cluster_id is None:
+            return
+        if driver.status().leader is not None:
+            with suppress(Refused):
+                await self.barrier(_CATCH_UP_SECONDS)
+        deadline = time.monotonic() + _CATCH_UP_SECONDS
+        while not driver.knows_users():
+            if time.monotonic() > deadline:
+                raise Refused(UNINITIALISED, "this node does not know the cluster's users yet")
+            await asyncio.sleep(_POLL_USERS_SECONDS)
+        assert driver.users is not None
+        if caller.authorize is not None:
+            unless_failed(caller.authorize(driver.users))
+
+    async def retry_if_outdated(self, attempt: Callable[[], Awaitable[Answer]]) -> Answer:
+        """Return the result of ``attempt``. Repeat it if it was denied by outdated users."""
+        users = self.driver.users
+        try:
+            return await attempt()
+        except Refused as refused:
+            if not await self.may_retry(refused, users):
+                raise
+        return await attempt()
+
+    async def may_retry(self, refused: Refused, users: Users | None) -> bool:
+        """Return whether a request was denied by outdated ``users``, once the node has newer ones.
+
+        Otherwise a lagging member would reject a user who was just created or given a role.
+        """
+        if refused.problem.kind not in (UNAUTHENTICATED, FORBIDDEN):
+            return False
+        driver = self.driver
+        status = driver.status()
+        has_leader, is_behind = status.leader is not None, not status.caught_up
+        has_users = users is not None and users.were_changed
+        if driver.users is users and (
+            (has_leader or is_behind) if has_users else (has_leader and is_behind)
+        ):
+            try:
+                await self.barrier(_CATCH_UP_SECONDS)
+            except Refused as failed:
+                if failed.problem.kind is DEADLINE and is_behind:
+                    raise
+        return driver.users is not users
+
+    @asynccontextmanager
+    async def until_revoked(self, caller: Caller) -> AsyncIterator[None]:
+        """Cancel the block and raise Refused as soon as ``caller`` loses its rights."""
+        loop = asyncio.get_running_loop()
+        refusals: list[Refused] = []
+        timer: asyncio.TimerHandle
+
+        def recheck() -> None:
+            nonlocal timer
+            timer.cancel()
+            try:
+                caller.recheck()
+            except Refused as refused:
+                refusals.append(refused)
+                self._rechecks.discard(recheck)
+                scope.reschedule(0)
+            else:
+                timer = loop.call_later(_RECHECK_SECONDS, recheck)
+
+        try:
+            async with asyncio.timeout(None) as scope:
+                timer = loop.call_later(_RECHECK_SECONDS, recheck)
+                self._rechecks.add(recheck)
+                try:
+                    yield
+                finally:
+                    timer.cancel()
+                    self._rechecks.discard(recheck)
+        except TimeoutError:
+            if refusals:
+                raise refusals[0] from None
+            raise
+
+    def _recheck_waiting(self, _users: Users) -> None:
+        for recheck in list(self._rechecks):
+            recheck()
 
     # ---- leases -----------------------------------------------------------------------------
 
@@ -277,13 +422,15 @@ class Service:
         is attached between the look and the write is judged by `RevokeLease` itself at apply;
         keeping a lease alive, or attaching one more own key, tells and takes nothing of others.
         """
-        if caller.grants is None:
+        if caller.identify is None:
             return ()
         caller.must_be_allowed(access(()))
         if has_every_prefix(caller.grants(), access):
+            # Skipping the lookup is right only while the caller may access every key.
+            caller.must_be_allowed((ReadRange if access is ReadLease else WriteRange)(b"", None))
             return ()
-        found = (await self.read(GetLease(lease), LINEARIZABLE, LeaseFound)).found.lease
-        keys = () if found is None else found.keys
+        found = (await self.read(GetLease(lease), LINEARIZABLE, LeaseFound, caller)).found.lease
+        keys = () if found is None else found.names
         caller.must_be_allowed(access(keys))
         return keys
 

@@ -48,6 +48,7 @@ class HttpSettings:
     etcd_value_bytes_max: int = ETCD_VALUE_BYTES_DEFAULT
     txn_ops_max: int = TXN_OPS_DEFAULT  # in each list of a transaction
     watchers_max: int = 10_000
+    token_ttl_seconds: float | None = None  # of etcd users' tokens; None: they do not expire
     watch_progress_seconds: float = 8.0  # clients are promised 10
     # For `/v1/status`, what an administrator should know: always, and since something happened.
     warnings: tuple[str, ...] = ()

@@ -214,6 +214,7 @@ class Watches:
         #: How many watches others serve, which count towards the same limit.
         self.also_counted: list[Callable[[], int]] = []
         driver.on_revision = self.on_revision
+        driver.on_users.append(lambda _: self._end_revoked(list(self._streams)))
         driver.is_watched = lambda: self.count > 0
         metrics.show_watchers(lambda: self.count)
 
@@ -555,14 +556,18 @@ class Watches:
         if (is_draining and not self._was_draining) or is_cut_off(status):
             self._end_all()
         self._was_draining = is_draining
-        for number, stream in enumerate(list(self._streams), start=1):
+        streams = list(self._streams)
+        for start in range(0, len(streams), SLICE_STREAMS):
+            self._end_revoked(streams[start : start + SLICE_STREAMS])
+            await asyncio.sleep(0)
+
+    def _end_revoked(self, streams: list[Stream]) -> None:
+        for stream in streams:
             try:
                 stream.check()
             except Refused:
                 self._leave(stream)
                 stream.end()
-            if number % SLICE_STREAMS == 0:
-                await asyncio.sleep(0)
 
     def _end_all(self) -> None:
         """Say good-bye to all there are; they find all that is missing at another node."""

@@ -12,15 +12,18 @@ from time to time: the token is looked up anew, and may have been revoked.
 A refusal never names a key: a caller that may not read it must not learn that it exists.
 """
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from raftkv.kv import commands
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.ranges import end_of_prefix
-from raftkv.server.api.problems import FORBIDDEN, Refused
+from raftkv.kv.users import Users
+from raftkv.node.authorization import Authorize
+from raftkv.node.messages import Failure, FailureCode
+from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, Problem, Refused
 
 
 class Role(IntEnum):
@@ -60,12 +63,14 @@ class Grant:
         )
 
     @property
-    def common_prefix(self) -> bytes:
-        """One that all its keys have."""
+    def exact_prefix(self) -> bytes | None:
+        """The prefix whose keys it covers; None if its range is not a prefix."""
         if self.within is None:
             return self.prefix
         first, last = self.within
-        return first if last in (end_of_prefix(first), first + b"\0") else b""
+        if first == b"\0" and last is None:  # etcd's spelling of all keys
+            return b""
+        return first if last == end_of_prefix(first) else None
 
 
 class ReadKey(NamedTuple):
@@ -131,30 +136,120 @@ Access = (
 )
 
 
-#: From the Authorization lines of a call to what its token allows *now*, which is asked each time:
-#: the token may be revoked. Both raise Refused (401).
-Authenticate = Callable[[Sequence[str]], Callable[[], Sequence[Grant]]]
+EVERYTHING: Final = (Grant(Role.ADMIN),)
+
+# Details of 401 responses to a request without credentials. etcd's API has an error for each.
+TOKEN_NEEDED: Final = "a token is needed: Authorization: Bearer TOKEN"  # noqa: S105
+USER_NEEDED: Final = "users are enabled, so a token is needed: Authorization: Bearer TOKEN"
+_DENIED: Final = Problem(FORBIDDEN, "the token does not allow this")
 
 
-@dataclass(slots=True)
+class Principal(NamedTuple):
+    """The result of authentication."""
+
+    name: str | None  # for the audit log
+    grants: Sequence[Grant] = ()
+    user: str | None = None  # the etcd user, if it is one
+    problem: Problem | None = None  # why the credentials are rejected
+
+
+def unauthenticated(detail: str, name: str | None = None) -> Principal:
+    """Return the result for missing or invalid credentials."""
+    return Principal(name, problem=Problem(UNAUTHENTICATED, detail))
+
+
+class Identify(Protocol):
+    """Authenticates one request again, because its credentials can be revoked at any time."""
+
+    def __call__(self, users: Users | None = None) -> Principal:
+        """Return the principal given ``users``, or else the node's current users."""
+
+
+@dataclass(slots=True, kw_only=True)
 class Caller:
-    """Who makes a call."""
+    """The sender of one request, and the accesses that were allowed for it."""
 
-    #: What the token allows now, see `Authenticate`; None: there are no tokens.
-    grants: Callable[[], Sequence[Grant]] | None = field(default=None, kw_only=True)
-    #: Which user of the cluster it is, if it is one.
-    user: str | None = field(default=None, kw_only=True)
-    #: Whether what the call touches was looked at, and is allowed.
-    is_allowed: bool = field(default=False, kw_only=True)
+    #: None for an anonymous request to a listener that requires no credentials.
+    identify: Identify | None = None
+    who: str | None = None  # for the audit log
+    user: str | None = None
+    #: Whether the request is independent of the users: the node's own, or one with a file token.
+    is_exempt: bool = False
+    #: Whether the handler has checked the request. A handler that did not fails closed.
+    is_allowed: bool = False
+    accesses: tuple[Access, ...] = ()
+
+    def bind(self, identify: Identify) -> None:
+        """Set the credentials and discard earlier checks."""
+        principal = identify()
+        self.identify, self.who, self.user = identify, principal.name, principal.user
+        is_accepted = principal.problem is None and principal.name is not None
+        self.is_exempt = is_accepted and principal.user is None
+        self.is_allowed, self.accesses = False, ()
+
+    def fork(self) -> "Caller":
+        """Return a caller with the same credentials, for one operation of a stream."""
+        return Caller(
+            identify=self.identify, who=self.who, user=self.user, is_exempt=self.is_exempt
+        )
+
+    def grants(self) -> Sequence[Grant]:
+        """Return the current grants. Raise Refused if the credentials are not valid."""
+        if self.identify is None:
+            return EVERYTHING
+        principal = self.identify()
+        if principal.problem is not None:
+            raise Refused.because(principal.problem)
+        return principal.grants
 
     def must_be_allowed(self, *accesses: Access) -> None:
-        """Refuse the call unless the token allows all of ``accesses``."""
-        if self.grants is None:
-            return
+        """Raise Refused unless all ``accesses`` are allowed. Keep them for later checks."""
+        if self.identify is not None:
+            self.accesses += accesses
+            self._check(accesses)
+            self.is_allowed = True
+
+    def recheck(self) -> None:
+        """Raise Refused if the accesses so far are no longer allowed."""
+        self._check(self.accesses)
+
+    def _check(self, accesses: Iterable[Access]) -> None:
         grants = self.grants()
         if not all(allows(grants, access) for access in accesses):
-            raise Refused(FORBIDDEN, "the token does not allow this")
-        self.is_allowed = True
+            raise Refused.because(_DENIED)
+
+    @property
+    def first_key(self) -> bytes | None:
+        """The first key written, or else read; for a range, its start. For the audit log."""
+        for kinds in ((WriteKey, WriteRange), (ReadKey, ReadRange)):
+            for access in self.accesses:
+                if isinstance(access, kinds) and access[0]:
+                    return access[0]
+        return None
+
+    @property
+    def authorize(self) -> Authorize | None:
+        """The callback by which the node checks the accesses where the request takes effect."""
+        return None if self.is_exempt else self._authorize
+
+    def _authorize(self, users: Users) -> Failure | None:
+        if self.identify is None:
+            return Failure(FailureCode.UNAUTHENTICATED, USER_NEEDED) if users.are_needed else None
+        principal = self.identify(users)
+        self.who = principal.name or self.who
+        problem = principal.problem
+        if problem is None:
+            if all(allows(principal.grants, access) for access in self.accesses):
+                return None
+            problem = _DENIED
+        code = FailureCode.FORBIDDEN if problem.kind is FORBIDDEN else FailureCode.UNAUTHENTICATED
+        return Failure(code, problem.detail)
+
+
+#: Shared by requests without credentials. It allows nothing once users are enabled.
+ANONYMOUS: Final = Caller()
+#: For the node's own requests, and for later pages of a read that was authorized.
+NODE: Final = Caller(is_exempt=True)
 
 
 def allows(grants: Sequence[Grant], access: Access) -> bool:
@@ -193,31 +288,48 @@ def accesses_of(txn: commands.Txn) -> list[Access]:
             case commands.DeleteRange():
                 accesses.append(WriteRange(op.start, op.end))
             case _:
-                accesses.append(WriteKey(op.key))
+                accesses += accesses_of_write(op)
     return accesses
+
+
+def accesses_of_write(command: commands.KeyCommand) -> tuple[Access, ...]:
+    """Return the accesses of a write to one key.
+
+    The result of an increment, an append or a condition reveals the value, its size or its
+    revision, so these also read the key.
+    """
+    if command.condition is None and isinstance(command, commands.Put | commands.Delete):
+        return (WriteKey(command.key),)
+    return WriteKey(command.key), ReadKey(command.key)
 
 
 def has_every_prefix(grants: Sequence[Grant], access: type[ReadLease | WriteLease]) -> bool:
     """Whether no key of a lease could be beyond the grants."""
     role = Role.READ if access is ReadLease else Role.WRITE
-    return any(grant.covers(role, b"", None) for grant in grants)
+    return _covers_range(grants, role, b"", None)
 
 
 def prefix_to_revoke(caller: Caller, keys: tuple[bytes, ...]) -> bytes:
-    """The prefix that all ``keys`` of a lease must still have when it is revoked; empty: any.
+    """Return the prefix that all keys of a lease must have when its revocation is applied.
 
-    Keys are looked at before: this is for what somebody else attaches to the lease meanwhile.
+    ``keys`` were authorized earlier. The prefix protects keys that others attach in between.
     """
-    if caller.grants is None:
-        return b""
     prefixes = [
-        grant.common_prefix
+        prefix
         for grant in caller.grants()
-        if grant.role >= Role.WRITE and all(grant.covers_key(Role.WRITE, key) for key in keys)
+        if grant.role >= Role.WRITE
+        and (prefix := grant.exact_prefix) is not None
+        and all(key.startswith(prefix) for key in keys)
     ]
-    if not prefixes:
-        raise Refused(FORBIDDEN, "the token does not allow this")
-    return min(prefixes, key=len)
+    if prefixes:
+        return min(prefixes, key=len)
+    if caller.user is None:
+        raise Refused.because(_DENIED)
+    # A user's permissions can be single keys or ranges. No key has the overlong prefix.
+    if not keys:
+        return bytes(KEY_BYTES_MAX + 1)
+    first, last = min(keys), max(keys)
+    return next(first[:n] for n in range(len(first), -1, -1) if last.startswith(first[:n]))
 
 
 def cursor_within(grants: Sequence[Grant], last: bytes) -> bytes | None:

@@ -5,6 +5,7 @@
      "tokens": {"issuer": "https://...", "audience": "raftkv.io/shop/demo", "jwks": {"keys": []}},
      "operator": "system:serviceaccount:raftkv-system:raftkv-operator",
      "restorer": "system:serviceaccount:shop:demo-node",
+     "backups": "system:serviceaccount:shop:demo-node",
      "grants": [{"subject": "system:serviceaccount:shop:checkout", "role": "write", "prefix": "a/"},
                 {"sha256": "9f86...", "role": "read"}]}
 
@@ -70,6 +71,8 @@ class AccessRules:
     #: only while a new cluster is to get a backup.
     operator: str | None = None
     restorer: str | None = None
+    #: The subject that takes backups. It is an administrator on every listener.
+    backups: str | None = None
     #: Whether clients need a token. If not, whoever can connect may do everything.
     needs_token: bool = False
     of_subjects: Mapping[str, tuple[Grant, ...]] = field(default_factory=dict)
@@ -107,6 +110,7 @@ def parse_access(data: bytes) -> AccessRules:
         None if tokens is None else TokenRules(tokens.issuer, tokens.audience, tokens.jwks),
         file.operator,
         file.restorer,
+        file.backups,
         file.grants is not None,
         of_subjects,
         of_digests,
@@ -162,4 +166,5 @@ class _File(msgspec.Struct):
     tokens: _Tokens | None = None
     operator: str | None = None
     restorer: str | None = None
+    backups: str | None = None
     grants: Sequence[_Grant] | None = None

@@ -12,10 +12,12 @@ It is a log: a thread writes it, and serving never waits for that. Lines that fi
 waiting are lost, and counted.
 """
 
+import json
 import queue
+import re
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import UTC, datetime
 from enum import Enum, auto
 from typing import IO, Final, NamedTuple
@@ -26,8 +28,14 @@ NAME: Final = "raftkv.audit"
 #: What there is a line for, beside refusals.
 WHAT: Final = ("changes", "writes")
 
+#: The status of a request whose client left before the response. It may have taken effect.
+CLIENT_LEFT: Final = 499
+
 LINES_WAITING_MAX: Final = 10_000
 CLOSE_SECONDS_MAX: Final = 1.0
+
+# JSON escapes only ASCII controls. Others, and bidirectional controls, could disguise a line.
+_UNSAFE: Final = re.compile(r"[^\x20-\x7e]")
 
 
 class AuditClass(Enum):
@@ -38,7 +46,7 @@ class AuditClass(Enum):
     CHANGE = auto()  # changes or copies the cluster
 
 
-class Deed(NamedTuple):
+class AuditEvent(NamedTuple):
     """What was asked, and how it ended."""
 
     method: str
@@ -56,16 +64,12 @@ class Audit:
         node: str,
         *,
         has_writes: bool,
-        name_holder: Callable[[Sequence[str]], str | None],
         count_lost: Callable[[], None],
         file: IO[str] | None = None,
     ) -> None:
-        """``name_holder`` says whose token stands in Authorization lines."""
         self.has_writes: Final = has_writes
         self._node = node
-        self._name_holder = name_holder
         self._count_lost = count_lost
-        self._encode = msgspec.json.Encoder().encode
         self._lines: queue.Queue[str | None] = queue.Queue(LINES_WAITING_MAX)
         self._file = file or sys.stderr
         # A daemon: whoever does not read standard error must not keep the process from ending.
@@ -76,19 +80,19 @@ class Audit:
         """Return whether calls of this class are logged even if they are not refused."""
         return kind is AuditClass.CHANGE or (kind is AuditClass.WRITE and self.has_writes)
 
-    def tell(self, tokens: Sequence[str], address: str | None, deed: Deed) -> None:
-        """Somebody at ``address`` was answered. ``tokens`` are the Authorization lines."""
+    def record(self, who: str | None, address: str | None, event: AuditEvent) -> None:
+        """Queue a line for a request that ``who`` sent from ``address``."""
         line = {
             "logger": NAME,
             "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
             "node": self._node,
-            "who": self._name_holder(tokens),
+            "who": who,
             "address": address,
-            **deed._asdict(),
-            "key": None if deed.key is None else deed.key.decode("utf-8", "backslashreplace"),
+            **event._asdict(),
+            "key": None if event.key is None else event.key.decode("utf-8", "backslashreplace"),
         }
         try:
-            self._lines.put_nowait(self._encode(line).decode())
+            self._lines.put_nowait(_UNSAFE.sub(_escape, msgspec.json.encode(line).decode()))
         except queue.Full:
             self._count_lost()
 
@@ -107,3 +111,8 @@ class Audit:
                 self._file.flush()
             except (OSError, ValueError):  # nobody is there any more
                 self._count_lost()
+
+
+def _escape(match: re.Match[str]) -> str:
+    character = match[0]
+    return character if character.isprintable() else json.dumps(character)[1:-1]

@@ -1,128 +1,131 @@
-"""Who may use a listener: tokens of the node's own files, and the cluster's users.
+"""Authentication: maps the credentials of a request to a name and grants.
 
-Nobody is asked for anything as long as there are neither. Once users are enabled by etcd's API,
-whoever comes to the port for clients is one of them, by a token or by the common name of a
-certificate, or has a token of the files: whatever protocol is spoken, as the keys are the same.
+`Callers.identify` is the only place that decides this, for every protocol and listener. To add a
+kind of credential, return a `Principal` for it there.
 """
 
-import asyncio
+import re
+import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from raftkv.kv.users import NO_USERS, Users
-from raftkv.server.api.problems import UNAUTHENTICATED, UNINITIALISED, Refused
-from raftkv.server.auth.access import Authenticate, Grant, Role
-from raftkv.server.auth.users import grants_of, user_of_token
-from raftkv.server.driver import Driver
+from raftkv.server.auth.access import (
+    EVERYTHING,
+    TOKEN_NEEDED,
+    USER_NEEDED,
+    Caller,
+    Principal,
+    unauthenticated,
+)
+from raftkv.server.auth.tokens import Tokens, name_of_token
+from raftkv.server.auth.users import grants_of, issue_token, verify_token
 
-_EVERYTHING: Final = (Grant(Role.ADMIN),)
+TOKEN_BYTES_MAX: Final = 4096
+_CACHED_MAX: Final = 10_000
+
+# Several etcd clients send the token without a scheme.
+_TOKEN: Final = re.compile(r"(?:bearer )?([A-Za-z0-9._~+/-]+=*)", re.IGNORECASE | re.ASCII)
+
+_ANYONE: Final = Principal(None, EVERYTHING)
 
 
 class Callers:
-    """Tells what the senders of calls may do."""
+    """Authenticates the requests of one listener."""
 
-    def __init__(self, authenticate: Authenticate | None, driver: Driver | None = None) -> None:
-        """``authenticate`` knows the tokens of the files; None: there are none.
+    def __init__(
+        self,
+        tokens: Tokens | None = None,
+        *,
+        is_admin_port: bool = False,
+        token_ttl_seconds: float | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        """``is_admin_port``: the listener is `--admin-addr`. ``clock`` returns Unix time."""
+        self._tokens = tokens
+        self._is_admin_port = is_admin_port
+        self._token_ttl_seconds = token_ttl_seconds
+        self._clock = clock
+        #: The users in this node's store. They may be out of date: see `raftkv.node.authorization`.
+        self.users = NO_USERS
+        # Verified tokens with their issue times, and users by name. Valid for `_cached_for`.
+        self._cached_for = NO_USERS
+        self._by_token: dict[str, tuple[Principal, int | None]] = {}
+        self._by_name: dict[str, Principal] = {}
 
-        ``driver`` knows the users of the cluster; None: they do not matter here.
-        """
-        self._authenticate = authenticate
-        self._needs_token = authenticate is not None
-        #: Of the cluster, as this node knows them now; None: it is starting.
-        self.users: Users | None = NO_USERS if driver is None else driver.users
-        self._known = asyncio.Event()
-        if driver is not None:
-            driver.on_users.append(self._take)
-        #: Whether anybody may do everything.
-        self.are_free = False
-        self._look()
-        self._grants: tuple[Users, dict[str, tuple[Grant, ...]]] = NO_USERS, {}
-
-    def need_token(self, *, needed: bool) -> None:
-        """Whether the files ask for a token may change while the node runs."""
-        self._needs_token = needed
-        self._look()
-
-    def _take(self, users: Users) -> None:
+    def set_users(self, users: Users) -> None:
+        """Authenticate against ``users`` from now on."""
         self.users = users
-        self._known.set()
-        self._look()
-
-    def _look(self) -> None:
-        self.are_free = self.users is not None and not self._is_anybody_asked
 
     @property
-    def must_be_users(self) -> bool:
-        """Whether the cluster has users, and nobody else may come."""
-        return self.users is not None and self.users.are_needed
+    def is_open(self) -> bool:
+        """Whether the listener currently requires no credentials."""
+        return not self.users.are_needed and (self._tokens is None or not self._needs_token())
 
-    @property
-    def _is_anybody_asked(self) -> bool:
-        return self._needs_token or self.must_be_users
+    def _needs_token(self) -> bool:
+        tokens = self._tokens
+        if tokens is None:
+            return False
+        return tokens.are_needed_by_administrators if self._is_admin_port else tokens.are_needed
 
-    async def know(self, seconds_max: float) -> None:
-        """Wait until the node has started far enough to know the users. Raises Refused."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds_max):
-                await self._known.wait()
-        self.must_know()
+    def attach(self, caller: Caller, lines: Sequence[str], common_name: str | None) -> None:
+        """Give ``caller`` its credentials: Authorization ``lines`` and a certificate's name."""
+        caller.bind(partial(self.identify, lines, common_name, self._clock()))
 
-    def must_know(self) -> None:
-        """Refuse what depends on the users as long as the node does not know them."""
-        if self.users is None:
-            raise Refused(UNINITIALISED, "the node is starting")
+    def identify(
+        self,
+        lines: Sequence[str],
+        common_name: str | None,
+        arrived_at: float,
+        users: Users | None = None,
+    ) -> Principal:
+        """Return who sent a request and what they may do, given ``users`` or else the node's.
 
-    def user(self, lines: Sequence[str], certified: str | None) -> str | None:
-        """Who sent a call with these Authorization ``lines``; None: no user of the cluster.
-
-        ``certified`` is the common name in the client's certificate, which counts without a token.
+        A user's token must be unexpired at ``arrived_at`` only. As in etcd, a stream outlives it.
         """
+        users = users or self.users
+        if not (users.are_needed or self._needs_token()):
+            return _ANYONE
         if not lines:
-            return certified
-        scheme, _, token = lines[0].partition(" ")
-        if len(lines) > 1 or scheme.lower() != "bearer":
-            return None
-        return None if self.users is None else user_of_token(self.users, token)
+            if users.are_needed and common_name is not None:
+                return self._user(users, common_name)
+            return unauthenticated(USER_NEEDED if users.are_needed else TOKEN_NEEDED)
+        match = _TOKEN.fullmatch(lines[0])
+        if len(lines) > 1 or match is None or len(match[1]) > TOKEN_BYTES_MAX:
+            return unauthenticated("Authorization must be given once, with one bearer token")
+        token = match[1]
+        if users.are_needed and (user := self._user_of_token(users, token, arrived_at)):
+            return user
+        if self._tokens is not None:
+            return self._tokens.identify(token, is_admin_port=self._is_admin_port)
+        return unauthenticated("the token is not valid", name_of_token(token))
 
-    def grants(
-        self, lines: Sequence[str], certified: str | None = None
-    ) -> Callable[[], Sequence[Grant]]:
-        """What the sender of a call may do, whenever it is asked. Raises Refused (401, 403).
+    def issue_token(self, users: Users, name: str, proof: bytes) -> str:
+        """Return a token for a user who has logged in."""
+        issued_at = None if self._token_ttl_seconds is None else int(self._clock() * 1000)
+        return issue_token(name, users.users[name], proof, issued_at)
 
-        Users are nobody's concern while the node starts: what they may ask waits (`know`).
-        """
-        if not self._is_anybody_asked:
-            return self._of_anybody
-        if self.must_be_users and self.user(lines, certified) is not None:
-            return partial(self._of_user, lines, certified)
-        if self._authenticate is None or not self._needs_token:
-            raise _unauthenticated(lines)
-        return self._authenticate(lines)
+    def _user_of_token(self, users: Users, token: str, now: float) -> Principal | None:
+        self._check_cache(users)
+        known = self._by_token.get(token)
+        if known is None:
+            verified = verify_token(users, token)
+            if verified is None:
+                return None
+            known = self._by_token[token] = self._user(users, verified.name), verified.issued_at_ms
+        user, issued_at_ms = known
+        ttl = self._token_ttl_seconds
+        if ttl is not None and (issued_at_ms is None or now > issued_at_ms / 1000 + ttl):
+            return unauthenticated("the token has expired: log in again", user.name)
+        return user
 
-    def _of_anybody(self) -> Sequence[Grant]:
-        """A watch asks again, and one may have to show who it is by then."""
-        if not self._is_anybody_asked:
-            return _EVERYTHING
-        raise _unauthenticated(())
+    def _user(self, users: Users, name: str) -> Principal:
+        self._check_cache(users)
+        if name not in self._by_name:
+            self._by_name[name] = Principal(f"user {name}", grants_of(users, name), user=name)
+        return self._by_name[name]
 
-    def _of_user(self, lines: Sequence[str], certified: str | None) -> Sequence[Grant]:
-        users, name = self.users, self.user(lines, certified)
-        if users is None or name is None:
-            raise _unauthenticated(lines)
-        return self._grants_of(users, name)
-
-    def _grants_of(self, users: Users, name: str) -> Sequence[Grant]:
-        known, grants = self._grants
-        if known is not users:
-            grants = {}
-            self._grants = users, grants
-        if name not in grants:
-            grants[name] = grants_of(users, name)
-        return grants[name]
-
-
-def _unauthenticated(lines: Sequence[str]) -> Refused:
-    detail = "the token is not valid" if lines else "a token is needed: Authorization: Bearer TOKEN"
-    return Refused(UNAUTHENTICATED, detail)
+    def _check_cache(self, users: Users) -> None:
+        if users is not self._cached_for or len(self._by_token) + len(self._by_name) > _CACHED_MAX:
+            self._cached_for, self._by_token, self._by_name = users, {}, {}

@@ -19,15 +19,14 @@ Each node reads its own file. A node that a request reached decides; the leader 
 import hashlib
 import re
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, Refused
-from raftkv.server.auth.access import Grant, Role
+from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, Problem, Refused
+from raftkv.server.auth.access import EVERYTHING, Grant, Principal, Role
 from raftkv.server.auth.access_file import AccessRules, Step
 from raftkv.text_files import decode_text
 
@@ -35,20 +34,14 @@ if TYPE_CHECKING:
     from raftkv.server.auth.service_accounts import Holder, ServiceAccounts
 
 FILE_BYTES_MAX: Final = 1 << 20  # read at once on the event loop: 25 ms
-TOKEN_BYTES_MAX: Final = 4096
 # Tokens of ServiceAccounts that are remembered; the one that was seen first is checked again.
 HOLDERS_MAX: Final = 10_000
 
-_NEEDED: Final = "a token is needed: Authorization: Bearer TOKEN"
-
-_BEARER: Final = re.compile(r"bearer ([A-Za-z0-9._~+/-]+=*)", re.IGNORECASE)
 _DIGEST: Final = re.compile(rb"[0-9a-fA-F]{64}")
 _PREFIX: Final = re.compile(rb"(?:[!-$&-~]|%[0-9A-Fa-f]{2})+")
 _ROLES: Final = {b"read": Role.READ, b"write": Role.WRITE, b"admin": Role.ADMIN}
 
 Grants = tuple[Grant, ...]
-
-_EVERYTHING: Final[Grants] = (Grant(Role.ADMIN),)
 
 
 class TokenFileError(ValueError):
@@ -158,114 +151,57 @@ class Tokens:
             for digest, grants in listed.items():
                 self._grants[digest] = (*self._grants.get(digest, ()), *grants)
 
-    # ---- at the listener for clients --------------------------------------------------------
-
     @property
     def are_needed(self) -> bool:
-        """Whether clients must show one."""
+        """Whether requests to the client port need a token."""
         return self.path is not None or self._rules.needs_token
-
-    def authenticate(self, lines: Sequence[str]) -> Callable[[], Sequence[Grant]]:
-        """What the token in the Authorization ``lines`` allows, whenever it is asked.
-
-        Raises Refused without exactly one valid token (401), if one is needed, or when a
-        ServiceAccount has no grant at all (403).
-        """
-        if not self.are_needed:
-            return self._of_anybody
-        digest = self._known(lines)
-        if not self.grants_of(digest):
-            detail = f"{self._holders[digest].subject} has no grant in this cluster: ask for one"
-            raise Refused(FORBIDDEN, detail)
-        return partial(self.grants_of, digest)
-
-    def grants_of(self, digest: bytes) -> Grants:
-        """What the token with this SHA-256 allows now. Raises Refused (401): it is not valid.
-
-        How long this takes tells nothing of the tokens that exist: it depends on a digest, of
-        which a client can choose not a single byte.
-        """
-        grants = self._grants.get(digest)
-        if grants is not None:
-            return grants
-        raise _unauthenticated("the token is not valid")
-
-    def _of_anybody(self) -> Grants:
-        """What is allowed without a token; a watch asks again, and one may be needed by then."""
-        if self.are_needed:
-            raise _unauthenticated(_NEEDED)
-        return _EVERYTHING
-
-    # ---- at the listener for administrators -------------------------------------------------
 
     @property
     def are_needed_by_administrators(self) -> bool:
-        """Whether whoever changes the cluster must show one."""
+        """Whether requests to the admin port need a token."""
         rules = self._rules
         if self.path is None and rules.operator is not None and rules.step >= Step.SPEAKS_TLS:
             # The operator sends its token only over TLS, and at step 2 it may still use plain text.
             return rules.step is Step.TLS
         return self.are_needed
 
-    def authenticate_administrator(self, lines: Sequence[str]) -> Callable[[], Sequence[Grant]]:
-        """As `authenticate`; the operator may do everything here, and who brings a backup."""
-        if not self.are_needed_by_administrators:
-            return self._of_any_administrator
-        grants = partial(self._grants_of_administrator, self._known(lines))
-        grants()
-        return grants
+    def identify(self, token: str, *, is_admin_port: bool) -> Principal:
+        """Return the name and grants of a token.
 
-    def _grants_of_administrator(self, digest: bytes) -> Grants:
-        grants, holder = self.grants_of(digest), self._holders.get(digest)
-        trusted = (self._rules.operator, self._rules.restorer)
-        return _EVERYTHING if holder is not None and holder.subject in trusted else grants
-
-    def _of_any_administrator(self) -> Grants:
-        if self.are_needed_by_administrators:
-            raise _unauthenticated(_NEEDED)
-        return _EVERYTHING
-
-    # ---- both -------------------------------------------------------------------------------
-
-    def name_holder(self, lines: Sequence[str]) -> str | None:
-        """For people: whose token stands in the Authorization ``lines``; None: nobody's."""
-        try:
-            digest = hashlib.sha256(_token_in(lines).encode("ascii")).digest()
-        except Refused:
-            return None
-        holder = self._holders.get(digest)
-        if holder is None:
-            return f"token {digest.hex()[:8]}"
-        return holder.subject.removeprefix("system:serviceaccount:").replace(":", "/")
-
-    def _known(self, lines: Sequence[str]) -> bytes:
-        """The SHA-256 of the token in ``lines``, which is in `_grants` then. Raises Refused."""
-        token = _token_in(lines)
-        digest = hashlib.sha256(token.encode("ascii")).digest()
+        The lookup is by digest, so its timing reveals nothing about the tokens that exist.
+        """
+        digest = hashlib.sha256(token.encode()).digest()
         if digest not in self._grants:
-            if self._accounts is None or token.count(".") != 2:
-                raise _unauthenticated("the token is not valid")
-            holder = self._accounts.check(token, self._clock())
-            if len(self._holders) >= HOLDERS_MAX:
-                oldest = next(iter(self._holders))
-                del self._holders[oldest]
-                self._grants.pop(oldest, None)
-            self._holders[digest] = holder
-            self._grants[digest] = self._rules.of_subjects.get(holder.subject, ())
-        return digest
+            try:
+                self._verify(token, digest)
+            except Refused as refused:
+                return Principal(name_of_token(token), problem=refused.problem)
+        grants, holder, rules = self._grants[digest], self._holders.get(digest), self._rules
+        if holder is None:
+            return Principal(f"token {digest[:4].hex()}", grants)
+        subject = holder.subject
+        name = subject.removeprefix("system:serviceaccount:").replace(":", "/")
+        is_operator = is_admin_port and subject in (rules.operator, rules.restorer)
+        if is_operator or subject == rules.backups:
+            return Principal(name, EVERYTHING)
+        if not grants:
+            detail = f"{subject} has no grant in this cluster"
+            return Principal(name, problem=Problem(FORBIDDEN, detail))
+        return Principal(name, grants)
+
+    def _verify(self, token: str, digest: bytes) -> None:
+        """Verify a ServiceAccount token and cache the result. Raise Refused if it is not valid."""
+        if self._accounts is None or token.count(".") != 2:
+            raise Refused(UNAUTHENTICATED, "the token is not valid")
+        holder = self._accounts.check(token, self._clock())
+        if len(self._holders) >= HOLDERS_MAX:
+            oldest = next(iter(self._holders))
+            del self._holders[oldest]
+            self._grants.pop(oldest, None)
+        self._holders[digest] = holder
+        self._grants[digest] = self._rules.of_subjects.get(holder.subject, ())
 
 
-def _token_in(lines: Sequence[str]) -> str:
-    """The one bearer token in the Authorization ``lines``. Raises Refused."""
-    if not lines:
-        raise _unauthenticated(_NEEDED)
-    if len(lines) > 1:
-        raise _unauthenticated("Authorization is given more than once")
-    match = _BEARER.fullmatch(lines[0])
-    if match is None or len(match[1]) > TOKEN_BYTES_MAX:
-        raise _unauthenticated("Authorization does not hold one bearer token")
-    return match[1]
-
-
-def _unauthenticated(detail: str) -> Refused:
-    return Refused(UNAUTHENTICATED, detail)
+def name_of_token(token: str) -> str:
+    """Return how the audit log names a token without revealing it."""
+    return f"token {hashlib.sha256(token.encode()).hexdigest()[:8]}"

@@ -1,53 +1,103 @@
-"""Users of etcd's API: how a client shows which one it is, and what that user may do. Pure.
+"""Passwords, tokens and grants of etcd users.
 
-A password becomes a proof, by scrypt and a salt, and the store keeps the proof's SHA-256. Whoever
-knows the password gets the proof as a token. So all nodes can check a token at once, nobody can
-make one of what the store or a backup holds, and a new password ends all that there were.
+A password is stretched into a *proof*, and the store keeps only the proof's SHA-256. A token holds
+the user's name and the proof. So every node can verify a token cheaply, a backup is not enough to
+forge one, and a new password revokes all earlier tokens.
+
+The proof is derived with scrypt. For a password that was supplied as a bcrypt hash, it is derived
+from that hash, and the stored salt starts with bcrypt's own cost and salt. Both kinds share one
+record format: a version without bcrypt derives another proof, and rejects the login.
+
+A token that expires also holds its issue time, signed with the user's salt, which no client sees.
 """
 
 import hashlib
 import hmac
+import re
 import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
+
+import bcrypt
 
 from raftkv.kv.users import Permission, User, Users
-from raftkv.server.auth.access import Grant, Role
+from raftkv.server.auth.access import EVERYTHING, Grant, Role
 
-#: Who may do everything, and the role that says so.
+#: The name of the administrator, and of the role that allows everything.
 ROOT: Final = "root"
 
 _SALT_BYTES: Final = 16
 _PROOF_BYTES: Final = 32
-# 16 MB and some tens of milliseconds, for each try of who guesses.
-_COST: Final = {"n": 1 << 14, "r": 8, "p": 1}
+# 16 MB and some tens of milliseconds per guessed password.
+_SCRYPT_COST: Final = {"n": 1 << 14, "r": 8, "p": 1}
 
-# Every user may see how the cluster is, and make leases: a grant on no key.
+# Each step doubles the time of a login; this one takes several seconds. etcd's default is 10.
+BCRYPT_COST_MAX: Final = 16
+_BCRYPT_HASH: Final = re.compile(rb"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
+_BCRYPT_SETTING_BYTES: Final = 29  # version, cost and salt
+_BCRYPT_PASSWORD_BYTES: Final = 72  # bcrypt ignores the rest
+
+# A grant on no key, which lets every user see the cluster's status and create leases, as in etcd.
 _OF_ANY_USER: Final = Grant(Role.WRITE, within=(b"", b""))
 
 
+class VerifiedToken(NamedTuple):
+    """The contents of a valid token."""
+
+    name: str
+    issued_at_ms: int | None  # Unix time; None if it was issued without a lifetime
+
+
 def with_password(password: str) -> User:
-    """A user without roles. Takes long: not for the event loop."""
+    """Return a user with this password and no roles. Too slow for the event loop."""
     salt = secrets.token_bytes(_SALT_BYTES)
-    return User((), salt, hashlib.sha256(_proof(password, salt)).digest())
+    return User((), salt, hashlib.sha256(_derive_proof(password, salt)).digest())
 
 
-def token_for(name: str, user: User, password: str) -> str | None:
-    """The token of a user; None: the password is wrong. Takes long: not for the event loop."""
-    proof = _proof(password, user.salt)
-    if not _is_proof(user, proof):
-        return None
-    return f"{_encode(name.encode())}.{_encode(proof)}"
+def with_bcrypt_hash(hashed: bytes) -> User:
+    """Return a user whose password has this bcrypt hash. Raise ValueError if it is not usable."""
+    match = _BCRYPT_HASH.fullmatch(hashed)
+    if match is None:
+        raise ValueError("not a bcrypt hash")
+    if not 4 <= int(match[1]) <= BCRYPT_COST_MAX:
+        raise ValueError(f"the bcrypt cost must be between 4 and {BCRYPT_COST_MAX}")
+    salt = hashed[:_BCRYPT_SETTING_BYTES] + secrets.token_bytes(_SALT_BYTES)
+    return User((), salt, hashlib.sha256(hmac.digest(salt, hashed, "sha256")).digest())
 
 
-def user_of_token(users: Users, token: str) -> str | None:
-    """Whose token it is; None: it is nobody's, or no longer."""
-    name, _, proof = token.partition(".")
+def with_unknown_password() -> User:
+    """Return a user who cannot log in until a password is set."""
+    return User((), secrets.token_bytes(_SALT_BYTES), secrets.token_bytes(_PROOF_BYTES))
+
+
+def check_password(user: User, password: str) -> bytes | None:
+    """Return the proof, or None if the password is wrong. Too slow for the event loop."""
+    proof = _derive_proof(password, user.salt)
+    return proof if _is_proof(user, proof) else None
+
+
+def issue_token(name: str, user: User, proof: bytes, issued_at_ms: int | None) -> str:
+    """Return the token for the result of `check_password`."""
+    token = f"{_encode(name.encode())}.{_encode(proof)}"
+    if issued_at_ms is None:
+        return token
+    return f"{token}.{issued_at_ms}.{_sign(user, str(issued_at_ms))}"
+
+
+def verify_token(users: Users, token: str) -> VerifiedToken | None:
+    """Return the contents of a token, or None if it belongs to none of ``users``."""
     try:
-        decoded = _decode(name).decode()
-        user = users.users.get(decoded)
-        return decoded if user is not None and _is_proof(user, _decode(proof)) else None
+        encoded_name, proof, *rest = token.split(".")
+        name = _decode(encoded_name).decode()
+        user = users.users.get(name)
+        if user is None or not _is_proof(user, _decode(proof)):
+            return None
+        if not rest:
+            return VerifiedToken(name, None)
+        issued_at, signature = rest
+        is_signed = hmac.compare_digest(signature.encode(), _sign(user, issued_at).encode())
+        return VerifiedToken(name, int(issued_at)) if is_signed else None
     except ValueError:
         return None
 
@@ -58,7 +108,7 @@ def grants_of(users: Users, name: str) -> tuple[Grant, ...]:
     if user is None:
         return ()
     if ROOT in user.roles:
-        return (Grant(Role.ADMIN),)
+        return EVERYTHING
     permissions = [each for role in user.roles for each in users.roles.get(role, ())]
     reads = (Grant(Role.READ, within=each) for each in _joined(p for p in permissions if p.reads))
     writes = (
@@ -83,8 +133,15 @@ def _joined(permissions: Iterable[Permission]) -> list[tuple[bytes, bytes | None
     return joined
 
 
-def _proof(password: str, salt: bytes) -> bytes:
-    return hashlib.scrypt(password.encode(), salt=salt, dklen=_PROOF_BYTES, **_COST)
+def _derive_proof(password: str, salt: bytes) -> bytes:
+    if len(salt) <= _SALT_BYTES:
+        return hashlib.scrypt(password.encode(), salt=salt, dklen=_PROOF_BYTES, **_SCRYPT_COST)
+    hashed = bcrypt.hashpw(password.encode()[:_BCRYPT_PASSWORD_BYTES], salt[:_BCRYPT_SETTING_BYTES])
+    return hmac.digest(salt, hashed, "sha256")
+
+
+def _sign(user: User, text: str) -> str:
+    return _encode(hmac.digest(user.salt, b"issued at " + text.encode(), "sha256")[:16])
 
 
 def _is_proof(user: User, proof: bytes) -> bool:

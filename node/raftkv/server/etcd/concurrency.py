@@ -23,7 +23,7 @@ from raftkv.kv.ranges import Page, Range, end_of_prefix
 from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import HowToRead
-from raftkv.server.auth.access import Caller, ReadRange, WriteKey, WriteLease
+from raftkv.server.auth.access import NODE, Caller, ReadKey, ReadRange, WriteKey, WriteLease
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, Status
 from raftkv.server.etcd.keys import txn_of
@@ -78,7 +78,7 @@ class Concurrency:
     async def unlock(self, caller: Caller, request: UnlockRequest) -> UnlockResponse:
         bounds(request.key, b"")
         caller.must_be_allowed(WriteKey(request.key))
-        done = await self._do(EtcdBranch(success=(EtcdDelete(request.key),)))
+        done = await self._do(EtcdBranch(success=(EtcdDelete(request.key),)), caller)
         return UnlockResponse(header=self._etcd.header(done.revision))
 
     # ---- elections --------------------------------------------------------------------------
@@ -93,27 +93,27 @@ class Concurrency:
 
     async def proclaim(self, caller: Caller, request: ProclaimRequest) -> ProclaimResponse:
         leader = _leader_of(request)
-        caller.must_be_allowed(WriteKey(leader.key))
+        caller.must_be_allowed(WriteKey(leader.key), ReadKey(leader.key))
         lease = lease_from_wire(leader.lease)
         if lease:
             await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
         put = EtcdPut(leader.key, request.value, lease or None)
-        done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (put,)))
+        done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (put,)), caller)
         if not done.succeeded:
             raise EtcdError(NOT_ELECTED)
         return ProclaimResponse(header=self._etcd.header(done.revision))
 
     async def resign(self, caller: Caller, request: ResignRequest) -> ResignResponse:
         leader = _leader_of(request)
-        caller.must_be_allowed(WriteKey(leader.key))
+        caller.must_be_allowed(WriteKey(leader.key), ReadKey(leader.key))
         delete = EtcdDelete(leader.key)
-        done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (delete,)))
+        done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (delete,)), caller)
         return ResignResponse(header=self._etcd.header(done.revision))
 
     async def leader(self, caller: Caller, request: LeaderRequest) -> LeaderResponse:
         prefix = _prefix(request.name)
         caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
-        items, revision = await self._queue(prefix)
+        items, revision = await self._queue(prefix, caller)
         if not items:
             raise EtcdError(NOBODY)
         return LeaderResponse(header=self._etcd.header(revision), kv=key_value(items[0]))
@@ -122,15 +122,22 @@ class Concurrency:
         """Tell who leads, again whenever that changes."""
         name = LeaderRequest.FromString(message).name
         prefix = _prefix(name)
-        self._etcd.caller(call).must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
-        call.run(self._tell_leaders(call, prefix))
+        call.run(self._observe(call, self._etcd.caller(call), prefix))
 
-    async def _tell_leaders(self, call: Call, prefix: bytes) -> None:
+    async def _observe(self, call: Call, caller: Caller, prefix: bytes) -> None:
+        service = self._etcd.service
+        await service.confirm_users(caller)
+        caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
+        async with service.until_revoked(caller):
+            await self._tell_leaders(call, caller, prefix)
+
+    async def _tell_leaders(self, call: Call, caller: Caller, prefix: bytes) -> None:
         await self._etcd.ready()
         told: Item | None = None
         revision = 0
         while not call.is_over:
-            items, revision = await self._queue(prefix, revision)
+            items, revision = await self._queue(prefix, NODE, revision)
+            caller.recheck()
             if items and items[0] != told:
                 told = items[0]
                 header = self._etcd.header(revision)
@@ -158,21 +165,23 @@ class Concurrency:
         caller.must_be_allowed(WriteKey(key), ReadRange(prefix, end_of_prefix(prefix)))
         await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
         put, again = EtcdPut(key, value or b"", lease), EtcdRange(key)
-        joined = await self._do(EtcdBranch((_created_at(key, 0),), (put, again), (again,)))
+        joined = await self._do(EtcdBranch((_created_at(key, 0),), (put, again), (again,)), caller)
         found = joined.results[-1]
         assert isinstance(found, Selected), "the own key was asked for"
         (own,) = found.items
         if value is not None and own.value != value:
-            await self._do(EtcdBranch((_created_at(key, own.create_revision),), (put,)))
+            await self._do(EtcdBranch((_created_at(key, own.create_revision),), (put,)), caller)
         try:
             while True:
-                items, _ = await self._queue(prefix, own.create_revision)
+                items, _ = await self._queue(prefix, NODE, own.create_revision)
+                caller.recheck()
                 if own.create_revision not in [item.create_revision for item in items]:
                     raise EtcdError(EXPIRED)  # noqa: TRY301
                 before = [item for item in items if item.create_revision < own.create_revision]
                 if not before:
                     return own
-                await self._until_gone(before[-1])
+                async with self._etcd.service.until_revoked(caller):
+                    await self._until_gone(before[-1])
         except (asyncio.CancelledError, Refused, EtcdError):
             # Nobody waits here any more: others need not wait for this place.
             leaving = asyncio.get_running_loop().create_task(self._leave(own))
@@ -183,9 +192,13 @@ class Concurrency:
     async def _leave(self, own: Item) -> None:
         delete = EtcdDelete(own.key)
         with suppress(Refused):  # the key then expires with its lease
-            await self._do(EtcdBranch((_created_at(own.key, own.create_revision),), (delete,)))
+            await self._do(
+                EtcdBranch((_created_at(own.key, own.create_revision),), (delete,)), NODE
+            )
 
-    async def _queue(self, prefix: bytes, revision: int = 0) -> tuple[list[Item], int]:
+    async def _queue(
+        self, prefix: bytes, caller: Caller, revision: int = 0
+    ) -> tuple[list[Item], int]:
         """The keys under ``prefix``, the one created first in front, and the store's revision.
 
         From this node's own store, once it has reached ``revision``; linearizable without one.
@@ -194,7 +207,7 @@ class Concurrency:
         consistency = Consistency.LOCAL if revision else Consistency.LINEARIZABLE
         how = HowToRead(consistency, revision, TIMEOUT_SECONDS)
         query = Range(prefix, end_of_prefix(prefix), limit=_PLACES_MAX, scan_max=_PLACES_MAX)
-        page = (await service.read(query, how, Page)).found
+        page = (await service.read(query, how, Page, caller)).found
         if page.resume is not None:
             raise EtcdError(errors.TOO_MANY_KEYS)
         return sorted(page.items, key=lambda item: item.create_revision), page.revision
@@ -205,14 +218,14 @@ class Concurrency:
         while True:
             async with service.watches.poll(item.key) as changed:
                 how = HowToRead(Consistency.LOCAL, item.create_revision, TIMEOUT_SECONDS)
-                found = (await service.read(Get(item.key), how, ReadResult)).found.item
+                found = (await service.read(Get(item.key), how, ReadResult, NODE)).found.item
                 if found is None or found.create_revision != item.create_revision:
                     return
                 if await changed == 0:
                     raise EtcdError(errors.STOPPED)
 
-    async def _do(self, branch: EtcdBranch) -> Branched:
-        return await self._etcd.write(txn_of(branch), Branched)
+    async def _do(self, branch: EtcdBranch, caller: Caller) -> Branched:
+        return await self._etcd.write(txn_of(branch), Branched, caller)
 
 
 def _prefix(name: bytes) -> bytes:

@@ -9,6 +9,7 @@ from raftkv.kv.outcomes import EtcdReason
 from raftkv.raft.errors import RefusalReason
 from raftkv.server.api import problems
 from raftkv.server.api.problems import Kind, Problem, Refused
+from raftkv.server.auth.access import USER_NEEDED
 from raftkv.server.grpc.call import Code
 
 
@@ -96,6 +97,11 @@ AUTH_FAILED: Final = Status(
     Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
 )
 USER_EMPTY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
+#: Equal to `USER_EMPTY` for clients. The audit log distinguishes them by identity.
+NO_CREDENTIALS: Final = Status(*USER_EMPTY)
+NO_PASSWORD: Final = Status(
+    Code.UNKNOWN, "auth: authentication failed, password was given for no password user"
+)
 USER_EXISTS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: user name already exists")
 USER_NOT_FOUND: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: user name not found")
 ROLE_EMPTY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: role name is empty")
@@ -184,6 +190,8 @@ def status_of_reason(reason: EtcdReason) -> Status:
 def status_of_problem(problem: Problem) -> Status:
     """Why a call failed, whatever protocol it came by."""
     text = f"etcdserver: {problem.detail}"
+    if problem.detail == USER_NEEDED:
+        return NO_CREDENTIALS
     if problem.kind is problems.CHANGE_REFUSED:
         reason = dict(problem.fields).get("reason", "")
         return _OF_REFUSED_CHANGE.get(reason) or Status(Code.FAILED_PRECONDITION, text)

@@ -32,18 +32,30 @@ _PATHS: Final = {
 class _Answers(Call):
     """A call whose answers are gathered here, instead of going to a connection."""
 
-    __slots__ = ("_certified", "status", "told")
+    __slots__ = ("_request", "status", "told")
 
-    def __init__(self, head: Head[Method], certified: str | None) -> None:
+    def __init__(self, head: Head[Method], request: Request) -> None:
         super().__init__(head)
-        self._certified = certified
+        self._request = request
         self.told: asyncio.Queue[bytes | None] = asyncio.Queue()  # None: it is over
         self.status: tuple[int, str] = (Code.OK, "")
 
     @property
     @override
     def certified(self) -> str | None:
-        return self._certified
+        return self._request.certified
+
+    @property
+    @override
+    def origin(self) -> tuple[str | None, str, str]:
+        request = self._request
+        return request.address, request.method, request.target.partition("?")[0]
+
+    @override
+    def cancelled(self) -> None:
+        if not self.is_over and self.head.method is not None:
+            self.head.method.audit(self, Code.CANCELLED)
+        super().cancelled()
 
     @override
     def send(self, message: bytes) -> None:
@@ -56,6 +68,8 @@ class _Answers(Call):
         if not self.is_over:
             self.is_over = True
             self.status = code, text
+            if self.head.method is not None:
+                self.head.method.audit(self, code)
             self.told.put_nowait(None)
 
     @override
@@ -81,8 +95,6 @@ class Gateway:
         """The answer to one request. Raises Refused for what no path accepts."""
         path = request.target.partition("?")[0]
         found = _PATHS.get(path.removeprefix("/v3/"))
-        if found is not None:
-            request.audit_class = RPCS[found].audit
         check_head(request.headers, is_write=True, must_be_local=self._must_be_local)
         if path == "/version":
             return _json({"etcdserver": API_VERSION, "etcdcluster": API_VERSION})
@@ -101,7 +113,8 @@ class Gateway:
             return _failed(Code.INVALID_ARGUMENT, str(error))
         if more:
             return _failed(Code.INVALID_ARGUMENT, "the body must be a single JSON object")
-        call = _Answers(_head(name, method, request), request.certified)
+        call = _Answers(_head(name, method, request), request)
+        request.is_audited = True
         try:
             method.take(call, message.SerializeToString())
         except Exception as error:  # noqa: BLE001 - as `Call.failed` says
@@ -124,7 +137,7 @@ class Gateway:
         """For probes, which look at the status."""
         name = "/grpc.health.v1.Health/Check"
         method = self._methods[name]
-        call = _Answers(_head(name, method, request), None)
+        call = _Answers(_head(name, method, request), request)
         method.take(call, b"")
         told = HealthCheckResponse.FromString(await call.told.get() or b"")
         if told.status == HealthCheckResponse.SERVING:
@@ -148,8 +161,6 @@ async def _parts(call: _Answers, kind: type[Message], *, is_single: bool) -> Asy
 
 def _head(name: str, method: Method, request: Request) -> Head[Method]:
     lines = request.headers.getall("Authorization", [])
-    # Clients of etcd send what they got from authenticate, and nothing else.
-    lines = [line if " " in line else f"Bearer {line}" for line in lines]
     return Head(name, method, 200, None, tuple(lines), needs_leader=False, body_bytes=None)
 
 

@@ -101,13 +101,13 @@ class Keys:
         wanted, is_serializable = parse_range(message)
         if wanted.revision < 0:
             wanted = replace(wanted, revision=0)
-        if caller.grants is not None:
+        if caller.identify is not None:
             caller.must_be_allowed(_reads(wanted.start, wanted.end))
         how = _HERE if is_serializable else _HOW
         if wanted.end != b"" or needs_full_scan(wanted):
-            call.run(self._answer_range(call, wanted, how))
+            call.run(self._answer_range(call, wanted, how, caller))
             return
-        read = self._service.read_request(Get(wanted.start, wanted.revision), how)
+        read = self._service.read_request(Get(wanted.start, wanted.revision), how, caller)
         call.on_cancel = partial(self._etcd.driver.forget, read.id)
         self._etcd.driver.begin(read, partial(self._found, call, wanted))
 
@@ -130,26 +130,28 @@ class Keys:
         except Exception as error:  # noqa: BLE001 - told to the client
             call.failed(error)
 
-    async def _answer_range(self, call: Call, wanted: EtcdRange, how: HowToRead) -> None:
-        call.answer(await self.read(wanted, how))
+    async def _answer_range(
+        self, call: Call, wanted: EtcdRange, how: HowToRead, caller: Caller
+    ) -> None:
+        call.answer(await self.read(wanted, how, caller))
 
-    async def read(self, wanted: EtcdRange, how: HowToRead = _HOW) -> bytes:
+    async def read(self, wanted: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
         """An encoded RangeResponse."""
         if wanted.count_only:
-            page, count = await self._count(wanted, how)
+            page, count = await self._count(wanted, how, caller)
             revision = self._revision(page, wanted)
             return RangeResponse(
                 header=self._etcd.header(revision), count=count
             ).SerializeToString()
         if needs_full_scan(wanted) or wanted.sort_by:
-            return await self._read_sorted(wanted, how)
+            return await self._read_sorted(wanted, how, caller)
         # Encoded messages that follow each other are one: what repeats is added up.
         parts: list[bytes] = []
         limit = wanted.limit
         count = size = 0
         known: int | None = None
         query = _query(wanted, limit)
-        page = (await self._service.read(query, how, Page)).found
+        page = (await self._service.read(query, how, Page, caller)).found
         revision = self._revision(page, wanted)
         if page.items:
             known = self._rests.get((page.revision, wanted.end, page.items[0].key))
@@ -170,13 +172,13 @@ class Keys:
         last = RangeResponse(header=header, more=rest > 0, count=count + rest)
         return b"".join((*parts, last.SerializeToString()))
 
-    async def _read_sorted(self, wanted: EtcdRange, how: HowToRead) -> bytes:
+    async def _read_sorted(self, wanted: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
         """All items must be there before the first is known."""
         items: list[Item] = []
         size = 0
         limit = items_needed(wanted) or 0
         query = _query(replace(wanted, with_values=True), limit)
-        page = (await self._service.read(query, how, Page)).found
+        page = (await self._service.read(query, how, Page, caller)).found
         revision = self._revision(page, wanted)
         while True:
             items += page.items
@@ -199,10 +201,10 @@ class Keys:
         most = min(limit, _PIECE_KEYS) if limit else _PIECE_KEYS
         return await self._service.next_page(query, page, most, TIMEOUT_SECONDS)
 
-    async def _count(self, wanted: EtcdRange, how: HowToRead) -> tuple[Page, int]:
+    async def _count(self, wanted: EtcdRange, how: HowToRead, caller: Caller) -> tuple[Page, int]:
         """How many keys a range has; and the first piece, for its revision."""
         query = replace(_query(wanted, 0), count_only=True, scan_max=_COUNTED_KEYS)
-        first = page = (await self._service.read(query, how, Page)).found
+        first = page = (await self._service.read(query, how, Page, caller)).found
         count = page.count
         while page.resume is not None:
             page = await self._next(query, page, 0)
@@ -255,7 +257,7 @@ class Keys:
             self._begin(call, caller, branch, command, _encoded(txn_response))
         else:
             caller.must_be_allowed(*_accesses(branch))
-            call.run(self._look(call, command))
+            call.run(self._look(call, command, caller))
 
     def _begin(
         self, call: Call, caller: Caller, branch: EtcdBranch, command: Command, respond: Respond
@@ -265,17 +267,17 @@ class Keys:
         for op in puts:
             if op.value and len(op.value) > self._service.settings.etcd_value_bytes_max:
                 raise EtcdError(errors.TOO_LARGE)
-        if caller.grants is not None:
+        if caller.identify is not None:
             caller.must_be_allowed(*_accesses(branch))
             leases = {op.lease for op in puts if op.lease}
             if leases:
                 call.run(self._attach(call, caller, leases, command, respond))
                 return
-        self._etcd.begin_write(call, command, respond)
+        self._etcd.begin_write(call, command, respond, caller)
 
-    async def _look(self, call: Call, txn: EtcdTxn) -> None:
+    async def _look(self, call: Call, txn: EtcdTxn, caller: Caller) -> None:
         """What changes nothing needs no entry in the log."""
-        found = (await self._service.read(LookTxn(txn), _HOW, TxnFound)).found
+        found = (await self._service.read(LookTxn(txn), _HOW, TxnFound, caller)).found
         if isinstance(found.outcome, EtcdRefused):
             call.end(*status_of_reason(found.outcome.reason))
             return
@@ -288,11 +290,11 @@ class Keys:
         """A token that is limited to prefixes may not attach keys to every lease."""
         for lease in leases:
             await self._service.must_be_allowed_lease(caller, lease, WriteLease)
-        self._etcd.begin_write(call, command, respond)
+        self._etcd.begin_write(call, command, respond, caller)
 
     async def compact(self, caller: Caller, request: CompactionRequest) -> CompactionResponse:
         caller.must_be_allowed(Admin())
-        done = await self._etcd.write(EtcdCompact(request.revision), Compacted)
+        done = await self._etcd.write(EtcdCompact(request.revision), Compacted, caller)
         while request.physical and not self._is_swept(request.revision):  # noqa: ASYNC110
             await asyncio.sleep(_SWEEP_POLL_SECONDS)
         return CompactionResponse(header=self._etcd.header(done.revision))

@@ -2,6 +2,7 @@
 
 import math
 import secrets
+from functools import partial
 from typing import Final
 
 from raftkv.kv.commands import EtcdGrant, KeepLeaseAlive, RevokeLease
@@ -61,14 +62,14 @@ class Leases:
         seconds = max(request.TTL, _TTL_SECONDS_MIN)
         lease = request.ID or 1 + secrets.randbelow((1 << 63) - 1)
         command = EtcdGrant(lease_from_wire(lease), seconds * 1000)
-        done = await self._etcd.write(command, LeaseGranted)
+        done = await self._etcd.write(command, LeaseGranted, caller)
         return LeaseGrantResponse(header=self._etcd.header(done.revision), ID=lease, TTL=seconds)
 
     async def revoke(self, caller: Caller, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
         lease = lease_from_wire(request.ID)
         keys = await self._service.must_be_allowed_lease(caller, lease, WriteLease)
         command = RevokeLease(lease, prefix_to_revoke(caller, keys))
-        done = await self._etcd.write(command, LeaseRevoked)
+        done = await self._etcd.write(command, LeaseRevoked, caller)
         return LeaseRevokeResponse(header=self._etcd.header(done.revision))
 
     def keep_alive(self, call: Call, message: bytes) -> None:
@@ -81,11 +82,12 @@ class Leases:
         self, caller: Caller, request: LeaseTimeToLiveRequest
     ) -> LeaseTimeToLiveResponse:
         lease = lease_from_wire(request.ID)
-        await self._service.must_be_allowed_lease(caller, lease, ReadLease)
-        found = (await self._service.read(GetLease(lease), LINEARIZABLE, LeaseFound)).found
+        caller.must_be_allowed(ReadLease(()))
+        found = (await self._service.read(GetLease(lease), LINEARIZABLE, LeaseFound, caller)).found
         header, known = self._etcd.header(found.revision), found.lease
         if known is None:
             return LeaseTimeToLiveResponse(header=header, ID=request.ID, TTL=-1)
+        caller.must_be_allowed(ReadLease(known.names))
         return LeaseTimeToLiveResponse(
             header=header,
             ID=request.ID,
@@ -103,7 +105,7 @@ class Leases:
         revision = 0
         while after is not None:
             query = ListLeases(after, _LISTED_AT_ONCE)
-            found = (await self._service.read(query, LINEARIZABLE, LeasesFound)).found
+            found = (await self._service.read(query, LINEARIZABLE, LeasesFound, caller)).found
             listed += [LeaseStatus(ID=lease_to_wire(each.lease)) for each in found.leases]
             after, revision = found.next_after, found.revision
         return LeaseLeasesResponse(header=self._etcd.header(revision), leases=listed)
@@ -137,7 +139,8 @@ class _KeepAlives:
         try:
             await self._etcd.ready()
             while self._waiting:
-                await self._keep_alive(self._waiting.pop(0))
+                renew = partial(self._keep_alive, self._waiting.pop(0))
+                await self._etcd.service.retry_if_outdated(renew)
         finally:
             self._is_at_work = False
         self._end_if_done()
@@ -145,11 +148,12 @@ class _KeepAlives:
     async def _keep_alive(self, wire_lease: int) -> None:
         service = self._etcd.service
         lease = lease_from_wire(wire_lease)
-        await service.must_be_allowed_lease(self._caller, lease, WriteLease)
+        caller = self._caller.fork()
+        await service.must_be_allowed_lease(caller, lease, WriteLease)
         seconds = 0  # there is no such lease
         revision = service.revision
         try:
-            done = await self._etcd.write(KeepLeaseAlive(lease), LeaseGranted)
+            done = await self._etcd.write(KeepLeaseAlive(lease), LeaseGranted, caller)
             seconds, revision = math.ceil(done.ttl_ms / 1000), done.revision
         except Refused as refused:
             if refused.problem.kind is not LEASE_NOT_FOUND:

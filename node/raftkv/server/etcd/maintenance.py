@@ -2,8 +2,6 @@
 
 import asyncio
 import hashlib
-from collections.abc import Callable
-from functools import partial
 from typing import Final
 from zlib import crc32
 
@@ -100,18 +98,21 @@ class Maintenance:
             raise EtcdError(errors.BAD_TRANSFEREE)
         if request.targetID != status.member_id:
             deadline = driver.deadline(TIMEOUT_SECONDS)
-            transfer = TransferRequest(driver.next_id(), request.targetID, deadline)
+            transfer = TransferRequest(
+                driver.next_id(), request.targetID, deadline, caller.authorize
+            )
             unless_failed(await driver.ask(transfer))
         return MoveLeaderResponse(header=self._etcd.header(status.revision))
 
     def snapshot(self, call: Call, _message: bytes) -> None:
         """A backup as `raftkv backup` makes it, in the form that `etcdctl snapshot save` checks."""
-        caller = self._etcd.caller(call)
-        caller.must_be_allowed(Admin())
-        call.run(self._send_snapshot(call, partial(caller.must_be_allowed, Admin())))
+        call.run(self._send_snapshot(call))
 
-    async def _send_snapshot(self, call: Call, check: Callable[[], None]) -> None:
+    async def _send_snapshot(self, call: Call) -> None:
         service = self._etcd.service
+        caller = self._etcd.caller(call)
+        await service.confirm_users(caller)
+        caller.must_be_allowed(Admin())
         opened = await service.backup()
         header = self._etcd.header(opened.snapshot.revision)
         size = opened.snapshot.size_bytes
@@ -125,7 +126,7 @@ class Maintenance:
             )
             call.send(response.SerializeToString())
 
-        async for piece in service.pieces(opened, check):
+        async for piece in service.pieces(opened, caller.recheck):
             digest.update(piece)
             left -= len(piece)
             send(piece)
@@ -142,7 +143,7 @@ class Maintenance:
         caller.must_be_allowed(Admin())
         service = self._etcd.service
         query = Range(revision=max(request.revision, 0), limit=_HASHED_AT_ONCE)
-        page = (await service.read(query, LINEARIZABLE, Page)).found
+        page = (await service.read(query, LINEARIZABLE, Page, caller)).found
         checksum = 0
         while True:
             for item in page.items:

@@ -40,14 +40,15 @@ class Members:
     async def list_members(self, caller: Caller, request: MemberListRequest) -> MemberListResponse:
         caller.must_be_allowed(AnyRole())
         if request.linearizable:
-            await self._etcd.service.barrier(TIMEOUT_SECONDS)
+            await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)
         return MemberListResponse(header=self._etcd.header(0), members=self._members())
 
     async def add(self, caller: Caller, request: MemberAddRequest) -> MemberAddResponse:
         caller.must_be_allowed(Admin())
+        await self._etcd.service.authorize_on_node(caller)  # before contacting the address
         node = await self._find(request.peerURLs)
         member = RaftMember(node.member_id, node.name, node.peer_url, node.client_url)
-        await self._change(AddLearner(member, promote_when_caught_up=not request.isLearner))
+        await self._change(AddLearner(member, promote_when_caught_up=not request.isLearner), caller)
         members = self._members()
         added = next((each for each in members if node.member_id == each.ID), None)
         return MemberAddResponse(header=self._etcd.header(0), member=added, members=members)
@@ -70,19 +71,21 @@ class Members:
 
     async def promote(self, caller: Caller, request: MemberPromoteRequest) -> MemberPromoteResponse:
         caller.must_be_allowed(Admin())
-        await self._change(PromoteLearner(request.ID))
+        await self._change(PromoteLearner(request.ID), caller)
         return MemberPromoteResponse(header=self._etcd.header(0), members=self._members())
 
     async def remove(self, caller: Caller, request: MemberRemoveRequest) -> MemberRemoveResponse:
         caller.must_be_allowed(Admin())
-        await self._change(RemoveMember(request.ID))
+        await self._change(RemoveMember(request.ID), caller)
         return MemberRemoveResponse(header=self._etcd.header(0), members=self._members())
 
-    async def _change(self, change: ConfigChange) -> None:
+    async def _change(self, change: ConfigChange, caller: Caller) -> None:
         driver = self._driver
         deadline = driver.deadline(TIMEOUT_SECONDS)
         unless_failed(
-            await driver.ask(ConfigChangeRequest(driver.next_id(), change, None, deadline))
+            await driver.ask(
+                ConfigChangeRequest(driver.next_id(), change, None, deadline, caller.authorize)
+            )
         )
         # This node may be a follower, and tells of its own members.
         await self._etcd.service.barrier(TIMEOUT_SECONDS)

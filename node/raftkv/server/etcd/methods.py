@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import Message
 
 from raftkv.server.api.service import Service
-from raftkv.server.auth.audit import Audit, AuditClass, Deed
+from raftkv.server.auth.audit import Audit, AuditClass
 from raftkv.server.auth.callers import Callers
 from raftkv.server.etcd import rpc_pb2
 from raftkv.server.etcd.concurrency import Concurrency
@@ -93,15 +93,15 @@ _SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
         Rpc("LeaseLeases", "lease/leases kv/lease/leases", Leases.list_leases),
     ),
     ("v3lockpb.Lock", Concurrency): (
-        Rpc("Lock", "lock/lock", Concurrency.lock),
-        Rpc("Unlock", "lock/unlock", Concurrency.unlock),
+        Rpc("Lock", "lock/lock", Concurrency.lock, _WRITE),
+        Rpc("Unlock", "lock/unlock", Concurrency.unlock, _WRITE),
     ),
     ("v3electionpb.Election", Concurrency): (
-        Rpc("Campaign", "election/campaign", Concurrency.campaign),
-        Rpc("Proclaim", "election/proclaim", Concurrency.proclaim),
+        Rpc("Campaign", "election/campaign", Concurrency.campaign, _WRITE),
+        Rpc("Proclaim", "election/proclaim", Concurrency.proclaim, _WRITE),
         Rpc("Leader", "election/leader", Concurrency.leader),
         Rpc("Observe", "election/observe", Concurrency.observe, _READ, _STREAM, "Leader"),
-        Rpc("Resign", "election/resign", Concurrency.resign),
+        Rpc("Resign", "election/resign", Concurrency.resign, _WRITE),
     ),
     ("etcdserverpb.Cluster", Members): (
         Rpc(
@@ -181,26 +181,27 @@ _SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
 #: All methods, by gRPC path.
 RPCS: Final = {f"/{name}/{rpc.name}": rpc for (name, _), rpcs in _SERVICES.items() for rpc in rpcs}
 
-_REFUSALS: Final = frozenset({Code.UNAUTHENTICATED, Code.PERMISSION_DENIED})
 
-
-def all_methods(listener: Listener, service: Service, callers: Callers) -> dict[str, Method]:
+def all_methods(
+    listener: Listener, service: Service, callers: Callers, audit: Audit | None = None
+) -> dict[str, Method]:
     """Bind the handlers to one listener, and return the methods by gRPC path."""
-    etcd = EtcdService(service, callers)
+    etcd = EtcdService(service, callers, audit)
     # Only services that this listener serves are created: a node has a single watch feed.
     instance = cache(lambda owner: owner(etcd))
     return {
         f"/{name}/{rpc.name}": (
             _bind(etcd, rpc, MethodType(rpc.handler, instance(owner)))
             if rpc.listener & listener
-            else Method(partial(_reject, rpc), rpc.style is Style.STREAM, status_of)
-        )
+            else Method(partial(_reject, etcd, rpc), rpc.style is Style.STREAM, status_of)
+        )._replace(audit=partial(etcd.audit, rpc.audit))
         for (name, owner), rpcs in _SERVICES.items()
         for rpc in rpcs
     }
 
 
-def _reject(rpc: Rpc, call: Call, _message: bytes) -> None:
+def _reject(etcd: EtcdService, rpc: Rpc, call: Call, _message: bytes) -> None:
+    etcd.caller(call)  # for the audit log
     port = "admin port (--admin-addr)" if rpc.listener is ADMIN else "client port (--addr)"
     call.end(Code.PERMISSION_DENIED, f"etcdserver: {rpc.name} is served only on the {port}")
 
@@ -220,16 +221,11 @@ def create_grpc_server(
 
     def observe(call: GrpcCall, code: int) -> None:
         method = call.head.method
-        if method is not None and method.is_stream:
-            return
-        path = "(none)" if method is None else call.head.path
-        status = HTTP_STATUS.get(code, 400)
-        metrics.observe_request(path, "gRPC", status, call.seconds)
-        if audit is None:
-            return
-        if code in _REFUSALS or (method is not None and audit.covers(RPCS[path].audit)):
-            deed = Deed("gRPC", path, None, status, None)
-            audit.tell(call.head.authorization, call.connection.address, deed)
+        if method is not None:
+            method.audit(call, code)
+        if method is None or not method.is_stream:
+            path = "(none)" if method is None else call.head.path
+            metrics.observe_request(path, "gRPC", HTTP_STATUS.get(code, 400), call.seconds)
 
-    methods = all_methods(listener, service, callers)
+    methods = all_methods(listener, service, callers, audit)
     return GrpcServer(methods, service.settings, service.driver.turns, observe)

@@ -14,17 +14,19 @@ from google.protobuf.message import Message
 
 from raftkv.kv.commands import Command, encode_command
 from raftkv.kv.outcomes import EtcdRefused, Outcome, PlainOutcome
+from raftkv.kv.users import Users
 from raftkv.node.events import Answer, Look
 from raftkv.node.messages import Failure
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import LINEARIZABLE, Service
-from raftkv.server.auth.access import Caller
+from raftkv.server.auth.access import ANONYMOUS, Caller
+from raftkv.server.auth.audit import Audit, AuditClass, AuditEvent
 from raftkv.server.auth.callers import Callers
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, status_of_reason
 from raftkv.server.etcd.messages import field
 from raftkv.server.etcd.rpc_pb2 import ResponseHeader
-from raftkv.server.grpc.call import Call
+from raftkv.server.grpc.call import Call, Code
 
 Request = TypeVar("Request", bound=Message)
 Kind = TypeVar("Kind", bound=PlainOutcome)
@@ -37,7 +39,9 @@ Work = Callable[[Caller, Request], Awaitable[Message]]
 
 TIMEOUT_SECONDS: Final = LINEARIZABLE.timeout_seconds
 _ASK_AGAIN_SECONDS: Final = 0.1
-_ANYBODY: Final = Caller()  # shared: without grants, nobody looks at `is_allowed`
+_REFUSALS: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
+# Refusals that etcd reports with other codes.
+_NOT_AUTHENTICATED: Final = (errors.NO_CREDENTIALS, errors.AUTH_FAILED, errors.NO_PASSWORD)
 
 
 @lru_cache(maxsize=4)
@@ -49,10 +53,12 @@ def cluster_number(cluster_id: str) -> int:
 class EtcdService:
     """See the module docstring."""
 
-    def __init__(self, service: Service, callers: Callers) -> None:
+    def __init__(self, service: Service, callers: Callers, audit: Audit | None = None) -> None:
         self.service = service
         self.driver = service.driver
-        self._callers = callers
+        self.callers = callers
+        self._audit = audit
+        self._audits_writes = audit is not None and audit.has_writes
         self._last_header: tuple[object, bytes] = None, b""
 
     def header(self, revision: int) -> ResponseHeader:
@@ -77,62 +83,85 @@ class EtcdService:
         return encoded
 
     def caller(self, call: Call) -> Caller:
-        """Who makes the call. Raises Refused or EtcdError if it does not say so and must."""
-        callers, head = self._callers, call.head
-        is_stream = head.method is not None and head.method.is_stream
-        if callers.are_free and not is_stream:
-            return _ANYBODY
-        callers.must_know()
-        user = None
-        if callers.must_be_users:
-            user = callers.user(head.authorization, call.certified)
-            if user is None and not head.authorization:
-                raise EtcdError(errors.USER_EMPTY)
-        grants = callers.grants(head.authorization, call.certified)
-        return Caller(grants=grants, user=user)
+        """Return who makes the call. Bad credentials are refused by the caller's first check."""
+        caller = call.caller = Caller()
+        self.callers.attach(caller, call.head.authorization, call.certified)
+        return caller
 
-    def check_token(self, token: str) -> None:
-        """Refuse one that is not valid, or that nobody asks for."""
-        if self._callers.are_free:
-            raise EtcdError(errors.AUTH_NOT_ENABLED)
-        try:
-            self._callers.grants((f"Bearer {token}",))
-        except Refused:
-            raise EtcdError(errors.AUTH_FAILED) from None
+    def audit(self, kind: AuditClass, call: Call, code: int) -> None:
+        """Audit a call that has ended, if it was refused or its ``kind`` is logged."""
+        audit = self._audit
+        if audit is None or (not code and kind is AuditClass.READ):
+            return
+        if code and any(call.failure is each for each in _NOT_AUTHENTICATED):
+            code = Code.UNAUTHENTICATED
+        if audit.covers(kind) or code in _REFUSALS:
+            self.record(call, call.caller or ANONYMOUS, errors.HTTP_STATUS.get(code, 400))
+
+    def record(self, call: Call, caller: Caller, status: int) -> None:
+        """Write an audit line."""
+        if self._audit is not None:
+            address, method, path = call.origin
+            event = AuditEvent(method, path, caller.first_key, status, None)
+            self._audit.record(caller.who, address, event)
 
     # ---- methods ----------------------------------------------------------------------------
 
     def callback_method(self, begin: Callable[[Call, Caller, bytes], None]) -> Handler:
         """Wrap a handler that starts a request and responds from the driver's callback."""
 
-        def take(call: Call, message: bytes) -> None:
-            caller = self.caller(call)
-            if not self.driver.etcd_enabled:
-                call.run(take_when_ready(call, message))
-                return
+        def start(call: Call, message: bytes) -> None:
+            # Anonymous calls skip all checks here. The node refuses them once users are enabled.
+            has_identity = call.head.authorization or call.certified or self._audits_writes
+            caller = self.caller(call) if has_identity or not self.callers.is_open else ANONYMOUS
             begin(call, caller, message)
             _must_have_asked(caller)
 
+        def take(call: Call, message: bytes) -> None:
+            if not self.driver.etcd_enabled:
+                call.run(take_when_ready(call, message))
+                return
+            try:
+                start(call, message)
+            except Refused as refused:
+                call.run(retry(call, message, refused, self.driver.users))
+
         async def take_when_ready(call: Call, message: bytes) -> None:
-            await self.ready()
+            await self._admit(call, is_gated=True)
             take(call, message)
+
+        async def retry(call: Call, message: bytes, refused: Refused, users: Users | None) -> None:
+            if not await self.service.may_retry(refused, users):
+                raise refused
+            start(call, message)
 
         return take
 
     def async_method(self, kind: type[Request], work: Work[Request], *, is_gated: bool) -> Handler:
         """Wrap a handler that runs in a task. ``is_gated``: first wait until the API is enabled."""
 
-        async def answer(call: Call, caller: Caller, request: Request) -> None:
-            if is_gated:
-                await self.ready()
+        async def attempt(call: Call, request: Request) -> None:
+            caller = await self._admit(call, is_gated=is_gated)
+            caller.grants()
             response = await work(caller, request)
             _must_have_asked(caller)
             call.answer(response.SerializeToString())
 
         def take(call: Call, message: bytes) -> None:
-            call.run(answer(call, self.caller(call), kind.FromString(message)))
+            request = kind.FromString(message)
+            call.run(self.service.retry_if_outdated(partial(attempt, call, request)))
 
         return take
+
+    async def _admit(self, call: Call, *, is_gated: bool) -> Caller:
+        """Authenticate first, so that a stranger cannot make the cluster enable this API."""
+        caller = self.caller(call)
+        if is_gated and not self.driver.etcd_enabled:
+            if self.driver.knows_users():
+                caller.grants()
+            await self.ready()
+            caller = self.caller(call)
+        return caller
 
     async def ready(self) -> None:
         """Wait until the node may be given commands of this API: once in a cluster's life."""
@@ -148,9 +177,9 @@ class EtcdService:
 
     # ---- commands ---------------------------------------------------------------------------
 
-    def begin_write(self, call: Call, command: Command, respond: Respond) -> None:
+    def begin_write(self, call: Call, command: Command, respond: Respond, caller: Caller) -> None:
         """Apply ``command``; ``respond`` makes the answer of its outcome."""
-        request = self.service.write_request(encode_command(command), TIMEOUT_SECONDS)
+        request = self.service.write_request(encode_command(command), TIMEOUT_SECONDS, caller)
         call.on_cancel = partial(self.driver.forget, request.id)
         self.driver.begin(request, partial(self._written, call, respond))
 
@@ -166,9 +195,9 @@ class EtcdService:
         except Exception as error:  # noqa: BLE001 - told to the client
             call.failed(error)
 
-    async def write(self, command: Command, kind: type[Kind]) -> Kind:
+    async def write(self, command: Command, kind: type[Kind], caller: Caller) -> Kind:
         """Apply ``command``, whose outcome is of ``kind`` if it is done."""
-        outcome = (await self.service.write(command, TIMEOUT_SECONDS)).outcome
+        outcome = (await self.service.write(command, TIMEOUT_SECONDS, caller)).outcome
         if isinstance(outcome, EtcdRefused):
             raise EtcdError(status_of_reason(outcome.reason))
         assert isinstance(outcome, kind)
@@ -177,4 +206,4 @@ class EtcdService:
 
 def _must_have_asked(caller: Caller) -> None:
     """Fails closed, as for HTTP: a method that forgot to ask is found by the first token."""
-    assert caller.grants is None or caller.is_allowed, "a method did not ask who may"
+    assert caller.identify is None or caller.is_allowed, "a method did not ask who may"

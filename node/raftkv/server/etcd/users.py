@@ -6,6 +6,7 @@ and nowhere else.
 """
 
 import asyncio
+import base64
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -15,14 +16,20 @@ from msgspec.structs import replace
 from raftkv.kv.commands import ChangeUsers, encode_command
 from raftkv.kv.outcomes import Swept
 from raftkv.kv.users import Permission, Role, User, Users, encode_users
-from raftkv.server.auth.access import Admin, Caller
-from raftkv.server.auth.users import ROOT, token_for, with_password
+from raftkv.server.auth.access import NODE, Admin, Caller
+from raftkv.server.auth.users import (
+    ROOT,
+    check_password,
+    with_bcrypt_hash,
+    with_password,
+    with_unknown_password,
+)
 from raftkv.server.etcd import errors
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.messages import TO_THE_END
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
-from raftkv.server.grpc.call import Call
+from raftkv.server.grpc.call import Call, Code
 
 Request = TypeVar("Request", bound=Message)
 #: From the users there are, and a request, to a change; None: it is so already.
@@ -49,35 +56,54 @@ class Accounts:
         call.run(self._authenticate(call, rpc.AuthenticateRequest.FromString(message)))
 
     async def _authenticate(self, call: Call, request: rpc.AuthenticateRequest) -> None:
-        token: str | None = None
-        users = await self._users()
+        callers, users = self._etcd.callers, await self._users(NODE)
+        if callers.is_open:
+            raise EtcdError(errors.AUTH_NOT_ENABLED)
+        user = users.users.get(request.name) if users.are_needed else None
+        if user is not None:  # an unknown name may be a mistyped password, so it is not logged
+            call.caller = Caller(who=f"user {request.name}")
+        proof = None
         if users.are_needed:
             # An unknown user takes as long as a known one.
-            user = users.users.get(request.name, User())
             async with self._proving:
-                token = await asyncio.to_thread(token_for, request.name, user, request.password)
-        if token is None:
-            token = request.password
-            self._etcd.check_token(token)
-        header = self._etcd.header(self._etcd.service.revision)
-        call.answer(rpc.AuthenticateResponse(header=header, token=token).SerializeToString())
+                proof = await asyncio.to_thread(check_password, user or User(), request.password)
+        if proof is not None:
+            token = callers.issue_token(users, request.name, proof)
+        else:
+            token, caller = request.password, Caller()
+            callers.attach(caller, (token,), None)
+            # Only tokens of the files: a user's token must not pass for anybody's password.
+            if not caller.is_exempt:
+                has_no_password = user is not None and not user.proof_digest
+                raise EtcdError(errors.NO_PASSWORD if has_no_password else errors.AUTH_FAILED)
+        response = rpc.AuthenticateResponse(header=self._header(), token=token)
+        call.answer(response.SerializeToString())
 
-    async def _with_password(self, password: str) -> User:
-        async with self._proving:
-            return await asyncio.to_thread(with_password, password)
+    async def _with_password(
+        self, request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest
+    ) -> User:
+        if not request.hashedPassword:
+            async with self._proving:
+                return await asyncio.to_thread(with_password, request.password)
+        if request.password:
+            raise _invalid("give either password or hashedPassword, not both")
+        try:
+            return with_bcrypt_hash(base64.b64decode(request.hashedPassword, validate=True))
+        except ValueError as error:
+            raise _invalid(f"hashedPassword must be a bcrypt hash in base64: {error}") from None
 
     # ---- what there is ----------------------------------------------------------------------
 
-    async def _users(self) -> Users:
+    async def _users(self, caller: Caller) -> Users:
         """With all changes that somebody was told of."""
-        await self._etcd.service.barrier(TIMEOUT_SECONDS)
+        await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)
         users = self._etcd.driver.users
         assert users is not None, "a node that reads has started"
         return users
 
     async def status(self, caller: Caller, _: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
         caller.must_be_allowed(Admin())
-        users = await self._users()
+        users = await self._users(caller)
         return rpc.AuthStatusResponse(
             header=self._header(), enabled=users.are_needed, authRevision=users.revision
         )
@@ -90,21 +116,21 @@ class Accounts:
             caller.is_allowed = True
         else:
             caller.must_be_allowed(Admin())
-        user = _user(await self._users(), request.name)
+        user = _user(await self._users(caller), request.name)
         return rpc.AuthUserGetResponse(header=self._header(), roles=user.roles)
 
     async def list_users(
         self, caller: Caller, _: rpc.AuthUserListRequest
     ) -> rpc.AuthUserListResponse:
         caller.must_be_allowed(Admin())
-        users = await self._users()
+        users = await self._users(caller)
         return rpc.AuthUserListResponse(header=self._header(), users=sorted(users.users))
 
     async def get_role(
         self, caller: Caller, request: rpc.AuthRoleGetRequest
     ) -> rpc.AuthRoleGetResponse:
         """Everybody may look at the own roles."""
-        users = await self._users()
+        users = await self._users(caller)
         user = users.users.get(caller.user or "")
         if user is not None and request.role in user.roles:
             caller.is_allowed = True
@@ -120,7 +146,7 @@ class Accounts:
         self, caller: Caller, _: rpc.AuthRoleListRequest
     ) -> rpc.AuthRoleListResponse:
         caller.must_be_allowed(Admin())
-        users = await self._users()
+        users = await self._users(caller)
         return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(users.roles))
 
     def _header(self) -> rpc.ResponseHeader:
@@ -132,7 +158,7 @@ class Accounts:
         caller.must_be_allowed(Admin())
         user = User()
         if not request.options.no_password:
-            user = await self._with_password(request.password)
+            user = await self._with_password(request)
 
         def add(users: Users, request: rpc.AuthUserAddRequest) -> ChangeUsers:
             if not request.name:
@@ -147,12 +173,15 @@ class Accounts:
         self, caller: Caller, request: rpc.AuthUserChangePasswordRequest
     ) -> Message:
         caller.must_be_allowed(Admin())
-        made = await self._with_password(request.password)
+        made = with_unknown_password()  # as in etcd, no password at all blocks the login
+        if request.password or request.hashedPassword:
+            made = await self._with_password(request)
 
         def change(users: Users, request: rpc.AuthUserChangePasswordRequest) -> ChangeUsers:
             user = _user(users, request.name)
-            if user.proof_digest:  # else it was made to have none
-                user = replace(made, roles=user.roles)
+            if not user.proof_digest:
+                raise _invalid("the user was added with no_password, and cannot get a password")
+            user = replace(made, roles=user.roles)
             return ChangeUsers(users.revision, users.are_needed, {request.name: user})
 
         return await self._change(change, caller, request)
@@ -163,30 +192,34 @@ class Accounts:
     async def _change(self, change: Change[Request], caller: Caller, request: Request) -> Message:
         caller.must_be_allowed(Admin())
         for _ in range(_TRIES_MAX):
-            users = await self._users()
+            users = await self._users(caller)
             command = change(users, request)
-            if command is None or await self._apply(users, command):
+            if command is None or await self._apply(users, command, caller):
                 break
         else:
             raise EtcdError(errors.OLD_USERS)
         # The next call to this node is judged by what was just changed.
-        await self._users()
+        await self._users(NODE)
         response = getattr(rpc, type(request).__name__.replace("Request", "Response"))
         made: Message = response(header=self._header())
         return made
 
-    async def _apply(self, users: Users, command: ChangeUsers) -> bool:
+    async def _apply(self, users: Users, command: ChangeUsers, caller: Caller) -> bool:
         """Whether nobody was faster."""
         is_more = any((*command.users.values(), *command.roles.values()))
         if is_more and len(encode_users(users)) + len(encode_command(command)) > _BYTES_MAX:
             raise EtcdError(errors.TOO_MANY_USERS)
         try:
-            await self._etcd.write(command, Swept)
+            await self._etcd.write(command, Swept, caller)
         except EtcdError as error:
             if error.status is errors.OLD_USERS:
                 return False
             raise
         return True
+
+
+def _invalid(text: str) -> EtcdError:
+    return EtcdError(errors.Status(Code.INVALID_ARGUMENT, f"etcdserver: {text}"))
 
 
 def _user(users: Users, name: str) -> User:
@@ -271,6 +304,8 @@ def _delete_role(users: Users, request: rpc.AuthRoleDeleteRequest) -> ChangeUser
 def _grant_permission(users: Users, request: rpc.AuthRoleGrantPermissionRequest) -> ChangeUsers:
     if not request.HasField("perm"):
         raise EtcdError(errors.PERMISSION_NOT_GIVEN)
+    if request.perm.permType not in rpc.Permission.Type.values():
+        raise _invalid("permType must be READ, WRITE or READWRITE")
     given = _permission(request.perm)
     if not given.start or (given.end and given.end <= given.start):
         raise EtcdError(errors.INVALID_MANAGEMENT)

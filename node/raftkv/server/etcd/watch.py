@@ -97,6 +97,10 @@ def _bounds(wanted: WatchCreateRequest) -> tuple[bytes, bytes | None]:
     return wanted.key or b"\0", None if wanted.range_end == b"\0" else wanted.range_end
 
 
+def _access(watch: Watch) -> ReadKey | ReadRange:
+    return ReadKey(watch.start) if watch.end == b"" else ReadRange(watch.start, watch.end)
+
+
 class WatchStream:
     """The watches of one call."""
 
@@ -133,10 +137,14 @@ class WatchStream:
             return errors.COMPACTED.text
         if self._all.etcd.service.watches.is_full:
             return errors.TOO_MANY_REQUESTS.text
+        caller = self.caller.fork()
         try:
-            self.must_be_allowed(watch)
+            caller.must_be_allowed(_access(watch))
         except Refused as refused:
-            return status_of_problem(refused.problem).text
+            self._all.etcd.record(self.call, caller, refused.problem.kind.status)
+            code, text = status_of_problem(refused.problem)
+            # etcd's Go client compares the whole text to decide whether to log in again.
+            return f"rpc error: code = {code.name.title().replace('_', '')} desc = {text}"
         return ""
 
     def _free_number(self) -> int:
@@ -147,8 +155,7 @@ class WatchStream:
 
     def must_be_allowed(self, watch: Watch) -> None:
         """Refuse what the token does not allow, or no longer."""
-        start, end = watch.start, watch.end
-        self.caller.must_be_allowed(ReadKey(start) if end == b"" else ReadRange(start, end))
+        self.caller.fork().must_be_allowed(_access(watch))
 
     def cancel(self, number: int) -> None:
         """The client does not want this watch any more."""
@@ -262,6 +269,8 @@ class Watches:
         self._revision = etcd.service.revision  # the store's
         etcd.service.watches.also_told.append(self._on_revision)
         etcd.service.watches.also_counted.append(self._count)
+        # Immediately, so that no change after a revocation is sent.
+        self._driver.on_users.append(lambda _: self._look())
 
     def _count(self) -> int:
         return sum(len(stream.watches) for stream in self._streams)
@@ -284,16 +293,35 @@ class Watches:
             call.on_cancel = lambda: self._leave(made)
             self._streams.add(made)
         stream = call.state
-        if self._driver.etcd_enabled and not stream.waiting and not _begins_now(request):
+        must_wait = _begins_now(request) or self._must_confirm_users(stream, request)
+        if self._driver.etcd_enabled and not stream.waiting and not must_wait:
             self._do(stream, request)
             return
         stream.waiting.append(request)
         if len(stream.waiting) == 1:
             call.run(self._do_waiting(stream))
 
+    def _must_confirm_users(self, stream: WatchStream, request: WatchRequest) -> bool:
+        is_create = request.HasField("create_request")
+        return is_create and self.etcd.service.must_confirm_users(stream.caller)
+
+    async def _confirm_users(self, stream: WatchStream) -> None:
+        """Wait as long as it takes: an error would make etcd's Go client give up the watch."""
+        while True:
+            try:
+                await self.etcd.service.confirm_users(stream.caller, _LEADER_SECONDS_MAX)
+            except Refused:
+                if stream.call.head.needs_leader and self._driver.status().leader is None:
+                    raise
+                await asyncio.sleep(_RETRY_SECONDS)
+            else:
+                return
+
     async def _do_waiting(self, stream: WatchStream) -> None:
         await self.etcd.ready()
         while stream.waiting:
+            if self._must_confirm_users(stream, stream.waiting[0]):
+                await self._confirm_users(stream)
             if _begins_now(stream.waiting[0]):
                 # What was acknowledged before is not told, though this node may still apply it.
                 with suppress(Refused):
@@ -447,7 +475,7 @@ class Watches:
                         watch.told_at = now
                         stream.send(self._position, watch.number)
             except Refused as refused:
-                call.end(*status_of_problem(refused.problem))
+                call.failed(refused)
             if call.head.needs_leader and not has_leader:
                 call.end(*errors.NO_LEADER)
 

@@ -55,14 +55,16 @@ class Method(NamedTuple):
     status_of: Callable[[BaseException], tuple[int, str] | None] = _is_bug
     #: Called as soon as a call opens with etcd's "hasleader" metadata. It may end the call.
     require_leader: Callable[["Call"], None] | None = None
+    #: Writes an audit line, if needed, for a call that has ended with this code.
+    audit: Callable[["Call", int], None] = lambda _call, _code: None
 
 
 class Call(ABC):
     """One call, from its headers to its status."""
 
     __slots__ = (
-        "_drained", "_tasks", "head", "is_half_closed", "is_over", "is_paused", "on_cancel",
-        "on_half_close", "state", "unsent_bytes",
+        "_drained", "_tasks", "caller", "failure", "head", "is_half_closed", "is_over",
+        "is_paused", "on_cancel", "on_half_close", "state", "unsent_bytes",
     )  # fmt: skip
 
     def __init__(self, head: Head[Method]) -> None:
@@ -75,6 +77,9 @@ class Call(ABC):
         self.on_half_close: Callable[[], None] | None = None
         self.is_half_closed = False  # the client has finished sending
         self.is_paused = False
+        #: For the audit log: who made the call, and the status that its handler raised.
+        self.caller: Any = None
+        self.failure: tuple[int, str] | None = None
         self.is_over = False  # the status was sent, or the call was cancelled
         self.unsent_bytes = 0  # response bytes that are waiting for the client
         self._tasks: set[asyncio.Task[None]] = set()
@@ -84,6 +89,11 @@ class Call(ABC):
     @abstractmethod
     def certified(self) -> str | None:
         """The common name in the client's certificate, if it presented one."""
+
+    @property
+    @abstractmethod
+    def origin(self) -> tuple[str | None, str, str]:
+        """The client's address, and the method and path as the audit log shows them."""
 
     @abstractmethod
     def send(self, message: bytes) -> None:
@@ -146,6 +156,7 @@ class Call(ABC):
         if status is None:
             _LOG.error("internal error in a gRPC call", exc_info=error)
             status = Code.INTERNAL, "internal error; see the server's log"
+        self.failure = status
         self.end(*status)
 
     def cancelled(self) -> None:

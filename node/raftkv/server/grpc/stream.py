@@ -135,6 +135,11 @@ class GrpcCall(Call):
     def certified(self) -> str | None:
         return self.connection.certified
 
+    @property
+    @override
+    def origin(self) -> tuple[str | None, str, str]:
+        return self.connection.address, "gRPC", self.head.path
+
     @override
     def answer(self, message: bytes) -> None:
         connection, stream, size = self.connection, self.stream, len(message)

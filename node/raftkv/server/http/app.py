@@ -40,8 +40,8 @@ from raftkv.server.api.problems import (
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import HttpSettings
 from raftkv.server.api.watches import UNREAD_BYTES_MAX, LiveConnection, Part
-from raftkv.server.auth.access import Authenticate
-from raftkv.server.auth.audit import Audit
+from raftkv.server.auth.audit import CLIENT_LEFT, Audit
+from raftkv.server.auth.tokens import Tokens
 from raftkv.server.driver import Driver
 from raftkv.server.http.calls import Listener, Request, Response, problem_response
 from raftkv.server.http.connection import (
@@ -151,18 +151,12 @@ class HttpServer(LimitedServer):
         if self._grpc is not None:
             self._grpc.close()
 
-    def need(self, *, token: bool, tls: bool) -> None:
-        """What clients must have from now on; connections without TLS then end."""
-        self._api.callers.need_token(needed=token)
-        if tls:
-            self.end_plain_connections()
-
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         started_at = perf_counter()
         read_body = partial(_read_body, request, self.settings)
         pieces = partial(_pieces, request, self.settings)
         asked = Request(request.method, request.raw_path, request.headers, read_body, pieces)
-        asked.certified = common_name(request.transport)
+        asked.certified, asked.address = common_name(request.transport), request.remote
         if self.settings.takes_both:
             asked.scheme = request.scheme
             plain = self.settings.plain_clients
@@ -179,11 +173,15 @@ class HttpServer(LimitedServer):
         ):
             response = await self._answer_gateway(asked)
         elif request.version in (HttpVersion11, HttpVersion10):
-            response = await self._api.answer(asked, is_guest=_is_guest(request))
+            try:
+                response = await self._api.answer(asked, is_guest=_is_guest(request))
+            except asyncio.CancelledError:
+                self._api.record(asked, Response(CLIENT_LEFT, {}))
+                raise
         else:
             problem = Problem(MALFORMED, "this server speaks HTTP/1.1 and HTTP/1.0")
             response = problem_response(problem, None)
-        self._api.record(asked, request.remote, response)
+        self._api.record(asked, response)
         route = "(none)" if asked.route is None else asked.route.path
         seconds = perf_counter() - started_at
         self.metrics.observe_request(route, asked.method, response.status, seconds)
@@ -246,7 +244,7 @@ class HttpServer(LimitedServer):
             _LOG.error("a request failed in a way that is a bug of this server", exc_info=error)
             problem = Problem(INTERNAL, "the server failed; its log says why")
         else:
-            problem = _bad_head(error, needs_token=not self._api.callers.are_free)
+            problem = _bad_head(error, needs_token=not self._api.callers.is_open)
         response = problem_response(problem, None)
         self.metrics.observe_request("(none)", "other", response.status, 0.0)
         headers = self._api.common | response.headers
@@ -290,7 +288,7 @@ def create_server(
     metrics: Metrics,
     *,
     host: str,
-    authenticate: Authenticate | None = None,
+    tokens: Tokens | None = None,
     audit: Audit | None = None,
     is_fast: bool = True,
 ) -> HttpServer:
@@ -298,14 +296,12 @@ def create_server(
 
     ``listener`` says which rows of the route table it serves: the client's socket is
     ``CLIENT | ADMIN`` when there is no admin address. A drain asks ``in_flight`` of every server
-    until all say 0, and then calls ``close_idle_connections``. Without ``authenticate``, whoever
-    can connect may do everything. ``is_fast`` False is for comparing: aiohttp serves everything.
+    until all say 0, and then calls ``close_idle_connections``. ``tokens`` are those of the
+    node's files. ``is_fast`` False is for comparing: aiohttp serves everything.
     """
     service = Service(driver, settings, metrics)
     must_be_local = is_local_host(host)
-    api = Api(
-        listener, service, must_be_local=must_be_local, authenticate=authenticate, audit=audit
-    )
+    api = Api(listener, service, must_be_local=must_be_local, tokens=tokens, audit=audit)
     return HttpServer(api, metrics, is_fast=is_fast and listener is not Listener.METRICS)
 
 

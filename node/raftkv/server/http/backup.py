@@ -1,6 +1,5 @@
 """The whole store at one revision, as a file that verifies itself; and a new cluster out of one."""
 
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -32,16 +31,15 @@ async def backup(service: Service, request: Request) -> Response:
     Everything is in it that was acknowledged before the request came. The answer has a length,
     so that a client knows a file that is cut short; its last bytes are a checksum of the rest.
     """
-    check = partial(request.must_be_allowed, Admin())
-    check()
+    request.must_be_allowed(Admin())
     take.parse_query(request.query, ())
-    await service.barrier()
+    await service.barrier(caller=request)
     if request.method == "HEAD":
         return Response(200, _headers(service.revision))  # no reason to make one
     opened = await service.backup()
     headers = _headers(opened.snapshot.revision)
     headers["Content-Length"] = str(opened.snapshot.size_bytes)
-    return Response(200, headers, stream=service.pieces(opened, check))
+    return Response(200, headers, stream=service.pieces(opened, request.recheck))
 
 
 def _headers(revision: int) -> dict[str, str]:
@@ -130,6 +128,7 @@ ROUTES: Final = (
         {200: {JSON: Restoration}},
         body=NewClusterBody,
         example={"cluster_id": "c2"},
-        problems=(p.BAD_HEADER, p.CONFLICT),
+        problems=(p.BAD_HEADER, p.CONFLICT, p.UNINITIALISED),
+        is_local=True,
     ),
 )

@@ -21,7 +21,6 @@ from raftkv.server.api.problems import BAD_BODY, TOO_LARGE, UNAUTHENTICATED, Kin
 from raftkv.server.api.service import Done, Reading, Service
 from raftkv.server.api.watches import LiveConnection
 from raftkv.server.auth.access import Caller
-from raftkv.server.auth.audit import AuditClass
 from raftkv.server.http.parameters import HowToWrite
 
 #: The header lines of a request; names compare without case.
@@ -60,8 +59,9 @@ class Request(Caller):
     scheme: str | None = None
     #: The common name in the client's certificate, if it has shown one.
     certified: str | None = None
-    #: Set by etcd's JSON gateway, whose requests have no route.
-    audit_class: AuditClass = AuditClass.READ
+    address: str | None = None  # the client's
+    #: Set by etcd's JSON gateway, whose calls write their own audit lines.
+    is_audited: bool = False
 
     async def refuse_body(self) -> None:
         """Refuse a body where the call takes none: it would not be heeded."""
@@ -155,6 +155,7 @@ class Route(NamedTuple):
     is_write: bool = False  # through the log: with the problems and guards of a write
     answer_headers: tuple[str, ...] = ()
     needs_token: bool = True  # when there is a token file; probes have none
+    is_local: bool = False  # acts on this node alone, without going through the log
     is_founding: bool = False  # the node may be in no cluster yet, whatever the client means
 
 

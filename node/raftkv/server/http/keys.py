@@ -32,7 +32,7 @@ from raftkv.node.messages import Failure
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_PARAMETER, CONDITION_FAILED, KEY_NOT_FOUND, Refused
 from raftkv.server.api.service import LINEARIZABLE, Done, HowToRead, Reading, Service
-from raftkv.server.auth.access import ReadKey, WriteKey, WriteLease
+from raftkv.server.auth.access import ReadKey, WriteLease, accesses_of_write
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import prefers
 from raftkv.server.http.bodies import ItemBody, item_body, lease_text, text_of
@@ -137,15 +137,16 @@ async def read_key(service: Service, request: Request) -> Response:
     """`GET` and `HEAD` of a key."""
     asked = begin_read(request)
     if asked.wait_seconds is not None:
-        return await _wait_for_change(service, request, asked, asked.wait_seconds)
-    found = await service.read(Get(asked.key, asked.revision), asked.how, ReadResult)
+        async with service.until_revoked(request):
+            return await _wait_for_change(service, request, asked, asked.wait_seconds)
+    found = await service.read(Get(asked.key, asked.revision), asked.how, ReadResult, request)
     return read_response(asked, found)
 
 
 def begin_read(request: Request) -> Read:
     """What is asked, and allowed. Raises Refused."""
     asked = parse_read(_key_of(request), request.query, request.headers)
-    if request.grants is not None:
+    if request.identify is not None:
         request.must_be_allowed(ReadKey(asked.key))
     return asked
 
@@ -226,10 +227,10 @@ async def _wait_for_change(
     while True:
         # Changes are noticed from here on, so that none falls between looking and waiting.
         async with service.watches.poll(asked.key) as changed:
-            reading = await service.read(LastChange(asked.key), how, LastChanged)
+            reading = await service.read(LastChange(asked.key), how, LastChanged, request)
             if how is not asked.how and asked.how.consistency is Consistency.LINEARIZABLE:
                 reading = Reading(reading.found, Consistency.LINEARIZABLE)
-            request.must_be_allowed(ReadKey(asked.key))  # the token may have been revoked meanwhile
+            request.recheck()
             if _is_news(asked, reading):
                 return _change_response(asked, reading)
             # 0 and None: the node leaves, or the time is over.
@@ -326,7 +327,7 @@ async def write_key(service: Service, request: Request) -> Response:
     elif request.method == "POST":
         await request.refuse_body()
     command = encode_command(write.complete(body))
-    asked = service.write_request(command, write.how.timeout_seconds)
+    asked = service.write_request(command, write.how.timeout_seconds, request)
     return end_write(service, write, await service.driver.ask(asked))
 
 
@@ -334,9 +335,11 @@ def begin_write(service: Service, request: Request) -> Write:
     """What is asked, and allowed but for a lease that it names. Raises Refused."""
     key = _key_of(request)
     write = parse_write(request, key, service.settings.value_bytes_max)
-    if request.grants is not None:
+    if request.identify is not None:
         also_read = [ReadKey(key)] * write.returns_previous
-        request.must_be_allowed(WriteKey(key), *also_read, *write.guards.accesses)
+        request.must_be_allowed(
+            *accesses_of_write(write.command), *also_read, *write.guards.accesses
+        )
     return write
 
 

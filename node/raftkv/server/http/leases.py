@@ -17,6 +17,7 @@ from raftkv.node.events import (
 from raftkv.server.api import problems as p
 from raftkv.server.api.service import LEASE_KEYS_MAX, Done, HowToRead, Reading, Service
 from raftkv.server.auth.access import (
+    NODE,
     AnyRole,
     CreateLease,
     ReadLease,
@@ -119,7 +120,7 @@ async def grant_lease(service: Service, request: Request) -> Response:
     body = await request.read_body(JSON_BODY_BYTES_MAX)
     ttl_ms = take.duration_ms("ttl", decode_body(body, GrantBody).ttl, kind=p.BAD_BODY)
     command = guards.wrap(GrantLease(ttl_ms, LEASE_KEYS_MAX), request, body)
-    return _granted(await service.write(command, how.timeout_seconds), status=201)
+    return _granted(await service.write(command, how.timeout_seconds, request), status=201)
 
 
 async def keep_lease_alive(service: Service, request: Request) -> Response:
@@ -132,7 +133,7 @@ async def keep_lease_alive(service: Service, request: Request) -> Response:
     redirect(service, request, how)
     await request.refuse_body()
     command = guards.wrap(KeepLeaseAlive(lease), request, b"")
-    return _granted(await service.write(command, how.timeout_seconds), status=200)
+    return _granted(await service.write(command, how.timeout_seconds, request), status=200)
 
 
 async def revoke_lease(service: Service, request: Request) -> Response:
@@ -144,7 +145,7 @@ async def revoke_lease(service: Service, request: Request) -> Response:
     request.must_be_allowed(*guards.accesses)
     redirect(service, request, how)
     command = guards.wrap(RevokeLease(lease, prefix_to_revoke(request, keys)), request, b"")
-    done = await service.write(command, how.timeout_seconds)
+    done = await service.write(command, how.timeout_seconds, request)
     revoked = done.outcome
     assert isinstance(revoked, LeaseRevoked)
     return done_response(done, RevokedLease(hex_id(lease), revoked.count, revoked.revision))
@@ -170,11 +171,11 @@ async def read_lease(service: Service, request: Request) -> Response:
     query = GetLease(_lease_of(request))
     how, _ = take.parse_read_query(request.query)
     request.must_be_allowed(ReadLease(()))
-    reading = await service.read(query, how, LeaseFound)
+    reading = await service.read(query, how, LeaseFound, request)
     lease = reading.found.lease
     if lease is None:
         return not_found(reading, p.LEASE_NOT_FOUND, "there is no such lease")
-    request.must_be_allowed(ReadLease(lease.keys))
+    request.must_be_allowed(ReadLease(lease.names))
     listed = _listed(lease)
     keys = [KeyName(*text_of(key)) for key in lease.keys]
     body = LeaseBody(listed.id, listed.ttl, listed.remaining, keys, reading.found.revision)
@@ -187,7 +188,7 @@ async def list_leases(service: Service, request: Request) -> Response:
     after = take.hex_id("cursor", given["cursor"]) if "cursor" in given else 0
     request.must_be_allowed(AnyRole())
     query = ListLeases(after, page_limit(given))
-    reading = await service.read(query, how, LeasesFound)
+    reading = await service.read(query, how, LeasesFound, request)
     found = reading.found
     shown = [_listed(each) for each in await _allowed(service, request, how, reading)]
     cursor = None if found.next_after is None else hex_id(found.next_after)
@@ -199,13 +200,13 @@ async def _allowed(
 ) -> tuple[LeaseInfo, ...]:
     """The leases of the page all of whose keys the token may read."""
     page, grants = reading.found, request.grants
-    if grants is None or has_every_prefix(grants(), ReadLease):
+    if has_every_prefix(grants(), ReadLease):
         return page.leases
     shown: list[LeaseInfo] = []
     here = HowToRead(Consistency.LOCAL, page.revision, how.timeout_seconds)
     for listed in page.leases:
-        lease = (await service.read(GetLease(listed.lease), here, LeaseFound)).found.lease
-        if lease is not None and allows(grants(), ReadLease(lease.keys)):
+        lease = (await service.read(GetLease(listed.lease), here, LeaseFound, NODE)).found.lease
+        if lease is not None and allows(grants(), ReadLease(lease.names)):
             shown.append(listed)
     return tuple(shown)
 

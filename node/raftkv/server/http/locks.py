@@ -121,7 +121,7 @@ async def acquire_lock(service: Service, request: Request) -> Response:
     body = await request.read_body(JSON_BODY_BYTES_MAX)
     owner, ttl_ms, wait_ms = parse_acquire(body, _random_owner(request, guards, body))
     command = guards.wrap(acquiring(name, owner, ttl_ms, wait_ms), request, body)
-    done = await service.take_lock(command, name, wait_ms / 1000, how.timeout_seconds)
+    done = await service.take_lock(command, name, wait_ms / 1000, how.timeout_seconds, request)
     return _held(name, done, owner)
 
 
@@ -156,7 +156,7 @@ async def keep_lock_alive(service: Service, request: Request) -> Response:
     redirect(service, request, how)
     await request.refuse_body()
     command = guards.wrap(KeepLockAlive(name, token), request, b"")
-    return _held(name, await service.write(command, how.timeout_seconds))
+    return _held(name, await service.write(command, how.timeout_seconds, request))
 
 
 async def release_lock(service: Service, request: Request) -> Response:
@@ -164,7 +164,7 @@ async def release_lock(service: Service, request: Request) -> Response:
     name, token, how, guards = _holder(request)
     redirect(service, request, how)
     command = guards.wrap(ReleaseLock(name, token), request, b"")
-    done = await service.write(command, how.timeout_seconds)
+    done = await service.write(command, how.timeout_seconds, request)
     released = done.outcome
     assert isinstance(released, LockReleased)
     return done_response(
@@ -202,7 +202,7 @@ async def read_lock(service: Service, request: Request) -> Response:
     name = take.key_of_path(request.name)
     how, _ = take.parse_read_query(request.query)
     request.must_be_allowed(ReadKey(name))
-    reading = await service.read(GetLock(name), how, LockFound)
+    reading = await service.read(GetLock(name), how, LockFound, request)
     lock = reading.found.lock
     if lock is None:
         return not_found(reading, p.LOCK_NOT_FOUND, "nobody holds this lock")
@@ -216,10 +216,10 @@ async def list_locks(service: Service, request: Request) -> Response:
     after = _name_at(given["cursor"]) if "cursor" in given else b""
     query = ListLocks(after, page_limit(given))
     request.must_be_allowed(AnyRole())
-    reading = await service.read(query, how, LocksFound)
+    reading = await service.read(query, how, LocksFound, request)
     page = reading.found
     shown, next_after = page.locks, page.next_after
-    if request.grants is not None:
+    if request.identify is not None:
         grants = request.grants()
         shown = tuple(each for each in shown if allows(grants, ReadKey(each.name)))
         next_after = None if next_after is None else cursor_within(grants, next_after)

@@ -62,7 +62,7 @@ async def compact(service: Service, request: Request) -> Response:
     refuse_guards(request.headers)
     redirect(service, request, how)
     asked = decode_body(await request.read_body(JSON_BODY_BYTES_MAX), CompactBody)
-    done = await service.write(Compact(asked.revision), how.timeout_seconds)
+    done = await service.write(Compact(asked.revision), how.timeout_seconds, request)
     compacted = done.outcome
     assert isinstance(compacted, Compacted)
     return done_response(done, Compaction(compacted.revision, compacted.compacted_revision))
@@ -106,6 +106,7 @@ ROUTES: Final = (
         problems=(
             p.QUOTA, p.CHANGE_REFUSED, p.CONFLICT, p.NO_LEADER, p.UNINITIALISED, p.STOPPING,
         ),
+        is_local=True,
     ),
     Route(
         "POST",
@@ -130,7 +131,8 @@ ROUTES: Final = (
         body=DrainBody,
         is_body_needed=False,
         example={"avoid": ["00000000000000ff"]},
-        problems=(p.STOPPING,),
+        problems=(p.STOPPING, p.UNINITIALISED),
+        is_local=True,
     ),
     Route(
         "DELETE",
@@ -139,6 +141,7 @@ ROUTES: Final = (
         drain,
         "undo the drain of this node",
         {200: {JSON: DrainState}},
-        problems=(p.STOPPING,),
+        problems=(p.STOPPING, p.UNINITIALISED),
+        is_local=True,
     ),
 )  # fmt: skip

@@ -266,7 +266,9 @@ async def _change(
     driver = service.driver
     deadline = driver.deadline(how.timeout_seconds)
     changed = unless_failed(
-        await driver.ask(ConfigChangeRequest(driver.next_id(), change, config_index, deadline))
+        await driver.ask(
+            ConfigChangeRequest(driver.next_id(), change, config_index, deadline, request.authorize)
+        )
     )
     response = json_response(ConfigIndex(changed.config_index), service.revision)
     response.headers["ETag"] = etag(changed.config_index)
@@ -317,6 +319,7 @@ async def transfer_leader(service: Service, request: Request) -> Response:
         driver.next_id(),
         None if target is None else int(target, 16),
         driver.deadline(how.timeout_seconds),
+        request.authorize,
     )
     led = unless_failed(await driver.ask(handing_on))
     names = {member.id: member.name for member in driver.cluster().members}

@@ -10,7 +10,6 @@ import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -123,13 +122,12 @@ async def read_range(service: Service, request: Request) -> Response:
     """`GET` and `HEAD` of a range."""
     asked = parse_range(request.query, request.headers.getall("Accept", []))
     first, how = asked.first, asked.how
-    check = partial(request.must_be_allowed, ReadRange(first.start, first.end))
-    check()
+    request.must_be_allowed(ReadRange(first.start, first.end))
     deadline = time.monotonic() + how.timeout_seconds
-    reading = await service.read(first, how, kv.Page)
+    reading = await service.read(first, how, kv.Page, request)
     page = reading.found
     if asked.as_lines:
-        lines = None if request.method == "HEAD" else _lines(service, asked, page, check)
+        lines = None if request.method == "HEAD" else _lines(service, asked, page, request.recheck)
         return Response(200, read_headers(reading, LINES), stream=lines)
     pages, count, size = [page], page.count, _size_of(page)
     while page.resume is not None and (
@@ -272,7 +270,7 @@ async def delete_range(service: Service, request: Request) -> Response:
     command, how = parse_delete(request.query, request.headers)
     request.must_be_allowed(WriteRange(command.start, command.end), *guards.accesses)
     redirect(service, request, how)
-    done = await service.write(guards.wrap(command, request, b""), how.timeout_seconds)
+    done = await service.write(guards.wrap(command, request, b""), how.timeout_seconds, request)
     return written_response(b"", done)
 
 

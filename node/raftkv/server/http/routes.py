@@ -6,6 +6,7 @@ ends behind the braces takes precedence, so that a lock named `a/keepalive` is `
 """
 
 import ipaddress
+from collections.abc import Awaitable, Callable
 from functools import cache, lru_cache
 from typing import Final
 
@@ -23,10 +24,11 @@ from raftkv.server.api.problems import (
     Refused,
     quoted,
 )
-from raftkv.server.api.service import TIMEOUT_SECONDS_DEFAULT, Service
-from raftkv.server.auth.access import Admin, Authenticate
-from raftkv.server.auth.audit import Audit, AuditClass, Deed
+from raftkv.server.api.service import Service
+from raftkv.server.auth.access import Admin
+from raftkv.server.auth.audit import Audit, AuditClass, AuditEvent
 from raftkv.server.auth.callers import Callers
+from raftkv.server.auth.tokens import Tokens
 from raftkv.server.http import (
     backup,
     console,
@@ -112,7 +114,7 @@ class Api:
         service: Service,
         *,
         must_be_local: bool,
-        authenticate: Authenticate | None = None,
+        tokens: Tokens | None = None,
         audit: Audit | None = None,
     ) -> None:
         """``must_be_local``: see `check_head`."""
@@ -120,7 +122,16 @@ class Api:
         self.must_be_local = must_be_local
         self.listener = listener
         driver = service.driver
-        self.callers: Final = Callers(authenticate, driver if CLIENT in listener else None)
+        self.callers: Final = Callers(
+            tokens,
+            is_admin_port=CLIENT not in listener,
+            token_ttl_seconds=service.settings.token_ttl_seconds,
+        )
+        if listener is not Listener.METRICS:
+            # First, so that the other callbacks authorize against the new users.
+            driver.on_users.insert(0, self.callers.set_users)
+            if driver.users is not None:
+                self.callers.set_users(driver.users)
         self.audit: Final = audit
         #: Headers of every answer.
         self.common: Final = {
@@ -139,44 +150,38 @@ class Api:
             if is_guest and _is_of_clients(request):
                 detail = "this node has as many connections as it can take"
                 raise Refused(OVERLOADED, detail)  # noqa: TRY301 as any other
-            if self.callers.users is None and _is_of_clients(request):
-                await self.callers.know(TIMEOUT_SECONDS_DEFAULT)
-            route = self.admit(request)
-            response = await route.handler(self.service, request)
+            request.read_body = _repeatable(request.read_body)
+            response = await self.service.retry_if_outdated(lambda: self._handle(request))
         except Refused as refused:
             told = await watch.refused(self.service, request, refused.problem)
             return self.failed(refused.problem) if told is None else told
         except Redirected as redirected:
             response = redirected.response
         # Fails closed: a handler that forgot to ask is found by the first test with a token.
-        assert request.grants is None or request.is_allowed, "a handler did not ask who may"
+        assert request.identify is None or request.is_allowed, "a handler did not ask who may"
         return response
 
-    def record(self, request: Request, address: str | None, response: Response) -> None:
-        """Tell the audit log of an answer that it is for."""
+    async def _handle(self, request: Request) -> Response:
+        route = self.admit(request)
+        if route.is_local:
+            await self.service.authorize_on_node(request)
+        return await route.handler(self.service, request)
+
+    def record(self, request: Request, response: Response) -> None:
+        """Write an audit line if the request calls for one."""
         audit, route = self.audit, request.route
-        if audit is None:
+        if audit is None or request.is_audited:
             return
-        path = request.target.partition("?")[0] if route is None else route.path
-        is_refusal = response.status in (401, 403)
-        is_change = (
-            request.audit_class is AuditClass.CHANGE if route is None else route.listener is ADMIN
-        )
-        is_write = request.audit_class is AuditClass.WRITE if route is None else route.is_write
-        is_write = is_write and audit.has_writes
-        if is_refusal or is_change or is_write:
+        if response.status in (401, 403) or (route and audit.covers(_audit_class(route))):
             revision = response.headers.get(REVISION)
-            audit.tell(
-                request.headers.getall(_AUTHORIZATION, []),
-                address,
-                Deed(
-                    request.method,
-                    path if route is not None or is_write or is_change else "(none)",
-                    keys.name_in_path(request),
-                    response.status,
-                    None if revision is None else int(revision),
-                ),
+            event = AuditEvent(
+                request.method,
+                "(none)" if route is None else route.path,
+                keys.name_in_path(request),
+                response.status,
+                None if revision is None else int(revision),
             )
+            audit.record(request.who, request.address, event)
 
     def failed(self, problem: Problem) -> Response:
         """The answer to a request that cannot be served."""
@@ -194,7 +199,8 @@ class Api:
         check_head(request.headers, is_write=is_write, must_be_local=self.must_be_local)
         if route.needs_token:
             lines = request.headers.getall(_AUTHORIZATION, [])
-            request.grants = self.callers.grants(lines, request.certified)
+            self.callers.attach(request, lines, request.certified)
+            request.grants()
             if route.listener is ADMIN:
                 request.must_be_allowed(Admin())
         if not route.is_founding:
@@ -214,6 +220,25 @@ class Api:
     def serves_keys(self) -> bool:
         """Whether this is a listener for clients."""
         return CLIENT in self.listener
+
+
+def _audit_class(route: Route) -> AuditClass:
+    if route.listener is ADMIN or route.handler is backup.backup:
+        return AuditClass.CHANGE
+    return AuditClass.WRITE if route.is_write else AuditClass.READ
+
+
+def _repeatable(read_body: Callable[[int], Awaitable[bytes]]) -> Callable[[int], Awaitable[bytes]]:
+    """Wrap ``read_body`` so that a handler that is retried gets the same body again."""
+    body: bytes | None = None
+
+    async def read(bytes_max: int) -> bytes:
+        nonlocal body
+        if body is None:
+            body = await read_body(bytes_max)
+        return body
+
+    return read
 
 
 def _is_of_clients(request: Request) -> bool:

@@ -178,7 +178,7 @@ async def transact(service: Service, request: Request) -> Response:
     for lease in {op.lease for op in (*asked.success, *asked.failure) if isinstance(op, Put)}:
         if lease:
             await service.must_be_allowed_lease(request, lease, WriteLease)
-    done = await service.write(guards.wrap(asked, request, body), how.timeout_seconds)
+    done = await service.write(guards.wrap(asked, request, body), how.timeout_seconds, request)
     outcome = done.outcome
     assert isinstance(outcome, TxnDone)
     return done_response(done, _result(asked, outcome, is_replay=done.is_replay))

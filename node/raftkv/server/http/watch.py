@@ -20,7 +20,7 @@ from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, Problem, Refused
 from raftkv.server.api.service import HowToRead, Service
 from raftkv.server.api.watches import LiveConnection, Stream, Wanted
-from raftkv.server.auth.access import ReadKey, ReadRange
+from raftkv.server.auth.access import NODE, ReadKey, ReadRange
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
 from raftkv.server.http.calls import (
@@ -120,8 +120,7 @@ def _place(text: str) -> Place | None:
 async def watch(service: Service, request: Request) -> Response:
     """`GET` and `HEAD` of a watch."""
     asked = parse_watch(request.query, request.headers)
-    check = partial(request.must_be_allowed, asked.access)
-    check()
+    request.must_be_allowed(asked.access)
     service.watches.check_room()
     cluster_id = service.driver.status().cluster_id
     if cluster_id is None:
@@ -132,14 +131,15 @@ async def watch(service: Service, request: Request) -> Response:
         raise Refused(p.EPOCH_CHANGED, detail)
     wanted = asked.wanted._replace(encoder=encoder)
     first = await service.begin_watch(
-        wanted, None if after is None else after.revision, asked.timeout_seconds
+        wanted, None if after is None else after.revision, asked.timeout_seconds, request
     )
+    request.recheck()
     start = first.revision if after is None else after.revision
     if request.method == "HEAD":
         return Response(200, _headers(start))
 
     async def tell(connection: LiveConnection) -> None:
-        await service.watches.serve(Stream(wanted, start, connection, check), first)
+        await service.watches.serve(Stream(wanted, start, connection, request.recheck), first)
 
     return Response(200, _headers(start), live=tell)
 
@@ -189,7 +189,9 @@ async def _as_events(service: Service, problem: Problem) -> bytes | None:
         return None
     encoder = encoder_of(cluster_id)
     here = HowToRead(Consistency.LOCAL)
-    oldest = (await service.read(LastChange(b"\0"), here, LastChanged)).found.compacted_revision
+    oldest = (
+        await service.read(LastChange(b"\0"), here, LastChanged, NODE)
+    ).found.compacted_revision
     # The id of another epoch comes first: by that the client library knows what has happened.
     first = encoder.progress(position) if kind is p.EPOCH_CHANGED else b""
     return first + encoder.compacted(oldest, position)

@@ -25,7 +25,6 @@ from raftkv.kv.outcomes import (
 )
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import HttpSettings
-from raftkv.server.auth.access import Authenticate
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.driver import Work
 from tests.server.http import harness
@@ -131,7 +130,7 @@ class Both:
 def both(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Both]:
-    authenticate: Authenticate | None = None
+    tokens: Tokens | None = None
     if request.param:
         file = tmp_path_factory.mktemp("tokens") / "tokens"
         # sha256 of TOKEN
@@ -139,18 +138,15 @@ def both(
         file.write_text(f"{digest} write\n")
         tokens = Tokens(file)
         tokens.load()
-        authenticate = tokens.authenticate
     stack = AsyncExitStack()
 
     async def start() -> Pair:
         fast = await stack.enter_async_context(
-            serving(driver_without_turns(), settings=LIMITS, authenticate=authenticate)
+            serving(driver_without_turns(), settings=LIMITS, tokens=tokens)
         )
         harness.is_fast = False
         try:
-            usual = await stack.enter_async_context(
-                serving(settings=LIMITS, authenticate=authenticate)
-            )
+            usual = await stack.enter_async_context(serving(settings=LIMITS, tokens=tokens))
         finally:
             harness.is_fast = True
         return Pair(fast, usual)

@@ -18,6 +18,7 @@ from raftkv.server.http.connection import (
     READ_BUFFER_BYTES,
     LimitedServer,
     body_timeout,
+    common_name,
     is_plain,
     keep_alive,
     limit_unread,
@@ -54,9 +55,10 @@ class FastConnection(asyncio.Protocol):
     """One client's connection."""
 
     __slots__ = (
-        "_arrived", "_awaiting", "_body", "_buffer", "_deadline", "_head_pieces", "_idle_since",
+        "_arrived", "_awaiting", "_body", "_buffer", "_certified", "_deadline", "_head_pieces",
+        "_idle_since",
         "_is_blocked", "_is_ended", "_is_paused", "_missing", "_must_hand_over", "_opened_at",
-        "_out", "_pipelined_max", "_plain", "_queue", "_server", "_transport",
+        "_out", "_peer", "_pipelined_max", "_plain", "_queue", "_server", "_transport",
     )  # fmt: skip
 
     def __init__(self, server: "FastServer") -> None:
@@ -68,6 +70,8 @@ class FastConnection(asyncio.Protocol):
         self._awaiting: Exchange | None = None  # its body is not complete
         self._body = bytearray()  # as far as it came
         self._missing = 0  # bytes of the body, or, once ended, of what is discarded
+        self._peer: object = None  # the client's socket address
+        self._certified: str | None = None  # the common name of the client's certificate
         self._head_pieces = 0
         self._pipelined_max = PIPELINED_MAX
         self._deadline: float | None = None  # loop time; of a head, a body or the end
@@ -131,6 +135,7 @@ class FastConnection(asyncio.Protocol):
         server = self._server
         server.add(self)
         self._transport = transport
+        self._certified, self._peer = common_name(transport), transport.get_extra_info("peername")
         if server.settings.plain_clients is not None:
             self._plain = server.settings.plain_clients.find(transport)
         keep_alive(transport)
@@ -184,6 +189,7 @@ class FastConnection(asyncio.Protocol):
         for exchange in self._queue:
             if exchange.raw is None:
                 self._server.service.driver.forget(exchange.request_id)
+                self._server.exchanges.record(exchange, None, self._peer)
         self._queue.clear()
 
     # ---- requests ---------------------------------------------------------------------------
@@ -212,7 +218,7 @@ class FastConnection(asyncio.Protocol):
             body_at = head_end + 4
             exchange = None
             if verdict is not None and body_at - position <= HEAD_BYTES_MAX:
-                exchange = server.exchanges.begin(self.answered, line, verdict)
+                exchange = server.exchanges.begin(self.answered, line, verdict, self._certified)
             if exchange is None:
                 self._hand_over(data[position:])
                 return
@@ -309,8 +315,8 @@ class FastConnection(asyncio.Protocol):
             exchange.is_put_off = True
             return
         raw, closes = exchanges.render(exchange, answer)
-        if exchange.headers is not None:
-            exchanges.record(exchange, answer, transport.get_extra_info("peername"))
+        if exchanges.audits_writes or exchanges.status > 400:
+            exchanges.record(exchange, answer, self._peer)
         if queue[0] is not exchange:
             exchange.raw = raw, closes
             return

@@ -31,9 +31,10 @@ from raftkv.node.events import (
 from raftkv.node.messages import Failure, RequestId
 from raftkv.server.api.problems import INTERNAL, Problem, Refused
 from raftkv.server.api.service import LINEARIZABLE, Done, Reading, Service, reading
-from raftkv.server.auth.audit import Deed
+from raftkv.server.auth.access import ANONYMOUS, Caller, ReadKey, WriteKey
+from raftkv.server.auth.audit import CLIENT_LEFT, AuditEvent
 from raftkv.server.http.bodies import lease_text
-from raftkv.server.http.calls import Headers, Request, Response, encode
+from raftkv.server.http.calls import Request, Response, encode
 from raftkv.server.http.fast.head import Block
 from raftkv.server.http.keys import (
     Read,
@@ -69,7 +70,7 @@ class Exchange:
     """One request whose head is recognised and allowed."""
 
     __slots__ = (
-        "answered", "body_bytes", "headers", "is_put_off", "key", "label", "raw", "request_id",
+        "answered", "body_bytes", "caller", "is_put_off", "key", "label", "raw", "request_id",
         "started_at",
     )  # fmt: skip
 
@@ -84,7 +85,7 @@ class Exchange:
         self.body_bytes = body_bytes  # that follow the head
         self.started_at = started_at
         self.request_id: RequestId = 0
-        self.headers: Headers | None = None  # if the audit log is to be told
+        self.caller = ANONYMOUS
         #: The answer, when it must wait for those before it; and whether the connection ends then.
         self.raw: tuple[bytes, bool] | None = None
         #: The answer was large and could not be sent: it is asked for again.
@@ -119,7 +120,7 @@ class PlainRead(Exchange):
     @override
     def ask(self, service: Service, body: bytes) -> None:
         assert not body
-        self._begin(service, service.read_request(Get(self.key), LINEARIZABLE))
+        self._begin(service, service.read_request(Get(self.key), LINEARIZABLE, self.caller))
 
     @override
     def respond(self, service: Service, answer: Answer) -> Response:
@@ -139,7 +140,9 @@ class AnyRead(Exchange):
     def ask(self, service: Service, body: bytes) -> None:
         assert not body
         asked = self.asked
-        self._begin(service, service.read_request(Get(asked.key, asked.revision), asked.how))
+        self._begin(
+            service, service.read_request(Get(asked.key, asked.revision), asked.how, self.caller)
+        )
 
     @override
     def respond(self, service: Service, answer: Answer) -> Response:
@@ -156,7 +159,9 @@ class PlainPut(Exchange):
     @override
     def ask(self, service: Service, body: bytes) -> None:
         command = encode_command(Put(self.key, body))
-        self._begin(service, service.write_request(command, LINEARIZABLE.timeout_seconds))
+        self._begin(
+            service, service.write_request(command, LINEARIZABLE.timeout_seconds, self.caller)
+        )
 
     @override
     def respond(self, service: Service, answer: Answer) -> Response:
@@ -179,7 +184,9 @@ class AnyWrite(Exchange):
     @override
     def ask(self, service: Service, body: bytes) -> None:
         command = encode_command(self.write.complete(body))
-        self._begin(service, service.write_request(command, self.write.how.timeout_seconds))
+        self._begin(
+            service, service.write_request(command, self.write.how.timeout_seconds, self.caller)
+        )
 
     @override
     def respond(self, service: Service, answer: Answer) -> Response:
@@ -203,8 +210,7 @@ class Exchanges:
         # Of the last answer: when it was made, by `perf_counter`, and its status.
         self.now = 0.0
         self.status = 0
-        #: Where writes are told of; None: nowhere.
-        self.audit = api.audit if api.audit is not None and api.audit.has_writes else None
+        self.audits_writes = api.audit is not None and api.audit.has_writes
         self._api = api
         self._service = api.service
         self._driver = api.service.driver
@@ -213,14 +219,16 @@ class Exchanges:
         self._observe = metrics.observe_request
         self._wire = Wire(api)
 
-    def begin(self, answered: Answered, line: re.Match[bytes], block: Block) -> Exchange | None:
+    def begin(
+        self, answered: Answered, line: re.Match[bytes], block: Block, certified: str | None
+    ) -> Exchange | None:
         """The request of this head, allowed and ready to be asked once its body is there.
 
         None: it is not served here, or would be refused.
         """
         method, target = line.groups()
         if (
-            self._api.callers.are_free
+            self._api.callers.is_open
             and target.startswith(_KEYS)
             and b"?" not in target
             and b"%" not in target
@@ -231,19 +239,31 @@ class Exchanges:
             if method == b"GET" and block.is_plain_read:
                 if block.body_bytes:
                     return None
-                return PlainRead(answered, _GET, key, 0, perf_counter())
+                read = PlainRead(answered, _GET, key, 0, perf_counter())
+                if certified is not None:
+                    read.caller = self._certified(certified, ReadKey(key))
+                return read
             if method == b"PUT" and block.is_plain_write:
                 if block.body_bytes > self._value_bytes_max:
                     return None
                 put = PlainPut(answered, _PUT, key, block.body_bytes, perf_counter())
-                if self.audit is not None:
-                    put.headers = block.headers
+                if certified is not None:
+                    put.caller = self._certified(certified, WriteKey(key))
                 return put
-        return self._any(answered, method.decode("ascii"), target.decode("ascii"), block)
+        return self._any(answered, method.decode("ascii"), target.decode("ascii"), block, certified)
 
-    def _any(self, answered: Answered, method: str, target: str, block: Block) -> Exchange | None:
+    def _certified(self, common_name: str, access: ReadKey | WriteKey) -> Caller:
+        """Return a caller that the node can authorize if users are enabled in the meantime."""
+        caller = Caller()
+        self._api.callers.attach(caller, (), common_name)
+        caller.accesses = (access,)
+        return caller
+
+    def _any(
+        self, answered: Answered, method: str, target: str, block: Block, certified: str | None
+    ) -> Exchange | None:
         started_at = perf_counter()
-        request = Request(method, target, block.headers, _no_body)
+        request = Request(method, target, block.headers, _no_body, certified=certified)
         try:
             route = self._api.admit(request)
             if route.handler is read_key:
@@ -252,7 +272,9 @@ class Exchanges:
                     return None
                 if not _is_allowed(request):
                     return None
-                return AnyRead(answered, (route.path, method), asked, started_at)
+                read = AnyRead(answered, (route.path, method), asked, started_at)
+                read.caller = request
+                return read
             if route.handler is not write_key:
                 return None
             write = begin_write(self._service, request)
@@ -264,8 +286,7 @@ class Exchanges:
         if not _is_allowed(request):
             return None
         made = AnyWrite(answered, (route.path, method), write, block.body_bytes, started_at)
-        if self.audit is not None:
-            made.headers = block.headers
+        made.caller = request
         return made
 
     def render(self, exchange: Exchange, answer: Answer) -> tuple[bytes, bool]:
@@ -294,15 +315,19 @@ class Exchanges:
         self.status = status
         return raw, closes
 
-    def record(self, exchange: Exchange, answer: Answer, peer: object) -> None:
-        """Tell the audit log of the last answer, which was to a write."""
-        if self.audit is None or exchange.headers is None:
+    def record(self, exchange: Exchange, answer: Answer | None, peer: object) -> None:
+        """Audit the last response. ``answer`` is None if the client left before it."""
+        audit = self._api.audit
+        status = CLIENT_LEFT if answer is None else self.status
+        is_write = self.audits_writes and exchange.is_write
+        if audit is None or not (is_write or status in (401, 403)):
             return
         path, method = exchange.label
-        self.audit.tell(
-            exchange.headers.getall("Authorization", []),
+        revision = None if isinstance(answer, Failure) else getattr(answer, "revision", None)
+        audit.record(
+            exchange.caller.who,
             str(peer[0]) if isinstance(peer, tuple) else None,
-            Deed(method, path, exchange.key, self.status, getattr(answer, "revision", None)),
+            AuditEvent(method, path, exchange.key, status, revision),
         )
 
     def refuse(self, exchange: Exchange, problem: Problem) -> bytes:
@@ -323,7 +348,7 @@ async def _no_body(_bytes_max: int) -> NoReturn:
 
 def _is_allowed(request: Request) -> bool:
     """Fails closed: `Api.answer` makes a failure of the server of it."""
-    return request.grants is None or request.is_allowed
+    return request.identify is None or request.is_allowed
 
 
 # ---- bytes ----------------------------------------------------------------------------------

@@ -1,0 +1,90 @@
+"""Tracks whether the store's users are the ones in force, so that requests can be authorized.
+
+The server authorizes a request on arrival, but its copy of the users may be out of date. A request
+therefore carries an `Authorize` callback, which the node calls where the request takes effect:
+
+- A read is authorized against the store that serves it. While users are enabled, every client read
+  waits for a read index. Otherwise a local read waits only until `UserTracker.are_known`.
+- A write or a membership change is authorized just before it is proposed or forwarded. The leader
+  appends none while a `ChangeUsers` in its log is unapplied, so its store holds the users in force
+  at the new entry. A forwarded request names the revision of the users that authorized it. If that
+  is not the leader's, the follower gets the request back and authorizes it again.
+
+Nothing is added to the log, so replicas of every version apply the same entries in the same way.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.kv.commands import changes_users
+from raftkv.kv.store import Store
+from raftkv.kv.users import Users
+from raftkv.node.messages import Failure
+from raftkv.raft import EntryType, RawNode
+from raftkv.raft.messages import EntryId
+
+#: Returns why the given users do not allow a request, or None if they do. Must not raise.
+Authorize = Callable[[Users], Failure | None]
+
+#: The users revision of requests forwarded by versions that do not send one. They are accepted.
+UNKNOWN_REVISION: Final = 0
+
+# Bounds the part of the log that one call inspects, because it runs on the event loop.
+_SCAN_BYTES_MAX: Final = 1 << 20
+
+
+def refusal_of(authorize: Authorize | None, users: Users) -> Failure | None:
+    """Return why ``users`` do not allow a request, or None."""
+    return authorize(users) if authorize is not None and users.were_changed else None
+
+
+class UserTracker:
+    """Knows whether the log holds changes of the users that the store has not applied."""
+
+    def __init__(self, grace_ticks: int) -> None:
+        """``grace_ticks`` is how long a restarted node expects to hear from a leader."""
+        self._grace_ticks = grace_ticks
+        self._scanned = EntryId(index=0, term=0)
+        self._last_change = 0  # index of the last `ChangeUsers` up to `_scanned`
+        #: Whether this process started with an empty log.
+        self.is_joining = False
+
+    def tick(self) -> None:
+        """Count down the grace period."""
+        self._grace_ticks -= 1
+
+    def proposed(self, entry: EntryId, *, is_change: bool) -> None:
+        """Record an entry that this leader has proposed, so that it need not be scanned."""
+        if entry.index == self._scanned.index + 1:
+            self._scanned = entry
+            if is_change:
+                self._last_change = entry.index
+
+    def has_pending(self, raft: RawNode, store: Store) -> bool:
+        """Return whether an unapplied entry changes the users, or may do so."""
+        log, applied = raft.log, store.applied_index
+        if applied + 1 < log.first_index:
+            return True  # a snapshot is being installed
+        scanned = self._scanned
+        if scanned.index <= applied or log.term_of(scanned.index) != scanned.term:
+            # Everything scanned has been applied, or a new leader has overwritten it.
+            self._scanned = scanned = EntryId(index=applied, term=log.term_of(applied) or 0)
+            self._last_change = 0
+        if scanned.index < log.last_index:
+            for entry in log.entries_within(scanned.index + 1, log.last_index, _SCAN_BYTES_MAX):
+                if entry.type is EntryType.NORMAL and changes_users(entry.data):
+                    self._last_change = entry.index
+                self._scanned = EntryId(index=entry.index, term=entry.term)
+        return self._last_change > applied or self._scanned.index < log.last_index
+
+    def are_known(self, raft: RawNode, store: Store, *, is_caught_up: bool) -> bool:
+        """Return whether the store's users are as current as this node can know without a quorum.
+
+        A node that has not caught up since it started may lack the entry that enabled users. It
+        relies on its own log only if it was a member before and finds no leader to catch up with.
+        """
+        if not is_caught_up and (
+            self.is_joining or raft.leader_id is not None or self._grace_ticks > 0
+        ):
+            return False
+        return not self.has_pending(raft, store)
