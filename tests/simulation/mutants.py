@@ -24,12 +24,14 @@ from raftkv.kv.records import META_KEY, decode_meta, encode_meta
 from raftkv.kv.slice import Slice
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.node import reads, snapshots
+from raftkv.node.authorization import UserTracker
 from raftkv.node.disk_tasks import DiskTasks
 from raftkv.node.events import DiskDone, ReadRequest
 from raftkv.node.messages import ConfigChanged
 from raftkv.node.node import Node
 from raftkv.node.opening import Core
 from raftkv.node.orders import Orders, _Change
+from raftkv.node.pending import Origin
 from raftkv.node.reads import Reads
 from raftkv.node.reports import Reports
 from raftkv.node.upkeep import LogClock
@@ -424,6 +426,27 @@ def last_change_of_users_wins() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def follower_authorizes_by_its_own_users() -> Iterator[None]:
+    """The leader accepts a forwarded write whichever users authorized it."""
+    with patch.object(Origin, "is_outdated", lambda *_: False):
+        yield
+
+
+@contextmanager
+def write_overtakes_a_change_of_users() -> Iterator[None]:
+    """The leader authorizes writes while a change of the users waits in its log."""
+    with patch.object(UserTracker, "has_pending", lambda *_: False):
+        yield
+
+
+@contextmanager
+def read_authorized_on_arrival() -> Iterator[None]:
+    """A read is not authorized again at its read index."""
+    with patch.object(reads, "refusal_of", lambda *_: None):
+        yield
+
+
 MUTANTS: dict[str, Mutant] = {
     mutant.__name__: mutant
     for mutant in (
@@ -436,6 +459,9 @@ MUTANTS: dict[str, Mutant] = {
         copy_is_heard,
         etcd_before_all_know_it,
         last_change_of_users_wins,
+        follower_authorizes_by_its_own_users,
+        write_overtakes_a_change_of_users,
+        read_authorized_on_arrival,
         snapshot_without_the_configuration,
         snapshot_without_idempotency_records,
         tokens_repeat_after_a_snapshot,

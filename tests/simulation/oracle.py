@@ -12,12 +12,12 @@ and what watchers were to be told. Clients note what they asked and were told, a
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
 from raftkv.kv.changes import KeyChange
-from raftkv.kv.commands import EtcdSweep, Sweep, decode_batch, encode_command
+from raftkv.kv.commands import Command, EtcdSweep, Sweep, decode_batch, encode_command
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import Item, Outcome, Returned
 from raftkv.kv.ranges import Page, Range
@@ -37,6 +37,7 @@ class Oracle:
         self.applied_index: Index = 0
         self.acknowledged = 0  # the greatest revision that some client was told
         self.reached: Counter[str] = Counter()
+        self.on_command: Callable[[Command], None] = lambda _: None  # after the model applied it
         self._outcomes: defaultdict[bytes, list[Outcome]] = defaultdict(list)
         self._answers: list[tuple[bytes, Outcome]] = []
         self._single: dict[bytes, bool] = {}  # sent once; True: and was refused for good
@@ -51,6 +52,7 @@ class Oracle:
         for command in decode_batch(entry.data):
             once_count = len(self.model.once)
             outcome = self.model.execute(command)
+            self.on_command(command)
             self._outcomes[encode_command(command)].append(outcome)
             if isinstance(command, Sweep | EtcdSweep) and len(self.model.once) < once_count:
                 self.reached["idempotency record expired"] += 1

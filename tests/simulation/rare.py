@@ -58,6 +58,8 @@ RARE: Final = frozenset(
         "stop after a failed sync",
         "stop after a long stall",
         "swizzle",
+        "read of a user served",
+        "write of a deleted user refused",
         "thin pipe",
         "voter that leaves reaches all others alone",
         # inside the nodes

@@ -31,6 +31,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.followers import Followers
 from tests.simulation.network import Weather
 from tests.simulation.sessions import Sessions, check_tables
+from tests.simulation.tenants import Tenants
 from tests.simulation.workload import Clients
 from tests.simulation.world import World
 
@@ -143,6 +144,7 @@ class _Run:
         self.sessions = Sessions(self.cluster, oracle, SESSIONS)
         self.analysts = Analysts(self.cluster, oracle, ANALYSTS)
         self.followers = Followers(self.cluster, oracle, FOLLOWERS)
+        self.tenants = Tenants(self.cluster, oracle)
         self.faults = Faults(self.cluster, self.invariants, can_replace=self.has_changes)
         self.copies = Copies(self.cluster, always=copies)
         self.cluster.on_turn = self._after_turn
@@ -186,6 +188,7 @@ class _Run:
         self.followers.start()
         self.faults.start()
         self.copies.start()
+        self.tenants.start()
         self.world.after(CHECKPOINT_SECONDS, self._checkpoint)
         self.world.run_until(self.length.seconds)
         while not self._is_long_enough():
@@ -231,6 +234,7 @@ class _Run:
                 self.analysts.reached,
                 self.followers.reached,
                 self.copies.reached,
+                self.tenants.reached,
             ),
             start=self.reached,
         )
@@ -290,7 +294,7 @@ class _Run:
         self.world.trace("all is healed")
         self.clients.is_stopping = self.sessions.is_stopping = True
         self.administrator.is_stopping = self.analysts.is_stopping = True
-        self.copies.is_over = True
+        self.copies.is_over = self.tenants.is_stopping = True
         self.faults.end()
         self._until(
             lambda: any(core.raft.role.kind is Role.LEADER for core in self._members()),
