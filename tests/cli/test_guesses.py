@@ -2,6 +2,7 @@
 
 import os
 import pty
+import subprocess
 import sys
 
 import pytest
@@ -9,6 +10,7 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
 from tests.client.contract_server import ContractServer
+from tests.server.http.fake_driver import FakeDriver
 
 # A command line, and either its exit code 0 or a part of the hint that it must print.
 GUESSES = {
@@ -120,3 +122,38 @@ def test_reading_from_a_terminal_prompts(
     assert b"`then put KEY VALUE`" in seen
     assert b"Enter the value" in seen
     assert {key: item.value for key, item in server.items.items()} == {b"a": b"1", b"b": b"2\n"}
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("put k @file.txt", "< file.txt"),
+        ("append k @dir/file", "< dir/file"),
+        ("put a=b", "`a b`"),
+        ("ls a/*", "raftkv search 'a/*'"),
+        ("ls a/* --count", "raftkv search 'a/*'"),
+        ("get a/*", "raftkv search 'a/*'"),
+        ("del a/* --prefix", "raftkv search 'a/*'"),
+    ],
+)
+def test_likely_mistake_gets_a_hint(driver: FakeDriver, line: str, hint: str) -> None:
+    assert hint in raftkv(line).stderr
+
+
+def test_hints_change_no_result(driver: FakeDriver) -> None:
+    raftkv("put a/* @file.txt")
+    assert raftkv("get a/*").output == "@file.txt"
+    assert raftkv("ls a/*").output == "a/*\n"
+    assert raftkv("put handle @ann").stderr == ""
+
+
+def test_put_with_equals_sign_does_not_wait_on_a_terminal() -> None:
+    master, slave = pty.openpty()
+    command = [sys.executable, "-m", "raftkv", "put", "a=b"]
+    try:
+        result = subprocess.run(command, stdin=slave, capture_output=True, timeout=60, check=False)
+    finally:
+        os.close(master)
+        os.close(slave)
+    assert result.returncode == 2
+    assert b"`a b`" in result.stderr

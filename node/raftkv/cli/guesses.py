@@ -1,6 +1,7 @@
 """Aliases and hints for commands that users know from etcdctl, kubectl and redis-cli."""
 
 import re
+import shlex
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -39,7 +40,7 @@ _HINTS: Final = {
     "describe": "`raftkv get KEY --details` shows a key's metadata",
     "endpoint": "`raftkv status` shows the state of each node",
     "health": "`raftkv status` shows the state of each node",
-    "keys": "`raftkv ls` lists keys",
+    "keys": "`raftkv ls PREFIX` and `raftkv search PATTERN` list keys",
     "kv": "omit `kv`: `raftkv get KEY`, `raftkv put KEY VALUE`",
     "remove": "`raftkv del KEY` deletes a key",
     "role": "manage users and roles with `etcdctl`; for tokens, see `raftkv node --help`",
@@ -105,6 +106,13 @@ def hints() -> Iterator[None]:
         if hint is None:
             raise
         raise click.UsageError(f"{error.format_message()}{_format_hint(hint)}", error.ctx) from None
+
+
+def wildcard_hint(text: str) -> str:
+    """Return a hint to append when a key or prefix that looks like a glob matched nothing."""
+    if "*" not in text and "?" not in text:
+        return ""
+    return f". Wildcards are not expanded here; try `raftkv search {shlex.quote(text)}`."
 
 
 def _hint_for(error: click.UsageError) -> str | None:

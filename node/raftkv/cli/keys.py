@@ -1,5 +1,8 @@
 """Single-key commands: `raftkv put`, `get`, `del`, `append` and `incr`."""
 
+import os
+import re
+import shlex
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,12 +20,13 @@ from raftkv.cli.common import (
     client_options,
     read_input,
 )
-from raftkv.cli.guesses import ValueCommand
+from raftkv.cli.guesses import ValueCommand, wildcard_hint
 from raftkv.cli.printing import (
     item_fields,
     print_answer,
     print_fields,
     print_json,
+    print_note,
     print_raw,
     print_value,
     printable,
@@ -46,6 +50,8 @@ def _if_match(value: str | None) -> IfMatch | None:
 # Marks a --prefix without a value. Command-line arguments cannot contain NUL.
 _USE_KEY: Final = "\0"
 
+_FILE_NAME: Final = re.compile(r"^@(-|\S*/\S*|\S*\.\w+)$")
+
 _key = click.argument("key")
 _value = click.argument("value", required=False)
 _prev = click.option(
@@ -56,6 +62,13 @@ _prev = click.option(
     help="Also print the previous value; with -o raw, print only that.",
 )
 
+fence_option: Final = click.option(
+    "--fence",
+    type=FenceType(),
+    envvar="RAFTKV_FENCE",
+    help="Write only while this lock is held; otherwise exit with 4.  [env: RAFTKV_FENCE,"
+    " set by `raftkv lock`]",
+)
 WRITE_OPTIONS: Final[tuple[Decorator, ...]] = (
     click.option(
         "--idempotency-key",
@@ -63,13 +76,7 @@ WRITE_OPTIONS: Final[tuple[Decorator, ...]] = (
         help="Apply the write only once, even if the command is repeated with this key and the"
         " same arguments within 10 minutes.  [default: a new key each time]",
     ),
-    click.option(
-        "--fence",
-        type=FenceType(),
-        envvar="RAFTKV_FENCE",
-        help="Write only while this lock is held; otherwise exit with 4.  [env: RAFTKV_FENCE,"
-        " set by `raftkv lock`]",
-    ),
+    fence_option,
 )
 _if_match_option = click.option(
     "--if-match",
@@ -169,7 +176,9 @@ def put_command(
         raise click.UsageError("--create-only and --if-match are mutually exclusive")
     if ttl is not None and lease is not None:
         raise click.UsageError("--ttl and --lease are mutually exclusive")
-    data = _value_bytes(value)
+    if value is None and "=" in key and not sys.stdin.isatty():
+        print_note(f"Note: reading the value from standard input.{_equals_hint(key)}")
+    data = _value_bytes(key, value)
 
     async def call(client: Client) -> Written:
         return await client.put(
@@ -208,7 +217,7 @@ def append_command(
 
     If VALUE is omitted or "-", it is read from standard input, byte for byte.
     """
-    data = _value_bytes(value)
+    data = _value_bytes(key, value)
 
     async def call(client: Client) -> Written:
         return await client.append(
@@ -256,10 +265,12 @@ def get_command(
 
     item, seconds_left = session.run(call)
     if item is None:
-        raise AbsentError(f"key {key!r} not found")
+        raise AbsentError(f"key {key!r} not found{wildcard_hint(key)}")
     if session.form is Form.JSON:
         fields = item_fields(item) | {"revision": item.revision}
-        print_json(fields | {"vanishes_in_seconds": seconds_left} if details else fields)
+        if details:  # the second name is kept for existing scripts
+            fields |= dict.fromkeys(("expires_in_seconds", "vanishes_in_seconds"), seconds_left)
+        print_json(fields)
     elif details:
         _print_details(item, seconds_left)
     elif session.form is Form.RAW:
@@ -368,15 +379,32 @@ def del_command(
 
     deleted = session.run(call)
     _print_deleted(key, deleted, session.form, with_prev=prev)
+    if prefix and not deleted.deleted and (hint := wildcard_hint(prefix)):
+        print_note(f"Note: no key starts with {prefix!r}{hint}")
     if key is not None and not deleted.deleted:
-        raise AbsentError(f"key {key!r} not found")
+        raise AbsentError(f"key {key!r} not found{wildcard_hint(key)}")
 
 
-def _value_bytes(value: str | None) -> bytes:
+def _equals_hint(key: str) -> str:
+    name, equals, value = key.partition("=")
+    if not (name and equals):
+        return ""
+    return f" {key!r} is the key; did you mean `{shlex.join([name, value])}`?"
+
+
+def _value_bytes(key: str, value: str | None) -> bytes:
     if value is not None and value != "-":
+        # curl and consul read a file for @FILE. Handles such as @ann get no hint.
+        if value.startswith("@") and (_FILE_NAME.search(value) or os.path.isfile(value[1:])):  # noqa: PTH113 - never raises
+            print_note(
+                f"Note: storing the text {value!r}. To store the content of a file, use"
+                f" `< {shlex.quote(value[1:])}` instead."
+            )
         return bytes_of(value)
     if value is None and sys.stdin.isatty():
-        raise click.UsageError("specify a VALUE, or - to read it from standard input")
+        raise click.UsageError(
+            f"Specify a VALUE, or - to read it from standard input.{_equals_hint(key)}"
+        )
     return read_input(sys.stdin.buffer, "the value")
 
 

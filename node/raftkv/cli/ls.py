@@ -6,12 +6,14 @@ from typing import Final
 import click
 
 from raftkv.cli.common import Form, Session, bytes_of, client_options, note_unused
+from raftkv.cli.guesses import wildcard_hint
 from raftkv.cli.keys import READ_OPTIONS, with_options
 from raftkv.cli.printing import (
     Table,
     item_fields,
     json_text,
     print_json,
+    print_note,
     print_raw,
     text_fields,
 )
@@ -64,7 +66,10 @@ def ls_command(
                 consistency=consistency,
             )
 
-        _print_count(session.run(total), session.form)
+        found = session.run(total)
+        _print_count(found, session.form)
+        if not found:
+            _explain_empty(prefix)
         return
 
     async def pages(client: Client) -> AsyncIterator[Page]:
@@ -86,6 +91,8 @@ def ls_command(
                 max_stale_seconds=max_stale,
             )
             yield page
+            if cursor is None and not (page.items or page.prefixes or page.next_cursor):
+                _explain_empty(prefix)
             cursor = page.next_cursor
             if cursor is None:
                 return
@@ -96,6 +103,11 @@ def ls_command(
         await _PRINTERS[session.form](pages(client), with_values=not keys_only)
 
     session.run(call)
+
+
+def _explain_empty(prefix: str) -> None:
+    if hint := wildcard_hint(prefix):
+        print_note(f"Note: no key starts with {prefix!r}{hint}")
 
 
 def _print_count(total: int, form: Form) -> None:

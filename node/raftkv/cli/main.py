@@ -66,6 +66,9 @@ _SECTIONS: Final = {
         "transfer": "members:transfer_command",
     },
     "Data": {
+        "export": "interchange:export_command",
+        "import": "interchange:import_command",
+        "apply": "interchange:apply_command",
         "backup": "maintenance:backup_command",
         "backup run": "backup_run:backup_run_command",
         "backup follow": "backup_follow:backup_follow_command",

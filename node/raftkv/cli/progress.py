@@ -5,7 +5,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from rich.console import Console
-from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn
+from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    MofNCompleteColumn,
+    Progress,
+    TextColumn,
+    TransferSpeedColumn,
+)
 
 
 @contextmanager
@@ -17,6 +24,23 @@ def bar(
     is_silent = is_silent or not sys.stderr.isatty()
     with Progress(*columns, console=Console(stderr=True), disable=is_silent) as progress:
         task = progress.add_task(what, total=size_bytes)
+        yield lambda count: progress.advance(task, count)
+
+
+@contextmanager
+def key_counter(
+    what: str, total: int | None, *, is_silent: bool = False
+) -> Iterator[Callable[[int], None]]:
+    """Like `bar`, but count keys. The bar is removed at the end."""
+    columns = (TextColumn(what), BarColumn(), MofNCompleteColumn(), TextColumn("keys"))
+    with Progress(
+        *columns,
+        console=Console(stderr=True),
+        disable=is_silent or not sys.stderr.isatty(),
+        transient=True,
+        redirect_stdout=False,
+    ) as progress:
+        task = progress.add_task(what, total=total)
         yield lambda count: progress.advance(task, count)
 
 

@@ -1,0 +1,156 @@
+"""`raftkv export`, `import` and `apply` against the real HTTP API and store."""
+
+import json
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raftkv.cli.main import main
+from raftkv.interchange import transfer
+from raftkv.kv.commands import Put, encode_command
+from tests.server.http.fake_driver import FakeDriver
+
+
+def raftkv(*arguments: object, stdin: str | bytes | None = None) -> Result:
+    return CliRunner().invoke(main, list(map(str, arguments)), input=stdin, catch_exceptions=False)
+
+
+def store(driver: FakeDriver, items: dict[bytes, bytes]) -> None:
+    driver.apply(*(encode_command(Put(key, value)) for key, value in items.items()))
+
+
+def stored(driver: FakeDriver) -> dict[bytes, bytes]:
+    return {key: item.value for key, item in driver.items.items()}
+
+
+def apply(text: str, *options: str) -> Result:
+    return raftkv("apply", "-", "--prefix", "app", "--format", "yaml", *options, stdin=text)
+
+
+@pytest.mark.parametrize("file_format", ["raftkv", "etcd"])
+def test_binary_round_trip_over_several_pages(driver, tmp_path, file_format):
+    items = {b"k%04d\xff" % n: bytes([n % 256]) * (n % 7) for n in range(1100)}
+    items |= {b"\0" * 511: bytes(range(256)), b"a/../b//": "é\r\n".encode()}
+    store(driver, items)
+    path = tmp_path / "dump"
+    assert raftkv("export", "--to", path, "--format", file_format).stdout == "1102\n"
+    raftkv("del", "--all")
+    assert raftkv("import", path).stdout == "1102\n"
+    assert stored(driver) == items
+
+
+def test_largest_values_round_trip_despite_json_escapes(driver):
+    items = {b"nul": b"\0" * (1 << 20), b"quotes": b'"' * (1 << 20), b"raw": b"\xff" * (1 << 20)}
+    store(driver, items)
+    exported = raftkv("export").stdout_bytes
+    raftkv("del", "--all")
+    result = raftkv("import", "-", stdin=exported)
+    assert result.exit_code == 0, result.stderr
+    assert stored(driver) == items
+
+
+@pytest.mark.parametrize("name", ["a.json", "a.yaml", "a.env", "folder/"])
+def test_trees_are_relative_to_the_prefix(driver, tmp_path, name):
+    store(driver, {b"app/db/port": b"007", b"apple": b"no"})
+    assert raftkv("export", "app", "--to", f"{tmp_path}/{name}").stdout == "1\n"
+    assert raftkv("import", tmp_path / name, "--prefix", "copy").exit_code == 0
+    assert stored(driver)[b"copy/db/port"] == b"007"
+    assert raftkv("export", "app", "--to", f"{tmp_path}/{name}").exit_code != 0  # it exists
+
+
+def test_prefix_is_not_doubled(driver):
+    store(driver, {b"app/a": b"1"})
+    result = raftkv("apply", "-", "--prefix", "app/", "--prune", stdin=raftkv("export").stdout)
+    assert result.exit_code == 1
+    assert "--strip-prefix" in result.stderr
+    raftkv("import", "-", "--prefix", "b/", stdin=raftkv("export", "app/", "--strip-prefix").stdout)
+    assert stored(driver) == {b"app/a": b"1", b"b/a": b"1"}
+
+
+def test_output_of_ls_can_be_imported(driver):
+    store(driver, {b"a": b"\xff"})
+    raftkv("import", "-", "--prefix", "b/", stdin=raftkv("ls", "-o", "json").stdout)
+    assert stored(driver) == {b"a": b"\xff", b"b/a": b"\xff"}
+
+
+def test_leased_keys_do_not_become_permanent(driver):
+    raftkv("put", "worker", "up", "--ttl", "90s")
+    exported = raftkv("export").stdout
+    assert "TTL" in raftkv("export", "--format", "json").stderr
+    raftkv("del", "worker")
+    raftkv("import", "-", stdin=exported)
+    details = json.loads(raftkv("get", "worker", "--details", "-o", "json").stdout)
+    assert 0 < details["expires_in_seconds"] <= 90
+    from_etcd = '{"header":{"cluster_id":1},"kvs":[{"key":"bG9jaw==","lease":7}],"count":1}'
+    assert "--keep-leased" in raftkv("import", "-", stdin=from_etcd).stderr
+    assert b"lock" not in stored(driver)
+    raftkv("import", "-", "--keep-leased", stdin=from_etcd)
+    assert stored(driver)[b"lock"] == b""
+
+
+@pytest.mark.parametrize(
+    ("last_line", "named"),
+    [("broken", "line 301"), ("k" * 512 + "=1", "511"), ("big=" + "x" * (1 << 20) + "x", "'big'")],
+    ids=["syntax", "long key", "value above the cluster's limit"],
+)
+def test_invalid_last_entry_changes_nothing(driver, last_line, named):
+    text = "".join(f"k{n}=v\n" for n in range(300)) + last_line
+    result = raftkv("import", "-", stdin=text)
+    assert result.exit_code == 1
+    assert named in result.stderr
+    assert not stored(driver)
+
+
+def test_dry_runs_change_nothing(driver):
+    before = {b"app/same": b"1", b"app/text": b"one\ntwo", b"app/old": b"1", b"apple": b"1"}
+    store(driver, before)
+    result = apply('same: 1\ntext: "one\\n2\\e"\nnew: no', "--prune", "--dry-run")
+    assert result.stdout.splitlines() == [
+        "+ app/new", "    +no",
+        "~ app/text", "     one", "    -two", "    +2\\x1b",
+        "- app/old",
+        "1 to create, 1 to update, 1 to delete, 1 unchanged (dry run)",
+    ]  # fmt: skip
+    assert raftkv("import", "-", "--dry-run", stdin="a=1").stdout == "1\n"
+    assert not driver.commands
+
+
+def test_apply_is_atomic_and_idempotent(driver):
+    store(driver, {b"app/a": b"0", b"app/old": b"1", b"apple": b"1"})
+    assert apply("a: 1").exit_code == 0
+    assert b"app/old" in stored(driver)
+    revision = driver.items[b"app/a"].mod_revision
+    result = apply("a: 2\nb: secret", "--prune")
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert "secret" not in result.stdout
+    assert stored(driver) == {b"app/a": b"2", b"app/b": b"secret", b"apple": b"1"}
+    assert {driver.items[key].mod_revision for key in (b"app/a", b"app/b")} == {revision + 1}
+    assert json.loads(apply("a: 2\nb: secret", "--prune", "-o", "json").stdout)["changes"] == []
+
+
+def test_apply_reports_when_it_is_not_atomic(driver):
+    text = "".join(f"k{n}: v\n" for n in range(129))
+    assert apply(text, "--atomic").exit_code == 1
+    assert not stored(driver)
+    assert "not atomic" in apply(text).stderr
+    assert len(stored(driver)) == 129
+
+
+def test_apply_does_not_overwrite_a_concurrent_change(driver, monkeypatch):
+    plan_apply = transfer.plan_apply
+
+    async def plan_then_interfere(client, *arguments, **options):
+        plan = await plan_apply(client, *arguments, **options)
+        await client.put("app/a", "theirs")
+        return plan
+
+    monkeypatch.setattr(transfer, "plan_apply", plan_then_interfere)
+    assert apply("a: mine\nb: 1").exit_code == 4
+    assert stored(driver) == {b"app/a": b"theirs"}
+
+
+def test_prune_rejects_an_empty_prefix_or_input(driver):
+    store(driver, {b"app/a": b"1"})
+    assert raftkv("apply", "-f", "-", "--prefix", "", "--prune", stdin="b: 1").exit_code == 2
+    assert apply("# nothing", "--prune").exit_code == 1
+    assert stored(driver) == {b"app/a": b"1"}

@@ -1,0 +1,232 @@
+"""Reading and writing each file format, without a cluster."""
+
+import codecs
+import io
+import os
+import stat
+import subprocess
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.interchange.files import open_source, open_target, stream_target
+from raftkv.interchange.records import Format, FormatError, Record
+
+TREE = {
+    b"db/host": "München".encode(),
+    b"db/port": b"007",
+    b"debug": b"no",
+    b"motd": b"one\ntwo\n",
+    b"ratio": b"1.10",
+}
+SAMPLES = {
+    "a.yaml": "# settings\ndb:\n  host: München\n  port: 007\ndebug: no  # off\nratio: 1.10\n"
+    "motd: |\n  one\n  two\n",
+    "a.json": '// settings\n{"db": {"host": "München", "port": "007"},\n"debug": "no", /* off */\n'
+    '"ratio": 1.10, "motd": "one\\ntwo\\n",}\n',
+    ".env": "# settings\nexport db/host=München\ndb/port = 007\ndebug='no' # off\n\nratio=1.10\n"
+    'motd="one\ntwo\n"\n',
+}
+ENCODINGS = {
+    "clean": str.encode,
+    "notepad": lambda text: codecs.BOM_UTF8 + text.replace("\n", "\r\n").encode(),
+    "powershell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+    "utf-16-be without a BOM": lambda text: text.encode("utf-16-be"),
+}
+DUMPS = (Format.RAFTKV, Format.CONSUL, Format.ETCD)
+
+
+def read(origin, file_format=None):
+    if isinstance(origin, str):
+        origin = origin.encode()
+    if isinstance(origin, bytes):
+        origin = io.BytesIO(origin)
+    with open_source(origin, file_format) as source:
+        return {record.key: record.value for record in source.read()}
+
+
+def write_to(create_writer, items):
+    writer = create_writer(7)
+    for key, value in sorted(items.items()):
+        writer.add(Record(key, value))
+    writer.finish()
+
+
+def write(items, file_format):
+    output = io.BytesIO()
+    write_to(stream_target(output.write, file_format), items)
+    return output.getvalue()
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("name", SAMPLES)
+def test_values_keep_their_spelling_in_any_encoding(tmp_path, name, encoding):
+    data = ENCODINGS[encoding](SAMPLES[name])
+    (tmp_path / name).write_bytes(data)
+    assert read(tmp_path / name) == TREE
+    assert read(data) == TREE  # detected from the content
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("file_format", DUMPS)
+def test_dumps_are_detected_in_any_encoding(tmp_path, file_format, encoding):
+    (tmp_path / "a.json").write_bytes(ENCODINGS[encoding](write(TREE, file_format).decode()))
+    assert read(tmp_path / "a.json") == TREE
+
+
+SPECIAL = st.sampled_from("ab/<# :'\"\\\n\r\t\x85\u2028\ufeff\0$~é")
+TEXT = st.text(SPECIAL) | st.text(st.characters(codec="utf-8"))
+TEXT_KEYS = TEXT.filter(bool).map(str.encode)
+
+
+@pytest.mark.parametrize(
+    ("file_format", "keys", "values"),
+    [
+        (Format.RAFTKV, st.binary(min_size=1), st.binary()),
+        (Format.ETCD, st.binary(min_size=1), st.binary()),
+        (Format.CONSUL, TEXT_KEYS, st.binary()),
+        (Format.JSON, TEXT_KEYS, TEXT.map(str.encode)),
+        (Format.YAML, TEXT_KEYS, TEXT.map(str.encode) | st.binary()),
+    ],
+)
+@given(data=st.data())
+def test_round_trip(file_format, keys, values, data):
+    items = data.draw(st.dictionaries(keys, values, max_size=5))
+    assert read(write(items, file_format), file_format) == items
+
+
+@pytest.mark.parametrize("file_format", [Format.JSON, Format.YAML])
+def test_tree_holds_keys_that_are_also_folders(file_format):
+    keys = [b"a", b"a/", b"a/b", b"a/b/c", b"/x", b"//", b"<<", b"no", b"d/" * 250]
+    items = {key: b"%d" % number for number, key in enumerate(keys)}
+    assert read(write(items, file_format), file_format) == items
+
+
+@given(TEXT, TEXT)
+def test_env_round_trips_or_is_rejected(first, second):
+    items = {b"A": first.encode(), b"B": second.encode()}
+    try:
+        data = write(items, Format.ENV)
+    except FormatError:
+        assert set(first + second) & set("\\$`")
+    else:
+        assert read(data, Format.ENV) == items
+
+
+def test_shell_expands_nothing_in_an_env_export():
+    values = [b"$(echo x) `echo y` $HOME", b'it\'s "so"', b"a;b c\nd", b"~"]
+    script = write({b"V%d" % n: value for n, value in enumerate(values)}, Format.ENV)
+    script += b'printf "%s\\0" "$V0" "$V1" "$V2" "$V3"'
+    output = subprocess.run(["sh", "-c", script], capture_output=True, check=True).stdout
+    assert output.split(b"\0")[:-1] == values
+
+
+def test_yaml_lists_merges_and_empty_values():
+    text = "base: &b {x: 1, y: 2}\nuse: {<<: *b, y: 3}\nlist: [1.10, no, '2', 007]\nnone:\nnil: ~\n"
+    assert read(text + "---\nmore: {}\n") == {
+        b"base/x": b"1", b"base/y": b"2", b"use/x": b"1", b"use/y": b"3", b"none": b"",
+        b"list": b'[1.10, "no", "2", "007"]', b"nil": b"~", b"more": b"{}",
+    }  # fmt: skip
+
+
+def test_json_literals_and_env_variables_are_not_interpreted():
+    assert read('{"a": 1E3, "b": true, "c": null, "d": [1.50, {"e": false}]}') == {
+        b"a": b"1E3", b"b": b"true", b"c": b"null", b"d": b'[1.50, {"e": false}]',
+    }  # fmt: skip
+    assert read("A=1\nB=${A}\nA=2\nC=\n") == {b"A": b"2", b"B": b"${A}", b"C": b""}
+
+
+HEADER = '{"format":"raftkv-export","version":1}\n'
+ITEM = '{"key":"a","value":"b"}\n'
+ALIAS_BOMB = "a0: &a0 [" + "x" * 1000 + "]\n" + "".join(
+    f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]\n" for n in range(1, 12)
+)  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("text", "file_format", "message"),
+    [
+        ("", None, "empty"),
+        ("", Format.RAFTKV, "empty"),
+        ("just words", None, "--format"),
+        (HEADER + ITEM, None, "truncated"),
+        (HEADER + ITEM + HEADER, None, "truncated"),
+        (HEADER + ITEM + '{"count":2}', None, "line 3"),
+        (HEADER.replace("1", "2"), None, "version 2"),
+        (HEADER + '{"key":"a"}', None, 'line 2.*"value"'),
+        (HEADER + '{"key":"a","value":"!","value_encoding":"base64"}', None, "line 2"),
+        ('[{"key":"a","value":"YQ=="},{"key":"b","value":"!"}]', None, "entry 2"),
+        ('[{"key":"a","value":"YQ=="}', None, "entry 2"),
+        ('{"a":1}', Format.CONSUL, "consul kv export"),
+        ('{"a":1}', Format.ETCD, "etcdctl"),
+        ('{"header":{"revision":1},"kvs":[{"key":"YQ=="}],"more":true,"count":9}', None, "1 of 9"),
+        ('{"a":1,\n"a":2}', None, "'a' is defined twice"),
+        ('{"a/b":1,"a":{"b":2}}', None, "'a/b' is defined twice"),
+        ('{"a":1,\n"b":}', None, "line 2"),
+        ('{"a":"\\ud800"}', None, "surrogate"),
+        ('{"a":' * 5000, None, "nested"),
+        ("a: 1\na: 2", None, "line 2.*twice"),
+        ("a: 1\nb: [", None, "line 2"),
+        ("a: !vault x", None, "!vault"),
+        ("a: {{ x }}", None, "line 1.*quote"),
+        ("a: &a [*a]", None, "itself"),
+        pytest.param(ALIAS_BOMB, None, "aliases", id="alias bomb"),
+        ("- a", Format.YAML, "top level"),
+        ("A=1\n\nB\n", None, "line 3"),
+        (b"A=1\nB=\xfc\n", None, "line 2.*UTF-8"),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_invalid_input_names_the_cause(text, file_format, message):
+    with pytest.raises(FormatError, match=message):
+        read(text, file_format)
+
+
+@pytest.mark.parametrize("file_format", [Format.CONSUL, Format.JSON, Format.YAML, Format.ENV])
+def test_binary_key_is_rejected_by_text_formats(file_format):
+    with pytest.raises(FormatError, match="binary"):
+        write({b"\xff": b""}, file_format)
+
+
+def test_folder_round_trip_ignores_version_control(tmp_path):
+    items = {b"a/b/c": b"\xef\xbb\xbf\0\r\n", b".hidden": b"", b"with space": b"x"}
+    with open_target(tmp_path / "out", Format.DIR) as create_writer:
+        write_to(create_writer, items)
+    (tmp_path / "out/.git").mkdir()
+    (tmp_path / "out/.git/config").touch()
+    assert read(tmp_path / "out") == items
+
+
+@pytest.mark.parametrize(
+    "key", [b"../x", b"b/../../x", b"{tmp}/x", b"b//c", b"b/", b"b\0", b"a/b", b"b/.GIT/hooks/x"]
+)
+def test_folder_export_rejects_unsafe_keys_and_cleans_up(tmp_path, key):
+    key = key.replace(b"{tmp}", os.fsencode(tmp_path))
+    with pytest.raises(FormatError), open_target(tmp_path / "out", Format.DIR) as create_writer:
+        write_to(create_writer, {b"a": b"1", key: b"2"})
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_folders_do_not_follow_links_to_the_outside(tmp_path):
+    (tmp_path / "secret").write_text("s")
+    folder = tmp_path / "folder"
+    folder.mkdir()
+    (folder / "link").symlink_to(tmp_path / "secret")
+    with pytest.raises(FormatError, match=r"link .* outside"):
+        read(folder)
+    with pytest.raises(FormatError, match="not empty"), open_target(folder, Format.DIR):
+        pytest.fail("opened")
+    assert (folder / "link").read_text() == "s"
+
+
+def test_file_is_private_and_survives_a_failed_export(tmp_path: Path):
+    path = tmp_path / "a.json"
+    with open_target(path, Format.JSON) as create_writer:
+        write_to(create_writer, TREE)
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    with pytest.raises(FormatError), open_target(path, Format.JSON) as create_writer:
+        write_to(create_writer, {b"k": b"\xff"})
+    assert read(path) == TREE
+    assert list(tmp_path.iterdir()) == [path]
