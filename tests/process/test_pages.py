@@ -395,13 +395,12 @@ async def test_migration_commands_preserve_every_byte(shell: Shell) -> None:
         textwrap.dedent(block).lstrip("\n")
         for block in re.findall(r"(?:^    .*\n|^\n)+", page, re.MULTILINE)
     ]
-    store = next(block for block in blocks if block.startswith("while"))
     export = next(block for block in blocks if block.startswith("consul"))
     (shell.directory / "answer").write_text(json.dumps(consul_export(AWKWARD)))
     stand_in = shell.directory / "bin" / "consul"
     stand_in.write_text("#!/bin/sh\ncat answer\n")
     stand_in.chmod(0o755)
-    shell.run([Example(0, export, []), Example(0, store, [])])
+    shell.run([Example(0, export, [])])
     async with aiohttp.ClientSession(f"http://127.0.0.1:{shell.port}") as session:
         for key, value in AWKWARD.items():
             path = "/v1/k/" + base64.urlsafe_b64encode(key).decode().rstrip("=")

@@ -37,7 +37,7 @@ _SIGNATURES: Final = {
     Format.RAFTKV: re.compile(
         rf'\{{"format":"raftkv-export"|\{{"key":"([^"\\]|\\.)*","key_encoding"|{_LISTING.pattern}'
     ),
-    Format.ETCD: re.compile(r'\{("count":"?\d+"?,)?"header":\{"(cluster_id|revision)":"?\d+'),
+    Format.ETCD: re.compile(r'\{("count":"?\d+"?,)?"header":\{"(cluster_id":|revision":"?\d)'),
     Format.CONSUL: re.compile(r"\[[\]{]"),
     Format.JSON: re.compile(r"\{|//|/\*"),
     Format.ENV: re.compile(r"[\w./-]+="),
