@@ -123,6 +123,7 @@ class DatedCertificate:
         issuer: "DatedCertificate | None" = None,
         is_ca: bool = False,
         host: str = "localhost",
+        permitted: list[x509.GeneralName] | None = None,
     ) -> "DatedCertificate":
         """Days count from now. Without ``issuer`` the certificate is self-signed."""
         key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
@@ -132,7 +133,7 @@ class DatedCertificate:
         if host == "localhost":
             names.append(x509.IPAddress(ip_address("127.0.0.1")))
         usage = x509.KeyUsage(True, False, False, False, False, is_ca, is_ca, False, False)
-        certificate = (
+        builder = (
             x509.CertificateBuilder(
                 subject if issuer is None else issuer.certificate.subject,
                 subject,
@@ -148,9 +149,10 @@ class DatedCertificate:
             .add_extension(
                 x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), False
             )
-            .sign(signer, hashes.SHA256())
         )
-        return cls(certificate, key)
+        if permitted is not None:
+            builder = builder.add_extension(x509.NameConstraints(permitted, None), True)
+        return cls(builder.sign(signer, hashes.SHA256()), key)
 
     @property
     def pem(self) -> str:

@@ -28,8 +28,8 @@ Copy DIR to every node. Give clients only ca.crt. An existing CA is never overwr
 def certs_command(*, directory: Path, hosts: tuple[str, ...]) -> None:
     """Create a CA from which nodes issue their own certificates.
 
-    Each HOST is the name, domain or IP address of a node, or a network such as 10.0.0.0/8. The CA
-    is valid only for these hosts and for localhost.
+    Each HOST is the name or domain of a node. The CA is valid for no other names except localhost.
+    It is valid for every IP address, so addresses need not be listed.
     """
     try:
         write_ca(directory, hosts, time.time())

@@ -25,6 +25,7 @@ def ssl_context(
     # Like curl, accept a CA without key identifiers, as created by a plain `openssl req -x509`.
     # Python 3.13 rejects those by default.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # ``cacert`` may be an intermediate CA
     if cert is not None:
         try:
             context.load_cert_chain(cert, key)

@@ -205,10 +205,13 @@ class Metrics:
         self._reloads.labels(files).inc(int(loaded))
         self._reload_failing.labels(files).set(is_failing)
 
-    def observe_certificate(self, use: str, not_after: float, is_expiring: bool) -> None:
-        """Record the expiry of the certificate for ``use``, which is from a fixed set."""
-        self._certificate_expiry.labels(use).set(not_after)
-        self._certificate_expiring.labels(use).set(is_expiring)
+    def set_certificates(self, certificates: Iterable[tuple[str, float, bool]]) -> None:
+        """Replace the certificate series. Each item is (use, expiry time, is expiring)."""
+        self._certificate_expiry.clear()
+        self._certificate_expiring.clear()
+        for use, not_after, is_expiring in certificates:
+            self._certificate_expiry.labels(use).set(not_after)
+            self._certificate_expiring.labels(use).set(is_expiring)
 
     def observe_role(self, change: RoleChanged) -> None:
         """Count a change of leader; not the moments without one, nor a change of role."""

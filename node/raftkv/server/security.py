@@ -18,7 +18,7 @@ from raftkv.server.auth.tokens import Tokens
 from raftkv.server.metrics import Metrics
 from raftkv.server.reload import POLL_SECONDS, Reloader, WatchedFiles
 from raftkv.server.settings import ServerSettings
-from raftkv.server.tls.contexts import PeerTls, ServerTls, TlsMode
+from raftkv.server.tls.contexts import PeerTls, ServerTls, TlsMode, check_cas
 from raftkv.server.tls.validity import Validity, check_bundle, fingerprints, rfc3339, validities
 
 if TYPE_CHECKING:
@@ -68,6 +68,7 @@ class Security:
         self.on_rules: Callable[[], None] = lambda: None
         self._rules = AccessRules(clients=TlsMode.OPTIONAL if tls is None else TlsMode.REQUIRED)
         self._access_sha256: str | None = None
+        self._client_cas: tuple[Validity, ...] = ()  # from the access file
         self._ca: Ca | None = None
         self._leaf: Leaf | None = None
         self._renewal_error = ""
@@ -178,7 +179,7 @@ class Security:
     def _in_use(self) -> dict[str, tuple[Validity, ...]]:
         in_use: dict[str, tuple[Validity, ...]] = {}
         if self.clients is not None:
-            in_use |= {"tls": self.clients.chain, "tls_ca": self.clients.cas}
+            in_use |= {"tls": self.clients.chain, "tls_ca": self.clients.cas + self._client_cas}
         if self.peers is not None and self._ca is not None:
             in_use |= {"node": self.peers.chain, "cluster_ca": self.peers.cas}
         elif self.peers is not None:
@@ -206,8 +207,10 @@ class Security:
 
     def _report_expiry(self) -> None:
         now = self._clock()
-        for use, first in self._most_urgent(now).items():
-            self._metrics.observe_certificate(use, first.not_after, first.is_expiring(now))
+        self._metrics.set_certificates(
+            (use, first.not_after, first.is_expiring(now))
+            for use, first in self._most_urgent(now).items()
+        )
         warnings = self._expiry_warnings()
         for warning in warnings:
             if warning not in self._logged_expiry:
@@ -226,15 +229,13 @@ class Security:
             raise ValueError(f"the access file is larger than {FILE_BYTES_MAX} bytes")
         rules = parse_access(data)
         self._check_access(rules)
-        previous = self._rules
+        self.tokens.follow(rules)
         # The leaf is reused, so that grants can be revoked even after the CA has expired.
         self._trust_peers(rules)
-        try:
-            self.tokens.follow(rules)
-        except ValueError:
-            self._trust_peers(previous)
-            raise
-        if rules.step is not previous.step:
+        if self.clients is not None:
+            self.clients.set_optional_cas(rules.client_authorities)
+        self._client_cas = validities(rules.client_authorities) if rules.client_authorities else ()
+        if rules.step is not self._rules.step:
             _LOG.info("peer TLS migration: step %d (%s)", rules.step, rules.step.name)
         self._rules, self._access_sha256 = rules, hashlib.sha256(data).hexdigest()
         self._set_modes()
@@ -243,6 +244,14 @@ class Security:
     def _check_access(self, rules: AccessRules) -> None:
         """Raise ValueError if the node cannot enforce ``rules``, or they undermine a flag."""
         tls = self._settings.tls
+        for field, cas, in_use in (
+            ("authorities", rules.authorities, self._rules.authorities),
+            ("client_authorities", rules.client_authorities, self._rules.client_authorities),
+        ):
+            if cas is not None and cas != in_use:
+                check_cas(cas, f"{field} in the access file")
+                if self._access_sha256 is not None:  # a reload
+                    check_bundle(validities(cas), self._clock(), f"{field} in the access file")
         if self._ca is None:
             if rules.step is not Step.PLAIN or rules.clients is TlsMode.REQUIRED:
                 raise ValueError("the access file enables TLS, which requires --ca-dir")
@@ -252,16 +261,19 @@ class Security:
         )
         if allows_plain and tls is not None and tls.ca is not None:
             raise ValueError("the access file allows plain text, which would bypass --tls-ca")
-        is_reload = self._access_sha256 is not None
-        if is_reload and rules.authorities and rules.authorities != self._rules.authorities:
-            check_bundle(validities(rules.authorities), self._clock(), "the access file")
 
     def _load_ca(self) -> None:
         # Costs 6 MB, which nodes without TLS do not need.
         from raftkv.server.tls.certificates import read_ca  # noqa: PLC0415
 
         assert self._settings.ca_dir is not None
-        self._issue(read_ca(self._settings.ca_dir))
+        ca = read_ca(self._settings.ca_dir)
+        self._issue(ca)
+        if ca.constrains_addresses:
+            _LOG.warning(
+                "the CA has IP address constraints, which clients based on BoringSSL (grpcio, "
+                "Envoy) reject; to serve those over TLS, rotate it to a new one"
+            )
 
     def _issue(self, ca: "Ca") -> None:
         """Issue the node's certificate and present it to new connections. Raises ValueError."""

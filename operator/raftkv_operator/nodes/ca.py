@@ -5,7 +5,6 @@ stolen key to impersonating this one cluster.
 """
 
 from datetime import datetime, timedelta
-from ipaddress import ip_network
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -24,7 +23,7 @@ from raftkv_operator.resources import SECRET
 _CHECK_SECONDS = 600.0
 _CHECK_SOON_SECONDS = 10.0
 
-_LIFETIME = timedelta(days=3652)
+_LIFETIME = timedelta(days=3653)
 _CLOCK_SKEW = timedelta(hours=1)
 
 
@@ -43,8 +42,8 @@ def generate_ca(cluster: str, namespace: str, *, cluster_domain: str, now: datet
         *names.peer_domains(cluster, namespace, cluster_domain),
         "localhost",
     ]
-    permitted: list[x509.GeneralName] = [x509.DNSName(host) for host in hosts]
-    permitted += [x509.IPAddress(ip_network(each)) for each in ("127.0.0.1/32", "::1/128")]
+    # DNS names only: BoringSSL (gRPC's C core, Envoy) rejects constraints on IP addresses.
+    permitted = [x509.DNSName(host) for host in hosts]
     public = key.public_key()
     usage = x509.KeyUsage(
         digital_signature=False,

@@ -120,7 +120,7 @@ async def test_token_is_not_sent_to_other_servers(tmp_path: Path) -> None:
     assert asked == []
 
 
-@pytest.mark.parametrize("host", ["example.com", "other.shop.svc", "10.0.0.1", "demo.other.svc"])
+@pytest.mark.parametrize("host", ["example.com", "other.shop.svc", "demo.other.svc"])
 async def test_stolen_key_can_impersonate_only_this_cluster(tmp_path: Path, host: str) -> None:
     result = ca()
     context = leaf(result, tmp_path / "leaf.pem", SERVICE, host)

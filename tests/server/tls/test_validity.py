@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.api.problems import Refused
 from raftkv.server.metrics import Metrics
 from raftkv.server.security import Security
 from raftkv.server.settings import Flags, resolve
@@ -142,8 +141,7 @@ def test_grants_are_revoked_after_the_ca_expired(tmp_path: Path) -> None:
     node.days = 4000
     node.write_access(grants=[])
     node.security.poll()
-    with pytest.raises(Refused):
-        node.security.tokens.authenticate([])
+    assert node.security.tokens.are_needed
 
 
 def test_status_names_the_access_file_in_force(tmp_path: Path) -> None:
@@ -186,3 +184,37 @@ def test_short_lived_certificate_is_not_expiring_before_its_renewal() -> None:
     one_day = Validity("CN=a", 0, DAY, is_ca=False)
     assert not one_day.is_expiring(0.7 * DAY)
     assert one_day.is_expiring(0.8 * DAY)
+
+
+@pytest.mark.parametrize("server_name", ["localhost", None])
+def test_access_file_makes_client_certificates_optional(
+    tmp_path: Path, server_name: str | None
+) -> None:
+    node = Node(tmp_path, has_ca_dir=True)
+    del node.flags["tls_ca"]
+    node.start()
+    clients, ca = node.security.clients, create("apps", -300, 10, is_ca=True)
+
+    def identity(context: ssl.SSLContext, issuer: DatedCertificate | None) -> str | None:
+        client = ssl.create_default_context(cadata=node.ca.pem)
+        client.check_hostname = False
+        if issuer is not None:
+            client.load_cert_chain(create("app", issuer=issuer).write(tmp_path / "app"))
+        server, _ = shake(context, client, server_name)
+        return name_of(server) if server.getpeercert() else None
+
+    for cas in (ca.pem, "broken"):  # a broken bundle leaves the previous one in force
+        node.write_access(client_authorities=cas)
+        assert node.expiring() == {"tls_ca"}
+        assert identity(clients.context, ca) == "app"
+        assert identity(clients.context, None) is None
+        assert identity(clients.admin_context, ca) is None
+        with pytest.raises(ssl.SSLError):
+            identity(clients.context, node.ca)
+    node.write_access()
+    assert node.expiring() == set()
+    assert identity(clients.context, ca) is None
+    assert (
+        node.metrics.registry.get_sample_value("raftkv_certificate_expiring", {"use": "tls_ca"})
+        is None
+    )

@@ -77,6 +77,7 @@ class AccessRules:
     needs_token: bool = False
     of_subjects: Mapping[str, tuple[Grant, ...]] = field(default_factory=dict)
     of_digests: Mapping[bytes, tuple[Grant, ...]] = field(default_factory=dict)  # by SHA-256
+    client_authorities: str | None = None  # PEM: CAs of optional client certificates
 
 
 def parse_access(data: bytes) -> AccessRules:
@@ -114,6 +115,7 @@ def parse_access(data: bytes) -> AccessRules:
         file.grants is not None,
         of_subjects,
         of_digests,
+        client_authorities=file.client_authorities or None,
     )
 
 
@@ -163,6 +165,7 @@ class _Grant(msgspec.Struct):
 class _File(msgspec.Struct):
     tls: _Tls
     authorities: str | None = None
+    client_authorities: str | None = None
     tokens: _Tokens | None = None
     operator: str | None = None
     restorer: str | None = None

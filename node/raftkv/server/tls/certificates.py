@@ -2,6 +2,7 @@
 
 Every node holds the CA key, so it can renew its own certificate without help. A member already
 holds all the data; name constraints keep a stolen key from impersonating hosts outside the cluster.
+They cover DNS names only, because BoringSSL (gRPC's C core, Envoy) rejects IP address constraints.
 
 Times are Unix timestamps, passed in by the caller.
 """
@@ -33,7 +34,6 @@ CLOCK_SKEW_SECONDS: Final = 3600.0
 
 #: Included in every node certificate, and permitted by every built-in CA.
 LOCAL_NAMES: Final = ("localhost", "127.0.0.1", "::1")
-_LOCAL_NETWORKS: Final = ("localhost", "127.0.0.0/8", "::1/128")
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
 _NAME_LENGTH_MAX: Final = 253
 _COMMON_NAME_LENGTH_MAX: Final = 64
@@ -55,7 +55,7 @@ class CaError(ValueError):
 class Leaf:
     """A node's own certificate."""
 
-    pem: bytes  # the certificate, then its key
+    pem: bytes  # the certificate, any intermediate CAs, then the key
     names: tuple[str, ...]
     issuer: str  # SHA-256 of the CA certificate, in hexadecimal
     issued_at: float
@@ -76,6 +76,7 @@ class Ca:
             raise CaError("the key matches none of the certificates")
         self._own = own
         self._key = key
+        self._chain = b"".join(map(_pem, _intermediates(own, certificates)))
         #: All trusted CAs in PEM format. There are two during a rotation.
         self.trusted: Final = "".join(_pem(each).decode() for each in certificates)
 
@@ -126,8 +127,15 @@ class Ca:
             )
             .sign(self._key, _hash_for(self._key))
         )
-        pem = _pem(certificate) + _key_pem(key)
+        pem = _pem(certificate) + self._chain + _key_pem(key)
         return Leaf(pem, all_names, fingerprint(self._own), now)
+
+    @property
+    def constrains_addresses(self) -> bool:
+        """Whether the CA has IP address constraints, as those of earlier releases do."""
+        constraints = _extension(self._own, x509.NameConstraints)
+        subtrees = () if constraints is None else constraints.permitted_subtrees or ()
+        return any(isinstance(subtree, x509.IPAddress) for subtree in subtrees)
 
     def _permits(self, name: str) -> bool:
         """Return whether the CA's name constraints permit ``name``."""
@@ -143,13 +151,27 @@ class Ca:
         )
 
 
+def _intermediates(
+    own: x509.Certificate, certificates: Sequence[x509.Certificate]
+) -> list[x509.Certificate]:
+    """Return ``own`` and its issuers among ``certificates``, up to but excluding the root."""
+    by_subject = {certificate.subject: certificate for certificate in certificates}
+    chain: list[x509.Certificate] = []
+    current: x509.Certificate | None = own
+    while current is not None and current.issuer != current.subject and current not in chain:
+        chain.append(current)
+        current = by_subject.get(current.issuer)
+    return chain
+
+
 def create_ca(hosts: Iterable[str], now: float) -> tuple[bytes, bytes]:
     """Return the certificate and key of a new CA, in PEM format.
 
-    The CA is limited to localhost and ``hosts``: names (including their subdomains), addresses, and
-    networks such as 10.0.0.0/8. Raises ValueError for an invalid host.
+    The CA is limited to localhost and the DNS names among ``hosts``, including their subdomains.
+    Addresses and networks are accepted but not recorded. Raises ValueError for an invalid host.
     """
-    permitted = [_constraint(host) for host in dict.fromkeys((*hosts, *_LOCAL_NETWORKS))]
+    names = (_normalize_host(host) for host in (*hosts, "localhost") if not _is_network(host))
+    permitted = [x509.DNSName(name) for name in dict.fromkeys(names)]
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(f"RaftKV {x509.random_serial_number() & 0xFFFFFFFF:08x}")
     certificate = (
@@ -227,11 +249,12 @@ def _general_name(name: str) -> x509.GeneralName:
         return x509.DNSName(_normalize_host(name))
 
 
-def _constraint(host: str) -> x509.GeneralName:
+def _is_network(host: str) -> bool:
     try:
-        return x509.IPAddress(ipaddress.ip_network(host, strict=False))
+        ipaddress.ip_network(host, strict=False)
     except ValueError:
-        return x509.DNSName(_normalize_host(host))
+        return False
+    return True
 
 
 def _normalize_host(name: str) -> str:

@@ -131,6 +131,7 @@ class ServerTls:
         self._ca_pem: str | None = None
         self._own_pem: str | None = None  # see `set_certificate`
         self._own_names: frozenset[str] = frozenset()
+        self._optional_cas: str | None = None  # see `set_optional_cas`
 
     def load(self) -> None:
         """Load the files. Raises OSError or ValueError.
@@ -172,10 +173,23 @@ class ServerTls:
         self._own_names = frozenset(name.lower().removesuffix(".") for name in names)
         self._activate()
 
+    def set_optional_cas(self, cas: str | None) -> None:
+        """Let clients present a certificate from ``cas``, but not on the admin listener.
+
+        Clients without a certificate are still accepted, unless the files have a CA.
+        """
+        if cas != self._optional_cas:
+            self._optional_cas = cas
+            self._activate()
+
     def _activate(self) -> None:
-        contexts = [self._build(pem) for pem in (self._file_pem, self._own_pem) if pem is not None]
-        if not contexts:
-            return
+        pems = [pem for pem in (self._file_pem, self._own_pem) if pem is not None]
+        if pems:
+            self.context.current = self._build_with_sni(pems, self._optional_cas)
+            self.admin_context.current = self._build_with_sni(pems, None)
+
+    def _build_with_sni(self, pems: list[str], optional_cas: str | None) -> ssl.SSLContext:
+        contexts = [self._build(pem, optional_cas) for pem in pems]
         default, own, names = contexts[0], contexts[-1], self._own_names
 
         def select(connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, _: object) -> None:
@@ -184,12 +198,15 @@ class ServerTls:
 
         if own is not default:
             default.sni_callback = select
-        self.context.current = self.admin_context.current = default
+        return default
 
-    def _build(self, pem: str) -> ssl.SSLContext:
+    def _build(self, pem: str, optional_cas: str | None) -> ssl.SSLContext:
         context = _server_context(self._on_failure)
         context.set_alpn_protocols(_PROTOCOLS)
         _present(context, pem)
+        if optional_cas is not None:
+            _trust(context, optional_cas)
+            context.verify_mode = ssl.CERT_OPTIONAL
         if self.files is not None and self.files.ca is not None:
             # Until the CAs are loaded, no client certificate verifies.
             context.verify_mode = ssl.CERT_REQUIRED
@@ -337,16 +354,23 @@ def _blocks(pem: str, label: str) -> Iterator[str]:
 
 def _read_cas(path: Path) -> str:
     pem = _read(path)
+    check_cas(pem, path)
+    return pem
+
+
+def check_cas(pem: str, source: object) -> None:
+    """Raise ValueError, naming ``source``, unless OpenSSL can load ``pem`` as a CA bundle."""
     try:
         _trust(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem)
     except ValueError as error:
-        raise ValueError(f"{path} holds {error}") from None
-    return pem
+        raise ValueError(f"{source} holds {error}") from None
 
 
 def _trust(context: ssl.SSLContext, cas: str) -> None:
     """Require the other end to present a certificate from one of ``cas`` (PEM)."""
     context.verify_mode = ssl.CERT_REQUIRED
+    # As in Go, every listed CA is a trust anchor, even an intermediate without its root.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         with _as_file(cas.encode("ascii", "ignore")) as path:
             context.load_verify_locations(path)
