@@ -26,6 +26,7 @@ from raftkv.server.settings import Flags, ServerSettings, SettingsError, resolve
 from raftkv.server.tls.certificates import write_ca
 from raftkv.server.tls.contexts import LiveContext, TlsMode
 from tests.certificates import DatedCertificate
+from tests.server.auth.support import authenticate
 from tests.server.tls.test_contexts import shake
 
 SETTINGS = [
@@ -129,9 +130,9 @@ def holes(security: Security, names: tuple[str, ...]) -> Iterator[str]:
         yield "no peer certificate"
     if {"auth_token_file", "access_file"} & set(names):
         assert tokens is not None
-        for authenticate in (tokens.authenticate, tokens.authenticate_administrator):
+        for is_admin_port in (False, True):
             try:
-                authenticate([])
+                authenticate(tokens, [], is_admin_port=is_admin_port)
             except Refused:
                 continue
             yield "no token"

@@ -1,14 +1,19 @@
 """Users, roles and permissions, as etcd's clients manage and use them."""
 
+import base64
 import json
 
+import bcrypt
 import pytest
 
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.rpc_pb2 import Permission
+from raftkv.server.grpc.call import Code
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import FakeDriver, store_at
+
+WRONG = "authentication failed, invalid user ID or password"
 
 
 async def auth(client, method: str, request, **metadata: str):
@@ -129,9 +134,8 @@ async def test_a_new_password_ends_all_tokens(client):
     request = rpc.AuthUserChangePasswordRequest(name="ann", password="new")
     await auth(client, "UserChangePassword", request, token=root)
     await is_refused(client.get(b"k", token=old), "invalid auth token")
-    wrong = "authentication failed, invalid user ID or password"
-    await is_refused(log_in(client, "ann", "old"), wrong)
-    await is_refused(log_in(client, "nobody", "new"), wrong)
+    await is_refused(log_in(client, "ann", "old"), WRONG)
+    await is_refused(log_in(client, "nobody", "new"), WRONG)
     await auth(
         client,
         "UserAdd",
@@ -198,3 +202,58 @@ async def test_tokens_of_files_stay_good_beside_users():
         for token in ("all", await log_in(client, "root", "secret")):
             await client.put(b"k", token=token)
         assert await log_in(client, "whoever", "all") == "all"
+
+
+def hashed(password: bytes, cost: int = 4) -> str:
+    return base64.b64encode(bcrypt.hashpw(password, bcrypt.gensalt(cost, b"2a"))).decode()
+
+
+async def test_hashed_password_is_honoured(client):
+    await auth(client, "UserAdd", rpc.AuthUserAddRequest(name="ann", hashedPassword=hashed(b"one")))
+    root = await enable(client)
+    await log_in(client, "ann", "one")
+    change = rpc.AuthUserChangePasswordRequest(name="ann", hashedPassword=hashed(b"x" * 72))
+    await auth(client, "UserChangePassword", change, token=root)
+    token = await log_in(client, "ann", "x" * 80)  # bcrypt ignores all but 72 bytes
+    await auth(client, "UserGet", rpc.AuthUserGetRequest(name="ann"), token=token)
+    for wrong in ("", "one", "\0", change.hashedPassword, root):
+        await is_refused(log_in(client, "ann", wrong), WRONG)
+
+
+async def test_change_without_any_password_blocks_the_login(client):
+    await add_user(client, "ann", "one")
+    await auth(client, "UserChangePassword", rpc.AuthUserChangePasswordRequest(name="ann"))
+    root = await enable(client)
+    for wrong in ("", "one"):
+        await is_refused(log_in(client, "ann", wrong), WRONG)
+    change = rpc.AuthUserChangePasswordRequest(name="ann", password="two")
+    await auth(client, "UserChangePassword", change, token=root)
+    await log_in(client, "ann", "two")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"hashedPassword": "not base64"},
+        {"hashedPassword": "aGVsbG8="},
+        {"hashedPassword": base64.b64encode(b"$2a$31$" + b"." * 53).decode()},
+        {"hashedPassword": hashed(b"one"), "password": "two"},
+    ],
+)
+async def test_unusable_hash_is_rejected(client, fields):
+    await add_user(client, "ann", "one")
+    before = client.driver.users
+    for method, request in (
+        ("UserAdd", rpc.AuthUserAddRequest(name="bob", **fields)),
+        ("UserChangePassword", rpc.AuthUserChangePasswordRequest(name="ann", **fields)),
+    ):
+        with pytest.raises(RpcError, match="hashedPassword") as refused:
+            await auth(client, method, request)
+        assert refused.value.code == Code.INVALID_ARGUMENT
+    assert client.driver.users is before
+
+
+async def test_unknown_permission_type_grants_nothing(client):
+    with pytest.raises(RpcError, match="permType"):
+        await add_role(client, "r", (7, b"k", b""))
+    assert client.driver.users.roles == {"r": ()}

@@ -146,7 +146,7 @@ class FakeDriver:
     knows_etcd: bool = True  # and so do all members
     knows_commands: bool = True
     is_swept: bool = True
-    before_request: Callable[[], None] = lambda: None  # for changes that overtake a request
+    unapplied: Command | None = None  # a change of the users; applied before the next request
     last_id: int = 0
     begun: dict[RequestId, asyncio.Task[Answer]] = field(default_factory=dict)
     waiting: int = 0
@@ -216,7 +216,9 @@ class FakeDriver:
         return seconds
 
     async def ask(self, request: Request[Any]) -> Any:
-        self.before_request()
+        if self.unapplied is not None:
+            change, self.unapplied = self.unapplied, None
+            self.apply(encode_command(change))
         refusal = refusal_of(getattr(request, "authorize", None), self.store.users)
         if refusal is not None:
             return refusal
@@ -286,7 +288,7 @@ class FakeDriver:
         return self.knows_commands
 
     def knows_users(self) -> bool:
-        return True
+        return self.unapplied is None
 
     peer_tls = None
 

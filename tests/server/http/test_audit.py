@@ -16,8 +16,11 @@ import pytest
 from raftkv.server.auth import audit as module
 from raftkv.server.auth.audit import Audit
 from raftkv.server.auth.tokens import Tokens
+from raftkv.server.etcd import rpc_pb2 as rpc
+from tests.server.auth.test_every_call import ENABLE, KEY, reset, token_of
+from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import FakeDriver, store_at
-from tests.server.http.harness import serving
+from tests.server.http.harness import serving, until
 
 BOTH_LOOPS = True
 
@@ -152,3 +155,72 @@ async def test_nobody_waits_for_who_does_not_read(
     assert len(lost) in (49, 50)
     audit.close()
     assert len(lost) in (50, 51)
+
+
+async def test_etcd_users_streams_and_locks_are_logged() -> None:
+    told = Told(has_writes=True)
+    guest, writer = token_of("user without roles"), token_of("writer")
+    watch = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=KEY))
+    async with etcd(audit=told.audit) as client:
+        reset(client.driver, ENABLE)
+        for path, request, token in (
+            ("etcdserverpb.KV/Put", rpc.PutRequest(key=KEY), ""),
+            ("etcdserverpb.Watch/Watch", watch, guest),
+            ("etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveRequest(ID=7), guest),
+            ("v3electionpb.Election/Observe", rpc.LeaderRequest(name=KEY), guest),
+            ("v3lockpb.Lock/Unlock", rpc.UnlockRequest(key=KEY), writer),
+            ("etcdserverpb.Auth/Authenticate", rpc.AuthenticateRequest(name="reader"), ""),
+            ("etcdserverpb.Auth/Authenticate", rpc.AuthenticateRequest(name="typo"), ""),
+            ("etcdserverpb.Auth/AuthDisable", rpc.AuthDisableRequest(), token_of("root")),
+        ):
+            stream = client.open(f"/{path}", rpc.WatchResponse, **{"token": token} if token else {})
+            stream.send(request)
+            stream.end()
+            with suppress(RpcError):
+                await stream.next()
+    found = [(ln["who"], ln["path"].split("/")[-1], ln["key"], ln["status"]) for ln in told.lines()]
+    assert found == [
+        (None, "Put", "app/key", 401),
+        ("user user without roles", "Watch", "app/key", 403),
+        ("user user without roles", "LeaseKeepAlive", None, 403),
+        ("user user without roles", "Observe", "app/key/", 403),
+        ("user writer", "Unlock", "app/key", 200),
+        ("user reader", "Authenticate", None, 401),
+        (None, "Authenticate", None, 401),
+        ("user root", "AuthDisable", None, 200),
+    ]
+
+
+async def test_backups_and_refusals_by_the_node_are_logged(both_ways: str) -> None:
+    told = Told()
+    async with serving(audit=told.audit) as served:
+        served.driver.unapplied = ENABLE
+        await served.ask("GET", "/v1/kv/a")
+        await served.ask("POST", "/v3/kv/range", body=b'{"key": "YQ=="}')
+        await served.ask("GET", "/v1/backup", headers={"Authorization": token_of("root")})
+    assert [(line["who"], line["path"], line["status"]) for line in told.lines()] == [
+        (None, "/v1/kv/{key}", 401),
+        (None, "/v3/kv/range", 401),
+        ("user root", "/v1/backup", 200),
+    ]
+
+
+async def test_write_is_logged_if_its_client_leaves(both_ways: str) -> None:
+    told = Told(has_writes=True)
+    async with serving(FakeDriver(gate=asyncio.Event()), audit=told.audit) as served:
+        async with served.connect() as raw:
+            raw.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n")
+            await until(lambda: served.driver.waiting)
+        await until(lambda: served.driver.cancelled)
+    assert [(line["key"], line["status"]) for line in told.lines()] == [("a", 499)]
+
+
+def test_unprintable_characters_are_escaped() -> None:
+    told = Told()
+    text = "\u00e4\x1b\x7f\x9b\u202e\u2066\u2028\U000e0001"
+    told.audit.record(text, None, module.AuditEvent("PUT", "/", text.encode(), 403, None))
+    (line,) = told.lines()
+    assert line["who"] == line["key"] == text
+    raw = told.file.getvalue().removesuffix("\n")
+    assert raw.isprintable()
+    assert "\u00e4" in raw

@@ -13,7 +13,6 @@ A token that expires also holds its issue time, signed with the user's salt, whi
 
 import hashlib
 import hmac
-import re
 import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterable
@@ -21,7 +20,7 @@ from typing import Final, NamedTuple
 
 import bcrypt
 
-from raftkv.kv.users import Permission, User, Users
+from raftkv.kv.users import BCRYPT_SETTING_BYTES, Permission, User, Users, user_of_bcrypt_hash
 from raftkv.server.auth.access import EVERYTHING, Grant, Role
 
 #: The name of the administrator, and of the role that allows everything.
@@ -32,10 +31,6 @@ _PROOF_BYTES: Final = 32
 # 16 MB and some tens of milliseconds per guessed password.
 _SCRYPT_COST: Final = {"n": 1 << 14, "r": 8, "p": 1}
 
-# Each step doubles the time of a login; this one takes several seconds. etcd's default is 10.
-BCRYPT_COST_MAX: Final = 16
-_BCRYPT_HASH: Final = re.compile(rb"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
-_BCRYPT_SETTING_BYTES: Final = 29  # version, cost and salt
 _BCRYPT_PASSWORD_BYTES: Final = 72  # bcrypt ignores the rest
 
 # A grant on no key, which lets every user see the cluster's status and create leases, as in etcd.
@@ -57,13 +52,7 @@ def with_password(password: str) -> User:
 
 def with_bcrypt_hash(hashed: bytes) -> User:
     """Return a user whose password has this bcrypt hash. Raise ValueError if it is not usable."""
-    match = _BCRYPT_HASH.fullmatch(hashed)
-    if match is None:
-        raise ValueError("not a bcrypt hash")
-    if not 4 <= int(match[1]) <= BCRYPT_COST_MAX:
-        raise ValueError(f"the bcrypt cost must be between 4 and {BCRYPT_COST_MAX}")
-    salt = hashed[:_BCRYPT_SETTING_BYTES] + secrets.token_bytes(_SALT_BYTES)
-    return User((), salt, hashlib.sha256(hmac.digest(salt, hashed, "sha256")).digest())
+    return user_of_bcrypt_hash(hashed, secrets.token_bytes(_SALT_BYTES))
 
 
 def with_unknown_password() -> User:
@@ -136,7 +125,7 @@ def _joined(permissions: Iterable[Permission]) -> list[tuple[bytes, bytes | None
 def _derive_proof(password: str, salt: bytes) -> bytes:
     if len(salt) <= _SALT_BYTES:
         return hashlib.scrypt(password.encode(), salt=salt, dklen=_PROOF_BYTES, **_SCRYPT_COST)
-    hashed = bcrypt.hashpw(password.encode()[:_BCRYPT_PASSWORD_BYTES], salt[:_BCRYPT_SETTING_BYTES])
+    hashed = bcrypt.hashpw(password.encode()[:_BCRYPT_PASSWORD_BYTES], salt[:BCRYPT_SETTING_BYTES])
     return hmac.digest(salt, hashed, "sha256")
 
 

@@ -1,0 +1,57 @@
+"""Tokens and certificates of users."""
+
+import hashlib
+
+import pytest
+
+from raftkv.kv.users import User, Users, decode_users, encode_users
+from raftkv.server.auth.callers import Callers
+from raftkv.server.auth.users import check_password, issue_token
+from tests.server.auth.test_every_call import PROOF, USER
+
+USERS = Users(2, True, {"ann": USER})
+
+
+def callers_of(ttl: float | None) -> Callers:
+    callers = Callers(token_ttl_seconds=ttl, clock=lambda: 1000.0)
+    callers.set_users(USERS)
+    return callers
+
+
+@pytest.mark.parametrize("scheme", ["", "Bearer ", "bearer "])
+def test_token_expires_after_its_lifetime(scheme):
+    callers = callers_of(300)
+    lines = [scheme + callers.issue_token(USERS, "ann", PROOF)]
+    assert callers.identify(lines, None, 1300.0).user == "ann"
+    expired = callers.identify(lines, None, 1300.1)
+    assert (expired.problem.kind.status, expired.name, expired.grants) == (401, "user ann", ())
+    assert callers_of(None).identify(lines, None, 1e9).user == "ann"
+
+
+def test_holder_cannot_extend_a_token():
+    callers = callers_of(300)
+    name, proof, issued_at, signature = callers.issue_token(USERS, "ann", PROOF).split(".")
+    for parts in ((), (issued_at,), (f"{issued_at}0", signature), (issued_at, "")):
+        token = ".".join((name, proof, *parts))
+        assert callers.identify([token], None, 1000.0).problem is not None
+
+
+def test_token_without_a_lifetime_has_the_released_format():
+    token = issue_token("ann", USER, bytes(32), None)
+    assert token == "YW5u." + "A" * 43
+
+
+def test_certificate_names_a_user_unless_there_is_a_token():
+    callers = callers_of(None)
+    assert callers.identify((), "ann", 0).grants
+    assert not callers.identify((), "stranger", 0).grants
+    assert callers.identify(["wrong"], "ann", 0).problem is not None
+
+
+def test_bcrypt_user_fails_closed_on_a_version_without_bcrypt():
+    user = decode_users(encode_users(USERS)).users["ann"]
+    assert User.__struct_fields__ == ("roles", "salt", "proof_digest")
+    assert check_password(user, "password") == PROOF
+    for password in (b"", b"password"):
+        proof = hashlib.scrypt(password, salt=user.salt, dklen=32, n=1 << 14, r=8, p=1)
+        assert hashlib.sha256(proof).digest() != user.proof_digest
