@@ -72,6 +72,7 @@ async def test_an_election(client):
         await call(client, "election", "Leader", rpc.LeaderRequest(name=b"e")).next()
     observed = client.open("/v3electionpb.Election/Observe", rpc.LeaderResponse)
     observed.send(rpc.LeaderRequest(name=b"e"))
+    observed.end()
 
     def campaign(number, value):
         request = rpc.CampaignRequest(name=b"e", lease=number, value=value)
@@ -83,7 +84,8 @@ async def test_an_election(client):
     waiting = campaign(2, b"two")
     proclaim = rpc.ProclaimRequest(leader=leader, value=b"still one")
     await call(client, "election", "Proclaim", proclaim).next()
-    assert (await observed.next()).kv.value == b"still one"
+    client.driver.apply_put(leader.key)
+    assert [(await observed.next()).kv.value for _ in range(2)] == [b"still one", leader.key]
     await call(client, "election", "Resign", rpc.ResignRequest(leader=leader)).next()
     assert (await waiting.next()).leader.key == b"e/2"
     assert (await observed.next()).kv.value == b"two"
@@ -109,6 +111,7 @@ async def test_callers_without_a_lease_each_get_their_own(client):
     ("service", "method", "asked", "text"),
     [
         ("lock", "Lock", rpc.LockRequest(name=b"x" * 510, lease=1), "511"),
+        ("election", "Campaign", rpc.CampaignRequest(name=b"e", value=bytes(1600_000)), "large"),
         ("lock", "Unlock", rpc.UnlockRequest(), "key is not provided"),
         ("lock", "Unlock", rpc.UnlockRequest(key=b"x" * 512), "511"),
         ("election", "Leader", rpc.LeaderRequest(name=b"x" * 512), "511"),

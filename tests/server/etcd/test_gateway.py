@@ -3,11 +3,13 @@
 import base64
 import json
 
+import aiohttp
 import pytest
 
+from raftkv.server.http.calls import Listener
 from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import FakeDriver, store_at
-from tests.server.http.harness import serving
+from tests.server.http.harness import serving, until
 
 
 def b64(data: bytes) -> str:
@@ -20,7 +22,7 @@ async def post(served, path: str, body: object, **headers: str):
 
 async def test_keys_and_transactions():
     async with serving(FakeDriver(store=store_at(0))) as served:
-        assert (await served.ask("GET", "/version")).json()["etcdserver"] == "3.6.0"
+        assert (await served.ask("GET", "/version")).json()["etcdserver"] == "3.7.0"
         put = await post(served, "kv/put", {"key": b64(b"k"), "value": b64(b"v")})
         assert put.status == 200
         assert put.json()["header"]["revision"] == "2"
@@ -83,7 +85,7 @@ async def test_a_watch_is_a_line_for_each_answer():
         body = json.dumps({"create_request": {"key": b64(b"k")}}).encode()
         head = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
         raw.send(head % len(body) + body)
-        assert b'"created": true' in await raw.reader.readuntil(b"}\n")
+        assert b'"created":true' in await raw.reader.readuntil(b"}\n")
         served.driver.apply_put(b"k")
         assert b64(b"k").encode() in await raw.reader.readuntil(b"}\n")
 
@@ -145,3 +147,89 @@ async def test_every_spelling_that_etcd_accepts(value):
         body = {"key": "aw", "value": value, "prevKv": True, "lease": 0.0, "other": 1, "x": None}
         assert (await post(served, "kv/put", body)).status == 200
         assert served.driver.items[b"k"].value == b"\xfb\xff"
+
+
+async def test_json_has_no_spaces_and_v3beta_is_an_alias():
+    async with serving() as served:
+        await post(served, "kv/put", {"key": "YQ==", "value": "Yg=="})
+        found = await served.ask("POST", "/v3beta/kv/range", body=b'{"key":"YQ=="}')
+        assert b'"value":"Yg=="' in found.body
+        assert (await served.ask("GET", "/health")).body == b'{"health":"true","reason":""}'
+        assert "hash_revision" in (await post(served, "maintenance/hashkv", {})).json()
+
+
+async def stream(served, path: str, body: str) -> list[dict]:
+    url = f"http://127.0.0.1:{served.port}/v3/{path}"
+    async with aiohttp.request("POST", url, data=body) as response:
+        return [json.loads(line)["result"] for line in (await response.read()).splitlines()]
+
+
+async def test_snapshot_is_streamed():
+    async with serving() as served:
+        chunks = await stream(served, "maintenance/snapshot", "")
+        data = b"".join(base64.b64decode(chunk["blob"]) for chunk in chunks)
+        assert data.startswith(served.driver.backup_bytes)
+
+
+async def test_stream_takes_several_requests_in_one_body():
+    async with serving() as served:
+        await post(served, "lease/grant", {"ID": 1, "TTL": 30})
+        results = await stream(served, "lease/keepalive", '{"ID":1}{"ID":2}\n {"ID":1}')
+        assert [each.get("TTL") for each in results] == ["30", None, "30"]
+        twice = await served.ask("POST", "/v3/kv/put", body=b'{"key":"YQ=="}' * 2)
+        assert (twice.status, served.driver.items) == (400, {})
+
+
+async def test_websocket():
+    async with serving(tokens=two_tokens()) as served, aiohttp.ClientSession() as session:
+        url, token = f"http://127.0.0.1:{served.port}/v3/", ("Bearer", "all")
+        async with session.ws_connect(url + "watch", protocols=token) as watch:
+            for key in (b"a", b"b"):
+                await watch.send_json({"create_request": {"key": b64(key)}})
+                assert (await watch.receive_json())["result"]["created"]
+            async with session.ws_connect(url + "kv/put", protocols=token) as put:
+                await put.send_json({"key": b64(b"b")})
+                assert "header" in await put.receive_json()
+                assert (await put.receive()).type is aiohttp.WSMsgType.CLOSE
+            assert (await watch.receive_json())["result"]["watch_id"] == "1"
+        await until(lambda: served.watches.count == 0)
+        for protocols, body, code in ((token, "{", 3), ((), '{"key":"YQ=="}', 16)):
+            async with session.ws_connect(url + "kv/put", protocols=protocols) as put:
+                await put.send_str(body)
+                assert (await put.receive_json())["code"] == code
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+            await session.ws_connect(url + "watch", origin="http://other.example")
+
+
+async def test_watch_ends_with_its_connection_and_at_a_drain():
+    async with serving() as served, aiohttp.ClientSession() as session:
+        url, body = f"http://127.0.0.1:{served.port}/v3/watch", {"create_request": {"key": "YQ=="}}
+        async with session.post(url, json=body) as response:
+            await response.content.readline()
+            assert served.watches.count == 1
+        await until(lambda: served.watches.count == 0)
+        async with session.post(url, json=body) as response:
+            await response.content.readline()
+            served.server.end_watches()
+            assert json.loads(await response.read())["error"]["code"] == 14
+
+
+async def test_named_health_checks_and_exclusions():
+    async with serving(listener=Listener.METRICS) as served:
+
+        async def status(target: str) -> int:
+            return (await served.ask("GET", target)).status
+
+        verbose = await served.ask("GET", "/readyz/linearizable_read?verbose")
+        assert verbose.body == b"[+]linearizable_read ok\nok\n"
+        assert await status("/livez/serializable_read") == 200
+        assert await status("/readyz/other") == 404
+        served.driver.change(is_voter=False, hash_mismatches=1, leader=None)
+        served.driver.change(seconds_since_leader=60.0, logical_bytes=5, quota_bytes=5)
+        for failing in ("/readyz/non_learner", "/readyz/data_corruption", "/readyz"):
+            assert await status(failing) == 503
+        assert await status("/readyz?exclude=linearizable_read&exclude=non_learner") == 200
+        assert await status("/livez?exclude=serializable_read") == 200
+        assert (await served.ask("GET", "/health")).json()["reason"] == "ALARM NOSPACE"
+        assert await status("/health?exclude=NOSPACE") == 503
+        assert await status("/health?exclude=NOSPACE&serializable=true") == 200

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from raftkv.kv.commands import EtcdTxn, Put
+from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import HttpSettings
 from raftkv.server.auth.access import Grant, Role
@@ -345,3 +346,13 @@ async def test_a_transaction_that_only_reads_needs_no_entry(client):
     late = RequestOp(request_range=RangeRequest(key=b"k", revision=9))
     with pytest.raises(RpcError, match="is a future revision"):
         await client.call("KV/Txn", TxnRequest(success=[late]))
+
+
+@pytest.mark.parametrize(
+    ("flags", "consistency"),
+    [([True, True], Consistency.LOCAL), ([True, False], Consistency.LINEARIZABLE)],
+)
+async def test_transaction_of_serializable_reads_is_local(client, flags, consistency):
+    ops = [RequestOp(request_range=RangeRequest(key=b"k", serializable=flag)) for flag in flags]
+    await client.call("KV/Txn", TxnRequest(success=ops))
+    assert client.driver.reads[-1][1] is consistency

@@ -1,8 +1,12 @@
 """Leases by etcd's API."""
 
+import asyncio
+
 import pytest
 
 from raftkv.kv.commands import Expire, Stamp, encode_command
+from raftkv.node.messages import Failure, FailureCode
+from raftkv.server.etcd import leases, service
 from raftkv.server.etcd.messages import lease_from_wire, lease_to_wire
 from raftkv.server.etcd.rpc_pb2 import (
     LeaseGrantRequest,
@@ -11,8 +15,11 @@ from raftkv.server.etcd.rpc_pb2 import (
     LeaseLeasesRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
+    StatusRequest,
 )
 from tests.server.etcd.client import RpcError
+from tests.server.grpc.support import message
+from tests.server.http.harness import until
 
 GREATEST = (1 << 63) - 1
 
@@ -32,7 +39,7 @@ def test_ids_come_back_as_they_went() -> None:
         assert 0 <= lease_from_wire(number) < 1 << 64
 
 
-@pytest.mark.parametrize("number", [1, GREATEST])
+@pytest.mark.parametrize("number", [1, GREATEST, -1, -(1 << 62), -GREATEST - 1])
 async def test_clients_may_choose_the_id(client, number):
     granted = await grant(client, 60, number)
     assert (granted.ID, granted.TTL, granted.error) == (number, 60, "")
@@ -60,8 +67,8 @@ async def test_ids_are_drawn_and_short_lives_prolonged(client):
     with pytest.raises(RpcError) as refused:
         await grant(client, 9_000_000_001)
     assert (refused.value.code, refused.value.text) == (11, "etcdserver: too large lease TTL")
-    with pytest.raises(RpcError, match="must be positive"):
-        await grant(client, 60, -5)
+    with pytest.raises(RpcError, match="reserved"):
+        await grant(client, 60, -GREATEST)
 
 
 async def test_keepalives_are_answered_in_order(client):
@@ -92,3 +99,59 @@ async def test_a_lease_made_by_http_has_an_id_of_its_own(client):
     (item,) = (await client.get(b"k")).kvs
     assert item.lease < 0
     assert (await time_to_live(client, item.lease)).TTL == 60
+
+
+def keepalives(client, numbers, **metadata):
+    stream = client.open("/etcdserverpb.Lease/LeaseKeepAlive", LeaseKeepAliveResponse, **metadata)
+    stream.unsent = b"".join(
+        message(LeaseKeepAliveRequest(ID=number).SerializeToString()) for number in numbers
+    )
+    stream.pump()
+    return stream
+
+
+@pytest.mark.long
+async def test_keepalives_are_batched_with_backpressure(client):
+    numbers = [GREATEST - count % 600 for count in range(12_000)]
+    await grant(client, 60, GREATEST)
+    gate = client.driver.gate = asyncio.Event()
+    stream = keepalives(client, numbers)
+    stream.end()
+    await until(lambda: client.driver.waiting == leases._BATCH_MAX)
+    for _ in range(3):  # round trips, in which window updates would have arrived
+        await client.call("Maintenance/Status", StatusRequest())
+    assert stream.unsent
+    gate.set()
+    await stream.status
+    responses = [stream.kind.FromString(stream.answers.get_nowait()) for _ in numbers]
+    assert [(r.ID, r.TTL) for r in responses] == [(n, 60 * (n == GREATEST)) for n in numbers]
+
+
+async def test_keepalive_with_an_unknown_outcome_is_retried(client):
+    await grant(client, 60, 1)
+    client.driver.outcomes.append(Failure(FailureCode.UNKNOWN, "the leader changed"))
+    assert (await keepalives(client, [1]).next()).TTL == 60
+
+
+async def test_calls_that_require_a_leader_end_without_one(client, monkeypatch):
+    monkeypatch.setattr(service, "_LEADER_POLL_SECONDS", 0.01)
+    await grant(client, 60, 1)
+    silent, used = (keepalives(client, numbers, hasleader="true") for numbers in ([], [1]))
+    await used.next()
+    client.driver.change(leader=None, seconds_since_leader=4.0)
+    for call in (
+        silent.next(),
+        used.next(),
+        client.call("Lease/LeaseGrant", LeaseGrantRequest(TTL=5), hasleader="true"),
+    ):
+        with pytest.raises(RpcError, match="etcdserver: no leader"):
+            await call
+
+
+async def test_negative_id_needs_every_member_upgraded(client, monkeypatch):
+    await grant(client, 60, 1)
+    monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0.01)
+    client.driver.knows_commands = False
+    with pytest.raises(RpcError) as refused:
+        await grant(client, 60, -1)
+    assert (refused.value.code, len(client.driver.commands)) == (14, 1)

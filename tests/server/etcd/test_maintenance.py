@@ -5,6 +5,7 @@ import hashlib
 
 import pytest
 
+from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.etcd.test_keys import two_tokens
@@ -15,12 +16,13 @@ from tests.server.http.harness import until
 async def test_status_and_alarm(client):
     told = await client.call("Maintenance/Status", rpc.StatusRequest())
     assert (told.version, told.leader, told.raftTerm, told.isLearner) == (
-        "3.6.0",
+        "3.7.0",
         NODE_ID,
         7,
         False,
     )
     assert list(told.errors) == []
+    assert 0 < told.dbSizeInUse <= told.dbSize
     assert client.driver.revision == 0, "nobody needs the cluster for this"
     client.driver.change(logical_bytes=5, quota_bytes=5, leader=None)
     told = await client.call("Maintenance/Status", rpc.StatusRequest())
@@ -47,6 +49,7 @@ async def test_equal_keys_have_equal_hashes(client):
     other = await client.call("Maintenance/HashKV", rpc.HashKVRequest())
     again = await client.call("Maintenance/HashKV", rpc.HashKVRequest(revision=first.hash_revision))
     assert first.hash == again.hash != other.hash
+    assert (await client.call("Maintenance/Hash", rpc.HashRequest())).hash == other.hash
 
 
 async def test_health(client):
@@ -100,3 +103,39 @@ async def test_physical_compaction_waits_until_the_space_is_freed(client):
     assert not compacting.done()
     client.driver.is_swept = True
     await compacting
+
+
+async def alarms(client, action="GET", **fields) -> list[int]:
+    response = await client.call("Maintenance/Alarm", rpc.AlarmRequest(action=action, **fields))
+    return [alarm.memberID for alarm in response.alarms]
+
+
+async def test_alarms_are_raised_listed_and_cleared(client):
+    for member in (7, 0):
+        assert await alarms(client, "ACTIVATE", memberID=member, alarm="NOSPACE") == [member]
+    assert await alarms(client) == list(client.driver.store.alarms) == [0, 7]
+    assert await alarms(client, alarm="CORRUPT") == []
+    for cleared in ([7], []):
+        assert await alarms(client, "DEACTIVATE", memberID=7, alarm="NOSPACE") == cleared
+    assert await alarms(client) == [0]
+    with pytest.raises(RpcError, match="NOSPACE"):
+        await alarms(client, "ACTIVATE", alarm="CORRUPT")
+
+
+async def test_rejected_write_shows_as_an_alarm_until_space_is_freed(client):
+    client.driver.change(logical_bytes=90, quota_bytes=100)
+    client.driver.outcomes.append(Failure(FailureCode.QUOTA, "full"))
+    with pytest.raises(RpcError, match="database space exceeded"):
+        await client.put(b"k")
+    assert await alarms(client) == [NODE_ID]
+    client.driver.change(logical_bytes=50)
+    assert await alarms(client) == []
+
+
+async def test_health_watch_reports_changes(client):
+    stream = client.open("/grpc.health.v1.Health/Watch", rpc.HealthCheckResponse)
+    stream.send(rpc.HealthCheckRequest())
+    stream.end()
+    assert (await stream.next()).status == rpc.HealthCheckResponse.SERVING
+    client.driver.change(leader=None)
+    assert (await stream.next()).status == rpc.HealthCheckResponse.NOT_SERVING

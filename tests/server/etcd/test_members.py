@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.raft.configuration import AddLearner, PromoteLearner, RemoveMember
+from raftkv.raft.configuration import AddLearner, PromoteLearner, RemoveMember, UpdateMember
 from raftkv.raft.messages import Member
 from raftkv.server.etcd import members
 from raftkv.server.etcd import rpc_pb2 as rpc
@@ -89,3 +89,12 @@ async def test_why_a_change_is_refused(client, reason, code, text):
     with pytest.raises(RpcError) as refused:
         await client.call("Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=7))
     assert (refused.value.code, refused.value.text) == (code, f"etcdserver: {text}")
+
+
+async def test_update_changes_the_peer_address(client):
+    request = rpc.MemberUpdateRequest(ID=LEADER_ID, peerURLs=["http://moved:7401"])
+    await client.call("Cluster/MemberUpdate", request)
+    assert client.driver.changes == [(UpdateMember(LEADER_ID, "moved:7401"), None)]
+    request.peerURLs[0] = "http://n1:7401"
+    with pytest.raises(RpcError, match="Peer URLs already exists"):
+        await client.call("Cluster/MemberUpdate", request)

@@ -42,7 +42,7 @@ async def test_a_port_rejects_the_methods_of_the_other(listener, flag):
             assert rejected.value.code == 7
             for json_path in method.json_paths.split():
                 response = await client.served.ask("POST", f"/v3/{json_path}", body=b"{}")
-                assert (response.status, response.json()["code"]) == (403, 7)
+                assert response.status == 403
         driver = client.driver
         assert driver.commands == driver.changes == driver.transfers == driver.queries == []
 

@@ -2,8 +2,11 @@
 
 import pytest
 
-from raftkv.kv.commands import Compact, EtcdSweep, Put, encode_command
+from raftkv.kv.commands import Compact, EnableEtcd, EtcdSweep, Put, encode_command
+from raftkv.kv.outcomes import Written
+from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import HttpSettings
+from raftkv.server.etcd import service
 from raftkv.server.etcd import watch as module
 from raftkv.server.etcd.rpc_pb2 import (
     Event,
@@ -244,7 +247,7 @@ async def test_who_does_not_read_is_cut(client, monkeypatch):
 
 
 async def test_a_client_that_wants_a_leader_hears_of_its_absence(client, monkeypatch):
-    monkeypatch.setattr(module, "_LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(service, "_LEADER_POLL_SECONDS", 0.02)
     await client.get(b"k")
     calm, strict = Watching(client), Watching(client, hasleader="true")
     for watching in (calm, strict):
@@ -289,3 +292,46 @@ async def test_watches_of_both_apis_count_towards_one_limit():
         assert client.served.watches.count == 2
         answer = await client.served.ask("GET", "/v1/watch?prefix=")
         assert (answer.status, answer.code()) == (429, "overloaded")
+
+
+@pytest.mark.parametrize("is_first_client", [False, True])
+async def test_put_sent_right_after_a_watch_is_delivered(client, is_first_client):
+    if not is_first_client:
+        await client.get(b"k")
+    watching = Watching(client)
+    watching.ask(key=b"k")
+    watching.stream.end()
+    await client.put(b"k")
+    assert (await watching.next()).header.revision == 1
+    assert len(await watching.events(1)) == 1
+
+
+async def test_watch_skips_a_write_that_was_acknowledged_before_it_was_applied(client):
+    await client.get(b"k")
+    client.driver.outcomes.append(Written(2, 1))
+    await client.put(b"k")
+    watching = Watching(client)
+    assert (await watching.create(key=b"k")).header.revision == 2
+    for _ in range(2):
+        client.driver.apply_put(b"k")
+    assert [event.kv.mod_revision for event in (await watching.next()).events] == [3]
+
+
+async def test_watch_waits_at_a_starting_node(client, monkeypatch):
+    monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(service, "_ASK_AGAIN_SECONDS", 0.001)
+    driver, polls = client.driver, []
+    driver.change(leader=None, seconds_since_leader=None, caught_up=False)
+    driver.failure = Failure(FailureCode.NO_LEADER, "starting")
+    monkeypatch.setattr(driver, "post", polls.append)
+    watching = Watching(client)
+    watching.ask(key=b"k", start_revision=3)
+    watching.ask(key=b"other")
+    await until(lambda: len(polls) > 3)
+    driver.apply(encode_command(EnableEtcd()))
+    assert (await watching.next()).created
+    driver.apply_put(b"other")  # replayed from the log: not new to the second watch
+    driver.failure = None
+    assert (await watching.next()).header.revision == 2
+    driver.apply_put(b"k")
+    assert len(await watching.events(1)) == 1

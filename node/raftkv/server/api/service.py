@@ -135,6 +135,11 @@ class Service:
         self.settings = settings
         self.metrics = metrics
         self.started_at = time.monotonic()
+        #: The newest revision that this listener has acknowledged to a writer. On a follower, it
+        #: can be ahead of the store.
+        self.acknowledged_revision = 0
+        #: The store's size when the quota last rejected a write from this listener.
+        self.full_at_bytes: int | None = None
         self._rechecks: set[Callable[[], None]] = set()
         driver.on_users.append(self._recheck_waiting)
 
@@ -153,6 +158,15 @@ class Service:
     def revision(self) -> int:
         """The store's revision, for answers that were not made from the store."""
         return self.driver.status().revision
+
+    def alarms(self) -> tuple[int, ...]:
+        """Return the members with a NOSPACE alarm, including this one if its store is full."""
+        status = self.driver.status()
+        if self.full_at_bytes is not None and status.logical_bytes < self.full_at_bytes:
+            self.full_at_bytes = None
+        if self.full_at_bytes is not None or 0 < status.quota_bytes <= status.logical_bytes:
+            return tuple(sorted({*self.driver.alarms, status.member_id}))
+        return self.driver.alarms
 
     # ---- commands ---------------------------------------------------------------------------
 
@@ -197,9 +211,13 @@ class Service:
         metrics = self.metrics
         if isinstance(answer, Failure):
             metrics.proposals_failed.inc()
+            if answer.code is FailureCode.QUOTA and not self.driver.alarms:
+                self.full_at_bytes = self.driver.status().logical_bytes
             raise Refused.because(problem_of(answer))
         metrics.proposals_committed.inc()
         if isinstance(answer, Written):  # as most are
+            if answer.revision > self.acknowledged_revision:  # noqa: PLR1730 - cheaper than max()
+                self.acknowledged_revision = answer.revision
             return Done(answer, answer.revision)
         is_replay = isinstance(answer, Replayed)
         outcome = answer.outcome if isinstance(answer, Replayed) else answer
@@ -209,6 +227,7 @@ class Service:
             previous = msgspec.UNSET if is_replay else outcome.previous
             outcome = outcome.outcome
         revision = answer.revision if isinstance(answer, Replayed) else outcome.revision
+        self.acknowledged_revision = max(self.acknowledged_revision, revision)
         problem = problem_of_outcome(outcome)
         if problem is not None:
             raise Refused.because(replace(problem, revision=revision, is_replay=is_replay))

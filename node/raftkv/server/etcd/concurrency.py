@@ -6,9 +6,13 @@ and have nothing to do with the locks of the HTTP API, which have fencing tokens
 """
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import suppress
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
+from raftkv.kv.changes import Changes, ChangesAfter
 from raftkv.kv.commands import (
     Comparison,
     EtcdBranch,
@@ -21,7 +25,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Branched, Item, Selected
 from raftkv.kv.ranges import Page, Range, end_of_prefix
 from raftkv.node.events import Consistency, Get, ReadResult
-from raftkv.server.api.problems import Refused
+from raftkv.server.api.problems import COMPACTED, Refused
 from raftkv.server.api.service import HowToRead
 from raftkv.server.auth.access import NODE, Caller, ReadKey, ReadRange, WriteKey, WriteLease
 from raftkv.server.etcd import errors
@@ -84,6 +88,7 @@ class Concurrency:
     # ---- elections --------------------------------------------------------------------------
 
     async def campaign(self, caller: Caller, request: CampaignRequest) -> CampaignResponse:
+        self._etcd.check_value(request.value)
         own = await self._wait_for_turn(caller, request.name, request.lease, request.value)
         leader = LeaderKey(
             name=request.name, key=own.key, rev=own.create_revision, lease=lease_to_wire(own.lease)
@@ -94,6 +99,7 @@ class Concurrency:
     async def proclaim(self, caller: Caller, request: ProclaimRequest) -> ProclaimResponse:
         leader = _leader_of(request)
         caller.must_be_allowed(WriteKey(leader.key), ReadKey(leader.key))
+        self._etcd.check_value(request.value)
         lease = lease_from_wire(leader.lease)
         if lease:
             await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
@@ -122,28 +128,56 @@ class Concurrency:
         """Tell who leads, again whenever that changes."""
         name = LeaderRequest.FromString(message).name
         prefix = _prefix(name)
-        call.run(self._observe(call, self._etcd.caller(call), prefix))
+        if call.state is None:
+            call.state = prefix
+            call.run(self._observe(call, self._etcd.caller(call), prefix))
 
     async def _observe(self, call: Call, caller: Caller, prefix: bytes) -> None:
         service = self._etcd.service
         await service.confirm_users(caller)
         caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
         async with service.until_revoked(caller):
-            await self._tell_leaders(call, caller, prefix)
+            await self._send_leaders(call, caller, prefix)
 
-    async def _tell_leaders(self, call: Call, caller: Caller, prefix: bytes) -> None:
-        await self._etcd.ready()
-        told: Item | None = None
-        revision = 0
-        while not call.is_over:
-            items, revision = await self._queue(prefix, NODE, revision)
+    async def _send_leaders(self, call: Call, caller: Caller, prefix: bytes) -> None:
+        await self._etcd.wait_until_enabled(waits_for_leader=True)
+        sent: Item | None = None
+        async for leader, revision in self._leaders(prefix):
             caller.recheck()
-            if items and items[0] != told:
-                told = items[0]
-                header = self._etcd.header(revision)
-                response = LeaderResponse(header=header, kv=key_value(told))
+            if leader is not None and leader != sent:
+                sent = leader
+                response = LeaderResponse(header=self._etcd.header(revision), kv=key_value(leader))
                 call.send(response.SerializeToString())
-            await asyncio.sleep(_LOOK_SECONDS)
+                await call.drain()
+
+    async def _leaders(self, prefix: bytes) -> AsyncIterator[tuple[Item | None, int]]:
+        """Yield the leader and the revision: now, and after each change of the election."""
+        service, end = self._etcd.service, end_of_prefix(prefix)
+        revision = 0
+        while True:
+            items, revision = await self._queue(prefix, NODE, revision)
+            queue = {item.key: item for item in items}  # a dict keeps the order of creation
+            yield next(iter(items), None), revision
+            while True:
+                how = HowToRead(Consistency.LOCAL, revision, TIMEOUT_SECONDS)
+                try:
+                    read = await service.read(
+                        ChangesAfter(revision, prefix, end), how, Changes, NODE
+                    )
+                except Refused as refused:
+                    if refused.problem.kind is not COMPACTED:
+                        raise
+                    break
+                for number, changes in groupby(read.found.changes, attrgetter("revision")):
+                    for change in changes:
+                        if change.item is None:
+                            queue.pop(change.key, None)
+                        else:
+                            queue[change.key] = change.item
+                    yield next(iter(queue.values()), None), number
+                revision = read.found.revision
+                if revision >= read.found.store_revision:
+                    await asyncio.sleep(_LOOK_SECONDS)
 
     # ---- queues -----------------------------------------------------------------------------
 

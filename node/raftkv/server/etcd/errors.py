@@ -60,9 +60,14 @@ LEASE_EXISTS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: lease alread
 LEASE_FULL: Final = Status(
     Code.RESOURCE_EXHAUSTED, "etcdserver: as many keys as a lease may have here are attached to it"
 )
-LEASE_ID_NEGATIVE: Final = Status(
-    Code.INVALID_ARGUMENT, "etcdserver: a lease's id must be positive: those below are made by HTTP"
+LEASE_ID_RESERVED: Final = Status(
+    Code.INVALID_ARGUMENT, "etcdserver: the lowest 2^46 lease IDs are reserved for the HTTP API"
 )
+UNSUPPORTED_ALARM: Final = Status(Code.UNIMPLEMENTED, "etcdserver: only NOSPACE can be raised")
+TOO_MANY_ALARMS: Final = Status(Code.RESOURCE_EXHAUSTED, "etcdserver: too many alarms")
+STREAM_SORT: Final = Status(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+STREAM_FILTER: Final = Status(Code.UNIMPLEMENTED, "RangeStream does not support revision filters")
+UNKNOWN_SERVICE: Final = Status(Code.NOT_FOUND, "unknown service")
 LEASE_TTL_TOO_LARGE: Final = Status(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 TOO_MANY_REQUESTS: Final = Status(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 NO_LEADER: Final = Status(Code.UNAVAILABLE, "etcdserver: no leader")
@@ -195,7 +200,9 @@ def status_of_problem(problem: Problem) -> Status:
     if problem.kind is problems.CHANGE_REFUSED:
         reason = dict(problem.fields).get("reason", "")
         return _OF_REFUSED_CHANGE.get(reason) or Status(Code.FAILED_PRECONDITION, text)
-    return _OF_KIND.get(problem.kind) or Status(Code.UNKNOWN, text)
+    # Clients reopen a stream after UNAVAILABLE, and treat UNKNOWN as final.
+    code = Code.UNAVAILABLE if problem.kind.status == 503 else Code.UNKNOWN
+    return _OF_KIND.get(problem.kind) or Status(code, text)
 
 
 def status_of(error: BaseException) -> Status | None:

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?")
 _URL_SAFE: Final = str.maketrans("-_", "+/", "\r\n")
 _DEPTH_MAX: Final = 100  # protobuf's limit for nested messages
+_MESSAGES_MAX: Final = 100_000
 _RANGES: Final = {
     FieldDescriptor.TYPE_INT64: range(-(1 << 63), 1 << 63),
     FieldDescriptor.TYPE_UINT64: range(1 << 64),
@@ -35,18 +36,20 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=_without_duplicates, parse_
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
 
 
-def parse_requests(body: bytes, kind: type[Message]) -> list[Message]:
-    """Return a message for each JSON object in ``body``. Raise ValueError if one is malformed."""
+def parse_requests(body: bytes, kind: type[Message]) -> list[bytes]:
+    """Encode each JSON object in ``body`` as a message. Raise ValueError if one is malformed."""
     text = body.decode().strip(" \t\r\n")
-    messages: list[Message] = []
+    messages: list[bytes] = []
     descriptor = cast("Descriptor", kind.DESCRIPTOR)
     position = 0
     while position < len(text):
+        if len(messages) >= _MESSAGES_MAX:
+            raise ValueError(f"the body has more than {_MESSAGES_MAX} requests")
         try:
             value, position = _DECODER.raw_decode(text, position)
         except (RecursionError, ArithmeticError):
             raise ValueError("the JSON is nested too deeply, or a number is out of range") from None
-        messages.append(kind(**_fields(value, descriptor, "the request", 0)))
+        messages.append(kind(**_fields(value, descriptor, "the request", 0)).SerializeToString())
         position = _SPACE.match(text, position).end()  # type: ignore[union-attr]  # always matches
     return messages
 

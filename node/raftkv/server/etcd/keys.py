@@ -6,7 +6,7 @@ in pieces at one revision, as HTTP does, and encoded piece by piece.
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -29,6 +29,7 @@ from raftkv.kv.outcomes import Compacted, EtcdRefused, Item, Written
 from raftkv.kv.ranges import Page, Range
 from raftkv.node.events import Answer, Consistency, Get, LookTxn, ReadResult, Stale, TxnFound
 from raftkv.node.messages import Failure
+from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import HowToRead, reading
 from raftkv.server.auth.access import (
     Access,
@@ -68,7 +69,7 @@ from raftkv.server.grpc.call import Call
 # What one command may do, as apply runs on the event loop.
 KEYS_MAX: Final = 0xFFFF  # changed at one revision: as many as its format can count
 _LOOKS_MAX: Final = 10_000
-_RESULT_BYTES_MAX: Final = 8 << 20
+_RESULT_BYTES_MAX: Final = 8 << 20  # or the largest request, so that any one value fits
 
 _PIECE_KEYS: Final = 500
 _COUNTED_KEYS: Final = 2000
@@ -89,6 +90,9 @@ class Keys:
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._service = etcd.service
+        self._result_bytes_max = max(
+            _RESULT_BYTES_MAX, etcd.service.settings.etcd_request_bytes_max
+        )
         # How many keys a range has at a revision from a key on. Clients read a long list page by
         # page and want to know the rest each time: it is counted once.
         self._rests: OrderedDict[tuple[int, bytes | None, bytes], int] = OrderedDict()
@@ -99,8 +103,8 @@ class Keys:
 
     def range(self, call: Call, caller: Caller, message: bytes) -> None:
         wanted, is_serializable = parse_range(message)
-        if wanted.revision < 0:
-            wanted = replace(wanted, revision=0)
+        if wanted.revision < 0 or wanted.is_descending is False:
+            wanted = _simplified(wanted)
         if caller.identify is not None:
             caller.must_be_allowed(_reads(wanted.start, wanted.end))
         how = _HERE if is_serializable else _HOW
@@ -145,32 +149,70 @@ class Keys:
             ).SerializeToString()
         if needs_full_scan(wanted) or wanted.sort_by:
             return await self._read_sorted(wanted, how, caller)
-        # Encoded messages that follow each other are one: what repeats is added up.
-        parts: list[bytes] = []
+        # Concatenated protobuf messages parse as one, with their repeated fields merged.
+        chunks: list[bytes] = []
+        size = 0
+        async for chunk in self._chunks(wanted, how, caller):
+            chunks.append(chunk)
+            size += len(chunk)
+            if size > _ANSWER_BYTES_MAX:
+                raise EtcdError(errors.ANSWER_TOO_LARGE)
+        return b"".join(chunks)
+
+    def range_stream(self, call: Call, message: bytes) -> None:
+        """Send a range page by page, as fast as the client reads it."""
+        wanted, is_serializable = parse_range(message)
+        wanted = _simplified(wanted)
+        if wanted.is_descending is not None:
+            raise EtcdError(errors.STREAM_SORT)
+        if needs_full_scan(wanted):
+            raise EtcdError(errors.STREAM_FILTER)
+        send = partial(self._send_chunks, call, wanted, _HERE if is_serializable else _HOW)
+        call.run(self._service.retry_if_outdated(send))
+
+    async def _send_chunks(self, call: Call, wanted: EtcdRange, how: HowToRead) -> None:
+        caller = await self._etcd.admit(call, is_gated=True)
+        caller.must_be_allowed(_reads(wanted.start, wanted.end))
+        if wanted.count_only or wanted.sort_by:
+            call.answer(field(1, await self.read(wanted, how, caller)))
+            return
+        async for chunk in self._chunks(wanted, how, caller):
+            try:
+                caller.recheck()
+            except Refused as refused:  # must not reach the retry, which would start over
+                call.failed(refused)
+                return
+            call.send(field(1, chunk))
+            await call.drain()
+        call.end()
+
+    async def _chunks(
+        self, wanted: EtcdRange, how: HowToRead, caller: Caller
+    ) -> AsyncIterator[bytes]:
+        """Yield a RangeResponse per page, in key order. The last has the header and the count."""
         limit = wanted.limit
-        count = size = 0
-        known: int | None = None
         query = _query(wanted, limit)
         page = (await self._service.read(query, how, Page, caller)).found
         revision = self._revision(page, wanted)
+        total: int | None = None
         if page.items:
-            known = self._rests.get((page.revision, wanted.end, page.items[0].key))
-        while True:
-            count += len(page.items)
-            parts.append(RangeResponse(kvs=map(key_value, page.items)).SerializeToString())
-            size += len(parts[-1])
-            if size > _ANSWER_BYTES_MAX:
-                raise EtcdError(errors.ANSWER_TOO_LARGE)
-            if page.resume is None or (limit and count >= limit):
-                break
+            total = self._rests.get((page.revision, wanted.end, page.items[0].key))
+        count = len(page.items)
+        while page.resume is not None and not 0 < limit <= count:
+            if page.items:
+                yield RangeResponse(kvs=map(key_value, page.items)).SerializeToString()
             page = await self._next(query, page, limit - count if limit else 0)
+            count += len(page.items)
         rest = 0
         if page.resume is not None:
-            rest = known - count if known is not None else await self._count_rest(query, page)
+            rest = total - count if total is not None else await self._count_rest(query, page)
             self._remember(page.revision, wanted.end, page.resume, rest)
-        header = self._etcd.header(revision)
-        last = RangeResponse(header=header, more=rest > 0, count=count + rest)
-        return b"".join((*parts, last.SerializeToString()))
+        yield RangeResponse(
+            header=self._etcd.header(revision),
+            kvs=map(key_value, page.items),
+            more=rest > 0,
+            count=count + rest,
+        ).SerializeToString()
 
     async def _read_sorted(self, wanted: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
         """All items must be there before the first is known."""
@@ -236,14 +278,18 @@ class Keys:
         branch = EtcdBranch(success=(put_of(request),))
         put = _plain_put(branch)
         if put is None:
-            self._begin(call, caller, branch, txn_of(branch), _only(put_response))
+            self._begin(
+                call, caller, branch, txn_of(branch, self._result_bytes_max), _only(put_response)
+            )
         else:
             self._begin(call, caller, branch, put, _plainly_put)
 
     def delete_range(self, call: Call, caller: Caller, message: bytes) -> None:
         request = DeleteRangeRequest.FromString(message)
         branch = EtcdBranch(success=(delete_of(request),))
-        self._begin(call, caller, branch, txn_of(branch), _only(delete_response))
+        self._begin(
+            call, caller, branch, txn_of(branch, self._result_bytes_max), _only(delete_response)
+        )
 
     def txn(self, call: Call, caller: Caller, message: bytes) -> None:
         request = TxnRequest.FromString(message)
@@ -252,12 +298,13 @@ class Keys:
         if put is not None:
             self._begin(call, caller, branch, put, put_alone)
             return
-        command = EtcdTxn(branch, KEYS_MAX, _LOOKS_MAX, _RESULT_BYTES_MAX)
+        command = EtcdTxn(branch, KEYS_MAX, _LOOKS_MAX, self._result_bytes_max)
         if any(isinstance(op, EtcdPut | EtcdDelete) for op in _each_op(branch)):
             self._begin(call, caller, branch, command, _encoded(txn_response))
         else:
             caller.must_be_allowed(*_accesses(branch))
-            call.run(self._look(call, command, caller))
+            how = _HERE if _is_serializable(request) else _HOW
+            call.run(self._look(call, command, how, caller))
 
     def _begin(
         self, call: Call, caller: Caller, branch: EtcdBranch, command: Command, respond: Respond
@@ -265,8 +312,7 @@ class Keys:
         """Apply ``command``, which does ``branch``, if the caller may."""
         puts = [op for op in _each_op(branch) if isinstance(op, EtcdPut)]
         for op in puts:
-            if op.value and len(op.value) > self._service.settings.etcd_value_bytes_max:
-                raise EtcdError(errors.TOO_LARGE)
+            self._etcd.check_value(op.value)
         if caller.identify is not None:
             caller.must_be_allowed(*_accesses(branch))
             leases = {op.lease for op in puts if op.lease}
@@ -275,9 +321,9 @@ class Keys:
                 return
         self._etcd.begin_write(call, command, respond, caller)
 
-    async def _look(self, call: Call, txn: EtcdTxn, caller: Caller) -> None:
+    async def _look(self, call: Call, txn: EtcdTxn, how: HowToRead, caller: Caller) -> None:
         """What changes nothing needs no entry in the log."""
-        found = (await self._service.read(LookTxn(txn), _HOW, TxnFound, caller)).found
+        found = (await self._service.read(LookTxn(txn), how, TxnFound, caller)).found
         if isinstance(found.outcome, EtcdRefused):
             call.end(*status_of_reason(found.outcome.reason))
             return
@@ -304,15 +350,27 @@ class Keys:
         return driver.status().compacted_revision >= revision and driver.is_swept
 
 
+def _simplified(wanted: EtcdRange) -> EtcdRange:
+    """Drop options that have no effect: a negative revision, and ascending key order."""
+    if wanted.is_descending is False and not wanted.sort_by:
+        wanted = replace(wanted, is_descending=None)
+    return replace(wanted, revision=max(wanted.revision, 0))
+
+
+def _is_serializable(request: TxnRequest) -> bool:
+    ops = (*request.success, *request.failure)
+    return bool(ops) and all(op.request_range.serializable for op in ops)
+
+
 def _query(wanted: EtcdRange, limit: int) -> Range:
     end = wanted.start + b"\0" if wanted.end == b"" else wanted.end
     most = min(limit, _PIECE_KEYS) if limit else _PIECE_KEYS
     return Range(wanted.start, end, wanted.revision, limit=most, with_values=wanted.with_values)
 
 
-def txn_of(branch: EtcdBranch) -> EtcdTxn:
+def txn_of(branch: EtcdBranch, result_bytes_max: int = _RESULT_BYTES_MAX) -> EtcdTxn:
     """One that may touch as many keys as can be changed at once."""
-    return EtcdTxn(branch, KEYS_MAX, KEYS_MAX, _RESULT_BYTES_MAX)
+    return EtcdTxn(branch, KEYS_MAX, KEYS_MAX, result_bytes_max)
 
 
 def _plain_put(branch: EtcdBranch) -> Put | None:

@@ -1,14 +1,23 @@
 """Leases: their ids are the clients' own, and what they do to keys is the same as by HTTP."""
 
+import asyncio
 import math
 import secrets
+from collections import deque
 from functools import partial
 from typing import Final
 
-from raftkv.kv.commands import EtcdGrant, KeepLeaseAlive, RevokeLease
+from raftkv.kv.commands import (
+    ETCD_LEASE,
+    NEGATIVE_LEASE_MIN,
+    EtcdGrant,
+    EtcdGrantNegative,
+    KeepLeaseAlive,
+    RevokeLease,
+)
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
 from raftkv.node.events import GetLease, LeaseFound, LeasesFound, ListLeases
-from raftkv.server.api.problems import LEASE_NOT_FOUND, Refused
+from raftkv.server.api.problems import LEASE_NOT_FOUND, OVERLOADED, UNKNOWN, Refused
 from raftkv.server.api.service import LINEARIZABLE
 from raftkv.server.auth.access import (
     Admin,
@@ -41,8 +50,12 @@ _TTL_SECONDS_MAX: Final = 9_000_000_000
 # With etcd it is one and a half times the time in which a new leader is elected.
 _TTL_SECONDS_MIN: Final = 2
 _LISTED_AT_ONCE: Final = 1000
-# Keepalives of one stream that are not answered.
-_WAITING_MAX: Final = 1000
+# Keepalives are submitted concurrently, so that the node commits them in a few log entries.
+_BATCH_MAX: Final = 512
+# With this many keepalives queued, flow control stops the stream's client.
+_QUEUED_MAX: Final = 4096
+_ATTEMPTS: Final = 3
+_RETRY_SECONDS: Final = 0.1
 
 
 class Leases:
@@ -57,11 +70,14 @@ class Leases:
         caller.must_be_allowed(CreateLease())
         if request.TTL > _TTL_SECONDS_MAX:
             raise EtcdError(errors.LEASE_TTL_TOO_LARGE)
-        if request.ID < 0:
-            raise EtcdError(errors.LEASE_ID_NEGATIVE)
         seconds = max(request.TTL, _TTL_SECONDS_MIN)
         lease = request.ID or 1 + secrets.randbelow((1 << 63) - 1)
-        command = EtcdGrant(lease_from_wire(lease), seconds * 1000)
+        stored = lease_from_wire(lease)
+        if stored < NEGATIVE_LEASE_MIN:
+            raise EtcdError(errors.LEASE_ID_RESERVED)
+        if stored < ETCD_LEASE:
+            await self._etcd.wait_for_new_commands()
+        command = (EtcdGrantNegative if stored < ETCD_LEASE else EtcdGrant)(stored, seconds * 1000)
         done = await self._etcd.write(command, LeaseGranted, caller)
         return LeaseGrantResponse(header=self._etcd.header(done.revision), ID=lease, TTL=seconds)
 
@@ -76,7 +92,7 @@ class Leases:
         """One answer to each request, in their order."""
         if call.state is None:
             call.state = _KeepAlives(self._etcd, call, self._etcd.caller(call))
-        call.state.take(LeaseKeepAliveRequest.FromString(message).ID)
+        call.state.add(LeaseKeepAliveRequest.FromString(message).ID)
 
     async def time_to_live(
         self, caller: Caller, request: LeaseTimeToLiveRequest
@@ -118,46 +134,62 @@ class _KeepAlives:
         self._etcd = etcd
         self._call = call
         self._caller = caller
-        self._waiting: list[int] = []
-        self._is_at_work = False
-        call.on_half_close = self._end_if_done
+        self._queue: deque[int] = deque()
+        self._has_input = asyncio.Event()
+        call.on_half_close = self._has_input.set
+        call.run(self._serve())
 
-    def _end_if_done(self) -> None:
-        if self._call.is_half_closed and not self._is_at_work:
-            self._call.end()
+    def add(self, lease: int) -> None:
+        self._queue.append(lease)
+        self._has_input.set()
+        if len(self._queue) >= _QUEUED_MAX:
+            self._call.pause()
 
-    def take(self, lease: int) -> None:
-        """One more is asked for."""
-        if len(self._waiting) >= _WAITING_MAX:
-            raise EtcdError(errors.TOO_MANY_REQUESTS)
-        self._waiting.append(lease)
-        if not self._is_at_work:
-            self._is_at_work = True
-            self._call.run(self._work())
+    async def _serve(self) -> None:
+        call, queue = self._call, self._queue
+        await self._etcd.wait_until_enabled(waits_for_leader=True)
+        async with self._etcd.service.until_revoked(self._caller):
+            while queue or not call.is_half_closed:
+                if not queue:
+                    self._has_input.clear()
+                    await self._has_input.wait()
+                    continue
+                batch = [queue.popleft() for _ in range(min(len(queue), _BATCH_MAX))]
+                if call.is_paused and len(queue) < _QUEUED_MAX:
+                    call.resume()
+                await self._renew_batch(batch)
+                await call.drain()
+        call.end()
 
-    async def _work(self) -> None:
-        try:
-            await self._etcd.ready()
-            while self._waiting:
-                renew = partial(self._keep_alive, self._waiting.pop(0))
-                await self._etcd.service.retry_if_outdated(renew)
-        finally:
-            self._is_at_work = False
-        self._end_if_done()
+    async def _renew_batch(self, batch: list[int]) -> None:
+        """Renew each lease once, and respond in the order of the requests."""
+        retry, leases = self._etcd.service.retry_if_outdated, set(batch)
+        renewals = [retry(partial(self._renew, lease)) for lease in leases]
+        results = await asyncio.gather(*renewals, return_exceptions=True)
+        by_lease = dict(zip(leases, results, strict=True))
+        for lease in batch:
+            result = by_lease[lease]
+            if isinstance(result, BaseException):
+                raise result
+            self._call.send(result)
 
-    async def _keep_alive(self, wire_lease: int) -> None:
-        service = self._etcd.service
-        lease = lease_from_wire(wire_lease)
-        caller = self._caller.fork()
-        await service.must_be_allowed_lease(caller, lease, WriteLease)
-        seconds = 0  # there is no such lease
-        revision = service.revision
-        try:
-            done = await self._etcd.write(KeepLeaseAlive(lease), LeaseGranted, caller)
-            seconds, revision = math.ceil(done.ttl_ms / 1000), done.revision
-        except Refused as refused:
-            if refused.problem.kind is not LEASE_NOT_FOUND:
-                raise
-        header = self._etcd.header(revision)
-        response = LeaseKeepAliveResponse(header=header, ID=wire_lease, TTL=seconds)
-        self._call.send(response.SerializeToString())
+    async def _renew(self, wire_lease: int) -> bytes:
+        """Renew one lease and return the encoded response. An unknown lease gets the TTL 0."""
+        etcd, lease, caller = self._etcd, lease_from_wire(wire_lease), self._caller.fork()
+        await etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
+        seconds, revision = 0, 0
+        for attempts_left in reversed(range(_ATTEMPTS)):
+            try:
+                granted = await etcd.write(KeepLeaseAlive(lease), LeaseGranted, caller)
+                seconds, revision = math.ceil(granted.ttl_ms / 1000), granted.revision
+                break
+            except Refused as refused:
+                if refused.problem.kind is LEASE_NOT_FOUND:
+                    revision = etcd.service.revision
+                    break
+                # Renewing twice is harmless, so a change of leader need not end the stream.
+                if refused.problem.kind not in (UNKNOWN, OVERLOADED) or not attempts_left:
+                    raise
+            await asyncio.sleep(_RETRY_SECONDS)
+        response = LeaseKeepAliveResponse(ID=wire_lease, TTL=seconds)
+        return etcd.header_field(revision) + response.SerializeToString()

@@ -2,10 +2,13 @@
 
 import asyncio
 import hashlib
+from collections.abc import Sequence
 from typing import Final
 from zlib import crc32
 
 from raftkv.backup.restore import etcd_padding
+from raftkv.kv.commands import SetAlarm
+from raftkv.kv.outcomes import Swept
 from raftkv.kv.ranges import Page, Range
 from raftkv.node.events import TransferRequest
 from raftkv.server.api.service import LINEARIZABLE, unless_failed
@@ -13,15 +16,18 @@ from raftkv.server.auth.access import Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.rpc_pb2 import (
-    CORRUPT,
+    NONE,
     NOSPACE,
     AlarmMember,
     AlarmRequest,
     AlarmResponse,
     DefragmentRequest,
     DefragmentResponse,
+    DowngradeInfo,
     HashKVRequest,
     HashKVResponse,
+    HashRequest,
+    HashResponse,
     HealthCheckRequest,
     HealthCheckResponse,
     MoveLeaderRequest,
@@ -31,14 +37,14 @@ from raftkv.server.etcd.rpc_pb2 import (
     StatusResponse,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
-from raftkv.server.grpc.call import Call, Code
+from raftkv.server.grpc.call import Call
 
 #: The version of the API: clients use by it what they can expect.
-API_VERSION: Final = "3.6.0"
+API_VERSION: Final = "3.7.0"
 _HASHED_AT_ONCE: Final = 500
-# Of a snapshot: more is read when the client has taken some.
-_UNSENT_BYTES_MAX: Final = 1 << 20
-_LOOK_SECONDS: Final = 0.01
+_HEALTH_POLL_SECONDS: Final = 0.25
+_PAGE_BYTES: Final = 4096
+_ALARMS_MAX: Final = 64
 
 
 class Maintenance:
@@ -52,8 +58,7 @@ class Maintenance:
         caller.must_be_allowed(AnyRole())
         status = self._driver.status()
         problems = [] if status.leader else ["etcdserver: no leader"]
-        if _is_full(status.logical_bytes, status.quota_bytes):
-            problems.append("etcdserver: mvcc: database space exceeded")
+        problems += [f"memberID:{member} alarm:NOSPACE" for member in self._etcd.service.alarms()]
         return StatusResponse(
             header=self._etcd.header(status.revision),
             version=API_VERSION,
@@ -63,25 +68,45 @@ class Maintenance:
             raftTerm=status.term,
             raftAppliedIndex=status.applied_index,
             errors=problems,
-            dbSizeInUse=status.logical_bytes,
+            dbSizeInUse=max(status.logical_bytes, min(status.db_bytes, _PAGE_BYTES)),
             isLearner=not status.is_voter,
             storageVersion=API_VERSION,
             dbSizeQuota=status.quota_bytes,
+            downgradeInfo=DowngradeInfo(),
         )
 
     async def alarm(self, caller: Caller, request: AlarmRequest) -> AlarmResponse:
-        """The alarm is the quota itself: it ends when there is room, not when it is told to."""
-        caller.must_be_allowed(AnyRole())
-        status = self._driver.status()
-        header = self._etcd.header(status.revision)
-        is_full = _is_full(status.logical_bytes, status.quota_bytes)
+        service = self._etcd.service
+        caller.must_be_allowed(AnyRole() if request.action == AlarmRequest.GET else Admin())
+        if request.action == AlarmRequest.ACTIVATE and request.alarm not in (NONE, NOSPACE):
+            raise EtcdError(errors.UNSUPPORTED_ALARM)
+        members: Sequence[int] = ()
+        if request.action != AlarmRequest.GET:
+            if request.alarm == NOSPACE and await self._set_alarm(caller, request):
+                members = (request.memberID,)
+        elif request.alarm in (NONE, NOSPACE):
+            if self._driver.status().leader is not None:  # without one, report what we know
+                await service.barrier(TIMEOUT_SECONDS, caller)
+            members = service.alarms()
+        alarms = [AlarmMember(memberID=member, alarm=NOSPACE) for member in members]
+        return AlarmResponse(header=self._etcd.header(service.revision), alarms=alarms)
+
+    async def _set_alarm(self, caller: Caller, request: AlarmRequest) -> bool:
+        """Raise or clear an alarm. Return False if there was none to clear."""
+        etcd, service, member = self._etcd, self._etcd.service, request.memberID
+        await service.barrier(TIMEOUT_SECONDS, caller)
         if request.action == AlarmRequest.ACTIVATE:
-            raise EtcdError(errors.Status(Code.UNIMPLEMENTED, "etcdserver: cannot raise an alarm"))
-        if request.action != AlarmRequest.GET or request.alarm == CORRUPT or not is_full:
-            return AlarmResponse(header=header)
-        return AlarmResponse(
-            header=header, alarms=[AlarmMember(memberID=status.member_id, alarm=NOSPACE)]
-        )
+            if len(self._driver.alarms) >= _ALARMS_MAX:
+                raise EtcdError(errors.TOO_MANY_ALARMS)
+            await etcd.wait_for_new_commands()
+            await etcd.write(SetAlarm(member, is_raised=True), Swept, caller)
+            return True
+        if request.action != AlarmRequest.DEACTIVATE or member not in service.alarms():
+            return False
+        service.full_at_bytes = None
+        if member in self._driver.alarms:  # then all members know the command
+            await etcd.write(SetAlarm(member, is_raised=False), Swept, caller)
+        return True
 
     async def defragment(self, caller: Caller, _request: DefragmentRequest) -> DefragmentResponse:
         """There is nothing to do: pages that are free are used again."""
@@ -130,13 +155,15 @@ class Maintenance:
             digest.update(piece)
             left -= len(piece)
             send(piece)
-            # Nobody says when the client has taken some.
-            while call.unsent_bytes > _UNSENT_BYTES_MAX and not call.is_over:  # noqa: ASYNC110
-                await asyncio.sleep(_LOOK_SECONDS)
+            await call.drain()
         digest.update(padding)
         left = 0
         send(padding + digest.digest())
         call.end()
+
+    async def hash(self, caller: Caller, _request: HashRequest) -> HashResponse:
+        current = await self.hash_kv(caller, HashKVRequest())
+        return HashResponse(header=current.header, hash=current.hash)
 
     async def hash_kv(self, caller: Caller, request: HashKVRequest) -> HashKVResponse:
         """A checksum of all keys at a revision: members that hold the same answer the same."""
@@ -161,15 +188,29 @@ class Maintenance:
             hash_revision=page.revision,
         )
 
+    # Health needs no credentials, because probes have none.
+
     def check_health(self, call: Call, message: bytes) -> None:
-        """For probes, which have no token."""
         if HealthCheckRequest.FromString(message).service:
-            raise EtcdError(errors.Status(Code.NOT_FOUND, "unknown service"))
-        has_leader = self._driver.status().leader is not None
-        serving, not_serving = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
-        response = HealthCheckResponse(status=serving if has_leader else not_serving)
-        call.answer(response.SerializeToString())
+            raise EtcdError(errors.UNKNOWN_SERVICE)
+        call.answer(self._health(""))
 
+    def watch_health(self, call: Call, message: bytes) -> None:
+        if call.state is None:
+            call.state = HealthCheckRequest.FromString(message).service
+            call.run(self._send_health_changes(call, call.state))
 
-def _is_full(logical_bytes: int, quota_bytes: int) -> bool:
-    return 0 < quota_bytes <= logical_bytes
+    async def _send_health_changes(self, call: Call, service: str) -> None:
+        sent = None
+        while True:
+            if (response := self._health(service)) != sent:
+                call.send(sent := response)
+            await asyncio.sleep(_HEALTH_POLL_SECONDS)
+
+    def _health(self, service: str) -> bytes:
+        status = HealthCheckResponse.SERVING
+        if service:
+            status = HealthCheckResponse.SERVICE_UNKNOWN
+        elif self._driver.status().leader is None:
+            status = HealthCheckResponse.NOT_SERVING
+        return HealthCheckResponse(status=status).SerializeToString()

@@ -8,7 +8,13 @@ from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 from raftkv.node.events import ConfigChangeRequest
-from raftkv.raft.configuration import AddLearner, ConfigChange, PromoteLearner, RemoveMember
+from raftkv.raft.configuration import (
+    AddLearner,
+    ConfigChange,
+    PromoteLearner,
+    RemoveMember,
+    UpdateMember,
+)
 from raftkv.raft.messages import Member as RaftMember
 from raftkv.server.api.service import unless_failed
 from raftkv.server.auth.access import Admin, AnyRole, Caller
@@ -24,6 +30,8 @@ from raftkv.server.etcd.rpc_pb2 import (
     MemberPromoteResponse,
     MemberRemoveRequest,
     MemberRemoveResponse,
+    MemberUpdateRequest,
+    MemberUpdateResponse,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Code
@@ -68,6 +76,15 @@ class Members:
             text = f"etcdserver: the node at {address} belongs to cluster {node.cluster_id} already"
             raise EtcdError(Status(Code.FAILED_PRECONDITION, text))
         return node
+
+    async def update(self, caller: Caller, request: MemberUpdateRequest) -> MemberUpdateResponse:
+        caller.must_be_allowed(Admin())
+        address = _address(request.peerURLs)
+        others = (member for member in self._driver.cluster().members if member.id != request.ID)
+        if any(address == member.peer_url for member in others):
+            raise EtcdError(errors.MEMBER_URL_EXISTS)
+        await self._change(UpdateMember(request.ID, address), caller)
+        return MemberUpdateResponse(header=self._etcd.header(0), members=self._members())
 
     async def promote(self, caller: Caller, request: MemberPromoteRequest) -> MemberPromoteResponse:
         caller.must_be_allowed(Admin())

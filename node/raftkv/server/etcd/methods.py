@@ -38,6 +38,7 @@ class Style(Enum):
     UNGATED = auto()  # like ASYNC, but does not wait until the cluster has enabled etcd's API
     CALLBACK = auto()  # `handler(call, caller, message)` responds through `call`, without a task
     RAW = auto()  # `handler(call, message)` also identifies the caller itself
+    CHUNKED = auto()  # like RAW, with a finite sequence of responses
     STREAM = auto()  # like RAW, for each message of a long-lived stream
 
 
@@ -49,14 +50,14 @@ class Rpc(NamedTuple):
     handler: Callable[..., Any]  # a method of the service's class
     audit: AuditClass = AuditClass.READ
     style: Style = Style.ASYNC
-    messages: str = ""  # X of XRequest and XResponse, if it differs from the name
     #: The ports that serve it: the same as for the equivalent route of the HTTP API.
     listener: Listener = CLIENT
+    messages: str = ""  # X of XRequest and XResponse, if it differs from the name
 
     @property
     def request_type(self) -> type[Message]:
         """The class of the method's requests."""
-        return self._message_type("Request")
+        return rpc_pb2.RangeRequest if self.name == "RangeStream" else self._message_type("Request")
 
     @property
     def response_type(self) -> type[Message]:
@@ -72,17 +73,16 @@ class Rpc(NamedTuple):
 
 _READ, _WRITE, _CHANGE = AuditClass.READ, AuditClass.WRITE, AuditClass.CHANGE
 _BOTH: Final = CLIENT | ADMIN
-_ASYNC, _UNGATED, _CALLBACK, _RAW, _STREAM = Style
+_ASYNC, _UNGATED, _CALLBACK, _RAW, _CHUNKED, _STREAM = Style
 
 _SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
     ("etcdserverpb.KV", Keys): (
         Rpc("Range", "kv/range", Keys.range, _READ, _CALLBACK),
+        Rpc("RangeStream", "", Keys.range_stream, _READ, _CHUNKED),
         Rpc("Put", "kv/put", Keys.put, _WRITE, _CALLBACK),
         Rpc("DeleteRange", "kv/deleterange", Keys.delete_range, _WRITE, _CALLBACK),
         Rpc("Txn", "kv/txn", Keys.txn, _WRITE, _CALLBACK),
-        Rpc(
-            "Compact", "kv/compaction", Keys.compact, _CHANGE, messages="Compaction", listener=ADMIN
-        ),
+        Rpc("Compact", "kv/compaction", Keys.compact, _CHANGE, _ASYNC, ADMIN, "Compaction"),
     ),
     ("etcdserverpb.Watch", Watches): (Rpc("Watch", "watch", Watches.watch, _READ, _STREAM),),
     ("etcdserverpb.Lease", Leases): (
@@ -100,65 +100,34 @@ _SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
         Rpc("Campaign", "election/campaign", Concurrency.campaign, _WRITE),
         Rpc("Proclaim", "election/proclaim", Concurrency.proclaim, _WRITE),
         Rpc("Leader", "election/leader", Concurrency.leader),
-        Rpc("Observe", "election/observe", Concurrency.observe, _READ, _STREAM, "Leader"),
+        Rpc("Observe", "election/observe", Concurrency.observe, _READ, _STREAM, CLIENT, "Leader"),
         Rpc("Resign", "election/resign", Concurrency.resign, _WRITE),
     ),
     ("etcdserverpb.Cluster", Members): (
-        Rpc(
-            "MemberList",
-            "cluster/member/list",
-            Members.list_members,
-            _READ,
-            _UNGATED,
-            listener=_BOTH,
-        ),
-        Rpc("MemberAdd", "cluster/member/add", Members.add, _CHANGE, _UNGATED, listener=ADMIN),
-        Rpc(
-            "MemberPromote",
-            "cluster/member/promote",
-            Members.promote,
-            _CHANGE,
-            _UNGATED,
-            listener=ADMIN,
-        ),
-        Rpc(
-            "MemberRemove",
-            "cluster/member/remove",
-            Members.remove,
-            _CHANGE,
-            _UNGATED,
-            listener=ADMIN,
-        ),
+        Rpc("MemberList", "cluster/member/list", Members.list_members, _READ, _UNGATED, _BOTH),
+        Rpc("MemberAdd", "cluster/member/add", Members.add, _CHANGE, _UNGATED, ADMIN),
+        Rpc("MemberUpdate", "cluster/member/update", Members.update, _CHANGE, _UNGATED, ADMIN),
+        Rpc("MemberPromote", "cluster/member/promote", Members.promote, _CHANGE, _UNGATED, ADMIN),
+        Rpc("MemberRemove", "cluster/member/remove", Members.remove, _CHANGE, _UNGATED, ADMIN),
     ),
     ("etcdserverpb.Maintenance", Maintenance): (
-        Rpc("Status", "maintenance/status", Maintenance.status, _READ, _UNGATED, listener=_BOTH),
-        Rpc("Alarm", "maintenance/alarm", Maintenance.alarm, _READ, _UNGATED, listener=_BOTH),
-        Rpc(
-            "Defragment",
-            "maintenance/defragment",
-            Maintenance.defragment,
-            _READ,
-            _UNGATED,
-            listener=_BOTH,
-        ),
-        Rpc("HashKV", "maintenance/hash", Maintenance.hash_kv, _READ, _UNGATED, listener=_BOTH),
-        Rpc("Snapshot", "", Maintenance.snapshot, _CHANGE, _RAW, listener=_BOTH),
-        Rpc(
-            "MoveLeader",
-            "maintenance/transfer-leadership",
-            Maintenance.move_leader,
-            _CHANGE,
-            _UNGATED,
-            listener=ADMIN,
-        ),
+        Rpc("Status", "maintenance/status", Maintenance.status, _READ, _UNGATED, _BOTH),
+        Rpc("Alarm", "maintenance/alarm", Maintenance.alarm, _READ, _UNGATED, _BOTH),
+        Rpc("Defragment", "maintenance/defragment", Maintenance.defragment, _READ, _UNGATED, _BOTH),
+        Rpc("Hash", "", Maintenance.hash, _READ, _UNGATED, _BOTH),
+        # The response of HashKV is a superset of that of Hash, so it serves both JSON paths.
+        Rpc("HashKV", "maintenance/hashkv maintenance/hash", Maintenance.hash_kv, _READ, _UNGATED,
+            _BOTH),
+        Rpc("Snapshot", "maintenance/snapshot", Maintenance.snapshot, _CHANGE, _CHUNKED, _BOTH),
+        Rpc("MoveLeader", "maintenance/transfer-leadership", Maintenance.move_leader, _CHANGE,
+            _UNGATED, ADMIN),
     ),
     ("grpc.health.v1.Health", Maintenance): (
-        Rpc("Check", "", Maintenance.check_health, _READ, _RAW, "HealthCheck", listener=_BOTH),
+        Rpc("Check", "", Maintenance.check_health, _READ, _RAW, _BOTH, "HealthCheck"),
+        Rpc("Watch", "", Maintenance.watch_health, _READ, _STREAM, _BOTH, "HealthCheck"),
     ),
     ("etcdserverpb.Auth", Accounts): (
-        Rpc(
-            "Authenticate", "auth/authenticate", Accounts.authenticate, _READ, _RAW, listener=_BOTH
-        ),
+        Rpc("Authenticate", "auth/authenticate", Accounts.authenticate, _READ, _RAW, _BOTH),
         Rpc("AuthEnable", "auth/enable", Accounts.change, _CHANGE),
         Rpc("AuthDisable", "auth/disable", Accounts.change, _CHANGE),
         Rpc("AuthStatus", "auth/status", Accounts.status),
@@ -176,7 +145,7 @@ _SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
         Rpc("RoleGrantPermission", "auth/role/grant", Accounts.change, _CHANGE),
         Rpc("RoleRevokePermission", "auth/role/revoke", Accounts.change, _CHANGE),
     ),
-}
+}  # fmt: skip
 
 #: All methods, by gRPC path.
 RPCS: Final = {f"/{name}/{rpc.name}": rpc for (name, _), rpcs in _SERVICES.items() for rpc in rpcs}
@@ -211,7 +180,7 @@ def _bind(etcd: EtcdService, rpc: Rpc, handler: Callable[..., Any]) -> Method:
         handler = etcd.callback_method(handler)
     elif rpc.style in (Style.ASYNC, Style.UNGATED):
         handler = etcd.async_method(rpc.request_type, handler, is_gated=rpc.style is Style.ASYNC)
-    return Method(handler, rpc.style is Style.STREAM, status_of)
+    return Method(handler, rpc.style is Style.STREAM, status_of, require_leader=etcd.require_leader)
 
 
 def create_grpc_server(

@@ -39,6 +39,9 @@ Work = Callable[[Caller, Request], Awaitable[Message]]
 
 TIMEOUT_SECONDS: Final = LINEARIZABLE.timeout_seconds
 _ASK_AGAIN_SECONDS: Final = 0.1
+#: A stream that requires a leader ends after this long without one: about three elections.
+_LEADERLESS_SECONDS_MAX: Final = 3.0
+_LEADER_POLL_SECONDS: Final = 0.5
 _REFUSALS: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
 # Refusals that etcd reports with other codes.
 _NOT_AUTHENTICATED: Final = (errors.NO_CREDENTIALS, errors.AUTH_FAILED, errors.NO_PASSWORD)
@@ -60,6 +63,9 @@ class EtcdService:
         self._audit = audit
         self._audits_writes = audit is not None and audit.has_writes
         self._last_header: tuple[object, bytes] = None, b""
+        self._need_leader: dict[Call, float] = {}  # streams, and when they were opened
+        self._leader_timer: asyncio.TimerHandle | None = None
+        self._has_new_commands = False
 
     def header(self, revision: int) -> ResponseHeader:
         """Of an answer; ``revision`` is the store's."""
@@ -127,7 +133,7 @@ class EtcdService:
                 call.run(retry(call, message, refused, self.driver.users))
 
         async def take_when_ready(call: Call, message: bytes) -> None:
-            await self._admit(call, is_gated=True)
+            await self.admit(call, is_gated=True)
             take(call, message)
 
         async def retry(call: Call, message: bytes, refused: Refused, users: Users | None) -> None:
@@ -141,7 +147,7 @@ class EtcdService:
         """Wrap a handler that runs in a task. ``is_gated``: first wait until the API is enabled."""
 
         async def attempt(call: Call, request: Request) -> None:
-            caller = await self._admit(call, is_gated=is_gated)
+            caller = await self.admit(call, is_gated=is_gated)
             caller.grants()
             response = await work(caller, request)
             _must_have_asked(caller)
@@ -153,27 +159,80 @@ class EtcdService:
 
         return take
 
-    async def _admit(self, call: Call, *, is_gated: bool) -> Caller:
+    async def admit(self, call: Call, *, is_gated: bool) -> Caller:
         """Authenticate first, so that a stranger cannot make the cluster enable this API."""
         caller = self.caller(call)
         if is_gated and not self.driver.etcd_enabled:
             if self.driver.knows_users():
                 caller.grants()
-            await self.ready()
+            await self.wait_until_enabled()
             caller = self.caller(call)
         return caller
 
-    async def ready(self) -> None:
-        """Wait until the node may be given commands of this API: once in a cluster's life."""
+    # ---- preconditions ----------------------------------------------------------------------
+
+    def require_leader(self, call: Call) -> None:
+        """End ``call`` if there is no leader now, or, if it is a stream, for too long later on."""
+        status = self.driver.status()
+        # A node that has just started gets time to find the leader: etcd would not listen yet.
+        if status.leader is None and status.seconds_since_leader is not None:
+            call.end(*errors.NO_LEADER)
+        elif call.head.method is not None and call.head.method.is_stream:
+            loop = asyncio.get_running_loop()
+            self._need_leader[call] = loop.time()
+            if self._leader_timer is None:
+                self._leader_timer = loop.call_later(_LEADER_POLL_SECONDS, self._check_leader)
+
+    def _check_leader(self) -> None:
+        loop = asyncio.get_running_loop()
+        status = self.driver.status()
+        for call, opened_at in list(self._need_leader.items()):
+            seconds = status.seconds_since_leader
+            if (loop.time() - opened_at if seconds is None else seconds) > _LEADERLESS_SECONDS_MAX:
+                call.end(*errors.NO_LEADER)
+            if call.is_over:
+                del self._need_leader[call]
+        self._leader_timer = None
+        if self._need_leader:
+            self._leader_timer = loop.call_later(_LEADER_POLL_SECONDS, self._check_leader)
+
+    async def wait_until_enabled(self, *, waits_for_leader: bool = False) -> None:
+        """Wait until the cluster has enabled etcd's API, and ask the leader to enable it.
+
+        This happens once in a cluster's life, for its first etcd client. Older nodes cannot apply
+        the API's commands, so the leader polls all members (`raftkv.node.reports`) before it
+        proposes `EnableEtcd`. A starting node also waits here until it has opened its store.
+
+        ``waits_for_leader``: never fail with "no leader", after which etcd's Go client closes its
+        watches for good.
+        """
         driver = self.driver
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT_SECONDS
         while not driver.etcd_enabled:
-            if loop.time() > deadline:
+            if driver.status().leader is None and waits_for_leader:
+                deadline = loop.time() + TIMEOUT_SECONDS
+            elif loop.time() > deadline:
                 has_leader = driver.status().leader is not None
                 raise EtcdError(errors.NOT_YET if has_leader else errors.NO_LEADER)
             driver.post(Look(wants_etcd=True))
             await asyncio.sleep(_ASK_AGAIN_SECONDS)
+
+    async def wait_for_new_commands(self) -> None:
+        """Wait until all members have reported our `COMMAND_LEVEL`, before using its commands."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + TIMEOUT_SECONDS
+        while not (self._has_new_commands or self.driver.all_know_commands()):
+            if loop.time() > deadline:
+                raise EtcdError(errors.NOT_YET)
+            self.driver.post(Look())
+            await asyncio.sleep(_ASK_AGAIN_SECONDS)
+        self._has_new_commands = True
+
+    def check_value(self, value: bytes | None) -> None:
+        """Reject a value that exceeds the limit."""
+        if value and len(value) > self.service.settings.etcd_value_bytes_max:
+            raise EtcdError(errors.TOO_LARGE)
 
     # ---- commands ---------------------------------------------------------------------------
 

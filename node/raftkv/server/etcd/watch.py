@@ -10,8 +10,8 @@ a request for progress, which promises that all events up to a revision were sen
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -52,8 +52,7 @@ _AHEAD_BYTES_MAX: Final = 1 << 20
 _PART_BYTES_MAX: Final = 1 << 20
 _CATCHING_UP_MAX: Final = 4
 _LOOK_SECONDS: Final = 1.0
-# Three times as long as it takes to elect a leader.
-_LEADER_SECONDS_MAX: Final = 3.0
+_WAITING_MAX: Final = 1000
 _READ_SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.05
 
@@ -108,13 +107,13 @@ class WatchStream:
         self.call = call
         self.caller = caller
         self.watches: dict[int, Watch] = {}
-        self.waiting: list[WatchRequest] = []  # for those before them
+        #: Requests that cannot be served yet, each with the node's revision when it arrived.
+        self.waiting: deque[tuple[WatchRequest, int | None]] = deque()
         self._all = watches
         self._next_number = 0
 
-    def create(self, wanted: WatchCreateRequest) -> None:
+    def create(self, wanted: WatchCreateRequest, revision: int) -> None:
         """Begin a watch. Its answer comes before any event of it."""
-        revision = self._all.now()
         watch = Watch(self, wanted)
         reason = self._refusal(watch, wanted)
         if reason:
@@ -178,6 +177,7 @@ class WatchStream:
         header = self._all.etcd.header(revision)
         response = WatchResponse(header=header, watch_id=number, **more)  # type: ignore[arg-type]
         self.call.send(response.SerializeToString())
+        self._reset_if_slow()
 
     def tell(self, watch: Watch, news: "News") -> None:
         """Send what a watch wants of ``news``."""
@@ -188,7 +188,10 @@ class WatchStream:
         watch.told_at = self._all.clock()
         for answer in answers:
             self.call.send(answer + watch.number_field)
-        if self.call.unsent_bytes > _UNREAD_BYTES_MAX:
+        self._reset_if_slow(sum(map(len, answers)))
+
+    def _reset_if_slow(self, just_sent: int = 0) -> None:
+        if self.call.unsent_bytes - just_sent > _UNREAD_BYTES_MAX:
             # It goes on behind the last event that it reads.
             self.call.reset()
 
@@ -247,9 +250,10 @@ def _parts(events: Sequence[Event]) -> Iterator[list[Event]]:
     yield part
 
 
-def _begins_now(request: WatchRequest) -> bool:
-    """Whether it is for a watch that is told nothing of the past."""
-    return request.HasField("create_request") and not request.create_request.start_revision
+def _needs_revision(request: WatchRequest, revision: int | None) -> bool:
+    """Return whether ``request`` starts a watch from now while the revision is unknown."""
+    is_from_now = request.HasField("create_request") and not request.create_request.start_revision
+    return is_from_now and revision is None
 
 
 class Watches:
@@ -293,48 +297,51 @@ class Watches:
             call.on_cancel = lambda: self._leave(made)
             self._streams.add(made)
         stream = call.state
-        must_wait = _begins_now(request) or self._must_confirm_users(stream, request)
-        if self._driver.etcd_enabled and not stream.waiting and not must_wait:
-            self._do(stream, request)
+        # A watch without a start revision starts where this node is when the request arrives, so
+        # that it sees every write sent after it. The revision of a starting node is meaningless.
+        revision = self._current_revision() if self._driver.status().caught_up else None
+        is_ready = self._driver.etcd_enabled and not self._must_confirm_users(stream, request)
+        if is_ready and not stream.waiting and not _needs_revision(request, revision):
+            self._do(stream, request, revision)
             return
-        stream.waiting.append(request)
+        stream.waiting.append((request, revision))
         if len(stream.waiting) == 1:
             call.run(self._do_waiting(stream))
+        elif len(stream.waiting) >= _WAITING_MAX:
+            call.pause()
+
+    def _current_revision(self) -> int:
+        """Return the store's revision, or that of a write we acknowledged before applying it."""
+        return max(self._revision, self.etcd.service.acknowledged_revision)
 
     def _must_confirm_users(self, stream: WatchStream, request: WatchRequest) -> bool:
         is_create = request.HasField("create_request")
         return is_create and self.etcd.service.must_confirm_users(stream.caller)
 
-    async def _confirm_users(self, stream: WatchStream) -> None:
-        """Wait as long as it takes: an error would make etcd's Go client give up the watch."""
-        while True:
-            try:
-                await self.etcd.service.confirm_users(stream.caller, _LEADER_SECONDS_MAX)
-            except Refused:
-                if stream.call.head.needs_leader and self._driver.status().leader is None:
-                    raise
-                await asyncio.sleep(_RETRY_SECONDS)
-            else:
-                return
-
     async def _do_waiting(self, stream: WatchStream) -> None:
-        await self.etcd.ready()
+        service = self.etcd.service
+        await self.etcd.wait_until_enabled(waits_for_leader=True)
         while stream.waiting:
-            if self._must_confirm_users(stream, stream.waiting[0]):
-                await self._confirm_users(stream)
-            if _begins_now(stream.waiting[0]):
-                # What was acknowledged before is not told, though this node may still apply it.
-                with suppress(Refused):
-                    self._revision = max(
-                        self._revision, await self.etcd.service.barrier(_LEADER_SECONDS_MAX)
-                    )
-            self._do(stream, stream.waiting[0])
-            del stream.waiting[0]
+            request, revision = stream.waiting[0]
+            try:
+                if self._must_confirm_users(stream, request):
+                    await service.confirm_users(stream.caller, _READ_SECONDS_MAX)
+                if _needs_revision(request, revision):
+                    revision = await service.barrier(_READ_SECONDS_MAX)
+            except Refused:
+                # Wait as long as it takes: "no leader" makes etcd's Go client give up the watch.
+                await asyncio.sleep(_RETRY_SECONDS)
+                continue
+            self._do(stream, request, revision)
+            stream.waiting.popleft()
+        stream.call.resume()
 
-    def _do(self, stream: WatchStream, request: WatchRequest) -> None:
+    def _do(self, stream: WatchStream, request: WatchRequest, revision: int | None) -> None:
         match request.WhichOneof("request_union"):
             case "create_request":
-                stream.create(request.create_request)
+                stream.create(
+                    request.create_request, self.now() if revision is None else max(revision, 1)
+                )
             case "cancel_request":
                 stream.cancel(request.cancel_request.watch_id)
             case "progress_request":
@@ -449,7 +456,8 @@ class Watches:
             for watch in list(self._live):
                 if watch.position < self._position:
                     self._live.discard(watch)
-                    watch.stream.forget(watch, answer.revision)
+                    watch.is_live = False
+                    watch.stream.call.run(self._catch_up(watch))
         else:
             self._woken.set()
             await asyncio.sleep(_RETRY_SECONDS)
@@ -458,9 +466,7 @@ class Watches:
         return News(changes, revision, self.etcd.header(revision))
 
     def _look(self) -> None:
-        """End the streams of revoked tokens and of cut-off nodes; tell progress."""
-        seen = self._driver.status().seconds_since_leader
-        has_leader = seen is not None and seen <= _LEADER_SECONDS_MAX
+        """End the streams of revoked credentials, and send progress notifications."""
         now = self.clock()
         for stream in list(self._streams):
             call = stream.call
@@ -476,8 +482,6 @@ class Watches:
                         stream.send(self._position, watch.number)
             except Refused as refused:
                 call.failed(refused)
-            if call.head.needs_leader and not has_leader:
-                call.end(*errors.NO_LEADER)
 
     def _feed_ended(self, feed: asyncio.Task[None]) -> None:
         if feed.cancelled() or (error := feed.exception()) is None:

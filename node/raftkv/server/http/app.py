@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from time import perf_counter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.http_exceptions import BadHttpMessage, LineTooLong
@@ -43,6 +43,7 @@ from raftkv.server.api.watches import UNREAD_BYTES_MAX, LiveConnection, Part
 from raftkv.server.auth.audit import CLIENT_LEFT, Audit
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.driver import Driver
+from raftkv.server.etcd import probes as etcd_probes
 from raftkv.server.http.calls import Listener, Request, Response, problem_response
 from raftkv.server.http.connection import (
     HEADER_BYTES_MAX,
@@ -59,6 +60,7 @@ from raftkv.server.http.routes import Api, is_local_host
 from raftkv.server.metrics import Metrics
 
 if TYPE_CHECKING:
+    from raftkv.server.etcd.gateway import Gateway
     from raftkv.server.grpc.connection import GrpcConnection
     from raftkv.server.grpc.server import GrpcServer
 
@@ -82,6 +84,7 @@ class HttpServer(LimitedServer):
         # Where connections begin; None: at aiohttp.
         self._fast = FastServer(self, api, metrics, self._begin_grpc) if is_fast else None
         self._grpc: GrpcServer | None = None  # made when the first client comes
+        self._gateway: Gateway | None = None
 
     @override
     def __call__(self) -> asyncio.Protocol:  # type: ignore[override]  # all that asyncio asks for
@@ -125,13 +128,14 @@ class HttpServer(LimitedServer):
         """Answer a request of etcd's API that comes as JSON."""
         from raftkv.server.etcd.gateway import Gateway  # noqa: PLC0415
 
-        gateway = Gateway(
-            self._etcd().methods,
-            must_be_local=self._api.must_be_local,
-            request_bytes_max=self.settings.etcd_request_bytes_max,
-        )
+        if self._gateway is None:
+            self._gateway = Gateway(
+                self._etcd().methods,
+                must_be_local=self._api.must_be_local,
+                request_bytes_max=self.settings.etcd_request_bytes_max,
+            )
         try:
-            return await gateway.answer(asked)
+            return await self._gateway.respond(asked)
         except Refused as refused:
             return self._api.failed(refused.problem)
 
@@ -166,6 +170,8 @@ class HttpServer(LimitedServer):
         if _needs_tls(request):
             detail = "this port takes https alone: write https:// in place of http://"
             response = problem_response(Problem(MALFORMED, detail), None)
+        elif asked.target.partition("?")[0] in etcd_probes.PATHS:
+            response = await etcd_probes.probe(self._api.service, asked)
         elif (
             self._api.listener is not Listener.METRICS
             and is_of_etcd(asked.target)
@@ -186,6 +192,8 @@ class HttpServer(LimitedServer):
         seconds = perf_counter() - started_at
         self.metrics.observe_request(route, asked.method, response.status, seconds)
         headers = self._api.common | response.headers
+        if response.upgrade is not None:
+            return cast("web.StreamResponse", await response.upgrade(request))
         if response.stream is not None:
             return await self._send_stream(request, headers, response.stream)
         if response.live is not None:
@@ -238,6 +246,8 @@ class HttpServer(LimitedServer):
             self._api.service.watches.close()
         if self._grpc is not None:
             self._grpc.end_streams()
+        if self._gateway is not None:
+            self._gateway.end_streams()
 
     def _error_response(self, status: int, error: BaseException | None) -> web.StreamResponse:
         if status == 500:
@@ -307,7 +317,7 @@ def create_server(
 
 def is_of_etcd(target: str) -> bool:
     """Whether a request is for `raftkv.server.etcd.gateway`."""
-    return target.startswith("/v3/") or target.partition("?")[0] in ("/version", "/health")
+    return target.startswith(("/v3/", "/v3beta/")) or target.partition("?")[0] == "/version"
 
 
 def _is_guest(request: web.BaseRequest) -> bool:

@@ -83,6 +83,8 @@ class Response(NamedTuple):
     stream: AsyncIterator[bytes] | None = None
     # Instead of a body: is given the connection, and returns when the answer is over.
     live: Callable[[LiveConnection], Awaitable[None]] | None = None
+    # Instead of a response: takes over aiohttp's request to serve a WebSocket.
+    upgrade: Callable[[Any], Awaitable[Any]] | None = None
 
 
 class Redirected(Exception):  # noqa: N818 it is an answer to the client, not an error of ours

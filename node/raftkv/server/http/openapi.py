@@ -85,6 +85,7 @@ _QUERY: Final[dict[str, tuple[Json, str]]] = {
     "ttl": (_DURATION, "delete the key after this time"),
     "wait": ({**_DURATION, "default": "30s"}, "how long to wait for a change, up to 10m"),
     "verbose": ({"type": "boolean"}, "list all checks"),
+    "exclude": ({"type": "string"}, "skip the check with this name; may be repeated"),
 }
 #: Parameters that cannot be left out.
 _NEEDED: Final = {("POST", "op"), ("POST", "token"), ("DELETE", "token")}

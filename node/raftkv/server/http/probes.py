@@ -1,10 +1,12 @@
 """What is asked of any server: `/livez`, `/readyz`, `/metrics`."""
 
 from typing import Final
+from urllib.parse import unquote_plus
 
 from prometheus_client import CONTENT_TYPE_LATEST
 
 from raftkv.node.status import State, Status
+from raftkv.server.api.problems import BAD_PARAMETER, Refused
 from raftkv.server.api.service import Service
 from raftkv.server.auth.access import AnyRole
 from raftkv.server.http import parameters as take
@@ -16,22 +18,36 @@ LEADER_SEEN_SECONDS_MAX: Final = 10.0
 
 async def livez(service: Service, request: Request) -> Response:
     """`GET /livez`."""
-    take.parse_query(request.query, ())
+    query, _ = _split_excluded(request.query)
+    take.parse_query(query, ("verbose",))
     stuck = service.driver.is_stuck()
     return _text(200, "ok\n") if stuck is None else _text(503, stuck + "\n")
 
 
 async def readyz(service: Service, request: Request) -> Response:
     """`GET /readyz`: failed checks are listed, with ``?verbose`` all."""
-    verbose = take.parse_query(request.query, ("verbose",)).get("verbose")
+    query, excluded = _split_excluded(request.query)
+    verbose = take.parse_query(query, ("verbose",)).get("verbose")
     is_verbose = verbose == "" or take.flag("verbose", verbose)
     checks = readiness(service.driver.status())
+    if "linearizable_read" in excluded:  # etcd's name for the checks that need a quorum
+        excluded |= {"caught up", "knew a leader within 10 s"}
+    checks = tuple(check for check in checks if check[0] not in excluded)
     is_ready = all(is_good for _, is_good in checks)
     if is_ready and not is_verbose:
         return _text(200, "ok\n")
     shown = [check for check in checks if is_verbose or not check[1]]
     lines = [f"[{'+' if is_good else '-'}] {name}\n" for name, is_good in shown]
     return _text(200 if is_ready else 503, "".join(lines))
+
+
+def _split_excluded(query: str) -> tuple[str, set[str]]:
+    """Return the query without its ``exclude`` parameters, which may repeat, and their values."""
+    parts = query.split("&")
+    excluded = {unquote_plus(part[8:]) for part in parts if part.startswith("exclude=")}
+    if not all(name.isprintable() for name in excluded):
+        raise Refused(BAD_PARAMETER, "exclude must be the name of a check")
+    return "&".join(part for part in parts if not part.startswith("exclude=")), excluded
 
 
 def readiness(status: Status) -> tuple[tuple[str, bool], ...]:
@@ -68,6 +84,7 @@ ROUTES: Final = (
         livez,
         "fails when the process is stuck",
         {200: {TEXT: "text"}, 503: {TEXT: "text"}},
+        query=("verbose", "exclude"),
         needs_token=False,
     ),
     Route(
@@ -77,7 +94,7 @@ ROUTES: Final = (
         readyz,
         "fails when requests should go elsewhere",
         {200: {TEXT: "text"}, 503: {TEXT: "text"}},
-        query=("verbose",),
+        query=("verbose", "exclude"),
         needs_token=False,
     ),
     Route("GET", "/metrics", ANY, scrape, "Prometheus metrics", {200: {TEXT: "text"}}),
