@@ -228,7 +228,7 @@ async def test_who_goes_away_is_forgotten(client):
     watching = Watching(client)
     await watching.create(key=b"k")
     method = client.served.server._grpc.methods["/etcdserverpb.Watch/Watch"]
-    watches = method.take.__self__
+    watches = method.handle.__self__
     assert watches._live
     watching.stream.cancel()
     await until(lambda: not watches._streams and not watches._live)
@@ -242,7 +242,7 @@ async def test_who_does_not_read_is_cut(client, monkeypatch):
     await watching.create(key=b"k")
     for _ in range(10):
         client.driver.apply(encode_command(Put(b"k", bytes(50_000))))
-    watches = client.served.server._grpc.methods["/etcdserverpb.Watch/Watch"].take.__self__
+    watches = client.served.server._grpc.methods["/etcdserverpb.Watch/Watch"].handle.__self__
     await until(lambda: not watches._streams)
 
 

@@ -57,7 +57,7 @@ class FakeTransport:
 
 
 def echo(call: Call, message: bytes) -> None:
-    call.answer(message)
+    call.respond(message)
 
 
 def echo_each(call: Call, message: bytes) -> None:
@@ -82,7 +82,7 @@ class Server:
 
     def __init__(self, methods=METHODS, settings=SETTINGS):
         self.statuses = []
-        observe = lambda call, code: self.statuses.append((call.head.path, int(code)))  # noqa: E731
+        observe = lambda call, code: self.statuses.append((call.headers.path, int(code)))  # noqa: E731
         self.server = GrpcServer(methods, settings, Turns(lambda: None), observe)
         self.transport = FakeTransport()
         self.server.take_over(self.transport, b"")
@@ -91,9 +91,9 @@ class Server:
     def feed(self, data: bytes) -> bytes:
         self.connection.data_received(data)
         self.connection._process_input()
-        return self.answer()
+        return self.flush()
 
-    def answer(self) -> bytes:
+    def flush(self) -> bytes:
         """Flush the output, as the end of an event loop turn would, and return it."""
         while self.connection._out:
             self.connection._flush()
@@ -147,7 +147,7 @@ class Client:
         self.acked: list[bytes] = []
         first = self.h2.data_to_send()
         assert first.startswith(PREFACE)
-        self._take(server.answer())
+        self._take(server.flush())
         self._take(server.feed(first[len(PREFACE) :]))
         self.exchange()
 
@@ -161,7 +161,7 @@ class Client:
                 size = chunk_size()
                 self._take(self.server.feed(out[:size]))
                 out = out[size:]
-        self._take(self.server.answer())
+        self._take(self.server.flush())
 
     def call(self, path: str, body: bytes = b"", *, is_last=True, **more: str) -> int:
         stream = self.h2.get_next_available_stream_id()

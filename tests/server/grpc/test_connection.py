@@ -162,8 +162,8 @@ async def test_reset_cancels_the_call(client):
     client.h2.reset_stream(stream, 8)
     client.exchange()
     assert cancelled == [1]
-    call.answer(b"too late")
-    assert client.server.answer() == b""
+    call.respond(b"too late")
+    assert client.server.flush() == b""
     assert client.server.connection.is_idle
     assert client.server.statuses == [(HOLD, Code.CANCELLED)]
 
@@ -207,8 +207,8 @@ async def test_goaway_lets_running_calls_finish(client):
     client.exchange()
     assert client.goaway == 0
     assert not client.server.is_closed
-    call.answer(b"done")
-    assert message(b"done") in client.server.answer()  # `h2` reads nothing after GOAWAY
+    call.respond(b"done")
+    assert message(b"done") in client.server.flush()  # `h2` reads nothing after GOAWAY
 
 
 async def test_only_stalled_clients_are_cut_off():
@@ -224,7 +224,7 @@ async def test_only_stalled_clients_are_cut_off():
         connection.expire(now := now + 8)
     assert client.server.feed(frame[-1:]) == b""
     connection.expire(now + 21)
-    assert client.server.answer() == b""
+    assert client.server.flush() == b""
     connection.expire(now + 23)
     client.exchange()
     assert client.status(stream)[0] == Code.DEADLINE_EXCEEDED

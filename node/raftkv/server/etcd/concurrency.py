@@ -29,7 +29,7 @@ from raftkv.server.api.problems import COMPACTED, Refused
 from raftkv.server.api.service import HowToRead
 from raftkv.server.auth.access import NODE, Caller, ReadKey, ReadRange, WriteKey, WriteLease
 from raftkv.server.etcd import errors
-from raftkv.server.etcd.errors import EtcdError, Status
+from raftkv.server.etcd.errors import EtcdError, RpcStatus
 from raftkv.server.etcd.keys import txn_of
 from raftkv.server.etcd.leases import Leases
 from raftkv.server.etcd.messages import bounds, key_value, lease_from_wire, lease_to_wire
@@ -52,10 +52,10 @@ from raftkv.server.etcd.rpc_pb2 import (
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Code
 
-EXPIRED: Final = Status(Code.UNKNOWN, "mutex: session is expired")
-NOT_ELECTED: Final = Status(Code.UNKNOWN, "election: not leader")
-NO_LEADER_KEY: Final = Status(Code.UNKNOWN, '"leader" field must be provided')
-NOBODY: Final = Status(Code.UNKNOWN, "election: no leader")
+EXPIRED: Final = RpcStatus(Code.UNKNOWN, "mutex: session is expired")
+NOT_ELECTED: Final = RpcStatus(Code.UNKNOWN, "election: not leader")
+NO_LEADER_KEY: Final = RpcStatus(Code.UNKNOWN, '"leader" field must be provided')
+NOBODY: Final = RpcStatus(Code.UNKNOWN, "election: no leader")
 
 
 # A look at a queue holds its waiters in memory.

@@ -13,7 +13,7 @@ from raftkv.server.auth.access import USER_NEEDED
 from raftkv.server.grpc.call import Code
 
 
-class Status(NamedTuple):
+class RpcStatus(NamedTuple):
     """The end of a call that failed."""
 
     code: Code
@@ -23,112 +23,120 @@ class Status(NamedTuple):
 class EtcdError(Exception):
     """Leaves the handling of a call that ends with ``status``."""
 
-    def __init__(self, status: Status) -> None:
+    def __init__(self, status: RpcStatus) -> None:
         super().__init__(status.text)
         self.status = status
 
 
-EMPTY_KEY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
-LONG_KEY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: a key has at most 511 bytes here")
-KEY_NOT_FOUND: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: key not found")
-VALUE_PROVIDED: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: value is provided")
-LEASE_PROVIDED: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: lease is provided")
-TOO_MANY_OPS: Final = Status(
+EMPTY_KEY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
+LONG_KEY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: a key has at most 511 bytes here")
+KEY_NOT_FOUND: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: key not found")
+VALUE_PROVIDED: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: value is provided")
+LEASE_PROVIDED: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: lease is provided")
+TOO_MANY_OPS: Final = RpcStatus(
     Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"
 )
-DUPLICATE_KEY: Final = Status(
+DUPLICATE_KEY: Final = RpcStatus(
     Code.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"
 )
-BAD_SORT: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: invalid sort option")
-BAD_COMPARE: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: invalid comparison")
-TOO_LARGE: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
-TOO_MANY_KEYS: Final = Status(
+BAD_SORT: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: invalid sort option")
+BAD_COMPARE: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: invalid comparison")
+TOO_LARGE: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
+TOO_MANY_KEYS: Final = RpcStatus(
     Code.RESOURCE_EXHAUSTED, "etcdserver: more keys than one request may touch here"
 )
-ANSWER_TOO_LARGE: Final = Status(
+ANSWER_TOO_LARGE: Final = RpcStatus(
     Code.RESOURCE_EXHAUSTED, "etcdserver: the answer is too large: ask for less at once"
 )
-COMPACTED: Final = Status(
+COMPACTED: Final = RpcStatus(
     Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
 )
-FUTURE_REVISION: Final = Status(
+FUTURE_REVISION: Final = RpcStatus(
     Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"
 )
-NO_SPACE: Final = Status(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
-LEASE_NOT_FOUND: Final = Status(Code.NOT_FOUND, "etcdserver: requested lease not found")
-LEASE_EXISTS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
-LEASE_FULL: Final = Status(
+NO_SPACE: Final = RpcStatus(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
+LEASE_NOT_FOUND: Final = RpcStatus(Code.NOT_FOUND, "etcdserver: requested lease not found")
+LEASE_EXISTS: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
+LEASE_FULL: Final = RpcStatus(
     Code.RESOURCE_EXHAUSTED, "etcdserver: as many keys as a lease may have here are attached to it"
 )
-LEASE_ID_RESERVED: Final = Status(
+LEASE_ID_RESERVED: Final = RpcStatus(
     Code.INVALID_ARGUMENT, "etcdserver: the lowest 2^46 lease IDs are reserved for the HTTP API"
 )
-UNSUPPORTED_ALARM: Final = Status(Code.UNIMPLEMENTED, "etcdserver: only NOSPACE can be raised")
-TOO_MANY_ALARMS: Final = Status(Code.RESOURCE_EXHAUSTED, "etcdserver: too many alarms")
-STREAM_SORT: Final = Status(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
-STREAM_FILTER: Final = Status(Code.UNIMPLEMENTED, "RangeStream does not support revision filters")
-UNKNOWN_SERVICE: Final = Status(Code.NOT_FOUND, "unknown service")
-LEASE_TTL_TOO_LARGE: Final = Status(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
-TOO_MANY_REQUESTS: Final = Status(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-NO_LEADER: Final = Status(Code.UNAVAILABLE, "etcdserver: no leader")
-NOT_LEADER: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: not leader")
-MEMBER_NOT_FOUND: Final = Status(Code.NOT_FOUND, "etcdserver: member not found")
-MEMBER_EXISTS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: member ID already exist")
-MEMBER_URL_EXISTS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists")
-BAD_MEMBER_URLS: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid")
-NO_LEARNER: Final = Status(
+UNSUPPORTED_ALARM: Final = RpcStatus(Code.UNIMPLEMENTED, "etcdserver: only NOSPACE can be raised")
+TOO_MANY_ALARMS: Final = RpcStatus(Code.RESOURCE_EXHAUSTED, "etcdserver: too many alarms")
+STREAM_SORT: Final = RpcStatus(
+    Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders"
+)
+STREAM_FILTER: Final = RpcStatus(
+    Code.UNIMPLEMENTED, "RangeStream does not support revision filters"
+)
+UNKNOWN_SERVICE: Final = RpcStatus(Code.NOT_FOUND, "unknown service")
+LEASE_TTL_TOO_LARGE: Final = RpcStatus(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
+TOO_MANY_REQUESTS: Final = RpcStatus(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+NO_LEADER: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: no leader")
+NOT_LEADER: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: not leader")
+MEMBER_NOT_FOUND: Final = RpcStatus(Code.NOT_FOUND, "etcdserver: member not found")
+MEMBER_EXISTS: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: member ID already exist")
+MEMBER_URL_EXISTS: Final = RpcStatus(
+    Code.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists"
+)
+BAD_MEMBER_URLS: Final = RpcStatus(
+    Code.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid"
+)
+NO_LEARNER: Final = RpcStatus(
     Code.FAILED_PRECONDITION, "etcdserver: can only promote a learner member"
 )
-LEARNER_LAGS: Final = Status(
+LEARNER_LAGS: Final = RpcStatus(
     Code.FAILED_PRECONDITION,
     "etcdserver: can only promote a learner member which is in sync with leader",
 )
-WOULD_LOSE_QUORUM: Final = Status(
+WOULD_LOSE_QUORUM: Final = RpcStatus(
     Code.FAILED_PRECONDITION,
     "etcdserver: re-configuration failed due to not enough started members",
 )
-BAD_TRANSFEREE: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
-TIMED_OUT: Final = Status(Code.UNAVAILABLE, "etcdserver: request timed out")
-STOPPED: Final = Status(Code.UNAVAILABLE, "etcdserver: server stopped")
-NOT_YET: Final = Status(
+BAD_TRANSFEREE: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
+TIMED_OUT: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: request timed out")
+STOPPED: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: server stopped")
+NOT_YET: Final = RpcStatus(
     Code.UNAVAILABLE,
     "etcdserver: not all members know this API yet: one is of an older version, or down",
 )
-INVALID_TOKEN: Final = Status(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
-AUTH_NOT_ENABLED: Final = Status(
+INVALID_TOKEN: Final = RpcStatus(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
+AUTH_NOT_ENABLED: Final = RpcStatus(
     Code.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"
 )
-AUTH_FAILED: Final = Status(
+AUTH_FAILED: Final = RpcStatus(
     Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
 )
-USER_EMPTY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
+USER_EMPTY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
 #: Equal to `USER_EMPTY` for clients. The audit log distinguishes them by identity.
-NO_CREDENTIALS: Final = Status(*USER_EMPTY)
-NO_PASSWORD: Final = Status(
+NO_CREDENTIALS: Final = RpcStatus(*USER_EMPTY)
+NO_PASSWORD: Final = RpcStatus(
     Code.UNKNOWN, "auth: authentication failed, password was given for no password user"
 )
-USER_EXISTS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: user name already exists")
-USER_NOT_FOUND: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: user name not found")
-ROLE_EMPTY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: role name is empty")
-ROLE_EXISTS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: role name already exists")
-ROLE_NOT_FOUND: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: role name not found")
-ROLE_NOT_GRANTED: Final = Status(
+USER_EXISTS: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: user name already exists")
+USER_NOT_FOUND: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: user name not found")
+ROLE_EMPTY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: role name is empty")
+ROLE_EXISTS: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: role name already exists")
+ROLE_NOT_FOUND: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: role name not found")
+ROLE_NOT_GRANTED: Final = RpcStatus(
     Code.FAILED_PRECONDITION, "etcdserver: role is not granted to the user"
 )
-PERMISSION_NOT_GIVEN: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: permission not given")
-PERMISSION_NOT_GRANTED: Final = Status(
+PERMISSION_NOT_GIVEN: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: permission not given")
+PERMISSION_NOT_GRANTED: Final = RpcStatus(
     Code.FAILED_PRECONDITION, "etcdserver: permission is not granted to the role"
 )
-NO_ROOT_USER: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: root user does not exist")
-NO_ROOT_ROLE: Final = Status(
+NO_ROOT_USER: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: root user does not exist")
+NO_ROOT_ROLE: Final = RpcStatus(
     Code.FAILED_PRECONDITION, "etcdserver: root user does not have root role"
 )
-INVALID_MANAGEMENT: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: invalid auth management")
-OLD_USERS: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
-TOO_MANY_USERS: Final = Status(
+INVALID_MANAGEMENT: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: invalid auth management")
+OLD_USERS: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
+TOO_MANY_USERS: Final = RpcStatus(
     Code.RESOURCE_EXHAUSTED, "etcdserver: as many users and roles as there may be here"
 )
-PERMISSION_DENIED: Final = Status(Code.PERMISSION_DENIED, "etcdserver: permission denied")
+PERMISSION_DENIED: Final = RpcStatus(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 
 _OF_REASON: Final = {
     EtcdReason.KEY_NOT_FOUND: KEY_NOT_FOUND,
@@ -142,7 +150,7 @@ _OF_REASON: Final = {
     EtcdReason.USERS_CHANGED: OLD_USERS,
 }
 
-_OF_KIND: Final[dict[Kind, Status]] = {
+_OF_KIND: Final[dict[Kind, RpcStatus]] = {
     problems.COMPACTED: COMPACTED,
     problems.FUTURE_REVISION: FUTURE_REVISION,
     problems.LEASE_NOT_FOUND: LEASE_NOT_FOUND,
@@ -162,7 +170,7 @@ _OF_KIND: Final[dict[Kind, Status]] = {
 }
 
 
-_OF_REFUSED_CHANGE: Final[dict[int | str, Status]] = {
+_OF_REFUSED_CHANGE: Final[dict[int | str, RpcStatus]] = {
     RefusalReason.UNKNOWN_MEMBER: MEMBER_NOT_FOUND,
     RefusalReason.ALREADY_MEMBER: MEMBER_EXISTS,
     RefusalReason.NOT_A_LEARNER: NO_LEARNER,
@@ -187,25 +195,25 @@ HTTP_STATUS: Final[Mapping[int, int]] = {
 }
 
 
-def status_of_reason(reason: EtcdReason) -> Status:
+def status_of_reason(reason: EtcdReason) -> RpcStatus:
     """Why a command was refused."""
     return _OF_REASON[reason]
 
 
-def status_of_problem(problem: Problem) -> Status:
+def status_of_problem(problem: Problem) -> RpcStatus:
     """Why a call failed, whatever protocol it came by."""
     text = f"etcdserver: {problem.detail}"
     if problem.detail == USER_NEEDED:
         return NO_CREDENTIALS
     if problem.kind is problems.CHANGE_REFUSED:
         reason = dict(problem.fields).get("reason", "")
-        return _OF_REFUSED_CHANGE.get(reason) or Status(Code.FAILED_PRECONDITION, text)
+        return _OF_REFUSED_CHANGE.get(reason) or RpcStatus(Code.FAILED_PRECONDITION, text)
     # Clients reopen a stream after UNAVAILABLE, and treat UNKNOWN as final.
     code = Code.UNAVAILABLE if problem.kind.status == 503 else Code.UNKNOWN
-    return _OF_KIND.get(problem.kind) or Status(code, text)
+    return _OF_KIND.get(problem.kind) or RpcStatus(code, text)
 
 
-def status_of(error: BaseException) -> Status | None:
+def status_of(error: BaseException) -> RpcStatus | None:
     """The end of a call whose handler raised ``error``; None: it is a bug."""
     match error:
         case EtcdError():
@@ -213,6 +221,6 @@ def status_of(error: BaseException) -> Status | None:
         case Refused():
             return status_of_problem(error.problem)
         case DecodeError():
-            return Status(Code.INTERNAL, "grpc: the message cannot be read")
+            return RpcStatus(Code.INTERNAL, "grpc: the message cannot be read")
         case _:
             return None

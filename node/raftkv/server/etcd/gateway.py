@@ -22,7 +22,7 @@ from raftkv.server.etcd.json_requests import parse_requests
 from raftkv.server.etcd.maintenance import API_VERSION
 from raftkv.server.etcd.methods import RPCS, Rpc, Style
 from raftkv.server.grpc.call import Call, Code, Method
-from raftkv.server.grpc.headers import Head
+from raftkv.server.grpc.headers import RequestHeaders
 from raftkv.server.http.calls import JSON, Request, Response
 from raftkv.server.http.routes import check_head
 
@@ -47,7 +47,9 @@ class _JsonCall(Call):
 
     def __init__(self, path: str, method: Method, request: Request) -> None:
         needs_leader = request.headers.get("Grpc-Metadata-Hasleader") == "true"
-        super().__init__(Head(path, method, 200, None, _credentials(request), needs_leader, None))
+        super().__init__(
+            RequestHeaders(path, method, 200, None, _credentials(request), needs_leader, None)
+        )
         self.rpc: Rpc = RPCS[path]
         self.method = method
         self.status: tuple[int, str] = (Code.OK, "")
@@ -103,7 +105,7 @@ class _JsonCall(Call):
         """Pass one request message to the handler."""
         try:
             if not self.is_over:
-                self.method.take(self, message)
+                self.method.handle(self, message)
         except Exception as error:  # noqa: BLE001 - reported to the client
             self.failed(error)
 

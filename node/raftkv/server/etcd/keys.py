@@ -123,21 +123,21 @@ class Keys:
                 answer = reading(answer, Consistency.LINEARIZABLE, ReadResult).found
             header, item = self._etcd.header_field(answer.revision), answer.item
             if item is None:
-                call.answer(header)
+                call.respond(header)
             elif wanted.count_only:
-                call.answer(header + _ONE)
+                call.respond(header + _ONE)
             else:
                 item = item if wanted.with_values else replace(item, value=b"")
                 if item != self._last_found[0]:
                     self._last_found = item, field(2, key_value(item).SerializeToString()) + _ONE
-                call.answer(header + self._last_found[1])
+                call.respond(header + self._last_found[1])
         except Exception as error:  # noqa: BLE001 - told to the client
             call.failed(error)
 
     async def _answer_range(
         self, call: Call, wanted: EtcdRange, how: HowToRead, caller: Caller
     ) -> None:
-        call.answer(await self.read(wanted, how, caller))
+        call.respond(await self.read(wanted, how, caller))
 
     async def read(self, wanted: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
         """An encoded RangeResponse."""
@@ -174,7 +174,7 @@ class Keys:
         caller = await self._etcd.admit(call, is_gated=True)
         caller.must_be_allowed(_reads(wanted.start, wanted.end))
         if wanted.count_only or wanted.sort_by:
-            call.answer(field(1, await self.read(wanted, how, caller)))
+            call.respond(field(1, await self.read(wanted, how, caller)))
             return
         async for chunk in self._chunks(wanted, how, caller):
             try:
@@ -328,7 +328,7 @@ class Keys:
             call.end(*status_of_reason(found.outcome.reason))
             return
         header = self._etcd.header(found.revision)
-        call.answer(txn_response(found.outcome, header).SerializeToString())
+        call.respond(txn_response(found.outcome, header).SerializeToString())
 
     async def _attach(
         self, call: Call, caller: Caller, leases: set[int], command: Command, respond: Respond

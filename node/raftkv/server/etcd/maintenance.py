@@ -193,7 +193,7 @@ class Maintenance:
     def check_health(self, call: Call, message: bytes) -> None:
         if HealthCheckRequest.FromString(message).service:
             raise EtcdError(errors.UNKNOWN_SERVICE)
-        call.answer(self._health(""))
+        call.respond(self._health(""))
 
     def watch_health(self, call: Call, message: bytes) -> None:
         if call.state is None:

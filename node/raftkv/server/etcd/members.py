@@ -19,7 +19,7 @@ from raftkv.raft.messages import Member as RaftMember
 from raftkv.server.api.service import unless_failed
 from raftkv.server.auth.access import Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
-from raftkv.server.etcd.errors import EtcdError, Status
+from raftkv.server.etcd.errors import EtcdError, RpcStatus
 from raftkv.server.etcd.rpc_pb2 import (
     Member,
     MemberAddRequest,
@@ -71,10 +71,10 @@ class Members:
             node = await probe(address, 0 if own is None else own.member_id, self._driver.peer_tls)
         except (OSError, ValueError) as error:
             text = f"etcdserver: first start the new node: nobody answers at {address} ({error})"
-            raise EtcdError(Status(Code.FAILED_PRECONDITION, text)) from None
+            raise EtcdError(RpcStatus(Code.FAILED_PRECONDITION, text)) from None
         if node.cluster_id is not None:
             text = f"etcdserver: the node at {address} belongs to cluster {node.cluster_id} already"
-            raise EtcdError(Status(Code.FAILED_PRECONDITION, text))
+            raise EtcdError(RpcStatus(Code.FAILED_PRECONDITION, text))
         return node
 
     async def update(self, caller: Caller, request: MemberUpdateRequest) -> MemberUpdateResponse:

@@ -189,11 +189,11 @@ def create_grpc_server(
     """Create the gRPC server of one listener."""
 
     def observe(call: GrpcCall, code: int) -> None:
-        method = call.head.method
+        method = call.headers.method
         if method is not None:
             method.audit(call, code)
         if method is None or not method.is_stream:
-            path = "(none)" if method is None else call.head.path
+            path = "(none)" if method is None else call.headers.path
             metrics.observe_request(path, "gRPC", HTTP_STATUS.get(code, 400), call.seconds)
 
     methods = all_methods(listener, service, callers, audit)

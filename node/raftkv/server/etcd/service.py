@@ -91,7 +91,7 @@ class EtcdService:
     def caller(self, call: Call) -> Caller:
         """Return who makes the call. Bad credentials are refused by the caller's first check."""
         caller = call.caller = Caller()
-        self.callers.attach(caller, call.head.authorization, call.certified)
+        self.callers.attach(caller, call.headers.authorization, call.certified)
         return caller
 
     def audit(self, kind: AuditClass, call: Call, code: int) -> None:
@@ -118,7 +118,7 @@ class EtcdService:
 
         def start(call: Call, message: bytes) -> None:
             # Anonymous calls skip all checks here. The node refuses them once users are enabled.
-            has_identity = call.head.authorization or call.certified or self._audits_writes
+            has_identity = call.headers.authorization or call.certified or self._audits_writes
             caller = self.caller(call) if has_identity or not self.callers.is_open else ANONYMOUS
             begin(call, caller, message)
             _must_have_asked(caller)
@@ -151,7 +151,7 @@ class EtcdService:
             caller.grants()
             response = await work(caller, request)
             _must_have_asked(caller)
-            call.answer(response.SerializeToString())
+            call.respond(response.SerializeToString())
 
         def take(call: Call, message: bytes) -> None:
             request = kind.FromString(message)
@@ -177,7 +177,7 @@ class EtcdService:
         # A node that has just started gets time to find the leader: etcd would not listen yet.
         if status.leader is None and status.seconds_since_leader is not None:
             call.end(*errors.NO_LEADER)
-        elif call.head.method is not None and call.head.method.is_stream:
+        elif call.headers.method is not None and call.headers.method.is_stream:
             loop = asyncio.get_running_loop()
             self._need_leader[call] = loop.time()
             if self._leader_timer is None:
@@ -250,7 +250,7 @@ class EtcdService:
             if isinstance(done.outcome, EtcdRefused):
                 call.end(*status_of_reason(done.outcome.reason))
                 return
-            call.answer(self.header_field(done.revision) + respond(done.outcome))
+            call.respond(self.header_field(done.revision) + respond(done.outcome))
         except Exception as error:  # noqa: BLE001 - told to the client
             call.failed(error)
 

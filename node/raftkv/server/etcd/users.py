@@ -77,7 +77,7 @@ class Accounts:
                 has_no_password = user is not None and not user.proof_digest
                 raise EtcdError(errors.NO_PASSWORD if has_no_password else errors.AUTH_FAILED)
         response = rpc.AuthenticateResponse(header=self._header(), token=token)
-        call.answer(response.SerializeToString())
+        call.respond(response.SerializeToString())
 
     async def _with_password(
         self, request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest
@@ -219,7 +219,7 @@ class Accounts:
 
 
 def _invalid(text: str) -> EtcdError:
-    return EtcdError(errors.Status(Code.INVALID_ARGUMENT, f"etcdserver: {text}"))
+    return EtcdError(errors.RpcStatus(Code.INVALID_ARGUMENT, f"etcdserver: {text}"))
 
 
 def _user(users: Users, name: str) -> User:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from raftkv.server.grpc.headers import Head
+from raftkv.server.grpc.headers import RequestHeaders
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ class Method(NamedTuple):
     """A method's handler and its properties."""
 
     #: Called with each request message; responds now or later. An exception ends the call.
-    take: Callable[["Call", bytes], None]
+    handle: Callable[["Call", bytes], None]
     #: The call is long-lived, and the client may send any number of messages.
     is_stream: bool = False
     #: Maps an exception of the handler or its tasks to a code and text, or to None for a bug.
@@ -63,12 +63,12 @@ class Call(ABC):
     """One call, from its headers to its status."""
 
     __slots__ = (
-        "_drained", "_tasks", "caller", "failure", "head", "is_half_closed", "is_over",
+        "_drained", "_tasks", "caller", "failure", "headers", "is_half_closed", "is_over",
         "is_paused", "on_cancel", "on_half_close", "state", "unsent_bytes",
     )  # fmt: skip
 
-    def __init__(self, head: Head[Method]) -> None:
-        self.head = head
+    def __init__(self, headers: RequestHeaders[Method]) -> None:
+        self.headers = headers
         #: The handler's state between the messages of a stream.
         self.state: Any = None
         #: Called if the client cancels or disconnects before the call has ended.
@@ -107,7 +107,7 @@ class Call(ABC):
     def reset(self) -> None:
         """Abort the call and discard the responses that the client has not read."""
 
-    def answer(self, message: bytes) -> None:
+    def respond(self, message: bytes) -> None:
         """Send the only response and the status OK."""
         self.send(message)
         self.end()
@@ -151,7 +151,7 @@ class Call(ABC):
 
     def failed(self, error: BaseException) -> None:
         """End the call with the status for ``error``. A bug ends only the call, not the node."""
-        method = self.head.method
+        method = self.headers.method
         status = None if method is None else method.status_of(error)
         if status is None:
             _LOG.error("internal error in a gRPC call", exc_info=error)

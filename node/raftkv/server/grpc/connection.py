@@ -170,7 +170,7 @@ class GrpcConnection(asyncio.Protocol):
     def end_streams(self) -> None:
         """End the long-lived streams, then the connection."""
         for call in list(self._calls.values()):
-            if call.head.method is not None and call.head.method.is_stream:
+            if call.headers.method is not None and call.headers.method.is_stream:
                 call.end(Code.UNAVAILABLE, "etcdserver: server stopped")
         self.end()
 
@@ -337,16 +337,20 @@ class GrpcConnection(asyncio.Protocol):
             if stream % 2 == 0:
                 raise Http2Error(ErrorCode.PROTOCOL_ERROR, "client stream IDs must be odd")
             self._last_stream = stream
-            head = self._header_cache.parse(block)
+            headers = self._header_cache.parse(block)
         except CompressionError as error:
             raise Http2Error(ErrorCode.COMPRESSION_ERROR, str(error)) from error
         except MalformedError as error:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, str(error), stream) from error
         if self._is_closing or len(self._calls) >= self._calls_max:
             raise Http2Error(ErrorCode.REFUSED_STREAM, "not accepting new streams", stream)
-        call = self._calls[stream] = GrpcCall(self, stream, head)
-        if head.needs_leader and head.method is not None and head.method.require_leader is not None:
-            head.method.require_leader(call)
+        call = self._calls[stream] = GrpcCall(self, stream, headers)
+        if (
+            headers.needs_leader
+            and headers.method is not None
+            and headers.method.require_leader is not None
+        ):
+            headers.method.require_leader(call)
         if is_last:
             self._deliver(call, b"", is_last=True)
 
@@ -534,7 +538,7 @@ class GrpcConnection(asyncio.Protocol):
         if self._progress_at < since:  # otherwise a stream may just be waiting for its turn
             for call in [call for call in self._calls.values() if call.is_late(since)]:
                 # Clients reopen a watch after UNAVAILABLE, but not after DEADLINE_EXCEEDED.
-                is_stream = call.head.method is not None and call.head.method.is_stream
+                is_stream = call.headers.method is not None and call.headers.method.is_stream
                 code = Code.UNAVAILABLE if is_stream else Code.DEADLINE_EXCEEDED
                 call.end(code, "timed out receiving the request")
 

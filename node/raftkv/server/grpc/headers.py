@@ -35,7 +35,7 @@ class MalformedError(Exception):
     """Headers that HTTP/2 forbids in a request. It is a stream error."""
 
 
-class Head(NamedTuple, Generic[Method]):
+class RequestHeaders(NamedTuple, Generic[Method]):
     """The parsed headers of a call."""
 
     path: str
@@ -54,22 +54,22 @@ class HeaderCache(Generic[Method]):
     def __init__(self, methods: Mapping[str, Method]) -> None:
         self._methods = methods
         self._decoder = hpack.Decoder(HEADERS_BYTES_MAX)
-        self._cache: dict[bytes, Head[Method]] = {}
+        self._cache: dict[bytes, RequestHeaders[Method]] = {}
         # Blocks can be cached only while there is no dynamic table.
         self._has_table = True
 
-    def parse(self, block: bytes) -> Head[Method]:
+    def parse(self, block: bytes) -> RequestHeaders[Method]:
         """Parse a request's headers. Raise CompressionError or MalformedError."""
         key = _without_timeout(block)
-        head = self._cache.get(key)
-        if head is not None:
-            return head
-        head = self._read(self.decode(block))
+        parsed = self._cache.get(key)
+        if parsed is not None:
+            return parsed
+        parsed = self._read(self.decode(block))
         if not self._has_table and len(key) <= _BLOCK_BYTES_MAX:
             if len(self._cache) >= _BLOCKS_MAX:
                 self._cache.clear()
-            self._cache[key] = head
-        return head
+            self._cache[key] = parsed
+        return parsed
 
     def decode(self, block: bytes) -> list[tuple[str, str]]:
         """Decode a block. Every block must be decoded, to keep the HPACK state in step."""
@@ -86,7 +86,7 @@ class HeaderCache(Generic[Method]):
         # Values may contain any byte, but the ones that we use are ASCII.
         return [(bytes(n).decode("latin-1"), bytes(v).decode("latin-1")) for n, v in decoded]
 
-    def _read(self, headers: list[tuple[str, str]]) -> Head[Method]:
+    def _read(self, headers: list[tuple[str, str]]) -> RequestHeaders[Method]:
         named: dict[str, str] = {}
         authorization: list[str] = []
         is_past_pseudo = False
@@ -110,7 +110,7 @@ class HeaderCache(Generic[Method]):
         length = named.get("content-length")
         if length is not None and not (length.isascii() and length.isdigit() and len(length) < 19):
             raise MalformedError("content-length is not a number")
-        return Head(
+        return RequestHeaders(
             path=named[":path"],
             method=self._methods.get(named[":path"]),
             status=_status(named),

@@ -23,7 +23,7 @@ from raftkv.server.grpc.frames import (
     Http2Error,
     frame,
 )
-from raftkv.server.grpc.headers import Head, literal
+from raftkv.server.grpc.headers import RequestHeaders, literal
 
 _PREFIX: Final = struct.Struct(">BL")  # compression flag and length of a message
 _PREFIX_BYTES: Final = 5
@@ -110,8 +110,10 @@ class GrpcCall(Call):
         "connection", "receive_window", "send_window", "started_at", "stream", "unsent",
     )  # fmt: skip
 
-    def __init__(self, connection: Connection, stream: int, head: Head[Method]) -> None:
-        super().__init__(head)
+    def __init__(
+        self, connection: Connection, stream: int, headers: RequestHeaders[Method]
+    ) -> None:
+        super().__init__(headers)
         self.connection = connection
         self.stream = stream
         self.send_window = connection.initial_send_window
@@ -138,14 +140,14 @@ class GrpcCall(Call):
     @property
     @override
     def origin(self) -> tuple[str | None, str, str]:
-        return self.connection.address, "gRPC", self.head.path
+        return self.connection.address, "gRPC", self.headers.path
 
     @override
-    def answer(self, message: bytes) -> None:
+    def respond(self, message: bytes) -> None:
         connection, stream, size = self.connection, self.stream, len(message)
         length = size + _PREFIX_BYTES
         if self.is_over or self._headers_sent or not connection.try_reserve_window(self, length):
-            super().answer(message)
+            super().respond(message)
             return
         # Fast path: the same bytes as `send` and `end`, in a fraction of the time.
         self.is_over = True
@@ -219,20 +221,20 @@ class GrpcCall(Call):
         """Consume the next bytes of the request body."""
         self._received += len(data)
         self.is_half_closed = is_last
-        expected = self.head.body_bytes
+        expected = self.headers.body_bytes
         if expected is not None and (
             self._received > expected or (is_last and self._received < expected)
         ):
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "content-length mismatch", self.stream)
         if self.is_over:
             return
-        method = self.head.method
-        if self.head.status != 200 or method is None:
+        method = self.headers.method
+        if self.headers.status != 200 or method is None:
             if is_last:
                 self._refuse()
             return
         if not method.is_stream and is_last and not self.buffer and self._is_message(data):
-            method.take(self, data[_PREFIX_BYTES:])  # fast path for unary calls
+            method.handle(self, data[_PREFIX_BYTES:])  # fast path for unary calls
             return
         if not self.buffer:
             self._message_started_at = perf_counter()
@@ -270,11 +272,11 @@ class GrpcCall(Call):
             if is_compressed:
                 message = self._decompress(message or b"", size_max)
             if message is not None:
-                method.take(self, message)
+                method.handle(self, message)
 
     def _decompress(self, message: bytes, size_max: int) -> bytes | None:
         """Return the decompressed message, or end the call and return None."""
-        encoding = self.head.encoding
+        encoding = self.headers.encoding
         if encoding == "identity":
             self._abort(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
             return None
@@ -324,7 +326,7 @@ class GrpcCall(Call):
 
     def _refuse_stream(self) -> None:
         """End the call in a way that makes clients retry it."""
-        if self.head.method is not None and self.head.method.is_stream:
+        if self.headers.method is not None and self.headers.method.is_stream:
             self._abort(Code.UNAVAILABLE, "grpc: too many incomplete messages on this connection")
         else:
             self.connection.reset(self.stream, ErrorCode.REFUSED_STREAM)
@@ -344,9 +346,9 @@ class GrpcCall(Call):
             self.connection.incoming.release(self)
 
     def _refuse(self) -> None:
-        status = self.head.status
+        status = self.headers.status
         if status == 200:
-            self.end(Code.UNIMPLEMENTED, f"unknown method {self.head.path}")
+            self.end(Code.UNIMPLEMENTED, f"unknown method {self.headers.path}")
             return
         self.is_over = True
         headers = literal(b":status", b"%d" % status) + literal(b"content-type", b"text/plain")
@@ -373,7 +375,7 @@ class GrpcCall(Call):
             return False
         if self in self.connection.incoming.blocked:
             return False
-        method = self.head.method
+        method = self.headers.method
         if method is not None and method.is_stream and not self.buffer:
             return False
         return max(self.started_at, self._message_started_at) < since
