@@ -1,7 +1,4 @@
-"""A headless Chromium, moved by its DevTools protocol: what a person does, and what one sees.
-
-One WebSocket and no driver process: the protocol is JSON, and aiohttp is here already.
-"""
+"""Drives a headless Chromium through the DevTools protocol, using only aiohttp's WebSocket."""
 
 import asyncio
 import base64
@@ -28,24 +25,22 @@ _KEYS = {"Enter": (13, "\r"), "Escape": (27, ""), "ArrowDown": (40, ""), "ArrowU
 
 
 def find_chromium() -> str | None:
-    """Where it is, or None."""
     return next(filter(None, map(shutil.which, _NAMES)), None)
 
 
 class PageError(AssertionError):
-    """The page did not come to show what was waited for."""
+    """The page did not reach the expected state."""
 
 
 class Browser:
-    """One tab. What the page complains of is in ``complaints``. Use it with ``async with``."""
+    """One browser tab, as an async context manager. ``errors`` collects what the page logs."""
 
     def __init__(self, *, width: int = 1280, height: int = 900, scale: float = 1) -> None:
-        self.complaints: list[str] = []
-        #: Every URL that the page asked for.
+        self.errors: list[str] = []
         self.requested: list[str] = []
-        #: The browser's own questions, by their kind; each was answered with "stay".
-        self.questions: list[str] = []
-        self._answers: set[asyncio.Future[dict[str, Any]]] = set()
+        #: The types of the native dialogs that opened; each one was dismissed.
+        self.dialogs: list[str] = []
+        self._dismissals: set[asyncio.Future[dict[str, Any]]] = set()
         self._size = (width, height, scale)
         self._numbers = count(1)
         self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
@@ -111,42 +106,40 @@ class Browser:
 
     async def _read(self) -> None:
         async for message in self._socket:
-            said = json.loads(message.data)
-            if "id" in said:
-                self._waiting.pop(said["id"]).set_result(said)
+            payload = json.loads(message.data)
+            if "id" in payload:
+                self._waiting.pop(payload["id"]).set_result(payload)
             else:
-                self._hear(said["method"], said["params"])
+                self._on_event(payload["method"], payload["params"])
 
-    def _hear(self, method: str, said: dict[str, Any]) -> None:
+    def _on_event(self, method: str, payload: dict[str, Any]) -> None:
         if method == "Runtime.exceptionThrown":
-            details = said["exceptionDetails"]
-            self.complaints.append(details.get("exception", {}).get("description", str(details)))
-        elif method == "Log.entryAdded" and said["entry"]["level"] in ("error", "warning"):
-            entry = said["entry"]
-            self.complaints.append(f"{entry['source']}: {entry['text']} {entry.get('url', '')}")
-        elif method == "Runtime.consoleAPICalled" and said["type"] in ("error", "warning"):
-            self.complaints.append(str([each.get("value") for each in said["args"]]))
+            details = payload["exceptionDetails"]
+            self.errors.append(details.get("exception", {}).get("description", str(details)))
+        elif method == "Log.entryAdded" and payload["entry"]["level"] in ("error", "warning"):
+            entry = payload["entry"]
+            self.errors.append(f"{entry['source']}: {entry['text']} {entry.get('url', '')}")
+        elif method == "Runtime.consoleAPICalled" and payload["type"] in ("error", "warning"):
+            self.errors.append(str([each.get("value") for each in payload["args"]]))
         elif method == "Network.requestWillBeSent":
-            self.requested.append(said["request"]["url"])
+            self.requested.append(payload["request"]["url"])
         elif method == "Page.javascriptDialogOpening":
-            self.questions.append(said["type"])
-            answer = self.send("Page.handleJavaScriptDialog", accept=False)
-            self._answers.add(asyncio.ensure_future(answer))
+            self.dialogs.append(payload["type"])
+            dismissal = self.send("Page.handleJavaScriptDialog", accept=False)
+            self._dismissals.add(asyncio.ensure_future(dismissal))
 
     async def send(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """Call the protocol; its result."""
+        """Call a DevTools method and return its result."""
         number = next(self._numbers)
-        answered: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = answered
+        reply: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
+        self._waiting[number] = reply
         await self._socket.send_json({"id": number, "method": method, "params": parameters})
         async with asyncio.timeout(30):
-            said = await answered
-        if "error" in said:
-            raise PageError(f"{method}: {said['error']}")
-        result: dict[str, Any] = said["result"]
+            payload = await reply
+        if "error" in payload:
+            raise PageError(f"{method}: {payload['error']}")
+        result: dict[str, Any] = payload["result"]
         return result
-
-    # ---- what a person does ---------------------------------------------------------------------
 
     async def open(self, url: str) -> None:
         await self.send("Page.navigate", url=url)
@@ -158,7 +151,7 @@ class Browser:
         )  # fmt: skip
 
     async def prefer(self, scheme: str) -> None:
-        """The system's colours: ``light`` or ``dark``."""
+        """Emulate the system's ``light`` or ``dark`` color scheme."""
         features = [{"name": "prefers-color-scheme", "value": scheme}]
         await self.send("Emulation.setEmulatedMedia", features=features)
 
@@ -167,7 +160,7 @@ class Browser:
         await self.js(f"document.querySelector({json.dumps(selector)}).click()")
 
     async def press(self, key: str, *, control: bool = False) -> None:
-        """One key, named as KeyboardEvent.key has it."""
+        """Press a key, named as in KeyboardEvent.key."""
         code, text = _KEYS.get(key, (ord(key.upper()[0]), "" if control else key))
         modifiers = _CONTROL if control else _SHIFT if key == "?" else 0
         common: dict[str, Any] = {
@@ -178,7 +171,7 @@ class Browser:
         await self.send("Input.dispatchKeyEvent", **common, type="keyUp")
 
     async def type(self, text: str) -> None:
-        """Into what has the focus, in place of what is selected."""
+        """Type into the focused element, replacing the selection."""
         await self.send("Input.insertText", text=text)
 
     async def fill(self, selector: str, text: str) -> None:
@@ -189,44 +182,41 @@ class Browser:
         )
         await self.type(text)
 
-    # ---- what one sees --------------------------------------------------------------------------
-
     async def js(self, expression: str) -> Any:
-        """The value of an expression."""
-        said = await self.send(
+        """Evaluate an expression and return its value."""
+        payload = await self.send(
             "Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True
         )
-        if "exceptionDetails" in said:
-            raise PageError(f"{expression}: {said['exceptionDetails']}")
-        return said["result"].get("value")
+        if "exceptionDetails" in payload:
+            raise PageError(f"{expression}: {payload['exceptionDetails']}")
+        return payload["result"].get("value")
 
     async def text(self, selector: str) -> str:
-        """What stands there, as it is rendered; empty if there is nothing."""
+        """Return an element's rendered text, or "" if it does not exist."""
         found = await self.js(f"document.querySelector({json.dumps(selector)})?.innerText ?? ''")
         assert isinstance(found, str)
         return found
 
     async def wait(self, condition: str, seconds: float = 15.0) -> float:
-        """Until the expression holds; how long that took."""
-        began = monotonic()
-        # What is not there yet is no error.
-        tried = f"(() => {{ try {{ return Boolean({condition}) }} catch {{ return false }} }})()"
-        while not await self.js(tried):
-            if monotonic() - began > seconds:
+        """Wait until the expression is true, and return the elapsed seconds."""
+        started = monotonic()
+        # Elements may not exist yet.
+        guarded = f"(() => {{ try {{ return Boolean({condition}) }} catch {{ return false }} }})()"
+        while not await self.js(guarded):
+            if monotonic() - started > seconds:
                 seen = await self.js("document.body.innerText")
-                raise PageError(f"not within {seconds} s: {condition}\n{seen}\n{self.complaints}")
+                raise PageError(f"not within {seconds} s: {condition}\n{seen}\n{self.errors}")
             await asyncio.sleep(_POLL_SECONDS)
-        return monotonic() - began
+        return monotonic() - started
 
     async def wait_text(self, selector: str, text: str, seconds: float = 15.0) -> float:
-        """Until ``text`` stands there."""
         return await self.wait(
             f"document.querySelector({json.dumps(selector)})?.innerText"
             f".includes({json.dumps(text)})",
             seconds,
         )
 
-    async def picture(self) -> bytes:
-        """What is in view, as PNG."""
-        said = await self.send("Page.captureScreenshot", format="png")
-        return base64.b64decode(said["data"])
+    async def screenshot(self) -> bytes:
+        """Return a PNG of the viewport."""
+        payload = await self.send("Page.captureScreenshot", format="png")
+        return base64.b64decode(payload["data"])

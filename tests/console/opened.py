@@ -1,4 +1,4 @@
-"""The console, opened in a browser beside somebody else who writes."""
+"""Opens the console in a browser, together with a second client."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,42 +14,42 @@ from tests.process.cluster import Cluster, NodeProcess
 
 
 class Keys:
-    """Writes beside the browser: somebody else."""
+    """Another client, which writes while the browser is open."""
 
     def __init__(self, session: aiohttp.ClientSession, base: str) -> None:
         self._session = session
         self._base = base
 
     async def put(self, key: str | bytes, value: str | bytes, query: str = "") -> int:
-        """The revision."""
+        """Store a value and return the revision."""
         path = key_path(key.encode() if isinstance(key, str) else key) + query
         data = value.encode() if isinstance(value, str) else value
-        async with self._session.put(URL(self._base + path, encoded=True), data=data) as answer:
-            assert answer.status in (200, 201), await answer.text()
-            revision: int = (await answer.json())["revision"]
+        async with self._session.put(URL(self._base + path, encoded=True), data=data) as response:
+            assert response.status in (200, 201), await response.text()
+            revision: int = (await response.json())["revision"]
             return revision
 
     async def lease(self, key: str) -> str:
-        """Of which lease the key is; "0": of none."""
+        """Return the key's lease ID, or "0"."""
         url = URL(self._base + key_path(key.encode()), encoded=True)
-        async with self._session.get(url) as answer:
-            return answer.headers["X-RaftKV-Lease"]
+        async with self._session.get(url) as response:
+            return response.headers["X-RaftKV-Lease"]
 
     async def ask(self, method: str, path: str, body: object = None) -> Any:
-        async with self._session.request(method, self._base + path, json=body) as answer:
-            return await answer.json()
+        async with self._session.request(method, self._base + path, json=body) as response:
+            return await response.json()
 
     async def get(self, key: str | bytes) -> bytes | None:
         path = key_path(key.encode() if isinstance(key, str) else key)
-        async with self._session.get(URL(self._base + path, encoded=True)) as answer:
-            return await answer.read() if answer.status == 200 else None
+        async with self._session.get(URL(self._base + path, encoded=True)) as response:
+            return await response.read() if response.status == 200 else None
 
 
 @asynccontextmanager
 async def console(
     directory: Path, *, view: str = "cluster", count: int = 3, **size: Any
 ) -> AsyncIterator[tuple[Browser, Cluster, NodeProcess, Keys]]:
-    """A browser at a follower (of one node: at it), which must not complain of anything."""
+    """Open the console of a follower (or the only node), and check that it logs no errors."""
     async with Cluster(directory, count) as cluster, aiohttp.ClientSession() as session:
         leader = await cluster.wait_leader()
         node = next((each for each in cluster.nodes if each is not leader), leader)
@@ -57,13 +57,13 @@ async def console(
             await page.open(f"{node.url}/#{view}")
             await page.wait_text("#link-text", f"live from {node.name}")
             yield page, cluster, node, Keys(session, leader.url)
-            assert complaints_of(page) == []
+            assert unexpected_errors(page) == []
 
 
-def complaints_of(page: Browser) -> list[str]:
-    """What the browser logged, but that a node which was killed cannot be connected to."""
+def unexpected_errors(page: Browser) -> list[str]:
+    """Return the logged errors, except failed connections to killed nodes."""
     return [
-        said
-        for said in page.complaints
-        if not (said.startswith("network:") and "net::ERR_CONNECTION" in said)
+        message
+        for message in page.errors
+        if not (message.startswith("network:") and "net::ERR_CONNECTION" in message)
     ]

@@ -1,7 +1,4 @@
-"""`make screenshots`: the pictures of docs/console.md, taken of a live cluster.
-
-Three nodes on loopback under a small load; the leader hands over, and then is killed.
-"""
+"""`make screenshots`: captures the images in docs/images from a live three-node cluster."""
 
 import asyncio
 import json
@@ -26,7 +23,7 @@ from tests.console.browser import Browser, find_chromium
 from tests.process.cluster import Cluster, NodeProcess
 
 IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
-# What the roles' chart is to show before and after the election.
+# Length of the role timeline before the election.
 _QUIET_SECONDS: Final = 12
 _WRITE_PAUSE_SECONDS: Final = 0.03
 
@@ -59,13 +56,13 @@ async def main() -> int:
 
 async def put(session: aiohttp.ClientSession, node: NodeProcess, key: str, value: str) -> None:
     url = URL(node.url + key_path(key.encode()), encoded=True)
-    async with session.put(url, data=value.encode()) as answer:
-        answer.raise_for_status()
+    async with session.put(url, data=value.encode()) as response:
+        response.raise_for_status()
 
 
 @asynccontextmanager
 async def writing(session: aiohttp.ClientSession, node: NodeProcess) -> AsyncIterator[None]:
-    """A small load until the end of the block; what fails in an election is let go."""
+    """Generate a light write load, ignoring failures during elections."""
 
     async def write() -> None:
         for number in count(1):
@@ -82,14 +79,14 @@ async def writing(session: aiohttp.ClientSession, node: NodeProcess) -> AsyncIte
         await asyncio.gather(task, return_exceptions=True)
 
 
-def keep(name: str, picture: bytes) -> None:
-    (IMAGES / name).write_bytes(picture)
+def save(name: str, screenshot: bytes) -> None:
+    (IMAGES / name).write_bytes(screenshot)
     print(f"docs/images/{name}")  # noqa: T201
 
 
-async def open_key(page: Browser, *way: str) -> None:
-    """Through folders to a key, by their names."""
-    for name in way:
+async def open_key(page: Browser, *names: str) -> None:
+    """Click through folders to a key."""
+    for name in names:
         buttons = "[...document.querySelectorAll('#list button')]"
         button = f"{buttons}.find((each) => each.innerText.includes({json.dumps(name)}))"
         await page.wait(button)
@@ -107,7 +104,7 @@ async def take_keys(session: aiohttp.ClientSession, node: NodeProcess) -> None:
             await put(session, node, key, value)
         await page.wait("document.querySelectorAll('#feed li').length === 3")
         await page.wait_text("#list-count", "3 keys")
-        keep("console-dark.png", await page.picture())
+        save("console-dark.png", await page.screenshot())
         await page.prefer("light")
         await page.fill("#value", json.dumps({"workers": 12, "region": "eu-1"}, indent=2))
         theirs = {"workers": 8, "region": "us-2", "dark_launch": False}
@@ -115,7 +112,7 @@ async def take_keys(session: aiohttp.ClientSession, node: NodeProcess) -> None:
         await page.press("s", control=True)
         await page.wait_text("#notice", "Conflict")
         await page.js("window.scrollTo(0, 0)")
-        keep("console-conflict.png", await page.picture())
+        save("console-conflict.png", await page.screenshot())
 
 
 async def take_cluster(
@@ -127,12 +124,12 @@ async def take_cluster(
         await page.wait("document.querySelectorAll('tr[data-role=follower]').length === 2")
         await asyncio.sleep(_QUIET_SECONDS)
         leader.kill()
-        await page.wait_text("#members", "Not answering")
+        await page.wait_text("#members", "Not responding")
         await page.wait("!['none', ''].includes(document.querySelector('#tiles b').innerText)")
         await asyncio.sleep(_QUIET_SECONDS / 2)
-        keep("console-light.png", await page.picture())
-        keep("console-top.svg", (await take_top(node)).encode())
-        # Two of three are gone now: the last one asks for votes that do not come.
+        save("console-light.png", await page.screenshot())
+        save("console-top.svg", (await take_top(node)).encode())
+        # With two nodes down, the last one stays a pre-candidate.
         third = next(each for each in cluster.running if each is not node)
         third.send_signal(signal.SIGSTOP)
         try:
@@ -140,13 +137,13 @@ async def take_cluster(
             await page.wait_text("#members", "Pre-candidate")
             await page.resize(390, 844, 2)
             await asyncio.sleep(_QUIET_SECONDS / 4)
-            keep("console-phone.png", await page.picture())
+            save("console-phone.png", await page.screenshot())
         finally:
             third.send_signal(signal.SIGCONT)
 
 
 async def take_top(node: NodeProcess) -> str:
-    """The terminal as SVG, without the address of a font that its maker puts in."""
+    """Return `raftkv top` as SVG, without Rich's link to a web font."""
     async with Client([node.url], timeout_seconds=1.5, fail_fast=True) as client:
         app = Top(Poller(client).poll, interval_seconds=0.5)
         async with app.run_test(size=(104, 22)) as pilot:

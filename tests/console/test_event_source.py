@@ -1,4 +1,4 @@
-"""A browser's own `EventSource` at a node that loses its leader: it goes on by itself."""
+"""A browser's `EventSource` reconnects automatically when the node loses its leader."""
 
 from pathlib import Path
 
@@ -26,8 +26,8 @@ source.onopen = () => { window.opened = (window.opened ?? 0) + 1; };
 
 
 async def put(session: aiohttp.ClientSession, url: str, value: str) -> None:
-    async with session.put(f"{url}/v1/kv/a/1", data=value) as answer:
-        assert answer.status in (200, 201), await answer.text()
+    async with session.put(f"{url}/v1/kv/a/1", data=value) as response:
+        assert response.status in (200, 201), await response.text()
 
 
 async def test_an_event_source_survives_a_time_without_a_leader(tmp_path: Path) -> None:
@@ -43,7 +43,7 @@ async def test_an_event_source_survives_a_time_without_a_leader(tmp_path: Path) 
             await page.wait("seen.length === 1")
             for each in others:
                 each.kill()
-            # The stream ends when nobody was heard of for 10 s. The browser comes back, and again.
+            # The stream ends after 10 s without a leader, and the browser keeps reconnecting.
             await page.wait("opened >= 3", 60)
             for each in others:
                 each.start()

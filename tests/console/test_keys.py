@@ -1,4 +1,4 @@
-"""Keys in the console, in a headless Chromium: to find, edit, keep and delete them."""
+"""Browsing, editing and deleting keys in a real browser."""
 
 import asyncio
 from pathlib import Path
@@ -20,7 +20,7 @@ LEAVING = {
     "a change in the list": "document.querySelector('#feed button').click()",
     "a new key": "document.querySelector('#new-key').click()",
     "its cross": "document.querySelector('[aria-label=Close]').click()",
-    "an older value": "document.querySelector('button[title*=before]').click()",
+    "an older value": "document.querySelector('button[title*=previous]').click()",
     "the back button": "history.back()",
     "another address": "location.hash = '#keys?key=b'",
 }
@@ -46,7 +46,7 @@ async def test_hostile_keys_and_values_are_text(tmp_path: Path) -> None:
         await keys.put(b"\xff\x00<b>", b"\x00\xff<script>window.hacked=1</script>")
         await keys.put("<i>/<b>dir", "x")
         await page.wait(f"document.querySelectorAll('#list li').length === {len(HOSTILE) + 2}")
-        await page.wait_text("#list", "<script>window.hacked=1</")  # a folder, by its slash
+        await page.wait_text("#list", "<script>window.hacked=1</")  # shown as a folder
         await page.click("#folders")  # flat, so that every key can be opened
         await page.wait("document.querySelectorAll('#list .folder').length === 0")
         count = await page.js("document.querySelectorAll('#list li').length")
@@ -62,10 +62,10 @@ async def test_hostile_keys_and_values_are_text(tmp_path: Path) -> None:
         assert await page.js("window.hacked") is None
         inside = "document.querySelectorAll('main img, main script, main svg[onload], main b b')"
         assert await page.js(f"{inside}.length") == 0
-        # And the policy would have stopped it: markup from text is refused by trusted types.
+        # Trusted Types would have blocked the injection too.
         refused = "try { document.body.innerHTML = '<b>'; 'done' } catch { 'refused' }"
         assert await page.js(refused) == "refused"
-        page.complaints = [each for each in page.complaints if "TrustedHTML" not in each]
+        page.errors = [each for each in page.errors if "TrustedHTML" not in each]
 
 
 async def test_a_conflict_shows_both_values_and_overwrites_nothing(tmp_path: Path) -> None:
@@ -75,12 +75,12 @@ async def test_a_conflict_shows_both_values_and_overwrites_nothing(tmp_path: Pat
         await page.wait("document.querySelector('#value')?.value === 'first'")
         await page.fill("#value", "mine")
         revision = await keys.put("plan", "theirs")
-        await page.wait_text("#notice", f"Changed meanwhile: it is at revision {revision} now")
+        await page.wait_text("#notice", f"another client at revision {revision}")
         await page.press("s", control=True)
         await page.wait_text("#notice", "Conflict")
         assert (await page.text("#mine"), await page.text("#theirs")) == ("mine", "theirs")
         assert await keys.get("plan") == b"theirs"
-        # Meanwhile it changes once more: overwriting what was shown is a conflict again.
+        # After another change, overwriting the displayed revision conflicts again.
         await keys.put("plan", "later")
         await page.click("#notice button.danger")
         await page.wait_text("#theirs", "later")
@@ -88,7 +88,7 @@ async def test_a_conflict_shows_both_values_and_overwrites_nothing(tmp_path: Pat
         await page.click("#notice button.danger")
         await page.wait_text("#notice", "Saved at revision")
         assert await keys.get("plan") == b"mine"
-        page.complaints = [each for each in page.complaints if "412" not in each]
+        page.errors = [each for each in page.errors if "412" not in each]
 
 
 async def test_bidi_controls_are_visible_in_fields_conflicts_and_errors(tmp_path: Path) -> None:
@@ -109,17 +109,16 @@ async def test_bidi_controls_are_visible_in_fields_conflicts_and_errors(tmp_path
         await page.wait_text("#banner", "no \\u{202e}way")
         shown = await page.js("document.body.innerText + document.title")
         assert not set(shown) & set("\u202e\u2067\x9b")
-        page.complaints = [each for each in page.complaints if "412" not in each]
+        page.errors = [each for each in page.errors if "412" not in each]
 
 
 async def open_key(page: Browser, key: str) -> None:
-    """By its address, as another page would link to it."""
     await page.js(f"location.hash = '#keys?key={key}'")
     await page.wait_text("#detail-title", key)
     await page.wait("document.querySelector('#value')")
 
 
-async def test_saving_changes_the_value_and_not_how_long_the_key_lives(tmp_path: Path) -> None:
+async def test_saving_keeps_the_lease(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         shared = (await keys.ask("POST", "/v1/leases", {"ttl": "1h"}))["id"]
         await keys.put("own", "1", "?ttl=1h")
@@ -134,8 +133,8 @@ async def test_saving_changes_the_value_and_not_how_long_the_key_lives(tmp_path:
             await page.press("s", control=True)
             await page.wait_text("#notice", "Saved")
             assert (await keys.get(key), await keys.lease(key)) == (b"2", lease)
-        # An older value that is stored anew, and one that overwrites: they live on as the key does.
-        await page.click("button[title='The value before this one']")
+        # Overwriting after a conflict keeps the key's current lease.
+        await page.click("button[title='Show the previous version']")
         await page.wait("document.querySelector('#value').value === '1'")
         await open_key(page, "own")
         await page.fill("#value", "mine")
@@ -146,10 +145,10 @@ async def test_saving_changes_the_value_and_not_how_long_the_key_lives(tmp_path:
         await page.wait_text("#notice", "Saved")
         assert (await keys.get("own"), await keys.lease("own")) == (b"mine", newer)
         assert newer != before["own"]
-        page.complaints = [each for each in page.complaints if "412" not in each]
+        page.errors = [each for each in page.errors if "412" not in each]
 
 
-async def test_a_key_whose_time_is_over_is_not_made_again_for_ever(tmp_path: Path) -> None:
+async def test_recreating_an_expired_key_keeps_its_ttl(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         lease = (await keys.ask("POST", "/v1/leases", {"ttl": "1h"}))["id"]
         await keys.put("brief", "1", f"?lease={lease}")
@@ -157,15 +156,15 @@ async def test_a_key_whose_time_is_over_is_not_made_again_for_ever(tmp_path: Pat
         await page.wait_text("#detail", "in 59 min")
         await page.fill("#value", "typed")
         await keys.ask("DELETE", f"/v1/leases/{lease}")
-        await page.wait_text("#notice", "Deleted meanwhile")
+        await page.wait_text("#notice", "deleted or has expired")
         await page.press("s", control=True)
-        await page.wait_text("#notice", "the key is gone")
+        await page.wait_text("#notice", "Stored now: deleted")
         assert await page.js("document.querySelector('#ttl-again').value") == "3600s"
         await page.click("#notice button.danger")
         await page.wait_text("#notice", "Saved")
         assert await keys.get("brief") == b"typed"
         assert await keys.lease("brief") != "0"
-        page.complaints = [each for each in page.complaints if "412" not in each]
+        page.errors = [each for each in page.errors if "412" not in each]
 
 
 async def test_a_new_key_can_have_a_ttl(tmp_path: Path) -> None:
@@ -174,28 +173,28 @@ async def test_a_new_key_can_have_a_ttl(tmp_path: Path) -> None:
         await page.type("soon")
         await page.fill("#ttl", "tomorrow")
         await page.press("s", control=True)
-        await page.wait_text("#notice", "Not saved: ttl is")
+        await page.wait_text("#notice", "Not saved: ttl")
         await page.fill("#ttl", "1.5h")
         await page.press("s", control=True)
         await page.wait_text("#notice", "Saved")
         await page.wait_text("#detail", "in 1 h 29 min")
         lease = await keys.lease("soon")
-        # What is saved at once after it keeps the ttl, too.
+        # Saving again immediately keeps the TTL.
         await page.fill("#value", "x")
         await page.press("s", control=True)
         await page.wait("!document.querySelector('#save').disabled")
         await page.wait_text("#detail", "1 byte")
         assert (await keys.get("soon"), await keys.lease("soon")) == (b"x", lease)
-        for ttl, told in (("30s", "in 2"), ("7d", "in 6 d 23 h")):
+        for ttl, expected in (("30s", "in 2"), ("7d", "in 6 d 23 h")):
             await page.js("document.querySelector('#new-key').click()")
             await page.fill("#name", ttl)
             await page.fill("#ttl", ttl)
             await page.press("s", control=True)
-            await page.wait_text("#detail", told)
-        page.complaints = [each for each in page.complaints if "400" not in each]
+            await page.wait_text("#detail", expected)
+        page.errors = [each for each in page.errors if "400" not in each]
 
 
-async def test_what_was_typed_is_not_thrown_away_unasked(tmp_path: Path) -> None:
+async def test_unsaved_edits_prompt_before_leaving(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         await page.wait_text("#feed-state", "live")
         await keys.put("a", "first")
@@ -206,29 +205,29 @@ async def test_what_was_typed_is_not_thrown_away_unasked(tmp_path: Path) -> None
         value = "document.querySelector('#value').value"
         await page.wait(f"{value} === 'stored'")
         await page.fill("#value", "typed")
-        asks = "document.querySelector('#unsaved').open"
-        for way, leave in LEAVING.items():
+        is_prompting = "document.querySelector('#unsaved').open"
+        for action, leave in LEAVING.items():
             await page.js(leave)
-            await page.wait(asks)
+            await page.wait(is_prompting)
             await page.press("Escape")  # keep editing
-            await page.wait(f"!{asks}")
+            await page.wait(f"!{is_prompting}")
             await page.wait("location.hash === '#keys?key=a'")
-            assert await page.js(value) == "typed", way
+            assert await page.js(value) == "typed", action
         await page.press("Escape")  # leaves the field
         await page.press("Escape")
-        await page.wait(asks)
-        await page.press("Enter")  # on the button to go on
-        await page.wait(f"!{asks}")
-        # To another view and back nothing is lost, so nothing is asked.
+        await page.wait(is_prompting)
+        await page.press("Enter")  # the default button keeps editing
+        await page.wait(f"!{is_prompting}")
+        # Switching views keeps the edit, so there is no prompt.
         await page.press("1")
         await page.press("2")
         assert await page.js(value) == "typed"
-        # The browser itself asks before the page goes.
+        # Reloading triggers the browser's own prompt.
         await page.send("Page.reload")
         await page.wait("true")
-        assert page.questions == ["beforeunload"]
+        assert page.dialogs == ["beforeunload"]
         assert await page.js(value) == "typed"
-        # Discard it, or save it on the way.
+        # The prompt can also save or discard.
         await page.js(LEAVING["another key"])
         await page.click("#unsaved [value=save]")
         await page.wait(f"{value} === 'other'")
@@ -238,27 +237,27 @@ async def test_what_was_typed_is_not_thrown_away_unasked(tmp_path: Path) -> None
         await page.click("#unsaved [value=discard]")
         await page.wait(f"{value} === 'typed' && location.hash === '#keys?key=a'")
         assert await keys.get("b") == b"other"
-        # And what is as it was stored is left without a question.
+        # An unedited value closes without a prompt.
         await page.js(LEAVING["another key"])
         await page.wait(f"{value} === 'other'")
 
 
-async def test_what_is_typed_while_it_is_saved_stays(tmp_path: Path) -> None:
+async def test_typing_during_a_save_is_kept(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         await keys.put("a", "1")
         await open_key(page, "a")
         await page.js(
-            """{ const ask = fetch;
+            """{ const realFetch = fetch;
             window.fetch = async (url, how) => {
-              if (how.method === "PUT") await new Promise((go) => { window.goOn = go; });
-              return ask(url, how);
+              if (how.method === "PUT") await new Promise((go) => { window.resume = go; });
+              return realFetch(url, how);
             }; }"""
         )
         await page.fill("#value", "2")
         await page.press("s", control=True)
-        await page.wait("window.goOn")
+        await page.wait("window.resume")
         await page.type(" and more")
-        await page.js("goOn()")
+        await page.js("resume()")
         await page.wait_text("#notice", "Saved")
         assert await keys.get("a") == b"2"
         assert await page.js("document.querySelector('#value').value") == "2 and more"
@@ -266,21 +265,21 @@ async def test_what_is_typed_while_it_is_saved_stays(tmp_path: Path) -> None:
         await page.wait("document.querySelector('#unsaved').open")
 
 
-async def test_a_slow_answer_does_not_replace_what_was_typed(tmp_path: Path) -> None:
+async def test_slow_response_does_not_replace_an_edit(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         await keys.put("a", "1")
         await page.wait_text("#list", "a")
         await page.js(
-            """{ const ask = fetch;
+            """{ const realFetch = fetch;
             window.held = [];
             window.fetch = async (url, how) => {
               if (String(url).includes("limit=1&") || String(url).endsWith("limit=1"))
                 await new Promise((go) => held.push(go));
-              return ask(url, how);
+              return realFetch(url, how);
             }; }"""
         )
         await page.js("location.hash = '#keys?key=a'")
-        await page.wait("held.length === 2")  # the page asked again
+        await page.wait("held.length === 2")  # the page retried
         await page.js("held[0]()")
         await page.wait("document.querySelector('#value')")
         await page.fill("#value", "typed")
@@ -288,18 +287,18 @@ async def test_a_slow_answer_does_not_replace_what_was_typed(tmp_path: Path) -> 
         assert await page.js("document.querySelector('#value').value") == "typed"
 
 
-async def test_a_save_without_an_answer_is_known_when_it_is_seen(tmp_path: Path) -> None:
+async def test_save_with_a_lost_response_is_confirmed_later(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         await keys.put("a", "1")
         await open_key(page, "a")
         await page.js(
-            """{ const ask = fetch;
+            """{ const realFetch = fetch;
             window.fetch = async (url, how) => {
               if (window.isCut && how.method !== "PUT") throw new TypeError("there is no network");
-              const answer = await ask(url, how);
-              if (how.method !== "PUT") return answer;
+              const response = await realFetch(url, how);
+              if (how.method !== "PUT") return response;
               window.isCut = true;
-              throw new TypeError("the answer is lost");
+              throw new TypeError("the response is lost");
             }; }"""
         )
         await page.fill("#value", "2")
@@ -307,7 +306,7 @@ async def test_a_save_without_an_answer_is_known_when_it_is_seen(tmp_path: Path)
         await page.wait_text("#notice", "It is unknown whether this was saved")
         await page.js("window.isCut = false")
         await page.type(" and more")
-        await page.wait_text("#notice", "What you saved is stored, at revision 2", 30)
+        await page.wait_text("#notice", "Your change was saved at revision 2", 30)
         assert await page.js("document.querySelector('#value').value") == "2 and more"
 
 
@@ -326,8 +325,7 @@ async def test_an_edited_value_keeps_every_other_byte(tmp_path: Path) -> None:
             assert await keys.get(f"k{number}") == f"+{value}".encode()
 
 
-async def test_a_change_is_told_wherever_the_list_is(tmp_path: Path) -> None:
-    """The list shows another folder, so that no watch tells of the key."""
+async def test_change_outside_the_watched_prefix_is_detected(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         await keys.put("a/key", "1")
         await keys.put("b/key", "1")
@@ -335,14 +333,14 @@ async def test_a_change_is_told_wherever_the_list_is(tmp_path: Path) -> None:
         await page.wait("document.querySelector('#value')?.value === '1'")
         await keys.put("a/key", "2")
         await page.wait("document.querySelector('#value').value === '2'")
-        await page.wait_text("#notice", "Changed meanwhile")
+        await page.wait_text("#notice", "Modified by another client")
         await page.fill("#value", "typed")
         await keys.put("a/key", "3")
         await page.wait_text("#notice", "Saving will show both values")
         assert await page.js("document.querySelector('#value').value") == "typed"
 
 
-async def test_live_changes_go_on_after_the_node_was_away(tmp_path: Path) -> None:
+async def test_live_changes_resume_after_a_restart(tmp_path: Path) -> None:
     async with console(tmp_path, view="keys", count=1) as (page, cluster, node, keys):
         await page.wait_text("#feed-state", "live")
         await keys.put("before", "x")
@@ -355,12 +353,11 @@ async def test_live_changes_go_on_after_the_node_was_away(tmp_path: Path) -> Non
         await page.wait_text("#feed", "after created", 30)
         await page.wait_text("#list", "after")
         await page.wait_text("#feed-state", "live")
-        assert "came between" not in await page.text("#feed")
-        page.complaints.clear()  # the browser tells of a stream that was cut
+        assert "may be missing" not in await page.text("#feed")
+        page.errors.clear()  # the browser logs the broken stream
 
 
 async def test_keys_by_keyboard_alone(tmp_path: Path) -> None:
-    """New key, list, open, edit, save, past, delete: no mouse."""
     async with console(tmp_path, count=1) as (page, _, _node, keys):
         focused = "document.activeElement.id"
         await page.press("n")
@@ -395,7 +392,7 @@ async def test_keys_by_keyboard_alone(tmp_path: Path) -> None:
         await page.type("elm")
         await page.press("s", control=True)
         await page.wait_text("#notice", "Saved at revision 2")
-        await page.click("button[title='The value before this one']")
+        await page.click("button[title='Show the previous version']")
         await page.wait("document.querySelector('#value').value === 'oak'")
         await page.wait_text("#detail", "the value as of revision 1")
         await page.press("Escape")
@@ -423,15 +420,15 @@ async def test_delete_asks_twice_and_binary_stays_binary(tmp_path: Path) -> None
         assert await keys.get(b"bin\xfe") == b"\xde\xad\xbe\xef" + bytes(range(4, 256))
         await page.fill("#value", "not hex")
         await page.click("#save")
-        await page.wait_text("#notice", "not hexadecimal")
+        await page.wait_text("#notice", "Invalid hex")
         await page.click("#delete")
         await page.wait_text("#delete", "Really delete?")
         assert await keys.get(b"bin\xfe") is not None
         await page.click("#delete")
         await page.wait_text("#detail", "No key is open")
         assert await keys.get(b"bin\xfe") is None
-        await page.wait_text("#list", "Nothing here")
-        # Text with carriage returns is not changed by being looked at and saved.
+        await page.wait_text("#list", "No keys")
+        # Opening and saving a value preserves CRLF.
         await keys.put("crlf", "a\r\nb\r\n")
         await page.click("[data-key^='key-'] button")
         await page.wait("document.querySelector('#value')")
@@ -440,8 +437,8 @@ async def test_delete_asks_twice_and_binary_stays_binary(tmp_path: Path) -> None
         assert await keys.get("crlf") == b"a\r\nb\r\n"
 
 
-async def test_a_late_answer_of_another_key_is_not_shown(tmp_path: Path) -> None:
-    """Or its value could be saved under the key that was opened meanwhile."""
+async def test_late_response_for_another_key_is_dropped(tmp_path: Path) -> None:
+    """Otherwise its value could be saved under the key that is now open."""
     async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
         await keys.put("a", "old")
         await keys.put("a", "new")
@@ -450,18 +447,18 @@ async def test_a_late_answer_of_another_key_is_not_shown(tmp_path: Path) -> None
         await page.click("[data-key=key-61] button")
         await page.wait("document.querySelector('#value')?.value === 'new'")
         await page.js(
-            """{ const ask = fetch;
+            """{ const realFetch = fetch;
             window.fetch = (url, ...more) => String(url).includes("revision=")
-              ? new Promise((answer) => { window.answerPast = answer; })
-              : ask(url, ...more); }"""
+              ? new Promise((resolve) => { window.resolvePast = resolve; })
+              : realFetch(url, ...more); }"""
         )
-        await page.click("button[title='The value before this one']")
-        await page.wait("window.answerPast")
+        await page.click("button[title='Show the previous version']")
+        await page.wait("window.resolvePast")
         await page.click("[data-key=key-62] button")
         await page.wait("document.querySelector('#value')?.value === 'other'")
-        # What is behind the answer is done before the next task.
+        # The response's continuations run before the next task.
         await page.js(
-            """answerPast({ ok: true, json: async () => ({
+            """resolvePast({ ok: true, json: async () => ({
               key: "a", key_encoding: "utf-8", value: "old", value_encoding: "utf-8",
               create_revision: 1, mod_revision: 1, version: 1, lease: "0" }) }),
             new Promise((done) => setTimeout(done))"""
@@ -502,5 +499,5 @@ async def test_a_folder_is_entered_by_keyboard(tmp_path: Path) -> None:
         await page.press("Enter")
         await page.wait("document.querySelector('#value')?.value === 'a/two'")
         assert await page.js("document.title") == "a/two · RaftKV"
-        await page.press("Escape")  # back to where one was in the list
+        await page.press("Escape")  # focus returns to the list
         await page.wait(f"{focused}.includes('two')")

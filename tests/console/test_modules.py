@@ -1,4 +1,4 @@
-"""The page's modules that decide, without a browser: text fields, addresses, streams that end."""
+"""The console's logic modules, run in Node.js: input fields, routes and watches."""
 
 import json
 import shutil
@@ -18,15 +18,15 @@ Run = Callable[..., Any]
 
 @pytest.fixture(scope="session")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Runs JavaScript beside the page's modules: it is ``given`` a value, and answers by `tell`."""
+    """Run a script that can import the modules, read `inputs`, and call `output` once."""
     directory = tmp_path_factory.mktemp("page")
     (directory / "package.json").write_text('{"type": "module"}')
     for name, file in page_files().items():
         (directory / name).write_bytes(file.body)
 
-    def execute(script: str, given: object = None) -> Any:
-        tell = "const tell = (value) => console.log(JSON.stringify(value));"
-        whole = f"const given = {json.dumps(given)};{tell}{script}"
+    def execute(script: str, inputs: object = None) -> Any:
+        tell = "const output = (value) => console.log(JSON.stringify(value));"
+        whole = f"const inputs = {json.dumps(inputs)};{tell}{script}"
         command = [str(NODE), "--input-type=module", "--eval", whole]
         done = subprocess.run(command, cwd=directory, capture_output=True, timeout=60, check=False)
         assert done.returncode == 0, done.stderr.decode()
@@ -35,7 +35,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return execute
 
 
-# A value, what the field shows, and what is stored when a line was added at its end.
+# A value, its text in the field, and the bytes stored after appending a line.
 EDITED = [
     (b"", "", b"+\n"),
     (b"one\ntwo", "one\ntwo", b"one\ntwo+\n"),
@@ -49,11 +49,11 @@ EDITED = [
 ]
 
 
-def test_a_value_that_is_edited_keeps_what_is_not(run: Run) -> None:
+def test_editing_preserves_the_other_bytes(run: Run) -> None:
     script = """
-    import { asFits } from "./field.js";
-    tell(given.map((bytes) => {
-      const { text, read } = asFits(Uint8Array.from(bytes));
+    import { bestFormat } from "./field.js";
+    output(inputs.map((bytes) => {
+      const { text, read } = bestFormat(Uint8Array.from(bytes));
       return [text, [...read(text)], [...read(`${text}+\\n`)]];
     }));"""
     found = run(script, [list(value) for value, _, _ in EDITED])
@@ -66,18 +66,18 @@ def test_key_fields_show_no_controls_and_round_trip(run: Run) -> None:
     script = """
     import { fromLine, toLine } from "./field.js";
     import { decode, encode } from "./bytes.js";
-    tell(given.map((key) => toLine(encode(key))).map((line) => [line, decode(fromLine(line))]));"""
+    output(inputs.map((key) => toLine(encode(key))).map((line) => [line, decode(fromLine(line))]));"""
     for key, (line, parsed) in zip(keys, run(script, keys), strict=True):
         assert line.isprintable()
         assert parsed == key
 
 
-def test_what_no_text_field_can_hold_is_hex(run: Run) -> None:
+def test_values_that_cannot_be_text_use_hex(run: Run) -> None:
     values = [b"\xff\xfe", b"\x00 beside \xe2\x90\x80", bytes(range(256)), b"\xed\xa0\x80"]
     script = """
-    import { asFits } from "./field.js";
-    tell(given.map((bytes) => {
-      const { name, text, read } = asFits(Uint8Array.from(bytes));
+    import { bestFormat } from "./field.js";
+    output(inputs.map((bytes) => {
+      const { name, text, read } = bestFormat(Uint8Array.from(bytes));
       return [name, [...read(text)], read("0"), read("xy")];
     }));"""
     for value, found in zip(values, run(script, [list(each) for each in values]), strict=True):
@@ -96,10 +96,10 @@ KEYS = [
 ]
 
 
-def test_an_address_names_any_key_and_folder(run: Run) -> None:
+def test_fragment_round_trips_any_key(run: Run) -> None:
     script = """
-    import { fragmentOf, placeOf } from "./place.js";
-    tell(given.map((bytes) => {
+    import { fragmentOf, parseFragment } from "./router.js";
+    output(inputs.map((bytes) => {
       const key = Uint8Array.from(bytes);
       const places = [
         { view: "keys", prefix: key, key: null, isNew: false, isFlat: true },
@@ -107,7 +107,7 @@ def test_an_address_names_any_key_and_folder(run: Run) -> None:
         { view: "keys", prefix: key, key, isNew: false, isFlat: false },
       ];
       return places.map((place) => {
-        const { view, prefix, key, isNew, isFlat } = placeOf(new URL(fragmentOf(place), "http://x/").hash);
+        const { view, prefix, key, isNew, isFlat } = parseFragment(new URL(fragmentOf(place), "http://x/").hash);
         return [view, [...prefix], key && [...key], isNew, isFlat];
       });
     }));"""
@@ -119,10 +119,10 @@ def test_an_address_names_any_key_and_folder(run: Run) -> None:
         ]
 
 
-def test_an_address_can_be_written_by_hand(run: Run) -> None:
+def test_handwritten_fragments_are_normalized(run: Run) -> None:
     script = """
-    import { fragmentOf, placeOf } from "./place.js";
-    tell(given.map((text) => fragmentOf(placeOf(text))));"""
+    import { fragmentOf, parseFragment } from "./router.js";
+    output(inputs.map((text) => fragmentOf(parseFragment(text))));"""
     same = [
         "#cluster",
         "#keys",
@@ -146,15 +146,14 @@ def test_an_address_can_be_written_by_hand(run: Run) -> None:
     ]  # fmt: skip
 
 
-def test_a_stream_goes_on_whatever_ends_it(run: Run) -> None:
-    """No leader, a token that expired, silence, a cut, a history that is gone."""
+def test_watch_resumes_after_every_kind_of_interruption(run: Run) -> None:
     script = """
     globalThis.sessionStorage = { getItem: () => null };
     globalThis.document = { baseURI: "http://x/" };
-    const wait = setTimeout; // a thousand times as fast
+    const wait = setTimeout; // run timers 1000 times faster
     globalThis.setTimeout = (act, time) => wait(act, time / 1000);
     const { watch } = await import("./watch.js");
-    const asked = [], states = [], events = [], begun = [];
+    const requested = [], states = [], events = [], starts = [];
     const refused = (status, detail) => () => new Response(JSON.stringify({ detail }), { status });
     const stream = (text, isOpen) => (signal) => new Response(new ReadableStream({
       start(it) {
@@ -165,50 +164,50 @@ def test_a_stream_goes_on_whatever_ends_it(run: Run) -> None:
     }));
     const progress = (at) => `event: progress\\ndata: {"revision":${at}}\\nid: e:${at}\\n\\n`;
     const put = (at) => `event: put\\ndata: {"key":"k${at}"}\\nid: e:${at}\\n\\n`;
-    const answers = [
+    const responses = [
       refused(503, "no leader"), refused(401, "no token"), refused(403, "not allowed"),
       () => { throw new TypeError("network"); },
       stream(progress(5) + put(6)), refused(503, "no leader"),
-      stream(put(7), true), // and then not a word
+      stream(put(7), true), // then silence
       refused(410, "compacted"), stream(progress(20) + put(21)),
       stream('event: compacted\\ndata: {"oldest_revision":30}\\n\\n'), stream(progress(40), true),
     ];
     const stop = new AbortController();
     globalThis.fetch = async (url, { headers, signal }) => {
-      asked.push(headers["Last-Event-ID"] ?? null);
-      return answers.shift()(signal);
+      requested.push(headers["Last-Event-ID"] ?? null);
+      return responses.shift()(signal);
     };
     await watch("", stop.signal, {
       onEvent: (_, item) => events.push(item.key),
-      onBegin: (revision) => { begun.push(revision); if (revision === 40) stop.abort(); },
+      onStart: (revision) => { starts.push(revision); if (revision === 40) stop.abort(); },
       onState: (state) => states.at(-1) === state || states.push(state),
     });
-    tell({ asked, states, events, begun });"""
+    output({ requested, states, events, starts });"""
     found = run(script)
     assert found["events"] == ["k6", "k7", "k21"]
-    assert found["begun"] == [5, 20, 40]
+    assert found["starts"] == [5, 20, 40]
     new, cut = [None], ["e:6", "e:6"]
-    assert found["asked"] == [*new * 5, *cut, "e:7", *new, "e:21", *new]
-    told = "interrupted ({}), trying again"
+    assert found["requested"] == [*new * 5, *cut, "e:7", *new, "e:21", *new]
+    template = "interrupted ({}), retrying"
     assert found["states"] == [
         "connecting",
-        *(told.format(each) for each in ("no leader", "no token", "not allowed")),
-        told.format("the node does not answer"),
+        *(template.format(each) for each in ("no leader", "no token", "not allowed")),
+        template.format("the node is not responding"),
         "live",
-        told.format("the stream ended"),
-        told.format("no leader"),
+        template.format("the stream ended"),
+        template.format("no leader"),
         "live",
-        told.format("the node does not answer"),
-        told.format("compacted"),
+        template.format("the node is not responding"),
+        template.format("compacted"),
         "live",
-        told.format("the stream ended"),
+        template.format("the stream ended"),
         "live",
-        told.format("the stream ended"),
+        template.format("the stream ended"),
         "live",
     ]
 
 
-def test_behind_is_who_lacks_what_is_committed(run: Run) -> None:
+def test_lag_counts_only_committed_entries(run: Run) -> None:
     def member(name: str, last: int, commit: int, match: int) -> dict[str, Any]:
         role = "leader" if name == "n1" else "follower"
         report = {"role": role, "term": 2, "last_log_index": last, "durable_index": last}
@@ -221,11 +220,11 @@ def test_behind_is_who_lacks_what_is_committed(run: Run) -> None:
     cluster |= {"voters": ["n1", "n2", "n3"], "voters_outgoing": [], "auto_promote": []}
     script = """
     import { membersOf } from "./model.js";
-    tell(membersOf(given).map((member) => member.lag));"""
+    output(membersOf(inputs).map((member) => member.lag));"""
     assert run(script, cluster) == [0, 0, 10]
 
 
-def test_a_time_to_live_is_told_in_two_units(run: Run) -> None:
-    script = 'import { duration } from "./dom.js"; tell(given.map(duration));'
-    given = ["1500ms", "999ms", "30s", "90s", "3600s", "604800s", "93784s"]
-    assert run(script, given) == ["1 s", "0 s", "30 s", "1 min 30 s", "1 h", "7 d", "1 d 2 h"]
+def test_duration_uses_two_units(run: Run) -> None:
+    script = 'import { duration } from "./dom.js"; output(inputs.map(duration));'
+    inputs = ["1500ms", "999ms", "30s", "90s", "3600s", "604800s", "93784s"]
+    assert run(script, inputs) == ["1 s", "0 s", "30 s", "1 min 30 s", "1 h", "7 d", "1 d 2 h"]

@@ -1,4 +1,4 @@
-"""The console in a headless Chromium: the cluster, its failures, tokens, and how all looks."""
+"""The cluster view, failover, sign-in and accessibility in a real browser."""
 
 import hashlib
 import signal
@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.skipif(find_chromium() is None, reason="Chromium is not installed"),
 ]
 
-# The contract: a new leader is seen so soon after the old one was killed, without a reload.
+# How soon a new leader must appear after the old one is killed.
 LEADER_SECONDS_MAX = 2.0
 
 
@@ -44,24 +44,26 @@ async def test_a_new_leader_is_shown_within_two_seconds(tmp_path: Path) -> None:
             LEADER_SECONDS_MAX,
         )
         seconds = monotonic() - killed_at
-        print(f"shown {seconds:.2f} s after the kill")  # noqa: T201 for who looks at the run
+        print(f"shown {seconds:.2f} s after the kill")  # noqa: T201
         assert seconds < LEADER_SECONDS_MAX
         assert await page.js("window.notReloaded") is True
-        await page.wait_text("#members", "Not answering")
+        await page.wait_text("#members", "Not responding")
         await page.wait_text("#tiles [data-key=health] b", "2 of 3")
         now = await leader_shown(page)
         await page.wait_text("#events", f"{now} leads term")
-        await page.wait_text("#events", f"{leader.name} does not answer")
+        await page.wait_text("#events", f"{leader.name} is not responding")
         assert node.is_running
         leader.start()
         await page.wait_text("#tiles [data-key=health] b", "3 of 3", 30)
-        await page.wait_text("#events", f"{leader.name} answers again")
+        await page.wait_text("#events", f"{leader.name} is responding again")
 
 
-async def test_the_page_goes_on_when_its_own_node_dies(tmp_path: Path) -> None:
+async def test_page_fails_over_when_its_node_dies(tmp_path: Path) -> None:
     async with console(tmp_path) as (page, cluster, node, _):
         node.kill()
-        await page.wait_text("#banner", f"{node.name}, which served this page, does not answer", 10)
+        await page.wait_text(
+            "#banner", f"{node.name}, which served this page, is not responding", 10
+        )
         leader = await cluster.wait_leader()
         await page.wait_text("#tiles [data-key=leader] b", leader.name)
         other = await page.js("new URL(document.querySelector('#banner a').href).port")
@@ -69,31 +71,31 @@ async def test_the_page_goes_on_when_its_own_node_dies(tmp_path: Path) -> None:
         for each in cluster.running:
             each.kill()
         await page.wait_text("#banner", "no other member can be reached", 10)
-        assert await page.text("#link-text") == "not answering"
+        assert await page.text("#link-text") == "not responding"
         for each in cluster.nodes:
             each.start()
         await page.wait_text("#link-text", f"live from {node.name}", 60)
         await page.wait("document.querySelector('#banner').hidden")
-        # A node that still recovers knows no members, and lets no page of theirs read.
-        meant = ("ERR_CONNECTION", "ERR_FAILED", "No 'Access-Control-Allow-Origin' header")
-        page.complaints = [
-            said for said in page.complaints if not any(each in said for each in meant)
+        # A recovering node has no member list yet, so it rejects cross-origin reads.
+        expected = ("ERR_CONNECTION", "ERR_FAILED", "No 'Access-Control-Allow-Origin' header")
+        page.errors = [
+            message for message in page.errors if not any(each in message for each in expected)
         ]
 
 
-async def test_a_node_that_is_paused_is_given_up_and_found_again(tmp_path: Path) -> None:
+async def test_paused_node_times_out_and_is_used_again(tmp_path: Path) -> None:
     async with console(tmp_path) as (page, _, node, _keys):
         node.send_signal(signal.SIGSTOP)
         try:
-            await page.wait_text("#banner", "which served this page, does not answer", 10)
+            await page.wait_text("#banner", "which served this page, is not responding", 10)
         finally:
             node.send_signal(signal.SIGCONT)
         await page.wait_text("#link-text", f"live from {node.name}", 20)
-        # What was given up is an error to the browser, and is meant to be.
-        page.complaints.clear()
+        # The browser logs the aborted requests.
+        page.errors.clear()
 
 
-async def test_who_was_dead_before_the_page_was_opened_is_shown_so(tmp_path: Path) -> None:
+async def test_member_that_failed_before_the_page_opened_is_shown(tmp_path: Path) -> None:
     async with console(tmp_path) as (page, cluster, node, _):
         leader = await cluster.wait_leader()
         dead = next(each for each in cluster.nodes if each not in (leader, node))
@@ -102,10 +104,10 @@ async def test_who_was_dead_before_the_page_was_opened_is_shown_so(tmp_path: Pat
         await page.open(f"{node.url}/")
         await page.wait_text("#tiles [data-key=health] b", "2 of 3")
         row = "[...document.querySelectorAll('#members tr')].find((row) => row.innerText"
-        await page.wait(f"{row}.includes('{dead.name}')).innerText.includes('Not answering')")
+        await page.wait(f"{row}.includes('{dead.name}')).innerText.includes('Not responding')")
 
 
-async def test_a_learner_and_its_promotion_are_told(tmp_path: Path) -> None:
+async def test_learner_and_its_promotion_are_shown(tmp_path: Path) -> None:
     async with console(tmp_path) as (page, cluster, _, keys):
         for number in range(20):
             await keys.put(f"k{number}", "v")
@@ -129,18 +131,18 @@ async def test_a_learner_and_its_promotion_are_told(tmp_path: Path) -> None:
             }
             base = f"{leader.url}/v1/cluster/members"
             async with aiohttp.ClientSession() as session:
-                async with session.post(base, json=member) as answer:
-                    assert answer.status == 200, await answer.text()
-                await page.wait_text("#change", "n4 learns without a vote")
+                async with session.post(base, json=member) as response:
+                    assert response.status == 200, await response.text()
+                await page.wait_text("#change", "n4 is a learner")
                 await page.wait_text("#members", "Learner")
                 await page.wait_text("#events", "n4 was added as a learner")
 
                 async def promoted() -> bool | None:
-                    async with session.post(f"{base}/{member['id']}/promote") as answer:
-                        return True if answer.status == 200 else None
+                    async with session.post(f"{base}/{member['id']}/promote") as response:
+                        return True if response.status == 200 else None
 
                 await wait_until("n4 may vote", promoted, 30)
-            await page.wait_text("#events", "n4 votes now")
+            await page.wait_text("#events", "n4 was promoted")
             await page.wait_text("#config", "4 voters")
             await page.wait("document.querySelector('#change').hidden")
             assert "add member" not in (await page.text("body")).lower()
@@ -204,16 +206,16 @@ async def test_a_phone_never_scrolls_sideways(tmp_path: Path, view: str) -> None
             await page.wait("document.querySelector('#members .c-last').checkVisibility()")
             for other in cluster.nodes:
                 if other is not node:
-                    other.kill()  # the longest words
+                    other.kill()  # produces the longest labels
             await page.wait_text("#link-text", "no leader")
-            await page.wait_text("#members", "Not answering")
+            await page.wait_text("#members", "Not responding")
         assert await page.js(wide) <= 390
         small = await page.js(
             "[...document.querySelectorAll('button')].filter((b) => b.offsetParent && "
             "b.offsetHeight < 24).map((b) => b.outerHTML)"
         )
         assert small == []
-        page.complaints = [each for each in page.complaints if "404" not in each]
+        page.errors = [each for each in page.errors if "404" not in each]
 
 
 def luminance(colour: str) -> float:
@@ -227,7 +229,7 @@ def contrast(one: str, other: str) -> float:
     return (light + 0.05) / (dark + 0.05)
 
 
-# All that can be seen and read now, with what it stands on: [text, colour, background].
+# All visible text, as [text, color, background].
 TEXTS = """[...document.querySelectorAll('body *')].filter((node) =>
   node.checkVisibility() && !node.closest(':disabled, .hidden, noscript') &&
   [...node.childNodes].some((child) => child.nodeType === 3 && child.data.trim())
@@ -242,18 +244,18 @@ TEXTS = """[...document.querySelectorAll('body *')].filter((node) =>
 NAMED = {"button", "textbox", "searchbox", "checkbox", "tab", "link", "dialog", "tabpanel", "list"}
 
 
-async def test_all_can_be_read_and_has_a_name(tmp_path: Path) -> None:
-    """WCAG AA: 4.5 to 1 for text, and a name for whatever a screen reader comes to."""
+async def test_contrast_and_accessible_names(tmp_path: Path) -> None:
+    """WCAG AA: text has a contrast of 4.5 to 1, and every control has a name."""
     async with console(tmp_path) as (page, _, _node, keys):
         await keys.put("a/b", "1", "?ttl=1h")
         await keys.put("a/b", "2")
         seen: set[str] = set()
 
-        async def judge() -> None:
+        async def check_page() -> None:
             for scheme in ("light", "dark"):
                 await page.prefer(scheme)
-                for text, colour, ground in await page.js(TEXTS):
-                    assert contrast(colour, ground) >= 4.5, (scheme, text, colour, ground)
+                for text, colour, background in await page.js(TEXTS):
+                    assert contrast(colour, background) >= 4.5, (scheme, text, colour, background)
                     seen.add(text)
             tree = await page.send("Accessibility.getFullAXTree")
             for node in tree["nodes"]:
@@ -261,26 +263,33 @@ async def test_all_can_be_read_and_has_a_name(tmp_path: Path) -> None:
                     assert node.get("name", {}).get("value"), node
 
         await page.wait_text("#members", "Follower")
-        await judge()
+        await check_page()
         await page.js("location.hash = '#keys?key=a/b'")
         await page.wait("document.querySelector('#value')")
-        await judge()
+        await check_page()
         await page.fill("#value", "mine")
         await keys.put("a/b", "theirs")
         await page.press("s", control=True)
         await page.wait_text("#notice", "Conflict")
-        await judge()
+        await check_page()
         await page.js("document.querySelector('#new-key').click()")
         await page.wait("document.querySelector('#unsaved').open")
-        await judge()
+        await check_page()
         await page.click("#unsaved [value=discard]")
         await page.wait("document.querySelector('#ttl')?.checkVisibility()")
-        await judge()
+        await check_page()
         await page.press("Escape")
         await page.press("?")
-        await judge()
-        assert {"Leader", "Changes", "Conflict.", "Discard", "Vanishes after", "this list"} <= seen
-        page.complaints = [each for each in page.complaints if "412" not in each]
+        await check_page()
+        assert {
+            "Leader",
+            "Changes",
+            "Conflict.",
+            "Discard",
+            "Expires after",
+            "show this help",
+        } <= seen
+        page.errors = [each for each in page.errors if "412" not in each]
 
 
 async def test_the_first_tab_skips_to_the_content(tmp_path: Path) -> None:
@@ -299,15 +308,20 @@ async def test_dark_and_light_by_the_system_and_by_the_toggle(tmp_path: Path) ->
         for scheme in ("light", "dark"):
             await page.prefer(scheme)
             seen[scheme] = await page.js(back)
-            # WCAG AA: 4.5 to 1 for text, on what it stands on.
+            # WCAG AA requires a contrast of 4.5 to 1.
             for selector in (".muted", ".brand", "#link", "tr .role", "#tab-cluster", ".tile b"):
                 style = f"getComputedStyle(document.querySelector('{selector}'))"
                 colour = await page.js(f"{style}.color")
-                for ground in await page.js(GROUNDS % selector):
-                    assert contrast(colour, ground) >= 4.5, (scheme, selector, colour, ground)
+                for background in await page.js(BACKGROUNDS % selector):
+                    assert contrast(colour, background) >= 4.5, (
+                        scheme,
+                        selector,
+                        colour,
+                        background,
+                    )
         assert luminance(seen["dark"]) < 0.05
         assert luminance(seen["light"]) > 0.8
-        await page.press("t")  # auto -> light, whatever the system says
+        await page.press("t")  # auto -> light, regardless of the system
         assert await page.js(back) == seen["light"]
         await page.press("t")
         await page.prefer("light")
@@ -319,12 +333,12 @@ async def test_dark_and_light_by_the_system_and_by_the_toggle(tmp_path: Path) ->
 
 
 # The nearest background that is not transparent.
-GROUNDS = """[(() => { let at = document.querySelector('%s'), found;
+BACKGROUNDS = """[(() => { let at = document.querySelector('%s'), found;
   do { found = getComputedStyle(at).backgroundColor; at = at.parentElement; }
   while (at && /, 0\\)$/.test(found)); return found; })()]"""
 
 
-async def test_a_token_is_asked_for_and_kept_in_the_tab_only(tmp_path: Path) -> None:
+async def test_token_is_requested_and_stored_only_in_the_tab(tmp_path: Path) -> None:
     tokens = tmp_path / "tokens"
     grants = {"reader": "read", "boss": "admin", "narrow": "read app/"}
     tokens.write_text(
@@ -340,7 +354,7 @@ async def test_a_token_is_asked_for_and_kept_in_the_tab_only(tmp_path: Path) -> 
         await page.wait("document.activeElement.id === 'token'")
         await page.type("wrong")
         await page.press("Enter")
-        await page.wait_text("#sign-in-error", "Not accepted: the token is not valid")
+        await page.wait_text("#sign-in-error", "Not accepted: ")
         await page.fill("#token", "reader")
         await page.press("Enter")
         await page.wait("!document.querySelector('#sign-in').open")
@@ -348,25 +362,24 @@ async def test_a_token_is_asked_for_and_kept_in_the_tab_only(tmp_path: Path) -> 
         assert await page.js("JSON.stringify(sessionStorage)") == '{"raftkv-token":"reader"}'
         assert "reader" not in await page.js("JSON.stringify(localStorage) + document.cookie")
         assert not any("reader" in url for url in page.requested)
-        # It may look and not write, and is told so.
+        # The token is read-only.
         await page.press("n")
         await page.type("a")
         await page.press("s", control=True)
-        await page.wait_text("#notice", "the token does not allow this")
-        # With the token the page survives its node, by the others.
+        await page.wait_text("#notice", "Not saved: ")
+        # Failover to other members also works with a token.
         await page.press("1")
         node.kill()
-        await page.wait_text("#banner", "shows the cluster instead", 10)
+        await page.wait_text("#banner", "Showing the cluster from", 10)
         node.start()
         await page.wait_text("#link-text", f"live from {node.name}", 60)
         await page.click("#sign-out")
         await page.wait("document.querySelector('#sign-in').open")
         assert await page.js("sessionStorage.length") == 0
-        assert not [each for each in page.complaints if "violat" in each.lower()]
+        assert not [each for each in page.errors if "violat" in each.lower()]
 
 
-async def test_all_goes_on_after_a_token_was_refused_for_a_while(tmp_path: Path) -> None:
-    """It expired, and another was given: what was typed is there, and the changes go on."""
+async def test_edit_and_watch_survive_a_token_change(tmp_path: Path) -> None:
     tokens = tmp_path / "tokens"
 
     def grant(*names: str) -> None:
@@ -395,16 +408,16 @@ async def test_all_goes_on_after_a_token_was_refused_for_a_while(tmp_path: Path)
         grant("boss", "new")
         await page.wait("document.querySelector('#sign-in').open", 30)
         await page.wait_text("#feed-state", "interrupted")
-        await keys.put("b", "meanwhile")
+        await keys.put("b", "later")
         await page.fill("#token", "new")
         await page.press("Enter")
-        await page.wait_text("#feed", "b created meanwhile")
+        await page.wait_text("#feed", "b created later")
         await page.wait_text("#feed-state", "live")
         await page.wait_text("#list", "b")
         assert await page.js("document.querySelector('#value').value") == "typed"
 
 
-async def test_nothing_is_asked_of_anybody_else(tmp_path: Path) -> None:
+async def test_no_requests_go_to_other_hosts(tmp_path: Path) -> None:
     async with console(tmp_path) as (page, cluster, node, keys):
         await keys.put("a/b", "c")
         await page.press("2")

@@ -1,4 +1,4 @@
-"""The page and its files as HTTP: types, policy, tags, and what other origins may read."""
+"""Serving the console: content types, caching, Content-Security-Policy and CORS."""
 
 import gzip
 import re
@@ -21,7 +21,7 @@ def text_of(name: str) -> str:
     return page_files()[name].body.decode()
 
 
-async def test_the_page_and_all_it_names_are_served() -> None:
+async def test_page_and_all_referenced_files_are_served() -> None:
     async with serving() as served:
         page = await served.ask("GET", "/")
         assert (page.status, page.headers["Content-Type"]) == (200, "text/html; charset=utf-8")
@@ -40,7 +40,7 @@ async def test_the_page_and_all_it_names_are_served() -> None:
             assert head.headers["Content-Length"] == str(len(file.body))
 
 
-async def test_nothing_is_sent_twice_and_little_at_all() -> None:
+async def test_files_are_compressed_cached_and_small() -> None:
     async with serving() as served:
         sent = 0
         for path in ("/", *(f"/console/{name}" for name in page_files() if name != PAGE)):
@@ -59,9 +59,9 @@ async def test_nothing_is_sent_twice_and_little_at_all() -> None:
 
 @pytest.mark.parametrize("path", ["/console/", "/console/x.js", "/console/index.html",
                                   "/console/../app.js", "/console/page/app.js"])  # fmt: skip
-async def test_nothing_else_is_there(served_page: Served, path: str) -> None:
-    answer = await served_page.ask("GET", path)
-    assert (answer.status, answer.code()) == (404, "unknown_path")
+async def test_unknown_paths_are_not_found(served_page: Served, path: str) -> None:
+    response = await served_page.ask("GET", path)
+    assert (response.status, response.code()) == (404, "unknown_path")
     assert (await served_page.ask("POST", "/", body=b"")).status == 405
 
 
@@ -85,25 +85,25 @@ async def test_the_policy_names_the_members_and_no_other() -> None:
 async def test_pages_of_members_may_read_the_status_and_nothing_else() -> None:
     async with serving() as served:
         for path in ("/v1/status", "/v1/cluster"):
-            answer = await served.ask("GET", path, headers={"Origin": MEMBER})
-            assert answer.headers["Access-Control-Allow-Origin"] == MEMBER
+            response = await served.ask("GET", path, headers={"Origin": MEMBER})
+            assert response.headers["Access-Control-Allow-Origin"] == MEMBER
             asked = {"Origin": MEMBER, "Access-Control-Request-Method": "GET"}
             allowed = await served.ask("OPTIONS", path, headers=asked)
             assert allowed.status == 200
             assert allowed.headers["Access-Control-Allow-Headers"] == "Authorization"
             for origin in ("http://evil.example", "null", MEMBER + ".evil.example"):
-                answer = await served.ask("GET", path, headers={"Origin": origin})
-                assert answer.headers["Vary"] == "Origin"
-                assert "Access-Control-Allow-Origin" not in answer.headers
+                response = await served.ask("GET", path, headers={"Origin": origin})
+                assert response.headers["Vary"] == "Origin"
+                assert "Access-Control-Allow-Origin" not in response.headers
                 refused = await served.ask("OPTIONS", path, headers={"Origin": origin})
                 assert refused.code() == "foreign_origin"
         for path in ("/v1/kv/a", "/v1/kv", "/metrics", "/"):
-            answer = await served.ask("GET", path, headers={"Origin": MEMBER})
-            assert "Access-Control-Allow-Origin" not in answer.headers
+            response = await served.ask("GET", path, headers={"Origin": MEMBER})
+            assert "Access-Control-Allow-Origin" not in response.headers
         assert (await served.ask("OPTIONS", "/v1/kv/a", headers={"Origin": MEMBER})).status == 405
 
 
-def test_a_member_on_loopback_has_several_names() -> None:
+def test_loopback_names_are_equivalent() -> None:
     member = msgspec.structs.replace(CLUSTER.members[0], client_url="http://127.0.0.1:7400")
     cluster = msgspec.structs.replace(CLUSTER, members=(member,))
     for origin in ("http://127.0.0.1:7400", "http://localhost:7400", "http://[::1]:7400"):
@@ -119,7 +119,7 @@ def test_a_member_on_loopback_has_several_names() -> None:
 
 
 @pytest.mark.parametrize("url", ["http://n1:99999", "http://[1.2]:7400", "http://[::::]:7400"])
-def test_an_address_that_is_none_stops_no_page(url: str) -> None:
+def test_invalid_member_url_is_ignored(url: str) -> None:
     wrong = msgspec.structs.replace(CLUSTER.members[1], client_url=url)
     cluster = msgspec.structs.replace(CLUSTER, members=(wrong, CLUSTER.members[0]))
     assert origin_of_member(MEMBER, cluster) == MEMBER
@@ -135,8 +135,7 @@ async def test_the_page_needs_no_token_but_what_it_shows_does() -> None:
         assert (await served.ask("OPTIONS", "/v1/cluster", headers=headers)).status == 200
 
 
-def test_no_file_reaches_out_or_makes_markup_of_text() -> None:
-    """No address but relative ones, nothing that parses, no inline handlers or styles."""
+def test_no_external_urls_or_markup_parsing() -> None:
     names = {entry.name for entry in files("raftkv.server.console").joinpath("page").iterdir()}
     assert names == set(page_files())
     for name in names:

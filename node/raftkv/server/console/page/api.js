@@ -1,15 +1,15 @@
-// Asking the nodes: this one, and another member while this one does not answer.
+// HTTP requests, and polling that fails over to other members.
 
 import { fromJson } from "./bytes.js";
 
-const TOKEN = "raftkv-token"; // in sessionStorage: this tab only, gone when it is closed
-// How long a node may take to answer a look: more for one that is slow, or if none is quicker.
-const PATIENCE_MS = 900;
-const PATIENCE_MS_MAX = 8000;
-const ELECTION_MS = 150; // between two looks while there is no leader: elections are short
+const TOKEN = "raftkv-token"; // sessionStorage key
+// The poll timeout adapts to slow nodes, between these bounds.
+const TIMEOUT_MS = 900;
+const TIMEOUT_MS_MAX = 8000;
+const ELECTION_MS = 150; // poll interval while there is no leader
 
-/** What a node answered instead of what was asked for (problem+json), or that none answered. */
-export class Problem extends Error {
+/** An error response (problem+json). */
+export class ApiError extends Error {
   constructor(status, body) {
     super(body.detail ?? `HTTP ${status}`);
     this.status = status;
@@ -22,16 +22,16 @@ class Api extends EventTarget {
   token = sessionStorage.getItem(TOKEN);
   home = new URL(".", document.baseURI).href;
 
-  /** Keep a token for this tab; null forgets it. */
-  sign(token) {
+  /** Store a token for this tab, or remove it if null. */
+  setToken(token) {
     this.token = token;
     if (token === null) sessionStorage.removeItem(TOKEN);
     else sessionStorage.setItem(TOKEN, token);
     this.dispatchEvent(new Event("signed"));
   }
 
-  /** A response that is no problem. `base`: another member's address. */
-  async ask(path, { base = this.home, method = "GET", headers = {}, body, signal, timeout = 10_000 } = {}) {
+  /** Return the response, or throw ApiError. `base` selects another member. */
+  async request(path, { base = this.home, method = "GET", headers = {}, body, signal, timeout = 10_000 } = {}) {
     const limit = timeout ? AbortSignal.timeout(timeout) : null;
     const signals = [limit, signal].filter(Boolean);
     const response = await fetch(new URL(path, base), {
@@ -48,27 +48,27 @@ class Api extends EventTarget {
     try {
       problem = await response.json();
     } catch {
-      // A proxy's page, perhaps: the status has to do.
+      // Not JSON, for example a proxy's error page.
     }
     if (response.status === 401) this.dispatchEvent(new CustomEvent("token-needed", { detail: problem.detail }));
-    throw new Problem(response.status, problem);
+    throw new ApiError(response.status, problem);
   }
 
   async json(path, options) {
-    return (await this.ask(path, options)).json();
+    return (await this.request(path, options)).json();
   }
 }
 
 export const api = new Api();
 
-/** Polls what there is to see. Events: `seen` {cluster, status, base}, `unseen` {since}. */
+/** Polls the cluster's state. Emits `sample`, `unreachable`, `refused` and `paused`. */
 export class Poller extends EventTarget {
   #timer = null;
   #others = [];
   #clusterId = null;
   #failingSince = null;
   #hasLeader = true;
-  #patience = PATIENCE_MS;
+  #timeout = TIMEOUT_MS;
   #round = 0;
 
   constructor(period) {
@@ -81,67 +81,66 @@ export class Poller extends EventTarget {
 
   #schedule(delay) {
     clearTimeout(this.#timer);
-    // Nobody looks at a hidden tab: the nodes need not be asked.
     if (document.hidden) this.dispatchEvent(new Event("paused"));
     else this.#timer = setTimeout(() => this.#poll(), delay);
   }
 
   async #poll() {
     const round = ++this.#round;
-    const began = performance.now();
-    // A node that is paused takes long to be given up: do not wait for it each time.
-    const elsewhere = this.#failingSince ? this.#lookElsewhere() : null;
+    const started = performance.now();
+    // While this node is failing, poll the others concurrently instead of after its timeout.
+    const fallback = this.#failingSince ? this.#pollOthers() : null;
     try {
-      const seen = await this.#look(api.home, this.#patience);
+      const sample = await this.#fetchSample(api.home, this.#timeout);
       this.#failingSince = null;
-      this.#patience = Math.min(PATIENCE_MS_MAX, Math.max(PATIENCE_MS, 3 * seen.ms));
-      this.#tell(round, seen);
+      this.#timeout = Math.min(TIMEOUT_MS_MAX, Math.max(TIMEOUT_MS, 3 * sample.ms));
+      this.#emit(round, sample);
     } catch (error) {
-      if (error instanceof Problem) {
+      if (error instanceof ApiError) {
         this.dispatchEvent(new CustomEvent("refused", { detail: error }));
       } else {
         this.#failingSince ??= Date.now();
-        const seen = await (elsewhere ?? this.#lookElsewhere());
-        if (!seen) this.#patience = Math.min(PATIENCE_MS_MAX, 2 * this.#patience);
-        if (seen) this.#tell(round, seen);
-        else if (round === this.#round) this.dispatchEvent(new CustomEvent("unseen", { detail: { since: this.#failingSince } }));
+        const sample = await (fallback ?? this.#pollOthers());
+        if (!sample) this.#timeout = Math.min(TIMEOUT_MS_MAX, 2 * this.#timeout);
+        if (sample) this.#emit(round, sample);
+        else if (round === this.#round) this.dispatchEvent(new CustomEvent("unreachable", { detail: { since: this.#failingSince } }));
       }
     }
     const period = this.#hasLeader ? this.period : ELECTION_MS;
-    if (round === this.#round) this.#schedule(Math.max(50, period - (performance.now() - began)));
+    if (round === this.#round) this.#schedule(Math.max(50, period - (performance.now() - started)));
   }
 
-  async #look(base, timeout) {
-    const began = performance.now();
+  async #fetchSample(base, timeout) {
+    const started = performance.now();
     const [cluster, status] = await Promise.all([
       api.json("v1/cluster", { base, timeout }),
       api.json("v1/status", { base, timeout }),
     ]);
-    return { cluster, status, base, ms: performance.now() - began, at: Date.now() };
+    return { cluster, status, base, ms: performance.now() - started, at: Date.now() };
   }
 
-  /** The first answer of another member, if the browser reaches any. */
-  async #lookElsewhere() {
-    const looks = this.#others.map(async (base) => {
-      const seen = await this.#look(base, this.#patience);
-      if (seen.cluster.cluster_id !== this.#clusterId) throw new Error("another cluster");
-      return seen;
+  /** Return the first response from another member, or null. */
+  async #pollOthers() {
+    const polls = this.#others.map(async (base) => {
+      const sample = await this.#fetchSample(base, this.#timeout);
+      if (sample.cluster.cluster_id !== this.#clusterId) throw new Error("another cluster");
+      return sample;
     });
-    return Promise.any(looks).catch(() => null);
+    return Promise.any(polls).catch(() => null);
   }
 
-  #tell(round, seen) {
+  #emit(round, sample) {
     if (round !== this.#round) return;
-    const { cluster, base } = seen;
+    const { cluster, base } = sample;
     this.#hasLeader = cluster.leader !== null;
     if (base === api.home) this.#clusterId = cluster.cluster_id;
-    const here = seen.status.name;
+    const here = sample.status.name;
     if (base === api.home) this.#others = cluster.members.filter((m) => m.name !== here).map((m) => `${m.client_url.replace(/\/$/, "")}/`);
-    this.dispatchEvent(new CustomEvent("seen", { detail: { ...seen, isHome: base === api.home } }));
+    this.dispatchEvent(new CustomEvent("sample", { detail: { ...sample, isHome: base === api.home } }));
   }
 }
 
-/** An item of the API with its bytes. */
+/** Decode an item's key and value to bytes. */
 export function withBytes(item) {
   return {
     ...item,

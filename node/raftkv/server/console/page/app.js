@@ -1,26 +1,24 @@
-// Starts the console: views, connection, sign-in, colours, shortcuts.
+// Entry point: views, connection status, sign-in, themes and shortcuts.
 
-import { Poller, Problem, api } from "./api.js";
+import { Poller, ApiError, api } from "./api.js";
 import { showCluster, startScraping } from "./cluster.js";
 import { byId, clock, el, printable, setAttribute, setChildren, setText } from "./dom.js";
 import { keys, titleOf } from "./keys.js";
-import { way } from "./place.js";
+import { router } from "./router.js";
 
 const POLL_MS = 500;
 const VIEWS = ["cluster", "keys"];
 
-// ---- views -----------------------------------------------------------------------------------
-
-let place = null;
+let route = null;
 let leader = "connecting";
 
 function title() {
-  document.title = `${place.view === "keys" ? titleOf(place) : printable(leader)} · RaftKV`;
+  document.title = `${route.view === "keys" ? titleOf(route) : printable(leader)} · RaftKV`;
 }
 
 function show(next) {
-  place = next;
-  const { view } = place;
+  route = next;
+  const { view } = route;
   title();
   for (const each of VIEWS) {
     const isShown = each === view;
@@ -29,23 +27,21 @@ function show(next) {
     setAttribute(tab, "aria-selected", String(isShown));
     tab.tabIndex = isShown ? 0 : -1;
   }
-  keys.show(place);
+  keys.show(route);
 }
 
 for (const view of VIEWS) {
   const tab = byId(`tab-${view}`);
-  tab.addEventListener("click", () => way.go({ view }));
+  tab.addEventListener("click", () => router.go({ view }));
   tab.addEventListener("keydown", async (event) => {
     if (event.key !== "ArrowLeft" && event.key !== "ArrowRight") return;
     const other = VIEWS[1 - VIEWS.indexOf(view)];
-    await way.go({ view: other });
+    await router.go({ view: other });
     byId(`tab-${other}`).focus();
   });
 }
 
-// ---- the connection ----------------------------------------------------------------------------
-
-let served = null; // the name of the node that served the page, or answers in its place
+let homeName = null; // name of the node that served the page
 
 function link(state, text) {
   setAttribute(byId("link"), "data-state", state);
@@ -60,39 +56,37 @@ function banner(...parts) {
 }
 
 const poller = new Poller(POLL_MS);
-poller.addEventListener("seen", ({ detail: seen }) => {
-  const { status, isHome, base } = seen;
-  leader = seen.cluster.leader_name ?? "no leader";
+poller.addEventListener("sample", ({ detail: sample }) => {
+  const { status, isHome, base } = sample;
+  leader = sample.cluster.leader_name ?? "no leader";
   title();
   if (isHome) {
-    served = status.name;
+    homeName = status.name;
     const isRunning = status.state === "running";
-    const isLed = seen.cluster.leader !== null;
-    link(isRunning && isLed ? "ok" : "warn", isRunning ? `live from ${status.name}${isLed ? "" : ", no leader"}` : `${status.name}: ${status.state}`);
+    const hasLeader = sample.cluster.leader !== null;
+    link(isRunning && hasLeader ? "ok" : "warn", isRunning ? `live from ${status.name}${hasLeader ? "" : ", no leader"}` : `${status.name}: ${status.state}`);
     banner(...status.warnings.length ? [`${status.name}: ${status.warnings.join("; ")}`] : []);
   } else {
     link("warn", `live from ${status.name}`);
-    banner(`${served}, which served this page, does not answer. ${status.name} shows the cluster instead; for keys, `, el("a", { href: base, onclick: ({ target }) => (target.href = `${base}${location.hash}`) }, "open its console"), ".");
+    banner(`${homeName}, which served this page, is not responding. Showing the cluster from ${status.name}; to work with keys, `, el("a", { href: base, onclick: ({ target }) => (target.href = `${base}${location.hash}`) }, "open its console"), ".");
   }
-  showCluster(seen);
+  showCluster(sample);
   if (byId("sign-in").open && isHome) byId("sign-in").close();
   byId("sign-out").hidden = api.token === null;
 });
-poller.addEventListener("unseen", ({ detail }) => {
-  link("bad", "not answering");
-  banner(`${served ?? "The node"} has not answered since ${clock(detail.since)}, and no other member can be reached from here. What is shown is from before. Trying again.`);
+poller.addEventListener("unreachable", ({ detail }) => {
+  link("bad", "not responding");
+  banner(`${homeName ?? "The node"} has not responded since ${clock(detail.since)}, and no other member can be reached. The data below is out of date. Retrying.`);
 });
 poller.addEventListener("refused", ({ detail: problem }) => {
   link("bad", problem.status === 401 ? "signed out" : "refused");
-  if (problem.status !== 401) banner(`The node refuses: ${problem.message}`);
+  if (problem.status !== 401) banner(`Request rejected: ${problem.message}`);
 });
 poller.addEventListener("paused", () => link("wait", "paused"));
 startScraping();
 
-// ---- sign-in ---------------------------------------------------------------------------------
-
 const dialog = byId("sign-in");
-const notAccepted = (why) => `Not accepted: ${why ?? "the node does not say why"}.`;
+const notAccepted = (why) => `Not accepted: ${why ?? "no reason given"}.`;
 api.addEventListener("token-needed", ({ detail }) => {
   if (dialog.open) return;
   setText(byId("sign-in-error"), api.token === null ? "" : notAccepted(detail));
@@ -103,62 +97,58 @@ dialog.addEventListener("cancel", (event) => event.preventDefault());
 dialog.querySelector("form").addEventListener("submit", async (event) => {
   event.preventDefault();
   const token = byId("token").value.trim();
-  if (!/^[\x21-\x7e]+$/.test(token)) return setText(byId("sign-in-error"), "A token is made of visible ASCII characters.");
+  if (!/^[\x21-\x7e]+$/.test(token)) return setText(byId("sign-in-error"), "A token must consist of printable ASCII characters.");
   setText(byId("sign-in-error"), "");
   const before = api.token;
   api.token = token;
   try {
     await api.json("v1/status");
-    api.sign(token);
+    api.setToken(token);
     byId("token").value = "";
     dialog.close();
   } catch (error) {
     api.token = before;
-    setText(byId("sign-in-error"), error instanceof Problem && error.status === 401 ? notAccepted(error.message) : error.message);
+    setText(byId("sign-in-error"), error instanceof ApiError && error.status === 401 ? notAccepted(error.message) : error.message);
   }
 });
 byId("sign-out").addEventListener("click", async () => {
   if (keys.editor.isEdited && !(await keys.close())) return;
-  api.sign(null);
-  location.reload(); // nothing that was read with the token stays on the page
+  api.setToken(null);
+  location.reload(); // clears everything that was read with the token
 });
 
-// ---- colours ---------------------------------------------------------------------------------
+const THEMES = { auto: "Auto theme", light: "Light theme", dark: "Dark theme" };
 
-const THEMES = { auto: "Auto colours", light: "Light colours", dark: "Dark colours" };
-
-function paint(theme) {
+function applyTheme(theme) {
   if (theme === "auto") document.documentElement.removeAttribute("data-theme");
   else document.documentElement.setAttribute("data-theme", theme);
   setText(byId("theme-name"), THEMES[theme]);
 }
 
-const kept = localStorage.getItem("raftkv-theme");
-let theme = kept in THEMES ? kept : "auto";
-paint(theme);
+const storedTheme = localStorage.getItem("raftkv-theme");
+let theme = storedTheme in THEMES ? storedTheme : "auto";
+applyTheme(theme);
 byId("theme").addEventListener("click", () => {
   const names = Object.keys(THEMES);
   theme = names[(names.indexOf(theme) + 1) % names.length];
   localStorage.setItem("raftkv-theme", theme);
-  paint(theme);
+  applyTheme(theme);
 });
 
-// ---- keyboard ----------------------------------------------------------------------------------
-
 const SHORTCUTS = {
-  1: ["cluster and members", () => way.go({ view: "cluster" })],
-  2: ["keys", () => way.go({ view: "keys" })],
-  "/": ["search: how keys begin", async () => (await way.go({ view: "keys" }), byId("prefix").focus())],
+  1: ["show the cluster", () => router.go({ view: "cluster" })],
+  2: ["show the keys", () => router.go({ view: "keys" })],
+  "/": ["filter by prefix", async () => (await router.go({ view: "keys" }), byId("prefix").focus())],
   n: ["new key", () => keys.create()],
-  u: ["to the folder above", () => keys.isShown && keys.up()],
+  u: ["go to the parent folder", () => keys.isShown && keys.up()],
   e: ["edit the value", () => keys.editor.focus()],
-  t: ["colours: as the system, light, dark", () => byId("theme").click()],
-  "?": ["this list", () => byId("shortcuts").showModal()],
+  t: ["switch the theme", () => byId("theme").click()],
+  "?": ["show this help", () => byId("shortcuts").showModal()],
 };
-const MORE = { "↑ ↓": "go through the list", Enter: "open a key or folder", "Ctrl S": "save the value", Esc: "close the key, leave a field" };
+const OTHER_KEYS = { "↑ ↓": "move through the list", Enter: "open a key or folder", "Ctrl S": "save the value", Esc: "leave a field, or close the key" };
 
 for (const [key, [text]] of Object.entries(SHORTCUTS)) byId("shortcut-list").append(el("dt", {}, el("kbd", {}, key)), el("dd", {}, text));
-for (const [key, text] of Object.entries(MORE)) byId("shortcut-list").append(el("dt", {}, el("kbd", {}, key)), el("dd", {}, text));
+for (const [key, text] of Object.entries(OTHER_KEYS)) byId("shortcut-list").append(el("dt", {}, el("kbd", {}, key)), el("dd", {}, text));
 byId("help").addEventListener("click", () => byId("shortcuts").showModal());
 
 document.addEventListener("keydown", (event) => {
@@ -171,7 +161,7 @@ document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
   const isField = /^(INPUT|TEXTAREA|SELECT)$/.test(event.target.tagName) && event.target.type !== "checkbox";
   if (event.key === "Escape") {
-    event.preventDefault(); // or the question that it may lead to would be closed at once
+    event.preventDefault(); // otherwise Escape also closes the dialog that this may open
     if (isField) event.target.blur();
     else if (keys.isShown) keys.close();
     return;
@@ -182,8 +172,8 @@ document.addEventListener("keydown", (event) => {
 });
 
 document.querySelector(".skip").addEventListener("click", (event) => {
-  event.preventDefault(); // the address names a place, not an element
+  event.preventDefault(); // the URL fragment holds the route
   byId("main").focus();
 });
 
-way.begin((place) => keys.mayShow(place), show);
+router.start((route) => keys.canShow(route), show);

@@ -1,11 +1,11 @@
-// Keys and values are bytes; JSON carries them as text or base64.
+// Conversions between bytes and text, base64, hex and percent-encoding.
 
 export const SLASH = 47;
 const utf8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export const encode = (text) => new TextEncoder().encode(text);
 
-/** The text that the bytes are, or null. */
+/** Decode UTF-8, or return null if it is invalid. */
 export function decode(bytes) {
   try {
     return utf8.decode(bytes);
@@ -18,13 +18,12 @@ export function fromJson(text, encoding) {
   return encoding === "base64" ? Uint8Array.from(atob(text), (c) => c.charCodeAt(0)) : encode(text);
 }
 
-/** As a path of `/v1/k/` has it: a browser would fold `.`, `..` and `//` in `/v1/kv/`. */
+/** Encode a key for `/v1/k/`. Browsers would normalize `.`, `..` and `//` in a `/v1/kv/` path. */
 export function base64url(bytes) {
   return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""))
     .replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
 }
 
-/** As addresses have them: what needs no escape there stays legible. */
 export function percent(bytes) {
   return Array.from(bytes, (byte) => {
     const character = String.fromCharCode(byte);
@@ -32,7 +31,7 @@ export function percent(bytes) {
   }).join("");
 }
 
-/** Inverse of `percent`; any other text stands for its UTF-8. */
+/** Decode percent-encoding; other characters are taken as UTF-8. */
 export function bytesOfPercent(text) {
   const parts = text.split(/%([0-9a-f]{2})/i);
   return Uint8Array.from(parts.flatMap((part, at) => (at % 2 ? parseInt(part, 16) : [...encode(part)])));
@@ -40,7 +39,7 @@ export function bytesOfPercent(text) {
 
 export const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 
-/** Hex in groups of 4 bytes, 16 a line, as it can be edited. */
+/** Format as hex, 16 bytes per line. */
 export function hexLines(bytes) {
   const lines = [];
   for (let at = 0; at < bytes.length; at += 16) {
@@ -49,7 +48,7 @@ export function hexLines(bytes) {
   return lines.join("\n");
 }
 
-/** Bytes of hex digits, with white space anywhere; null if it is something else. */
+/** Parse hex, ignoring white space; return null if it is invalid. */
 export function fromHex(text) {
   const digits = text.replace(/\s/g, "");
   if (digits.length % 2 || /[^0-9a-f]/i.test(digits)) return null;
@@ -64,5 +63,5 @@ export function startsWith(bytes, prefix) {
   return bytes.length >= prefix.length && prefix.every((byte, at) => byte === bytes[at]);
 }
 
-/** The part up to the last slash, with it. */
+/** Return the key up to and including its last slash. */
 export const folderOf = (key) => key.slice(0, key.lastIndexOf(SLASH) + 1);

@@ -1,8 +1,8 @@
-// Making and changing elements. Text only ever becomes text: nothing here parses markup.
+// DOM helpers and formatting. Text is never parsed as markup.
 
 import { decode, hex } from "./bytes.js";
 
-/** An element with attributes; `on...` are listeners, null and false are left out. */
+/** Create an element. `on...` attributes are listeners; null and false are omitted. */
 export function el(tag, attributes = {}, ...children) {
   const node = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
@@ -20,7 +20,6 @@ export function setChildren(node, ...children) {
   return node;
 }
 
-/** The same for SVG. */
 export function svg(tag, attributes = {}, ...children) {
   const node = document.createElementNS("http://www.w3.org/2000/svg", tag);
   for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
@@ -30,7 +29,7 @@ export function svg(tag, attributes = {}, ...children) {
 
 export const byId = (id) => document.getElementById(id);
 
-/** Change a text only where it differs, so that a selection survives. */
+/** Set escaped text only if it differs, which preserves the selection. */
 export function setText(node, text) {
   if (node.textContent !== visible(text)) node.textContent = visible(text);
 }
@@ -39,31 +38,29 @@ export function setAttribute(node, name, value) {
   if (node.getAttribute(name) !== value) node.setAttribute(name, value);
 }
 
-/** Make `parent` have one child for each item: kept by key, made and updated as needed. */
-export function sync(parent, items, keyOf, make, update) {
+/** Reconcile the children of `parent` with `items`, reusing elements by key. */
+export function sync(parent, items, keyOf, create, update) {
   const before = new Map([...parent.children].map((child) => [child.dataset.key, child]));
-  let place = parent.firstElementChild;
+  let next = parent.firstElementChild;
   for (const item of items) {
     const key = keyOf(item);
     let child = before.get(key);
     if (child) before.delete(key);
     else {
-      child = make(item);
+      child = create(item);
       child.dataset.key = key;
     }
     if (update) update(child, item);
-    if (child === place) place = place.nextElementSibling;
-    else parent.insertBefore(child, place);
+    if (child === next) next = next.nextElementSibling;
+    else parent.insertBefore(child, next);
   }
   for (const child of before.values()) child.remove();
 }
 
-/** Tell users of screen readers. */
+/** Announce to screen readers. */
 export function announce(text) {
   setText(byId("live"), text);
 }
-
-// ---- texts ---------------------------------------------------------------------------------
 
 const numbers = new Intl.NumberFormat("en");
 export const count = (value) => (value === null || value === undefined ? "–" : numbers.format(value));
@@ -85,7 +82,7 @@ export function milliseconds(value) {
   return value < 10 ? `${value.toFixed(1)} ms` : value < 1000 ? `${Math.round(value)} ms` : `${(value / 1000).toFixed(1)} s`;
 }
 
-/** A duration as the API spells it, `1500ms` or `90s`, in its two largest units: 1 min 30 s. */
+/** Format an API duration such as `90s` in its pad largest units: 1 min 30 s. */
 export function duration(text) {
   let seconds = text.endsWith("ms") ? Math.floor(parseInt(text, 10) / 1000) : parseInt(text, 10);
   const parts = [];
@@ -98,8 +95,8 @@ export function duration(text) {
 
 export function clock(at) {
   const date = new Date(at);
-  const two = (number) => String(number).padStart(2, "0");
-  return `${two(date.getHours())}:${two(date.getMinutes())}:${two(date.getSeconds())}.${Math.floor(date.getMilliseconds() / 100)}`;
+  const pad = (number) => String(number).padStart(2, "0");
+  return `${pad(date.getHours())}:${pad(date.getMinutes())}:${pad(date.getSeconds())}.${Math.floor(date.getMilliseconds() / 100)}`;
 }
 
 /** Escape control, bidirectional and invisible characters, except tabs and line feeds. */
@@ -110,7 +107,7 @@ function visible(text) {
 /** Escape text for display on one line. */
 export const printable = (text) => visible(text).replaceAll("\n", "\\n").replaceAll("\t", "\\t");
 
-/** How a key is shown: as text if it is some, else in hex with a mark. */
+/** Format a key as escaped text, or as hex if it is not UTF-8. */
 export function label(bytes) {
   const text = decode(bytes);
   return text === null ? `0x${hex(bytes)}` : printable(text);

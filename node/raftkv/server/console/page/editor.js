@@ -1,53 +1,50 @@
-// One key: its value as text or bytes, its past, and writes that lose nothing, of this person or of others.
+// The editor for one key. Writes are conditional, so they never overwrite an unseen change.
 
-import { Problem, api, withBytes } from "./api.js";
+import { ApiError, api, withBytes } from "./api.js";
 import { base64url, decode, encode, hex, percent, same } from "./bytes.js";
 import { announce, byId, count, duration, el, label, setAttribute, setChildren, setText, size } from "./dom.js";
-import { asFits, asHex, asText, fromLine, toLine } from "./field.js";
-import { way } from "./place.js";
+import { bestFormat, asHex, asText, fromLine, toLine } from "./field.js";
+import { router } from "./router.js";
 
-const LOOK_MS = 2000; // how soon a change is seen that no watch tells
-const SHOWN_MAX = 256 * 1024; // characters of a value in the view of a conflict
-const NOTHING = encode("");
-const NO_HEX = "These are not hexadecimal digits, two a byte.";
+const POLL_MS = 2000; // detects changes outside the watched prefix
+const SHOWN_MAX = 256 * 1024; // characters of a value shown in a conflict
+const EMPTY = encode("");
+const INVALID_HEX = "Invalid hex: expected two digits per byte.";
 const PLAIN = { spellcheck: "false", autocapitalize: "off", autocomplete: "off" };
 
 export class Editor {
   #box;
   #onChange;
-  #key = null; // bytes; null: nothing is open, or a key that is to be made
+  #key = null; // null if no key is open, or for a new key
   #isNew = false;
-  #item = null; // what is stored, as far as it was seen; null: there is no such key
-  #past = null; // an item as of an earlier revision that is shown instead
-  #lease = null; // {ttl, remaining} as the node says them; null: none, or not to be seen
-  #form = null; // how the value stands in the field, from field.js
-  #parts = null; // the elements; null: nothing is open, or not yet
-  #told = null; // of which newer revision this person was told; undefined: that the key is gone
-  #isLooking = false;
-  #writing = null; // the write that is under way, to be waited for
-  #attempt = null; // {signature, id, value}: one Idempotency-Key for one intention, until its outcome is known
-  #number = 0; // of what is open: a late answer of another key is dropped
+  #item = null; // the last known stored item; null if it does not exist
+  #past = null; // an earlier version that is shown instead
+  #lease = null; // {ttl, remaining}, or null if absent or not readable
+  #format = null; // text or hex; see field.js
+  #parts = null; // the form's elements, once rendered
+  #notifiedRevision = null; // the newer revision that the user was notified of; undefined for a deletion
+  #isRefreshing = false;
+  #writing = null; // promise of the write in progress
+  #attempt = null; // {signature, id, value}: reuses the Idempotency-Key until the outcome is known
+  #generation = 0; // changes with the open key, so that late responses are dropped
 
   constructor(box, onChange) {
     this.#box = box;
     this.#onChange = onChange;
     this.#close();
-    setInterval(() => document.hidden || this.look(), LOOK_MS);
+    setInterval(() => document.hidden || this.refresh(), POLL_MS);
     window.addEventListener("beforeunload", (event) => (this.#writing || this.isEdited) && event.preventDefault());
   }
 
-  // ---- open and close ----------------------------------------------------------------------------
-
-  /** Whether this is what the place names: a key, a new one, or nothing. */
   isAt({ key, isNew }) {
     return isNew === this.#isNew && (key && this.#key ? same(key, this.#key) : key === this.#key);
   }
 
-  show(place) {
-    if (this.isAt(place)) return;
+  show(route) {
+    if (this.isAt(route)) return;
     this.#close();
-    if (place.isNew) this.#create(place.prefix);
-    else if (place.key) this.#open(place.key);
+    if (route.isNew) this.#create(route.prefix);
+    else if (route.key) this.#open(route.key);
   }
 
   focus() {
@@ -55,12 +52,12 @@ export class Editor {
   }
 
   #close() {
-    this.#number += 1;
-    this.#key = this.#item = this.#past = this.#lease = this.#form = this.#parts = null;
-    this.#told = this.#attempt = null;
+    this.#generation += 1;
+    this.#key = this.#item = this.#past = this.#lease = this.#format = this.#parts = null;
+    this.#notifiedRevision = this.#attempt = null;
     this.#isNew = false;
     this.#box.replaceChildren(el("header", {}, el("h2", { id: "detail-title" }, "No key is open")),
-      el("p", { class: "muted" }, "Choose a key to see its value, its revisions and its past, or press n to make a new one."));
+      el("p", { class: "muted" }, "Select a key to see its value and history, or press n to create one."));
   }
 
   #create(prefix) {
@@ -79,106 +76,100 @@ export class Editor {
     this.#load();
   }
 
-  /** Read the key that was opened; what fails is tried again by `look`. */
+  /** Load the open key. `refresh` retries after a failure. */
   async #load() {
-    const number = this.#number;
+    const generation = this.#generation;
     try {
       const item = await this.#read(this.#key);
-      if (number !== this.#number || this.#parts) return; // an earlier try was answered, and may be edited by now
+      if (generation !== this.#generation || this.#parts) return; // an earlier attempt succeeded, and the user may be editing
       this.#show(item);
-      if (item === null) this.#say("warn", "This key does not exist, or no more. Saving makes it.");
-      await this.#lookAtLease();
+      if (item === null) this.#notify("warn", "This key does not exist. Saving will create it.");
+      await this.#refreshLease();
     } catch (error) {
-      if (number === this.#number) setText(byId("notice"), `Cannot be read: ${said(error)}. Trying again.`);
+      if (generation === this.#generation) setText(byId("notice"), `Could not load the key: ${errorText(error)}. Retrying.`);
     }
   }
 
-  // ---- text that is not saved ----------------------------------------------------------------------
-
-  /** Whether the value in the field is another than is stored. */
   get isEdited() {
     if (!this.#parts || this.#past) return false;
-    const bytes = this.#form.read(this.#parts.value.value);
-    return bytes === null || !same(bytes, this.#item?.value ?? NOTHING);
+    const bytes = this.#format.read(this.#parts.value.value);
+    return bytes === null || !same(bytes, this.#item?.value ?? EMPTY);
   }
 
-  /** Whether the fields of a key that is to be made were filled in. */
-  get #isNamed() {
+  get #hasNewKeyInput() {
     const { name, ttl } = this.#parts ?? {};
     return this.#parts !== null && !this.#item && (name.value !== name.defaultValue || ttl.value !== "");
   }
 
-  /** Whether what is open may be left: asks if something typed would be lost. */
-  async mayLeave() {
+  /** Return whether the editor can be closed, prompting if there are unsaved edits. */
+  async canLeave() {
     await this.#writing;
-    if (!this.isEdited && !this.#isNamed) return true;
+    if (!this.isEdited && !this.#hasNewKeyInput) return true;
     const dialog = byId("unsaved");
     if (dialog.open) return false;
-    setText(byId("unsaved-text"), this.#isNew ? "The new key is not stored yet." : `What you changed in ${label(this.#key)} is not stored yet.`);
+    setText(byId("unsaved-text"), this.#isNew ? "The new key has not been saved." : `Your changes to ${label(this.#key)} have not been saved.`);
     dialog.returnValue = "";
     dialog.showModal();
     await new Promise((done) => dialog.addEventListener("close", done, { once: true }));
     return dialog.returnValue === "save" ? this.save() : dialog.returnValue === "discard";
   }
 
-  // ---- what is stored --------------------------------------------------------------------------------
-
-  /** The item with its bytes, or null. It is the first that begins so: no answer is an error, which browsers would log. */
-  async #read(key, more = "") {
-    const [first] = (await api.json(`v1/kv?prefix=${percent(key)}&limit=1${more}`)).items;
+  /** Return the item or null. Uses a range read, because browsers log a 404 as an error. */
+  async #read(key, query = "") {
+    const [first] = (await api.json(`v1/kv?prefix=${percent(key)}&limit=1${query}`)).items;
     const item = first && withBytes(first);
     return item && same(item.key, key) ? item : null;
   }
 
-  /** See whether somebody else changed the key that is open. `hint`: the key that a watch told of. */
-  async look(hint = this.#key) {
-    if (this.#isLooking || this.#writing || !this.#key || !same(hint, this.#key)) return;
-    this.#isLooking = true;
+  /** Check the open key for changes. `hint` is the key of a watch event. */
+  async refresh(hint = this.#key) {
+    if (this.#isRefreshing || this.#writing || !this.#key || !same(hint, this.#key)) return;
+    this.#isRefreshing = true;
     try {
       await (this.#parts ? this.#compare() : this.#load());
     } catch {
-      // The next look may succeed, and saving overwrites nothing that was not seen.
+      // The next poll retries, and saving is conditional anyway.
     } finally {
-      this.#isLooking = false;
+      this.#isRefreshing = false;
     }
   }
 
   async #compare() {
-    const [number, known] = [this.#number, this.#item];
-    const isOver = () => number !== this.#number || known !== this.#item || this.#writing;
+    const [generation, known] = [this.#generation, this.#item];
+    const isStale = () => generation !== this.#generation || known !== this.#item || this.#writing;
     const now = await this.#read(this.#key, "&keys_only=true");
-    if (isOver()) return;
+    if (isStale()) return;
     if (now?.mod_revision === known?.mod_revision) {
       if (now) known.lease = now.lease;
-      return this.#lookAtLease();
+      return this.#refreshLease();
     }
-    if (now?.mod_revision === this.#told) return;
+    if (now?.mod_revision === this.#notifiedRevision) return;
     const item = now && (await this.#read(this.#key));
-    // A conflict that is shown stays, with its choice: overwriting is then a conflict again.
-    if (isOver() || byId("theirs")) return;
-    this.#told = item?.mod_revision;
-    this.#tellChange(item);
+    // Leave a displayed conflict alone; overwriting would detect the newer change.
+    if (isStale() || byId("theirs")) return;
+    this.#notifiedRevision = item?.mod_revision;
+    this.#notifyChange(item);
   }
 
-  #tellChange(item) {
+  #notifyChange(item) {
     const isMine = (bytes) => bytes && item && same(bytes, item.value);
-    if (isMine(this.#attempt?.value) || (this.isEdited && isMine(this.#form.read(this.#parts.value.value)))) {
+    if (isMine(this.#attempt?.value) || (this.isEdited && isMine(this.#format.read(this.#parts.value.value)))) {
       this.#item = item;
       this.#update();
-      return this.#say("ok", `What you saved is stored, at revision ${count(item.mod_revision)}.`);
+      return this.#notify("ok", `Your change was saved at revision ${count(item.mod_revision)}.`);
     }
-    const text = item ? `Changed meanwhile: it is at revision ${count(item.mod_revision)} now.` : "Deleted meanwhile, or its time was over.";
-    if (this.isEdited) this.#say("warn", `${text} Saving will show both values.`);
-    else if (!item) this.#say("warn", text);
+    const text = item ? `Modified by another client at revision ${count(item.mod_revision)}.` : "The key was deleted or has expired.";
+    if (this.isEdited) this.#notify("warn", `${text} Saving will show both values.`);
+    else if (!item) this.#notify("warn", text);
     else if (this.#past) this.#item = item;
     else {
       this.#show(item);
-      this.#say("", text);
+      this.#notify("", text);
     }
   }
 
-  /** How long the key will live. A page of leases tells it without their keys, which may be many. */
-  async #lookAtLease() {
+  /** Update the remaining TTL. Listing leases avoids fetching all keys of this one. */
+  async #refreshLease() {
     const item = this.#item;
     if (!item?.lease || item.lease === "0") return;
     const before = (BigInt(`0x${item.lease}`) - 1n).toString(16).padStart(16, "0");
@@ -188,8 +179,6 @@ export class Editor {
     this.#update();
   }
 
-  // ---- the form --------------------------------------------------------------------------------------
-
   #header() {
     return el("header", {},
       el("button", { class: "quiet back", onclick: leave }, "‹ Keys"),
@@ -197,18 +186,18 @@ export class Editor {
       el("span", { class: "spacer" }), el("button", { class: "quiet", onclick: leave, "aria-label": "Close", title: "Close (Esc)" }, "✕"));
   }
 
-  #draw() {
+  #render() {
     const quiet = (text, onclick, title) => el("button", { class: "quiet", onclick, title }, text);
     const parts = (this.#parts = {
       name: el("input", { id: "name", ...PLAIN }),
-      ttl: lifeField("ttl"),
+      ttl: ttlField("ttl"),
       facts: el("dl", { class: "facts" }),
       pastNote: el("p", { class: "note warn" }),
-      text: quiet("Text", () => this.#setForm(asText)),
-      hex: quiet("Hex", () => this.#setForm(asHex)),
-      formNote: el("span", { class: "muted" }),
-      older: quiet("‹ Older", () => this.#older(), "The value before this one"),
-      present: quiet("Present", () => this.#show(this.#item)),
+      text: quiet("Text", () => this.#setFormat(asText)),
+      hex: quiet("Hex", () => this.#setFormat(asHex)),
+      formatNote: el("span", { class: "muted" }),
+      older: quiet("‹ Older", () => this.#older(), "Show the previous version"),
+      current: quiet("Current", () => this.#show(this.#item)),
       value: el("textarea", { id: "value", "aria-label": "Value", rows: 10, ...PLAIN }),
       notice: el("div", { id: "notice", role: "status", hidden: true }),
       remove: el("button", { id: "delete", class: "danger", onclick: () => this.#remove() }, "Delete"),
@@ -216,48 +205,48 @@ export class Editor {
       save: el("button", { id: "save", class: "primary", onclick: () => this.save(), title: "Ctrl S" }),
     });
     parts.names = el("label", {}, "Key", parts.name);
-    parts.life = el("label", {}, "Vanishes after", parts.ttl);
-    this.#box.replaceChildren(this.#header(), el("div", { class: "making" }, parts.names, parts.life), parts.facts, parts.pastNote,
-      el("div", { class: "formats", role: "group", "aria-label": "Show as" }, parts.text, parts.hex, parts.formNote, el("span", { class: "spacer" }), parts.older, parts.present),
+    parts.ttlLabel = el("label", {}, "Expires after", parts.ttl);
+    this.#box.replaceChildren(this.#header(), el("div", { class: "new-key-fields" }, parts.names, parts.ttlLabel), parts.facts, parts.pastNote,
+      el("div", { class: "formats", role: "group", "aria-label": "Show as" }, parts.text, parts.hex, parts.formatNote, el("span", { class: "spacer" }), parts.older, parts.current),
       parts.value, parts.notice,
       el("div", { class: "actions" }, parts.remove, parts.restore, el("span", { class: "spacer" }), parts.save));
   }
 
-  /** Show what is stored in place of whatever the field holds; null: there is no such key. */
+  /** Replace the field's content with `item`, which is null for a missing key. */
   #show(item) {
     if (!item || item.lease !== this.#item?.lease) this.#lease = null;
     this.#item = item;
     this.#past = null;
-    if (!this.#parts) this.#draw();
-    this.#fill(asFits(item ? item.value : NOTHING));
+    if (!this.#parts) this.#render();
+    this.#fill(bestFormat(item ? item.value : EMPTY));
   }
 
-  #fill(form) {
-    this.#form = form;
-    // The same text is left alone: with it the place of the cursor.
-    if (this.#parts.value.value !== form.text) this.#parts.value.value = form.text;
+  #fill(format) {
+    this.#format = format;
+    // Assigning identical text would move the cursor.
+    if (this.#parts.value.value !== format.text) this.#parts.value.value = format.text;
     this.#parts.notice.hidden = true;
     this.#parts.notice.replaceChildren();
     this.#update();
   }
 
-  /** Everything but the value and the notice. */
+  /** Update everything except the value and the notice. */
   #update() {
     const [parts, item, past] = [this.#parts, this.#item, this.#past];
     const shown = past ?? item;
     setText(byId("detail-title"), this.#key ? label(this.#key) : "New key");
     parts.names.hidden = !this.#isNew;
-    parts.life.hidden = item !== null;
+    parts.ttlLabel.hidden = item !== null;
     parts.facts.hidden = !shown;
     if (shown) parts.facts.replaceChildren(...facts(shown, past ? null : this.#lease));
     parts.pastNote.hidden = !past;
-    setText(parts.pastNote, past ? `This is the value as of revision ${count(past.mod_revision)}, not the present one.` : "");
-    setAttribute(parts.text, "aria-pressed", String(this.#form.name === "text"));
-    setAttribute(parts.hex, "aria-pressed", String(this.#form.name === "hex"));
-    setText(parts.formNote, this.#form.note);
-    parts.older.hidden = parts.present.hidden = !past && (!item || item.create_revision === item.mod_revision);
+    setText(parts.pastNote, past ? `This is the value as of revision ${count(past.mod_revision)}, not the current one.` : "");
+    setAttribute(parts.text, "aria-pressed", String(this.#format.name === "text"));
+    setAttribute(parts.hex, "aria-pressed", String(this.#format.name === "hex"));
+    setText(parts.formatNote, this.#format.note);
+    parts.older.hidden = parts.current.hidden = !past && (!item || item.create_revision === item.mod_revision);
     parts.older.disabled = shown?.create_revision === shown?.mod_revision;
-    parts.present.disabled = !past;
+    parts.current.disabled = !past;
     parts.value.readOnly = past !== null;
     parts.remove.hidden = !item || past !== null;
     parts.restore.hidden = !past;
@@ -265,27 +254,27 @@ export class Editor {
     setText(parts.save, this.#writing ? "Saving…" : this.#isNew ? "Create" : "Save");
   }
 
-  #setForm(as) {
-    const bytes = this.#form.read(this.#parts.value.value);
-    const form = bytes && as(bytes);
-    if (form) this.#fill(form);
-    else if (!bytes) this.#say("error", NO_HEX);
-    else this.#say("error", decode(bytes) === null ? "These bytes are not UTF-8 text." : "Not all of these characters can be told apart as text.");
+  #setFormat(as) {
+    const bytes = this.#format.read(this.#parts.value.value);
+    const format = bytes && as(bytes);
+    if (format) this.#fill(format);
+    else if (!bytes) this.#notify("error", INVALID_HEX);
+    else this.#notify("error", decode(bytes) === null ? "These bytes are not UTF-8 text." : "This value cannot be edited as text without ambiguity.");
   }
 
   async #older() {
-    if (!(await this.mayLeave())) return;
+    if (!(await this.canLeave())) return;
     if (!this.#past) this.#show(this.#item);
-    const number = this.#number;
+    const generation = this.#generation;
     try {
       const past = await this.#read(this.#key, `&revision=${(this.#past ?? this.#item).mod_revision - 1}`);
-      if (number !== this.#number || this.isEdited) return;
-      if (past === null) return this.#say("warn", "Before this the key did not exist.");
+      if (generation !== this.#generation || this.isEdited) return;
+      if (past === null) return this.#notify("warn", "The key did not exist before this version.");
       this.#past = past;
-      this.#fill(asFits(past.value));
+      this.#fill(bestFormat(past.value));
     } catch (error) {
-      if (number !== this.#number) return;
-      this.#say("warn", error.status === 410 ? "The history before this revision was compacted: it is gone." : said(error));
+      if (generation !== this.#generation) return;
+      this.#notify("warn", error.status === 410 ? "The history before this revision has been compacted." : errorText(error));
     }
   }
 
@@ -295,21 +284,19 @@ export class Editor {
     this.focus();
   }
 
-  // ---- writing ------------------------------------------------------------------------------------------
-
-  /** Store the value, if the key is still as it was read. Whether that was done. */
+  /** Save the value if the key has not changed, and return whether that succeeded. */
   async save() {
     if (!this.#parts || this.#parts.save.disabled) return false;
     const key = this.#key ?? fromLine(this.#parts.name.value);
-    const value = this.#form.read(this.#parts.value.value);
-    if (!key.length) this.#say("error", "A key has at least one byte.");
-    else if (!value) this.#say("error", NO_HEX);
-    else return this.#during(this.#store(key, value, this.#item, this.#item ? "" : this.#parts.ttl.value.trim()));
+    const value = this.#format.read(this.#parts.value.value);
+    if (!key.length) this.#notify("error", "The key must not be empty.");
+    else if (!value) this.#notify("error", INVALID_HEX);
+    else return this.#exclusively(this.#store(key, value, this.#item, this.#item ? "" : this.#parts.ttl.value.trim()));
     return false;
   }
 
-  /** Leaving and the next write wait for `work`. */
-  async #during(work) {
+  /** Make navigation and further writes wait for `work`. */
+  async #exclusively(work) {
     this.#writing = work;
     this.#update();
     try {
@@ -317,103 +304,103 @@ export class Editor {
     } finally {
       this.#writing = null;
       if (this.#parts) this.#update();
-      this.look();
+      this.refresh();
     }
   }
 
-  /** Put `value` in the place of `item` (null: of nothing). It keeps that one's lease, unless it is given a `ttl`. */
+  /** Replace `item` (null to create), keeping its lease unless `ttl` is given. */
   async #store(key, value, item, ttl) {
     const lease = ttl ? null : item ? item.lease ?? (await this.#read(key, `&revision=${item.mod_revision}`).catch(() => null))?.lease : "0";
-    if (lease === undefined) return this.#say("error", "Not saved: the node does not answer.");
-    const life = ttl ? `?ttl=${encodeURIComponent(ttl)}` : lease === "0" ? "" : `?lease=${lease}`;
-    const done = await this.#write("PUT", key, life, item, value, ttl);
+    if (lease === undefined) return this.#notify("error", "Not saved: the node does not response.");
+    const expiry = ttl ? `?ttl=${encodeURIComponent(ttl)}` : lease === "0" ? "" : `?lease=${lease}`;
+    const done = await this.#write("PUT", key, expiry, item, value, ttl);
     if (!done) return false;
-    // The field is left as it is: more may have been typed.
+    // Leave the field alone: the user may have kept typing.
     const { revision, version } = done;
     this.#item = { key, value, create_revision: item?.create_revision ?? revision, mod_revision: revision, version, lease };
-    await this.#take(key);
-    this.#say("ok", `Saved at revision ${count(revision)}.`);
+    await this.#adoptKey(key);
+    this.#notify("ok", `Saved at revision ${count(revision)}.`);
     announce(`Saved at revision ${revision}`);
     this.#onChange();
     return true;
   }
 
-  /** What was to be made is a key now: the address names it. */
-  async #take(key) {
+  /** Switch from the new-key form to the key that was created. */
+  async #adoptKey(key) {
     if (!this.#isNew) return;
     this.#key = key;
     this.#isNew = false;
-    await way.go({ key, isNew: false }, { replaces: true });
+    await router.go({ key, isNew: false }, { replaces: true });
   }
 
   async #remove() {
     const button = this.#parts.remove;
-    if (button.dataset.sure === undefined) {
-      button.dataset.sure = "";
+    if (button.dataset.confirming === undefined) {
+      button.dataset.confirming = "";
       setText(button, "Really delete?");
-      setTimeout(() => (delete button.dataset.sure, setText(button, "Delete")), 4000);
+      setTimeout(() => (delete button.dataset.confirming, setText(button, "Delete")), 4000);
       return;
     }
-    await this.#during(this.#delete());
+    await this.#exclusively(this.#delete());
   }
 
   async #delete() {
     const done = await this.#write("DELETE", this.#key, "", this.#item);
     if (!done) return;
     this.#close();
-    await way.go({ key: null }, { replaces: true });
+    await router.go({ key: null }, { replaces: true });
     announce(`Deleted at revision ${done.revision}`);
     this.#onChange();
   }
 
-  /** The answer of a write that took effect on `item`, else null after saying why not. */
+  /** Write conditionally on `item`. Return the response, or show the error and return null. */
   async #write(method, key, query, item, value, ttl) {
     const condition = item ? { "If-Match": `"${item.mod_revision}"` } : { "If-None-Match": "*" };
     const signature = JSON.stringify([method, hex(key), query, condition, value ? hex(value) : null]);
-    // Pressed again after an unknown outcome it is the same write, and happens once.
+    // Repeating a write whose outcome is unknown must reuse its idempotency key.
     if (this.#attempt?.signature !== signature) this.#attempt = { signature, id: hex(crypto.getRandomValues(new Uint8Array(16))), value };
     const done = method === "PUT" ? "saved" : "deleted";
-    const unknown = (why) => this.#say("error", `It is unknown whether this was ${done}: ${why}. Trying again is safe: it will not happen twice.`);
+    const unknown = (why) => this.#notify("error", `It is unknown whether this was ${done}: ${why}. Retrying is safe: the write is applied only once.`);
     try {
       const headers = { ...condition, "Idempotency-Key": this.#attempt.id };
-      const answer = await api.json(`v1/k/${base64url(key)}${query}`, { method, headers, body: value });
+      const response = await api.json(`v1/k/${base64url(key)}${query}`, { method, headers, body: value });
       this.#attempt = null;
-      return answer;
+      return response;
     } catch (error) {
-      if (!(error instanceof Problem)) unknown("the node did not answer");
+      if (!(error instanceof ApiError)) unknown("the node did not respond");
       else if (error.outcome === "unknown") unknown(error.message);
       else {
         this.#attempt = null;
         if (error.code === "condition_failed") await this.#conflict(key, value, ttl);
-        else this.#say("error", `Not ${done}: ${error.message}.`);
+        else this.#notify("error", `Not ${done}: ${error.message}.`);
       }
       return null;
     }
   }
 
-  /** Somebody else wrote first: both values, and the choice. */
+  /** Show both values of a conflict and let the user choose. */
   async #conflict(key, mine, ttl) {
     const now = await this.#read(key).catch(() => undefined);
-    if (now === undefined) return this.#say("error", "The key was changed by somebody else, and cannot be read just now. Nothing was written.");
-    const again = lifeField("ttl-again", ttl || this.#lease?.ttl);
-    const put = () => this.#during(this.#store(key, mine, now, now ? ttl : again.value.trim()));
-    const take = () => {
-      if (now) this.#show(now), this.#take(key);
-      else this.#close(), way.go({ key: null, isNew: false }, { replaces: true });
+    if (now === undefined) return this.#notify("error", "Another client changed the key, and it could not be reloaded. Nothing was written.");
+    const ttlInput = ttlField("ttl-again", ttl || this.#lease?.ttl);
+    const put = () => this.#exclusively(this.#store(key, mine, now, now ? ttl : ttlInput.value.trim()));
+    const useStored = () => {
+      if (now) this.#show(now), this.#adoptKey(key);
+      else this.#close(), router.go({ key: null, isNew: false }, { replaces: true });
     };
-    this.#say("warn",
-      el("p", {}, el("b", {}, "Conflict. "), this.#item ? "Somebody else changed this key after you read it. Nothing was written." : "This key exists already. Nothing was written."),
+    this.#notify("warn",
+      el("p", {}, el("b", {}, "Conflict. "), this.#item ? "Another client changed this key after you opened it. Nothing was written." : "This key already exists. Nothing was written."),
       el("div", { class: "both" },
-        side(mine ? "Yours, not saved" : "Yours: delete it", "mine", mine),
-        side(now ? `Stored now, at revision ${count(now.mod_revision)}` : "Stored now: the key is gone", "theirs", now?.value)),
-      now || !mine ? "" : el("label", {}, "Vanishes after", again),
-      el("div", { class: "actions" }, el("button", { onclick: take }, "Take what is stored"), el("span", { class: "spacer" }),
-        mine ? el("button", { class: "danger", onclick: put }, now ? `Overwrite revision ${count(now.mod_revision)}` : "Make it again") : ""));
-    announce("Conflict: the key was changed by somebody else. Both values are shown.");
+        conflictSide(mine ? "Yours, not saved" : "Yours: delete it", "mine", mine),
+        conflictSide(now ? `Stored now, at revision ${count(now.mod_revision)}` : "Stored now: deleted", "theirs", now?.value)),
+      now || !mine ? "" : el("label", {}, "Expires after", ttlInput),
+      el("div", { class: "actions" }, el("button", { onclick: useStored }, "Use the stored value"), el("span", { class: "spacer" }),
+        mine ? el("button", { class: "danger", onclick: put }, now ? `Overwrite revision ${count(now.mod_revision)}` : "Recreate") : ""));
+    announce("Conflict: another client changed the key. Both values are shown.");
     this.#parts.notice.querySelector("button").focus();
   }
 
-  #say(kind, ...parts) {
+  #notify(kind, ...parts) {
     const box = this.#parts.notice;
     box.className = `note ${kind}`;
     box.hidden = false;
@@ -421,23 +408,22 @@ export class Editor {
   }
 }
 
-const said = (error) => (error instanceof Problem ? error.message : "the node does not answer");
+const errorText = (error) => (error instanceof ApiError ? error.message : "the node does not response");
 
-const leave = () => way.go({ key: null, isNew: false });
+const leave = () => router.go({ key: null, isNew: false });
 
-const lifeField = (id, value = "") => el("input", { id, value, placeholder: "never, or 30s, 1.5h, 7d", ...PLAIN });
+const ttlField = (id, value = "") => el("input", { id, value, placeholder: "never, or 30s, 1.5h, 7d", ...PLAIN });
 
-/** One of two values that are in conflict. */
-function side(title, id, bytes) {
-  const { text, note } = bytes ? asFits(bytes) : { text: "", note: "" };
-  const more = text.length > SHOWN_MAX ? `The beginning; it has ${size(bytes.length)}.` : "";
+function conflictSide(title, id, bytes) {
+  const { text, note } = bytes ? bestFormat(bytes) : { text: "", note: "" };
+  const more = text.length > SHOWN_MAX ? `Truncated; the full size is ${size(bytes.length)}.` : "";
   return el("div", {}, el("h3", {}, title), el("pre", { id }, text.slice(0, SHOWN_MAX)), el("p", { class: "muted" }, `${note} ${more}`.trim()));
 }
 
 function facts(item, lease) {
   const pairs = [
     ["Revision", count(item.mod_revision)], ["Created at", count(item.create_revision)], ["Version", count(item.version)],
-    ["Size", size(item.value.length)], ["Vanishes", lease ? `in ${duration(lease.remaining)}` : item.lease === "0" ? "never" : "with its lease"],
+    ["Size", size(item.value.length)], ["Expires", lease ? `in ${duration(lease.remaining)}` : item.lease === "0" ? "never" : "with its lease"],
     ["Lease", item.lease === "0" ? null : item.lease],
   ];
   return pairs.filter(([, value]) => value).map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value)));

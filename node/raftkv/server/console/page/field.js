@@ -38,7 +38,7 @@ export function asText(bytes) {
   return { name: "text", text: escaped, read, note: notes.slice(0, 5).join(", ") };
 }
 
-export const asFits = (bytes) => asText(bytes) ?? asHex(bytes);
+export const bestFormat = (bytes) => asText(bytes) ?? asHex(bytes);
 
 /** Return a key as text for a single-line field; `fromLine` is the inverse. */
 export const toLine = (bytes) => (decode(bytes) ?? "").replace(/«(?=U\+)|[\t\n]/g, code).replace(CONTROLS, code);

@@ -1,20 +1,19 @@
-// The view of the keys: folders, pages, live changes; the editor is in editor.js.
+// The keys view: folder listing and live changes.
 
-import { Problem, api, withBytes } from "./api.js";
+import { ApiError, api, withBytes } from "./api.js";
 import { SLASH, decode, encode, folderOf, fromJson, hex, percent, same, startsWith } from "./bytes.js";
 import { byId, clock, count, el, label, plural, printable, setText, sync } from "./dom.js";
 import { Editor } from "./editor.js";
 import { fromLine, toLine } from "./field.js";
-import { way } from "./place.js";
+import { router } from "./router.js";
 import { watch } from "./watch.js";
 
 const PAGE = 100;
-const ENTRIES_MAX = 10_000; // a node lists no more at once
+const ENTRIES_MAX = 10_000; // the API's largest page
 const FEED_MAX = 100;
-const CHANGE_MS = 400; // from a change to a look at the list
-const RETRY_MS = 1000; // after a look that failed
+const CHANGE_MS = 400; // delay between a change and reloading the list
+const RETRY_MS = 1000;
 
-/** What a place is called. */
 export function titleOf({ key, isNew, prefix }) {
   return isNew ? "New key" : label(key ?? prefix) || "Keys";
 }
@@ -24,25 +23,25 @@ class Keys {
   editor = new Editor(byId("detail"), () => this.load());
   #prefix = encode("");
   #isFlat = false;
-  #key = null; // that is open
+  #key = null; // the open key
   #revision = 0; // of the list
   #entries = []; // {kind: "folder" | "key", bytes, id}
-  #wanted = PAGE; // how many of them
-  #isMore = false; // than are listed
-  #request = null; // of the list, to be given up for a newer one
+  #limit = PAGE;
+  #hasMore = false;
+  #request = null; // aborts the current list request
   #watching = null;
-  #loading = null; // the look that is under way
-  #reload = null; // the timer of the next one
+  #loading = null; // promise of the current load
+  #reload = null; // timer of the next load
   #feed = [];
   #paused = false;
-  #number = 0;
+  #feedId = 0;
 
   constructor() {
     const prefix = byId("prefix");
     let typing = null;
     const search = () => {
       clearTimeout(typing);
-      way.go({ prefix: fromLine(prefix.value) }, { replaces: true });
+      router.go({ prefix: fromLine(prefix.value) }, { replaces: true });
     };
     prefix.addEventListener("input", () => {
       clearTimeout(typing);
@@ -52,78 +51,72 @@ class Keys {
       if (event.key === "Enter") search();
       if (event.key === "ArrowDown") this.#focus(0);
     });
-    byId("folders").addEventListener("change", () => way.go({ isFlat: !byId("folders").checked }, { replaces: true }));
-    byId("more").addEventListener("click", () => this.#more());
+    byId("folders").addEventListener("change", () => router.go({ isFlat: !byId("folders").checked }, { replaces: true }));
+    byId("more").addEventListener("click", () => this.#loadMore());
     byId("new-key").addEventListener("click", () => this.create());
     byId("list").addEventListener("keydown", (event) => this.#move(event));
     byId("feed-pause").addEventListener("click", () => {
       this.#paused = !this.#paused;
       byId("feed-pause").setAttribute("aria-pressed", String(this.#paused));
-      setText(byId("feed-pause"), this.#paused ? "Go on" : "Pause");
+      setText(byId("feed-pause"), this.#paused ? "Resume" : "Pause");
       this.#showFeed();
     });
-    document.addEventListener("visibilitychange", () => this.#begin());
-    api.addEventListener("signed", () => this.isShown && (this.load(), this.editor.look()));
+    document.addEventListener("visibilitychange", () => this.#start());
+    api.addEventListener("signed", () => this.isShown && (this.load(), this.editor.refresh()));
   }
 
-  // ---- where one is ------------------------------------------------------------------------------
-
-  /** Whether `place` may be shown: not if something typed would be lost. */
-  mayShow(place) {
-    return place.view !== "keys" || this.editor.isAt(place) || this.editor.mayLeave();
+  /** Return whether `route` can be shown; prompts if there are unsaved edits. */
+  canShow(route) {
+    return route.view !== "keys" || this.editor.isAt(route) || this.editor.canLeave();
   }
 
-  show(place) {
-    const { prefix, isFlat } = place;
+  show(route) {
+    const { prefix, isFlat } = route;
     const isSame = this.isShown && isFlat === this.#isFlat && same(prefix, this.#prefix);
-    this.isShown = place.view === "keys";
-    if (!this.isShown) return this.#begin();
-    // The changes that are listed are those of one prefix.
-    if (!same(prefix, this.#prefix)) [this.#feed, this.#wanted] = [[], PAGE];
+    this.isShown = route.view === "keys";
+    if (!this.isShown) return this.#start();
+    if (!same(prefix, this.#prefix)) [this.#feed, this.#limit] = [[], PAGE];
     [this.#prefix, this.#isFlat] = [prefix, isFlat];
     byId("folders").checked = !isFlat;
-    // Not while it is typed: the cursor would jump.
+    // Assigning the same text while the user types would move the cursor.
     if (!same(fromLine(byId("prefix").value), prefix)) byId("prefix").value = toLine(prefix);
     const wasAt = byId("list").querySelector("[aria-current=true]");
-    this.editor.show(place);
-    byId("browser").classList.toggle("open", Boolean(place.key || place.isNew));
-    this.#key = place.key;
-    this.#mark();
-    if (!isSame) this.#begin();
-    else if (!place.key && !place.isNew) wasAt?.focus();
+    this.editor.show(route);
+    byId("browser").classList.toggle("open", Boolean(route.key || route.isNew));
+    this.#key = route.key;
+    this.#markOpenRow();
+    if (!isSame) this.#start();
+    else if (!route.key && !route.isNew) wasAt?.focus();
   }
 
   create() {
-    return way.go({ view: "keys", key: null, isNew: true });
+    return router.go({ view: "keys", key: null, isNew: true });
   }
 
   close() {
-    return way.go({ view: "keys", key: null, isNew: false });
+    return router.go({ view: "keys", key: null, isNew: false });
   }
 
-  /** To the folder above. */
   up() {
     const isFolder = this.#prefix.length && same(folderOf(this.#prefix), this.#prefix);
-    return way.go({ prefix: folderOf(isFolder ? this.#prefix.slice(0, -1) : this.#prefix) });
+    return router.go({ prefix: folderOf(isFolder ? this.#prefix.slice(0, -1) : this.#prefix) });
   }
 
-  /** Read the list, and follow what changes from then on, as long as somebody looks. */
-  #begin() {
+  /** Load the list and watch for changes while the view is visible. */
+  #start() {
     this.#watching?.abort();
     if (!this.isShown || document.hidden) return setText(byId("feed-state"), "paused");
     const { signal } = (this.#watching = new AbortController());
     this.load();
-    this.editor.look();
+    this.editor.refresh();
     this.#showFeed();
-    const where = this.#prefix.length ? `below ${label(this.#prefix)}` : "of all keys";
+    const scope = this.#prefix.length ? `under ${label(this.#prefix)}` : "all keys";
     watch(percent(this.#prefix), signal, {
       onEvent: (event, data) => signal.aborted || this.#changed(event, withBytes(data)),
-      onBegin: (revision) => this.#begun(revision),
-      onState: (state) => signal.aborted || setText(byId("feed-state"), state === "live" ? `${where}, live` : state),
+      onStart: (revision) => this.#onWatchStart(revision),
+      onState: (state) => signal.aborted || setText(byId("feed-state"), state === "live" ? `${scope}, live` : state),
     });
   }
-
-  // ---- the list ----------------------------------------------------------------------------------
 
   load() {
     clearTimeout(this.#reload);
@@ -131,7 +124,7 @@ class Keys {
     return (this.#loading = this.#load());
   }
 
-  /** Many changes, one look: never more often than the eye follows, and none that gives up the one before. */
+  /** Coalesce reloads, and never abort one that is still running. */
   #loadSoon(ms) {
     this.#reload ??= setTimeout(async () => {
       await this.#loading;
@@ -144,60 +137,59 @@ class Keys {
     const { signal } = (this.#request = new AbortController());
     const delimiter = this.#isFlat ? "" : "&delimiter=/";
     try {
-      const page = await api.json(`v1/kv?prefix=${percent(this.#prefix)}&keys_only=true&limit=${this.#wanted}${delimiter}`, { signal });
+      const page = await api.json(`v1/kv?prefix=${percent(this.#prefix)}&keys_only=true&limit=${this.#limit}${delimiter}`, { signal });
       if (signal.aborted) return;
       this.#entries = [
         ...page.prefixes.map((each) => ({ kind: "folder", bytes: fromJson(each.prefix, each.prefix_encoding) })),
         ...page.items.map((item) => ({ kind: "key", bytes: fromJson(item.key, item.key_encoding) })),
       ].map((entry) => ({ ...entry, id: `${entry.kind}-${hex(entry.bytes)}` }));
       this.#revision = page.revision;
-      this.#isMore = page.next_cursor !== null;
+      this.#hasMore = page.next_cursor !== null;
       const [folders, keys] = [plural(page.prefixes.length, "folder"), plural(page.items.length, "key")];
-      this.#show(this.#isMore ? `${count(this.#entries.length)}+` : page.prefixes.length ? `${folders}, ${keys}` : keys);
+      this.#show(this.#hasMore ? `${count(this.#entries.length)}+` : page.prefixes.length ? `${folders}, ${keys}` : keys);
     } catch (error) {
       if (signal.aborted) return;
-      if (error.status === 401 || error.status === 403) [this.#entries, this.#isMore] = [[], false];
-      this.#show(error instanceof Problem ? error.message : "the node does not answer");
+      if (error.status === 401 || error.status === 403) [this.#entries, this.#hasMore] = [[], false];
+      this.#show(error instanceof ApiError ? error.message : "the node is not responding");
       this.#loadSoon(RETRY_MS);
     }
   }
 
-  async #more() {
-    const had = this.#entries.length;
-    this.#wanted = Math.min(ENTRIES_MAX, had + PAGE);
+  async #loadMore() {
+    const loaded = this.#entries.length;
+    this.#limit = Math.min(ENTRIES_MAX, loaded + PAGE);
     await this.load();
-    this.#focus(had);
+    this.#focus(loaded);
   }
 
   #show(text) {
     setText(byId("list-count"), text);
-    const isFull = this.#entries.length < this.#wanted || this.#wanted === ENTRIES_MAX;
-    byId("more").hidden = !this.#isMore;
+    const isFull = this.#entries.length < this.#limit || this.#limit === ENTRIES_MAX;
+    byId("more").hidden = !this.#hasMore;
     byId("more").disabled = isFull;
-    setText(byId("more"), isFull ? "There are more than can be listed: type more of the key" : "Show more");
+    setText(byId("more"), isFull ? "Too many keys to list: enter a longer prefix" : "Show more");
     this.#showCrumbs();
     const list = byId("list");
     const focused = list.contains(document.activeElement) ? document.activeElement : null;
     const at = [...list.querySelectorAll("button")].indexOf(focused);
     const rows = this.#entries.length ? this.#entries : [{ kind: "none", id: "none" }];
     sync(list, rows, (entry) => entry.id, (entry) => this.#row(entry), (row, entry) => {
-      if (entry.kind === "none") setText(row, this.#prefix.length ? `Nothing here: no key begins with ${label(this.#prefix)}` : "Nothing here yet.");
+      if (entry.kind === "none") setText(row, this.#prefix.length ? `No keys start with ${label(this.#prefix)}` : "No keys yet.");
       else setText(row.querySelector(".name"), this.#nameOf(entry.bytes));
     });
-    this.#mark();
-    // Who goes by keyboard is not thrown out of the list: into the folder, or on to the next key.
+    this.#markOpenRow();
+    // Keep keyboard focus in the list when the focused row disappears.
     if (focused && !focused.isConnected) this.#focus(focused.className === "folder" ? 0 : at);
   }
 
-  /** Show which of the rows is open. */
-  #mark() {
+  #markOpenRow() {
     for (const row of byId("list").children) {
       const isOpen = this.#key !== null && row.dataset.key === `key-${hex(this.#key)}`;
       row.querySelector("button")?.setAttribute("aria-current", String(isOpen));
     }
   }
 
-  /** A key without the folder that is shown. */
+  /** Return a key's label relative to the current folder. */
   #nameOf(bytes) {
     const base = folderOf(this.#prefix);
     return label(startsWith(bytes, base) && bytes.length > base.length ? bytes.subarray(base.length) : bytes);
@@ -205,14 +197,14 @@ class Keys {
 
   #row(entry) {
     if (entry.kind === "none") return el("li", { class: "empty muted" });
-    const open = () => (entry.kind === "folder" ? way.go({ prefix: entry.bytes }) : this.#open(entry.bytes));
+    const open = () => (entry.kind === "folder" ? router.go({ prefix: entry.bytes }) : this.#open(entry.bytes));
     return el("li", {}, el("button", { class: entry.kind, onclick: open, title: label(entry.bytes) },
       el("span", { class: "hidden" }, entry.kind === "folder" ? "folder " : "key "),
       el("span", { class: "name" })));
   }
 
   #open(key) {
-    way.go({ key, isNew: false });
+    router.go({ key, isNew: false });
   }
 
   #showCrumbs() {
@@ -220,7 +212,7 @@ class Keys {
     for (let at = this.#prefix.indexOf(SLASH), start = 0; at >= 0; start = at + 1, at = this.#prefix.indexOf(SLASH, start)) {
       parts.push({ text: label(this.#prefix.subarray(start, at + 1)), bytes: this.#prefix.slice(0, at + 1) });
     }
-    sync(byId("crumbs"), parts, (part) => hex(part.bytes), (part) => el("button", { onclick: () => way.go({ prefix: part.bytes }) }, part.text));
+    sync(byId("crumbs"), parts, (part) => hex(part.bytes), (part) => el("button", { onclick: () => router.go({ prefix: part.bytes }) }, part.text));
   }
 
   #focus(at) {
@@ -238,34 +230,32 @@ class Keys {
     else this.#focus(to);
   }
 
-  // ---- live changes --------------------------------------------------------------------------------
-
-  /** From `revision` on all is told. */
-  #begun(revision) {
+  /** The watch restarted at `revision`, so earlier changes may have been missed. */
+  #onWatchStart(revision) {
     if (this.#revision < revision) this.load();
-    if (this.#feed.length && this.#feed[0].what !== "gap") this.#tell({ what: "gap" });
+    if (this.#feed.length && this.#feed[0].kind !== "gap") this.#addToFeed({ kind: "gap" });
   }
 
   #changed(event, item) {
-    const what = event === "delete" ? "deleted" : item.version === 1 ? "created" : "changed";
-    this.#tell({ what, key: item.key, value: item.value, revision: item.mod_revision });
-    this.editor.look(item.key);
+    const kind = event === "delete" ? "deleted" : item.version === 1 ? "created" : "changed";
+    this.#addToFeed({ kind, key: item.key, value: item.value, revision: item.mod_revision });
+    this.editor.refresh(item.key);
     this.#loadSoon(CHANGE_MS);
   }
 
-  #tell(entry) {
-    this.#feed.unshift({ ...entry, id: String(++this.#number), at: Date.now() });
+  #addToFeed(entry) {
+    this.#feed.unshift({ ...entry, id: String(++this.#feedId), at: Date.now() });
     this.#feed.length = Math.min(this.#feed.length, FEED_MAX);
     this.#showFeed();
   }
 
   #showFeed() {
-    setText(byId("feed-pause"), this.#paused ? "Go on" : "Pause");
+    setText(byId("feed-pause"), this.#paused ? "Resume" : "Pause");
     if (this.#paused) return;
-    sync(byId("feed"), this.#feed, (each) => each.id, (each) => el("li", { "data-kind": each.what },
+    sync(byId("feed"), this.#feed, (each) => each.id, (each) => el("li", { "data-kind": each.kind },
       el("time", {}, clock(each.at)), el("i", { class: "dot", "aria-hidden": "true" }),
-      each.what === "gap" ? el("span", { class: "muted" }, "Followed anew from here on: what came between is not listed.") : el("span", {},
-        el("button", { class: "link", onclick: () => this.#open(each.key) }, label(each.key)), ` ${each.what} `,
+      each.kind === "gap" ? el("span", { class: "muted" }, "The watch restarted here; some changes may be missing.") : el("span", {},
+        el("button", { class: "link", onclick: () => this.#open(each.key) }, label(each.key)), ` ${each.kind} `,
         el("code", {}, each.value === null ? "" : preview(each.value)), el("span", { class: "muted" }, ` revision ${count(each.revision)}`))));
   }
 }

@@ -1,6 +1,6 @@
-// From what a node answers to what is shown. No element is touched here.
+// Converts API responses to view data, without touching the DOM.
 
-// Who has been asked for so long without an answer has fallen silent.
+// A member is shown as unresponsive after this long without a response.
 const SILENT_SECONDS = 1.5;
 
 export const ROLES = {
@@ -9,24 +9,24 @@ export const ROLES = {
   learner: "Learner",
   pre_candidate: "Pre-candidate",
   candidate: "Candidate",
-  silent: "Not answering",
-  unknown: "Asking",
+  silent: "Not responding",
+  unknown: "Unknown",
 };
 
-/** The members in the order of their names, with what can be said of each. */
+/** Return the members' states, sorted by name. */
 export function membersOf(cluster) {
   const reports = cluster.members.map((member) => member.report).filter(Boolean);
   const leaderReport = cluster.members.find((member) => member.id === cluster.leader)?.report;
-  // Behind is who lacks what is committed: the entries after that are on their way.
+  // Lag counts only committed entries; later ones may still be in flight.
   const newest = leaderReport?.commit_index ?? Math.max(0, ...reports.map((report) => report.commit_index));
   const members = cluster.members.map((member) => {
     const report = member.report;
-    const match = report?.match_index ?? member.match_index ?? null; // of the moment of the report
-    const open = member.unanswered_seconds;
-    // Who led, and leads no more, has most likely fallen silent.
+    const match = report?.match_index ?? member.match_index ?? null; // consistent with the report's other values
+    const waiting = member.unanswered_seconds;
+    // A deposed leader has probably failed, so it gets less time.
     const wasLeader = report?.role === "leader" && member.id !== cluster.leader;
-    const isSilent = member.healthy === false || open > (wasLeader ? SILENT_SECONDS / 2 : SILENT_SECONDS);
-    // A new leader does not know yet what others have; what they know to be committed they do have.
+    const isSilent = member.healthy === false || waiting > (wasLeader ? SILENT_SECONDS / 2 : SILENT_SECONDS);
+    // A member holds everything up to its commit index, even if a new leader does not know yet.
     const held = match === null && !report ? null : Math.max(match ?? 0, report?.commit_index ?? 0);
     return {
       id: member.id,
@@ -45,7 +45,7 @@ export function membersOf(cluster) {
       commit: report?.commit_index ?? null,
       applied: report?.applied_index ?? null,
       lag: held === null ? null : Math.max(0, newest - held),
-      heardSeconds: report?.age_seconds ?? null,
+      lastContactSeconds: report?.age_seconds ?? null,
       rttSeconds: member.rtt_seconds,
     };
   });
@@ -56,12 +56,12 @@ function roleOf(member, cluster) {
   if (member.id === cluster.leader) return "leader";
   const report = member.report;
   if (report === null) return member.role === "learner" ? "learner" : "unknown";
-  // A leader of an older term does not know yet that it was deposed.
+  // A deposed leader whose report is out of date.
   if (report.role === "leader" && (cluster.leader !== null || report.term < cluster.term)) return "follower";
   return report.role;
 }
 
-/** How many voters may still fail, in the worse half of a joint configuration. */
+/** Return how many more voters may fail; in a joint configuration, the smaller number. */
 export function tolerance(cluster, members) {
   const silent = new Set(members.filter((member) => member.role === "silent").map((member) => member.id));
   const halves = [cluster.voters, cluster.voters_outgoing].filter((half) => half.length);
@@ -69,36 +69,35 @@ export function tolerance(cluster, members) {
   return Math.min(...halves.map((half) => half.filter((id) => !silent.has(id)).length - (Math.floor(half.length / 2) + 1)));
 }
 
-/** What a change of role of the node `name` says. */
-export function sentence(change, name) {
+export function describeRoleChange(change, name) {
   const term = `term ${change.term}`;
   if (change.role === "leader") return { kind: "leader", text: `${name} leads ${term}` };
   if (change.role === "candidate") return { kind: "candidate", text: `${name} stands for election in ${term}` };
-  if (change.role === "pre_candidate") return { kind: "candidate", text: `${name} asks whether it could win an election, ${term}` };
+  if (change.role === "pre_candidate") return { kind: "candidate", text: `${name} starts a pre-vote in ${term}` };
   if (change.leader_name !== null) return { kind: "leader", text: `${change.leader_name} leads ${term}` };
-  return { kind: "none", text: `${name} knows no leader in ${term}` };
+  return { kind: "none", text: `${name} has no leader in ${term}` };
 }
 
-const WATCHED = /^\/v1\/(kv|k|txn|leases|locks)(\/|$)/;
+const KEY_ROUTES = /^\/v1\/(kv|k|txn|leases|locks)(\/|$)/;
 
-/** Of a scrape of /metrics: how often and how long this node served calls of keys, as totals. */
-export function served(text) {
+/** Sum the latency histograms of key requests in a /metrics response. */
+export function parseRequestMetrics(text) {
   const total = { count: 0, seconds: 0, buckets: new Map() };
   for (const line of text.split("\n")) {
-    const found = /^raftkv_http_request_seconds_(bucket|sum|count)\{(.*)\} (\S+)$/.exec(line);
-    if (!found || !WATCHED.test(/route="([^"]*)"/.exec(found[2])?.[1] ?? "")) continue;
-    const value = Number(found[3]);
-    if (found[1] === "count") total.count += value;
-    else if (found[1] === "sum") total.seconds += value;
+    const match = /^raftkv_http_request_seconds_(bucket|sum|count)\{(.*)\} (\S+)$/.exec(line);
+    if (!match || !KEY_ROUTES.test(/route="([^"]*)"/.exec(match[2])?.[1] ?? "")) continue;
+    const value = Number(match[3]);
+    if (match[1] === "count") total.count += value;
+    else if (match[1] === "sum") total.seconds += value;
     else {
-      const edge = Number(/le="([^"]*)"/.exec(found[2])[1].replace("+Inf", "Infinity"));
+      const edge = Number(/le="([^"]*)"/.exec(match[2])[1].replace("+Inf", "Infinity"));
       total.buckets.set(edge, (total.buckets.get(edge) ?? 0) + value);
     }
   }
   return total;
 }
 
-/** Between two scrapes: requests, their mean and 99th percentile in ms; null without requests. */
+/** Return the request count, mean and p99 (ms) between two scrapes, or null if idle. */
 export function latency(before, now) {
   const requests = now.count - before.count;
   if (requests <= 0) return null;

@@ -1,61 +1,60 @@
-// Following changes: a stream that ends is begun again where it was cut off, whatever ended it.
+// A watch that resumes from its last event after any interruption.
 
-import { Problem, api } from "./api.js";
+import { ApiError, api } from "./api.js";
 
-const SILENCE_MS = 30_000; // a node says something every 10 s: after three times as long it is gone
-const PAUSE_MS_MAX = 2000;
+const SILENCE_MS = 30_000; // three times the interval of a node's progress events
+const BACKOFF_MS_MAX = 2000;
 
 /**
- * Follow what begins with `prefix` until `signal`.
- * `onEvent(event, item)`: a put or delete. `onBegin(revision)`: what follows is all that happened after
- * that revision, and nothing is known of before. `onState(text)`: "live", or what happens instead.
+ * Watch `prefix` until `signal` aborts. `onEvent` receives puts and deletes, `onState` a status text,
+ * and `onStart` the revision whenever the watch starts without resuming.
  */
-export async function watch(prefix, signal, { onEvent, onBegin, onState }) {
+export async function watch(prefix, signal, { onEvent, onStart, onState }) {
   let lastId = null;
-  let pause = 0;
+  let backoff = 0;
   onState("connecting");
   while (!signal.aborted) {
     const silence = new AbortController();
     let timer;
-    const heard = () => {
+    const resetTimer = () => {
       clearTimeout(timer);
       timer = setTimeout(() => silence.abort(), SILENCE_MS);
     };
     let reason = "the stream ended";
     try {
-      heard();
+      resetTimer();
       const headers = lastId ? { "Last-Event-ID": lastId } : {};
-      const response = await api.ask(`v1/watch?prefix=${prefix}&prev=true`, { headers, signal: AbortSignal.any([signal, silence.signal]), timeout: 0 });
-      for await (const { event, data, id } of events(response.body, heard)) {
+      const response = await api.request(`v1/watch?prefix=${prefix}&prev=true`, { headers, signal: AbortSignal.any([signal, silence.signal]), timeout: 0 });
+      for await (const { event, data, id } of events(response.body, resetTimer)) {
         onState("live");
-        pause = 0;
-        if (event === "progress" && !lastId) onBegin(data.revision);
+        backoff = 0;
+        if (event === "progress" && !lastId) onStart(data.revision);
         if (event === "put" || event === "delete") onEvent(event, data);
         if (event === "compacted") lastId = null;
         else if (id) lastId = id;
       }
     } catch (error) {
-      reason = error instanceof Problem ? error.message : "the node does not answer";
-      // What comes next is forgotten, or the store was replaced by another: begin with what is now.
+      reason = error instanceof ApiError ? error.message : "the node is not responding";
+      // The history was compacted or the store was restored: restart from the current revision.
       if (error.status === 410 || error.status === 400) lastId = null;
     }
     clearTimeout(timer);
     if (signal.aborted) return;
-    onState(`interrupted (${reason}), trying again`);
-    pause = Math.min(PAUSE_MS_MAX, pause * 2 || 250);
-    await new Promise((resolve) => setTimeout(resolve, pause));
+    onState(`interrupted (${reason}), retrying`);
+    backoff = Math.min(BACKOFF_MS_MAX, backoff * 2 || 250);
+    await new Promise((resolve) => setTimeout(resolve, backoff));
   }
 }
 
-/** Server-Sent Events of a body. (EventSource cannot send a token.) */
-async function* events(body, heard) {
+/** Parse Server-Sent Events. EventSource cannot be used, because it cannot send a token. */
+async function* events(body, resetTimer) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let text = "";
   try {
     for (;;) {
       const { done, value } = await reader.read();
       if (done) return;
-      heard();
+      resetTimer();
       text += value;
       const blocks = text.split("\n\n");
       text = blocks.pop();
