@@ -128,6 +128,17 @@ def test_ls(driver: FakeDriver) -> None:
     assert "value" not in json.loads(raftkv("ls", "-o", "json", "--keys-only").stdout)["items"][0]
 
 
+def test_search(driver: FakeDriver) -> None:
+    for key, value in {"a/port": "80", "b/Port": "[1]*", "b/porter": "x"}.items():
+        raftkv("put", key, value)
+    assert raftkv("search", "port").stdout == "a/port\nb/porter\n"
+    assert raftkv("search", "*/port", "-i").stdout == "a/port\nb/Port\n"
+    assert raftkv("search", "ort", "--prefix", "b/", "--limit", "1").stdout == "b/Port\n"
+    assert raftkv("search", "[1]*", "--values", "--fixed").stdout == "b/Port\n"
+    assert json.loads(raftkv("search", "a*", "-o", "json").stdout)["items"][0]["value"] == "80"
+    assert raftkv("search", "80").exit_code == 3
+
+
 @pytest.mark.parametrize("form", ["raw", "json", "table"])
 def test_a_long_list_is_printed_page_by_page(
     driver: FakeDriver, monkeypatch: pytest.MonkeyPatch, form: str

@@ -66,7 +66,7 @@ def test_key_fields_show_no_controls_and_round_trip(run: Run) -> None:
     script = """
     import { fromLine, toLine } from "./field.js";
     import { decode, encode } from "./bytes.js";
-    output(inputs.map((key) => toLine(encode(key))).map((line) => [line, decode(fromLine(line))]));"""
+    output(inputs.map((key) => toLine(encode(key))).map((s) => [s, decode(fromLine(s))]));"""
     for key, (line, parsed) in zip(keys, run(script, keys), strict=True):
         assert line.isprintable()
         assert parsed == key

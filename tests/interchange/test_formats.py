@@ -115,6 +115,14 @@ def test_env_round_trips_or_is_rejected(first, second):
         assert read(data, Format.ENV) == items
 
 
+@pytest.mark.parametrize("comment", ["", "// from staging\n", "# from staging\n\n"])
+def test_etcd_dump_is_detected_in_any_field_order(comment):
+    kvs = '"kvs": [{"value": "MQ==", "mod_revision": 2, "key": "YQ=="}]'
+    header = '"header": {"raft_term": 2, "cluster_id": "cdf818194e3a8c32"}'
+    assert read(f'{comment}{{"count": 1, {kvs}, {header}}}') == {b"a": b"1"}
+    assert read(f"{comment}{{{header}}}") == {}
+
+
 def test_shell_expands_nothing_in_an_env_export():
     values = [b"$(echo x) `echo y` $HOME", b'it\'s "so"', b"a;b c\nd", b"~"]
     script = write({b"V%d" % n: value for n, value in enumerate(values)}, Format.ENV)

@@ -1,11 +1,12 @@
-"""`raftkv ls`: list a range of keys."""
+"""`raftkv ls` and `raftkv search`: list and find keys."""
 
-from collections.abc import AsyncIterator
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 import click
 
-from raftkv.cli.common import Form, Session, bytes_of, client_options, note_unused
+from raftkv.cli.common import AbsentError, Form, Session, bytes_of, client_options, note_unused
 from raftkv.cli.guesses import wildcard_hint
 from raftkv.cli.keys import READ_OPTIONS, with_options
 from raftkv.cli.printing import (
@@ -72,37 +73,99 @@ def ls_command(
             _explain_empty(prefix)
         return
 
+    def fetch(client: Client, cursor: str | None, page_size: int) -> Awaitable[Page]:
+        return client.list(
+            bytes_of(prefix),
+            start=bytes_of(start),
+            end=bytes_of(end),
+            limit=page_size,
+            cursor=cursor,
+            revision=revision or 0,
+            min_revision=min_revision or 0,
+            delimiter=bytes_of(delimiter),
+            is_descending=reverse,
+            keys_only=keys_only or session.form is Form.RAW,
+            consistency=consistency,
+            max_stale_seconds=max_stale,
+        )
+
+    if not _print_pages(session, fetch, limit, with_values=not keys_only):
+        _explain_empty(prefix)
+
+
+@click.command("search")
+@click.argument("pattern")
+@click.option("--prefix", default="", help="Search only the keys with this prefix.")
+@click.option("--values", is_flag=True, help="Also search the values.")
+@click.option("-i", "--ignore-case", is_flag=True, help="Ignore case.")
+@click.option("-F", "--fixed", is_flag=True, help="Treat PATTERN as a substring, never as a glob.")
+@click.option("--limit", type=click.IntRange(min=1), help="Maximum number of results.")
+@click.option("--keys-only", is_flag=True, help="Omit the values from the output.")
+@client_options
+def search_command(
+    session: Session,
+    *,
+    pattern: str,
+    prefix: str,
+    values: bool,
+    ignore_case: bool,
+    fixed: bool,
+    limit: int | None,
+    keys_only: bool,
+) -> None:
+    """Find the keys that contain PATTERN; exit with 3 if there are none.
+
+    A PATTERN with * or ? is a glob that must match the whole key or value. In a glob, * also
+    matches /, and [a-z] matches one character. If your token is limited to a prefix, use --prefix.
+
+    \b
+        raftkv search timeout
+        raftkv search 'services/*/port'
+        raftkv search db.example.com --values --prefix config/
+    """  # noqa: D301 click needs a literal \b
+    is_glob = not fixed and ("*" in pattern or "?" in pattern)
+    match = pattern if is_glob else "*" + re.sub(r"[*?\[]", r"[\g<0>]", pattern) + "*"
+
+    def fetch(client: Client, cursor: str | None, page_size: int) -> Awaitable[Page]:
+        return client.list(
+            bytes_of(prefix),
+            limit=page_size,
+            cursor=cursor,
+            keys_only=keys_only or session.form is Form.RAW,
+            match=match,
+            match_values=values,
+            ignore_case=ignore_case,
+        )
+
+    if not _print_pages(session, fetch, limit, with_values=not keys_only):
+        raise AbsentError(f"no key matches {match!r}")
+
+
+def _print_pages(
+    session: Session,
+    fetch: Callable[[Client, str | None, int], Awaitable[Page]],
+    limit: int | None,
+    *,
+    with_values: bool,
+) -> int:
+    """Fetch and print pages of up to ``limit`` results in total, and return their number."""
+    total = 0
+
     async def pages(client: Client) -> AsyncIterator[Page]:
+        nonlocal total
         cursor = None
-        remaining = limit
-        while remaining is None or remaining > 0:
-            page = await client.list(
-                bytes_of(prefix),
-                start=bytes_of(start),
-                end=bytes_of(end),
-                limit=min(_PAGE_SIZE, _PAGE_SIZE if remaining is None else remaining),
-                cursor=cursor,
-                revision=revision or 0,
-                min_revision=min_revision or 0,
-                delimiter=bytes_of(delimiter),
-                is_descending=reverse,
-                keys_only=keys_only or session.form is Form.RAW,
-                consistency=consistency,
-                max_stale_seconds=max_stale,
+        while limit is None or total < limit:
+            page = await fetch(
+                client, cursor, min(_PAGE_SIZE, limit - total if limit else _PAGE_SIZE)
             )
             yield page
-            if cursor is None and not (page.items or page.prefixes or page.next_cursor):
-                _explain_empty(prefix)
+            total += len(page.items) + len(page.prefixes)
             cursor = page.next_cursor
             if cursor is None:
                 return
-            if remaining is not None:
-                remaining -= len(page.items) + len(page.prefixes)
 
-    async def call(client: Client) -> None:
-        await _PRINTERS[session.form](pages(client), with_values=not keys_only)
-
-    session.run(call)
+    session.run(lambda client: _PRINTERS[session.form](pages(client), with_values=with_values))
+    return total
 
 
 def _explain_empty(prefix: str) -> None:
@@ -153,7 +216,7 @@ async def _print_table(pages: AsyncIterator[Page], *, with_values: bool) -> None
         table.print(row[: len(columns)] for row in rows)
         is_complete = page.next_cursor is None
     if not is_complete:
-        click.echo("(more keys exist; increase --limit)")
+        click.echo("(stopped at --limit)")
 
 
 _PRINTERS: Final = {Form.RAW: _print_names, Form.JSON: _print_document, Form.TABLE: _print_table}

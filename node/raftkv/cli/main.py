@@ -52,6 +52,7 @@ _SECTIONS: Final = {
         "append": "keys:append_command",
         "incr": "keys:incr_command",
         "ls": "ls:ls_command",
+        "search": "ls:search_command",
         "watch": "watch:watch_command",
         "txn": "txn:txn_command",
     },

@@ -49,11 +49,17 @@ class RangeCalls(Caller):
         keys_only: bool = False,
         consistency: Consistency = "linearizable",
         max_stale_seconds: float | None = None,
+        match: str | None = None,
+        match_values: bool = False,
+        ignore_case: bool = False,
     ) -> Page:
         """Return one page of a range, at ``revision`` or by default the current one.
 
         For the next page, repeat the call with ``cursor=page.next_cursor``, or use `range`. Keys
         that contain ``delimiter`` after the prefix are collapsed into ``prefixes``.
+
+        ``match`` selects the keys that match a glob, and with ``match_values`` also those whose
+        value does. Such a page can be empty and still have a ``next_cursor``.
         """
         query = {"limit": str(checked_number("limit", limit))}
         query |= _range_query(prefix, start, end)
@@ -62,6 +68,12 @@ class RangeCalls(Caller):
             query["delimiter"] = query_bytes(delimiter)
         if cursor is not None:
             query["cursor"] = query_bytes(checked_text("cursor", cursor).encode())
+        if match is not None:
+            query["match"] = query_bytes(checked_bytes("match", match))
+        if match_values:
+            query["match_values"] = "true"
+        if ignore_case:
+            query["ignore_case"] = "true"
         if is_descending:
             query["order"] = "desc"
         if keys_only:

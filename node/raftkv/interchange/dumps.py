@@ -61,12 +61,24 @@ def _decode(text: str, encoding: str) -> bytes:
     return base64.b64decode(text, validate=True) if encoding == "base64" else text.encode()
 
 
+def _is_blank_or_comment(line: bytes) -> bool:
+    return line.isspace() or line.lstrip().startswith((b"#", b"//"))
+
+
+def _rewind(file: BinaryIO) -> None:
+    """Seek to the first line that is not blank or a comment."""
+    position = file.seek(0)
+    while _is_blank_or_comment(file.readline(4096)):
+        position = file.tell()
+    file.seek(position)
+
+
 def read_raftkv(file: BinaryIO) -> Iterator[Record]:
     """Read the raftkv format. A file that has the header must also have the trailer."""
     decoder = msgspec.json.Decoder(_Line)
     count, needs_trailer = 0, False
     for number, text in enumerate(iter(partial(file.readline, _LINE_BYTES_MAX), b""), start=1):
-        if text.lstrip()[:1] in (b"", b"#"):
+        if _is_blank_or_comment(text):
             continue
         try:
             line = decoder.decode(text)
@@ -104,7 +116,8 @@ def read_consul(file: BinaryIO) -> Iterator[Record]:
         entry = msgspec.convert(fields, _ConsulEntry)
         return Record(entry.key.encode(), entry.value or b"", flags=entry.flags)
 
-    if file.read(4096).lstrip()[:1] != b"[":
+    _rewind(file)
+    if not file.read(4096).lstrip().startswith(b"["):
         raise FormatError("expected the JSON array that `consul kv export` writes")
     return _read_array(file, "item", convert)
 
@@ -129,7 +142,7 @@ def read_etcd(file: BinaryIO) -> Iterator[Record]:
 
 def _read_array(file: BinaryIO, path: str, convert: Callable[[Any], Any]) -> Iterator[Any]:
     """Convert each JSON value at the ijson ``path``, scanning from the start of the file."""
-    file.seek(0)
+    _rewind(file)
     number = 1
     try:
         for value in ijson.items(file, path):

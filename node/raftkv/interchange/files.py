@@ -37,9 +37,11 @@ _SIGNATURES: Final = {
     Format.RAFTKV: re.compile(
         rf'\{{"format":"raftkv-export"|\{{"key":"([^"\\]|\\.)*","key_encoding"|{_LISTING.pattern}'
     ),
-    Format.ETCD: re.compile(r'\{("count":"?\d+"?,)?"header":\{"(cluster_id":|revision":"?\d)'),
+    Format.ETCD: re.compile(
+        r'\{"header":\{"revision":\d|\{.*("header":\{[^}]*"cluster_id"|"kvs":\[\{[^}]*"mod_revision")'
+    ),
     Format.CONSUL: re.compile(r"\[[\]{]"),
-    Format.JSON: re.compile(r"\{|//|/\*"),
+    Format.JSON: re.compile(r"\{|/\*"),
     Format.ENV: re.compile(r"[\w./-]+="),
     Format.YAML: re.compile(r"---|%YAML|[^=:]+:"),
 }
@@ -72,7 +74,7 @@ def open_source(origin: Path | BinaryIO, file_format: Format | None = None) -> I
         file = stack.enter_context(tempfile.TemporaryFile())
         _copy_as_utf8(stream, file)
         file.seek(0)
-        start = re.sub(r"(?m)^\s*#.*|\s", "", file.read(1 << 16).decode(errors="replace"))
+        start = re.sub(r"(?m)^[ \t]*(#|//).*|\s", "", file.read(1 << 16).decode(errors="replace"))
         by_name = format_of_name(origin) if isinstance(origin, Path) else None
         chosen = file_format or _detect(start, by_name)
 

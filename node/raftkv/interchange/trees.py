@@ -97,10 +97,12 @@ def _parse_json(text: str) -> list[Any]:
     hooks: dict[str, Any] = dict.fromkeys(
         ("parse_int", "parse_float", "parse_constant"), keep_spelling
     )
+    if not text.strip():
+        raise FormatError("the input is empty")
     try:
         return [json.loads(text, object_pairs_hook=_unique, **hooks)]
     except json.JSONDecodeError as error:
-        if len(text) > _JSON5_CHARACTERS_MAX or not text.strip():
+        if len(text) > _JSON5_CHARACTERS_MAX:
             raise FormatError(f"line {error.lineno}: {error.msg}") from None
     try:  # comments and trailing commas
         return [json5.loads(text, object_pairs_hook=_unique, **hooks)]

@@ -61,10 +61,16 @@ _QUERY: Final[dict[str, tuple[Json, str]]] = {
     ),
     "end": (_ANY_KEY, "the range ends before this key"),
     "from": (_TEXT, "a revision or the id of an event: start with the first change after it"),
+    "ignore_case": (_FLAG, "make `match` case-insensitive"),
     "key": (_ANY_KEY, "the key to watch"),
     "keys_only": (_FLAG, "leave the values out"),
     "lease": (_HEX, "attach the key to this lease"),
     "limit": ({"type": "integer", "minimum": 1, "maximum": 10_000}, "the most items in a page"),
+    "match": (
+        {"type": "string", "minLength": 1, "maxLength": 511},
+        "return only the keys that match this glob; a page may be empty and still have a cursor",
+    ),
+    "match_values": (_FLAG, "also return the keys whose value matches `match`"),
     "max_stale": (_DURATION, "how old the answer may be with `consistency=bounded`"),
     "min_revision": (
         {"type": "integer", "minimum": 0, "maximum": 2**63 - 1},

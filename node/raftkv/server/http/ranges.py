@@ -20,6 +20,7 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_HEADER, BAD_PARAMETER, Kind, Refused, quoted
+from raftkv.server.api.search import Search
 from raftkv.server.api.service import KEYS_REMOVED_MAX, HowToRead, Service, resumed
 from raftkv.server.auth.access import ReadRange, WriteRange
 from raftkv.server.http import parameters as take
@@ -51,7 +52,7 @@ _PIECE_SCAN_MAX: Final = 500
 
 _READ_PARAMETERS: Final = (
     "prefix", "start", "end", "limit", "cursor", "keys_only", "count_only", "delimiter", "order",
-    "revision", *take.READ_PARAMETERS,
+    "match", "match_values", "ignore_case", "revision", *take.READ_PARAMETERS,
 )  # fmt: skip
 _DELETE_PARAMETERS: Final = ("prefix", "start", "end", "all", *take.WRITE_PARAMETERS)
 _BYTES: Final = frozenset({"prefix", "start", "end", "delimiter"})  # of any value
@@ -108,6 +109,9 @@ class ReadOfRange:
     how: HowToRead
     as_lines: bool  # every item is a line of its own, without end
     checksum: int
+    search: Search | None = None
+    match_limit: int = 0  # a search counts matches, while ``first.limit`` counts scanned keys
+    keys_only: bool = False
 
     def cursor(self, page: kv.Page) -> str | None:
         """How the client asks for what follows ``page``; None at the end of the range."""
@@ -129,6 +133,10 @@ async def read_range(service: Service, request: Request) -> Response:
     if asked.as_lines:
         lines = None if request.method == "HEAD" else _lines(service, asked, page, request.recheck)
         return Response(200, read_headers(reading, LINES), stream=lines)
+    if asked.search is not None:
+        page = await asked.search.find(service, first, page, asked.match_limit, deadline)
+        request.recheck()
+        return found_response(reading, _page_body(asked, [page]))
     pages, count, size = [page], page.count, _size_of(page)
     while page.resume is not None and (
         first.count_only or (count < first.limit and size < PAGE_BYTES_MAX)
@@ -182,6 +190,18 @@ def parse_range(query: str, accept: list[str]) -> ReadOfRange:
         delimiter=delimiter,
         prefix_bytes=len(prefix),
     )
+    search, limit = _parse_search(text, as_lines=as_lines), first.limit
+    if search is not None:
+        if delimiter or first.count_only:
+            raise Refused(BAD_PARAMETER, "match cannot be combined with delimiter or count_only")
+        ends = [each for each in (end, kv.end_of_prefix(search.prefix)) if each is not None]
+        first = msgspec.structs.replace(
+            first,
+            start=max(start, search.prefix),
+            end=min(ends, default=None),
+            limit=_UNLIMITED,
+            with_values=with_values or search.in_values,
+        )
     checksum = zlib.crc32(repr((prefix, start, end, delimiter, is_descending)).encode())
     how = take.how_to_read(text)
     if "cursor" in text:
@@ -192,7 +212,21 @@ def parse_range(query: str, accept: list[str]) -> ReadOfRange:
         )
     if as_lines and first.count_only:
         raise Refused(BAD_PARAMETER, "count_only has no lines: ask for application/json")
-    return ReadOfRange(first, how, as_lines, checksum)
+    return ReadOfRange(first, how, as_lines, checksum, search, limit, not with_values)
+
+
+def _parse_search(text: Mapping[str, str], *, as_lines: bool) -> Search | None:
+    in_values = take.flag("match_values", text.get("match_values"))
+    ignore_case = take.flag("ignore_case", text.get("ignore_case"))
+    if "match" not in text:
+        if in_values or ignore_case:
+            raise Refused(BAD_PARAMETER, "match_values and ignore_case require match")
+        return None
+    if not 1 <= len(text["match"].encode()) <= KEY_BYTES_MAX:
+        raise Refused(BAD_PARAMETER, f"match must have 1 to {KEY_BYTES_MAX} bytes")
+    if as_lines:
+        raise Refused(BAD_PARAMETER, "match results are paged: accept application/json")
+    return Search(text["match"], in_values=in_values, ignore_case=ignore_case)
 
 
 def _order(text: str | None) -> str:
@@ -252,7 +286,7 @@ def _bodies(asked: ReadOfRange, page: kv.Page) -> list[dict[str, object]]:
     bodies: list[dict[str, object]] = []
     for item in page.items:
         body = msgspec.structs.asdict(item_body(item))
-        if not asked.first.with_values:
+        if asked.keys_only:
             del body["value"], body["value_encoding"]
         bodies.append(body)
     for prefix in page.prefixes:

@@ -1,0 +1,102 @@
+"""Search of a key range by glob, with bounded work per request and per event loop iteration."""
+
+import asyncio
+import fnmatch
+import re
+import time
+from typing import Final, NamedTuple
+
+from raftkv.kv.outcomes import Item
+from raftkv.kv.ranges import Page, Range
+from raftkv.node.messages import Failure, FailureCode
+from raftkv.server.api.problems import Refused, problem_of
+from raftkv.server.api.service import Service
+
+# A request scans at most this many chunks, or about this many value bytes, then returns a cursor.
+_CHUNKS_MAX: Final = 20
+_SCAN_BYTES_MAX: Final = 4 << 20
+_SLICE_SECONDS: Final = 0.002
+# One regex call tries this many start positions, so its time does not depend on the value's size.
+_WINDOW: Final = 512
+
+# A character class, or any other single character.
+_TOKEN: Final = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)
+
+
+class _Segment(NamedTuple):
+    """The part of a glob between two stars, which matches a fixed number of characters."""
+
+    regex: re.Pattern[str]
+    length: int
+
+
+class Search:
+    """One request's search. The glob must match a whole key or value; `*` also matches `/`."""
+
+    def __init__(self, glob: str, *, in_values: bool, ignore_case: bool) -> None:
+        self.in_values = in_values
+        #: Every matching key starts with this, which narrows the range to scan and to authorize.
+        self.prefix = b"" if in_values or ignore_case else re.split(r"[*?\[]", glob)[0].encode()
+        groups: list[list[str]] = [[]]
+        for token in _TOKEN.findall(glob):
+            if token == "*":  # noqa: S105 - not a password
+                groups.append([])
+            else:
+                # translate() ends with a two-character anchor.
+                groups[-1].append(fnmatch.translate(token)[:-2])
+        flags = re.IGNORECASE if ignore_case else 0
+        self._segments = [_Segment(re.compile("".join(each), flags), len(each)) for each in groups]
+        self._yield_at = 0.0
+
+    async def find(
+        self, service: Service, first: Range, chunk: Page, limit: int, deadline: float
+    ) -> Page:
+        """Return up to ``limit`` matches, starting with ``chunk``, the first result of ``first``.
+
+        The page may be empty even though it has a position to resume from.
+        """
+        matches: list[Item] = []
+        scanned_bytes = 0
+        for chunks_left in reversed(range(_CHUNKS_MAX)):
+            for item in chunk.items:
+                if len(matches) == limit:
+                    resume = matches[-1].key if first.is_descending else item.key
+                    return Page(chunk.revision, tuple(matches), resume=resume)
+                if await self.matches(item.key, deadline) or (
+                    self.in_values and await self.matches(item.value, deadline)
+                ):
+                    matches.append(item)
+            scanned_bytes += sum(len(item.value) for item in chunk.items)
+            is_spent = not chunks_left or scanned_bytes >= _SCAN_BYTES_MAX
+            if chunk.resume is None or len(matches) == limit or is_spent:
+                break
+            chunk = await service.next_page(first, chunk, first.limit, deadline - time.monotonic())
+        return Page(chunk.revision, tuple(matches), resume=chunk.resume)
+
+    async def matches(self, data: bytes, deadline: float) -> bool:
+        """Match without backtracking: each inner segment takes its leftmost occurrence."""
+        if time.monotonic() > self._yield_at:
+            await self._yield(deadline)
+        text = data.decode(errors="surrogateescape")
+        first, last = self._segments[0], self._segments[-1]
+        if len(self._segments) == 1:
+            return first.regex.fullmatch(text) is not None
+        position, end = first.length, len(text) - last.length
+        if position > end or not (first.regex.match(text) and last.regex.match(text, end)):
+            return False
+        for regex, length in self._segments[1:-1]:
+            while not (hit := regex.search(text, position, min(end, position + _WINDOW + length))):
+                position += _WINDOW
+                if position + length >= end:
+                    return False
+                if time.monotonic() > self._yield_at:
+                    await self._yield(deadline)
+            position = hit.end()
+        return True
+
+    async def _yield(self, deadline: float) -> None:
+        if time.monotonic() > deadline:
+            failure = Failure(FailureCode.DEADLINE, "the deadline passed during the search")
+            raise Refused.because(problem_of(failure))
+        await asyncio.sleep(0)
+        self._yield_at = time.monotonic() + _SLICE_SECONDS
