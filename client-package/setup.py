@@ -1,6 +1,7 @@
 """Builds the client library from the raftkv sources, using only paths that raftkv does not install.
 
 raftkv/client.py    the public module; Python ignores it if raftkv's `raftkv/client/` is present
+raftkv/client/*.pyi stubs, which let type checkers resolve that module and its submodules
 raftkv_client/      the implementation
 """
 
@@ -42,6 +43,10 @@ def make_sources(target: Path) -> None:
         facade.replace("\nfrom ", "\nimport sys\n\nfrom ", 1) + ALIASES
     )
     (target / "raftkv" / "client" / "py.typed").touch()  # PEP 561
+    (target / "raftkv" / "client" / "__init__.pyi").write_text(facade)
+    for module in (SOURCES / "client").glob("[!_]*.py"):
+        stub = f"from raftkv_client.client.{module.stem} import *\n"
+        (target / "raftkv" / "client" / f"{module.stem}.pyi").write_text(stub)
 
 
 if SOURCES.exists():  # a source distribution already contains src/

@@ -25,7 +25,7 @@ EPOCH = "cafe"
 
 
 def backup_of(blob: bytes) -> bytes:
-    """Return ``content`` with a valid backup checksum appended."""
+    """Wrap ``blob`` in a backup file with a valid checksum."""
     conf = ConfState(voters=(1,))
     meta = SnapshotMeta("c-1", EntryId(5, 1), 1, conf, bytes(8), 105, len(blob))
     data = encode_header(meta, len(blob)) + blob

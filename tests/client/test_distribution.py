@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+import venv
 import zipfile
 from pathlib import Path
 
@@ -73,6 +74,24 @@ assert raftkv.client.errors.ClientError is raftkv.client.ClientError
 print(*sorted(name for name in sys.modules if name.startswith("raftkv.")))
 """
     assert {name.split(".")[1] for name in run(program, installed).split()} == {"client"}
+
+
+@pytest.mark.long
+def test_type_checker_resolves_the_package(installed: Path, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(
+        "from raftkv.client import SyncClient, SyncLock\n"
+        "from raftkv.client.sync import SyncCache\n"
+        "cache: SyncCache = SyncClient().cache('a')\n"
+        "lock: SyncLock = SyncClient().lock('a')\n"
+        "SyncClient().put('a', 'b', ttl=5)\n"
+    )
+    # An empty environment, so that mypy cannot find raftkv's own sources.
+    venv.create(tmp_path / "env")
+    (site,) = (tmp_path / "env").glob("lib/*/site-packages")
+    shutil.copytree(installed, site, dirs_exist_ok=True)
+    command = [sys.executable, "-m", "mypy", "--python-executable=env/bin/python", "program.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert re.findall(r"program.py:(\d+): error.*\[(.*)\]", done.stdout) == [("5", "call-arg")]
 
 
 def test_minimum_versions_are_in_the_lowest_lock() -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.client import Client, op
 from tests.cli.conftest import in_a_thread
-from tests.client.contract_server import ContractServer, contract_server
+from tests.client.contract_server import ContractServer, Fault, contract_server
 from tests.server.waiting import until
 
 ELSEWHERE = r"opened in another event loop.*open one with `async with Client\(\.\.\.\)`"
@@ -37,6 +37,7 @@ CALLS: dict[str, Callable[[Client], Any]] = {
     "commit_txn": lambda c: c.commit_txn(b"{}"),
     "watch": lambda c: c.watch(key=b"k"),
     "cache": lambda c: c.cache(b"k"),
+    "settings": lambda c: c.settings(b"k", Fault),
     "lease": lambda c: c.lease(5),
     "grant_lease": lambda c: c.grant_lease(5),
     "keep_lease_alive": lambda c: c.keep_lease_alive("1"),

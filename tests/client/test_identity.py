@@ -119,7 +119,7 @@ async def test_no_mounted_credentials(monkeypatch: pytest.MonkeyPatch, tmp_path:
 
 def test_invalid_credentials_name_the_file(mounted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, data, says in (
-        ("token", b"two words", "token .* valid token"),
+        ("token", b"two words", "token does not contain"),
         ("token", b"\xff\x00", "cannot be used"),
         ("ca.crt", b"not a certificate", "cannot be used"),
     ):

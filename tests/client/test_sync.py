@@ -89,6 +89,7 @@ PAIRS = [
     (sync.Writer, sync.SyncWriter),
     (sync.Watch, sync.SyncWatch),
     (sync.Cache, sync.SyncCache),
+    (sync.LiveSettings, sync.SyncLiveSettings),
     (sync.Lease, sync.SyncLease),
     (sync.Lock, sync.SyncLock),
     (sync.Backup, sync.SyncBackup),

@@ -13,7 +13,7 @@ Both cover the whole HTTP API. `raftkv.client.errors` lists the exceptions; see 
 
 from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
-from raftkv.client.cache import Cache
+from raftkv.client.cache import Cache, CacheState
 from raftkv.client.client import Client
 from raftkv.client.errors import (
     AccessError,
@@ -23,12 +23,14 @@ from raftkv.client.errors import (
     DamagedBackupError,
     EpochChangedError,
     HistoryLostError,
+    InvalidSettingsError,
     LeaseLostError,
     LockHeldError,
     LockLostError,
     NotFoundError,
     OutcomeUnknownError,
     RequestFailedError,
+    StaleCacheError,
     UnreachableError,
 )
 from raftkv.client.leases import Lease
@@ -47,9 +49,30 @@ from raftkv.client.model import (
     Page,
     Written,
 )
-from raftkv.client.sync import SyncClient
+from raftkv.client.settings import LiveSettings
+from raftkv.client.sync import (
+    SyncBackup,
+    SyncBatch,
+    SyncCache,
+    SyncClient,
+    SyncLease,
+    SyncLiveSettings,
+    SyncLock,
+    SyncTxn,
+    SyncWatch,
+    SyncWriter,
+)
 from raftkv.client.tls import ssl_context
-from raftkv.client.txn import Txn, TxnResult, compare, op
+from raftkv.client.txn import (
+    CounterResult,
+    DeleteResult,
+    GetResult,
+    PutResult,
+    Txn,
+    TxnResult,
+    compare,
+    op,
+)
 from raftkv.client.watch import Watch
 
 __all__ = [
@@ -58,22 +81,28 @@ __all__ = [
     "Backup",
     "Batch",
     "Cache",
+    "CacheState",
     "Change",
     "Client",
     "ClientError",
     "CompactedError",
     "ConditionFailedError",
     "Consistency",
+    "CounterResult",
     "DamagedBackupError",
+    "DeleteResult",
     "Deleted",
     "EpochChangedError",
     "Event",
     "Fence",
+    "GetResult",
     "HistoryLostError",
+    "InvalidSettingsError",
     "Item",
     "Lease",
     "LeaseInfo",
     "LeaseLostError",
+    "LiveSettings",
     "Lock",
     "LockHeldError",
     "LockInfo",
@@ -82,8 +111,19 @@ __all__ = [
     "NotFoundError",
     "OutcomeUnknownError",
     "Page",
+    "PutResult",
     "RequestFailedError",
+    "StaleCacheError",
+    "SyncBackup",
+    "SyncBatch",
+    "SyncCache",
     "SyncClient",
+    "SyncLease",
+    "SyncLiveSettings",
+    "SyncLock",
+    "SyncTxn",
+    "SyncWatch",
+    "SyncWriter",
     "Txn",
     "TxnResult",
     "UnreachableError",

@@ -33,7 +33,9 @@ class Readable(Protocol):
 class Backup(LoopBound):
     """A backup download. Iterate over it to the end to receive and verify its chunks."""
 
-    def __init__(self, response: aiohttp.ClientResponse, find_home: Callable[[], Home]) -> None:
+    def __init__(
+        self, response: aiohttp.ClientResponse, find_home: Callable[[], Home] = Home
+    ) -> None:
         super().__init__(find_home)
         self._response = response
         # None if the node does not know the size in advance.

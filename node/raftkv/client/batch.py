@@ -42,7 +42,7 @@ class Batch(LoopBound):
     """
 
     def __init__(
-        self, calls: TxnCalls, find_home: Callable[[], Home], *, fence: Fence | None = None
+        self, calls: TxnCalls, find_home: Callable[[], Home] = Home, *, fence: Fence | None = None
     ) -> None:
         super().__init__(find_home)
         self._calls = calls
@@ -117,7 +117,7 @@ class Writer(LoopBound):
     def __init__(
         self,
         calls: TxnCalls,
-        find_home: Callable[[], Home],
+        find_home: Callable[[], Home] = Home,
         *,
         fence: Fence | None = None,
         pending_max: int = PENDING_MAX,

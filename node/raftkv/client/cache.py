@@ -1,98 +1,127 @@
 """An in-memory copy of a prefix, kept current by a watch."""
 
 import asyncio
+import copy
+import logging
 from collections.abc import Callable
+from math import inf
+from time import monotonic
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Literal, Self
 
-from raftkv.client.arguments import checked_bytes, checked_number
-from raftkv.client.errors import ClientError, HistoryLostError
+from raftkv.client.arguments import checked_bytes, checked_number, checked_seconds
+from raftkv.client.errors import ClientError, HistoryLostError, StaleCacheError
 from raftkv.client.home import Home, LoopBound
 from raftkv.client.model import Data, Event, Item
 from raftkv.client.ranges import RangeCalls
 from raftkv.client.watch import WatchCalls
 
+CacheState = Literal["closed", "live", "stale"]
+
+_log: Final = logging.getLogger("raftkv.client")
+
 _RETRY_SECONDS: Final = 1.0
+# Nodes confirm an idle watch every 10 s, so a longer silence means a broken connection.
+_SILENCE_SECONDS_MAX: Final = 15.0
+_WARN_EVERY_SECONDS: Final = 60.0
+# How long `wait_for` relies on the watch before it reloads.
+_CATCH_UP_SECONDS: Final = 0.5
 
 
 class Cache(LoopBound):
-    """Use as ``async with client.cache("config/") as cache``, then read from it without waiting.
+    """All keys of a prefix in memory: ``async with client.cache("config/") as cache``.
 
-    It is behind the cluster by the time that a change takes to arrive, and by more while no node
-    can be reached: then it shows what it had. All keys of a transaction change at once.
+    Reads send no request, and the keys of a transaction change together. While the cluster is
+    unreachable or denies access, the cache logs warnings, keeps retrying and serves its last
+    contents; see `state`, `age_seconds` and `error`. Reading it while it is not open raises.
     """
 
-    def __init__(self, calls: "CacheCalls", prefix: bytes, find_home: Callable[[], Home]) -> None:
-        """Made by `Client.cache`."""
+    def __init__(
+        self,
+        calls: "CacheCalls",
+        prefix: bytes,
+        find_home: Callable[[], Home],
+        *,
+        max_stale_seconds: float | None = None,
+    ) -> None:
         super().__init__(find_home)
         self._calls = calls
         self._prefix = prefix
-        self._items: dict[bytes, Item] = {}
+        self._max_stale_seconds = max_stale_seconds
+        self._items: dict[bytes, Item | None] = {}  # None only while `_apply` runs
         self._follower: asyncio.Task[None] | None = None
-        self._changed = asyncio.Condition()
-        # The store's revision that it shows. Changes of other keys do not advance it.
-        self.revision = 0
+        self._advanced = asyncio.Event()
+        self._loading = asyncio.Lock()
+        self._revision = 0
+        self._confirmed_at = -inf  # when a node last confirmed the contents
+        self._error: ClientError | None = None
+        self._warned_at = -inf
+        self._is_resumed = False  # a copy of a cache that is open in the parent process
+
+    @property
+    def revision(self) -> int:
+        """The store revision that the contents reflect."""
+        return self._revision
+
+    @property
+    def state(self) -> CacheState:
+        """Either "live" (following changes), "stale" (disconnected) or "closed"."""
+        if not self._is_open or self._is_inherited:
+            return "closed"
+        is_live = self._error is None and self.age_seconds <= _SILENCE_SECONDS_MAX
+        return "live" if is_live else "stale"
+
+    @property
+    def age_seconds(self) -> float:
+        """The time since a node last confirmed the contents; up to 10 s for an idle, live cache."""
+        return monotonic() - self._confirmed_at
+
+    @property
+    def error(self) -> ClientError | None:
+        """The error that currently keeps the cache from updating, if any."""
+        return self._error
 
     def get(self, key: Data) -> Item | None:
-        """The item under ``key``, or None."""
+        """Return the item under ``key``, or None. The key includes the prefix."""
+        self._check_readable()
         return self._items.get(checked_bytes("key", key))
 
     def items(self) -> list[Item]:
-        """All of them, by key."""
-        return [item for _, item in sorted(self._items.items())]
+        """Return all items, sorted by key."""
+        self._check_readable()
+        return self._sorted_items()
 
     async def wait_for(self, revision: int) -> None:
-        """Wait until it shows the change of this revision, such as `Written.revision`."""
+        """Wait until the cache reflects ``revision``, such as that of your own write.
+
+        Raises:
+            ClientError: the cache cannot catch up, for example during an outage.
+        """
         self._check_loop()
         revision = checked_number("revision", revision)
-        async with self._changed:
-            await self._changed.wait_for(lambda: self.revision >= revision)
-
-    async def _load(self) -> None:
-        """All keys as they were at one revision."""
-        items: dict[bytes, Item] = {}
-        page = await self._calls.list(self._prefix)
-        items.update((item.key, item) for item in page.items)
-        while page.next_cursor is not None:
-            page = await self._calls.list(self._prefix, cursor=page.next_cursor)
-            items.update((item.key, item) for item in page.items)
-        self._items = items
-        await self._show(page.revision)
-
-    async def _show(self, revision: int) -> None:
-        async with self._changed:
-            self.revision = revision
-            self._changed.notify_all()
-
-    async def _follow(self) -> None:
-        is_lost = False
-        while True:
+        self._check_open()
+        while self._revision < revision:
             try:
-                if is_lost:
-                    await self._load()
-                    is_lost = False
-                async with self._calls.watch(
-                    prefix=self._prefix, from_revision=self.revision
-                ) as watch:
-                    async for group in watch.groups():
-                        self._apply(group)
-                        await self._show(group[-1].revision)
-            except HistoryLostError:  # cut off for long, or the store was restored
-                is_lost = True
-            except ClientError:
-                await asyncio.sleep(_RETRY_SECONDS)
-
-    def _apply(self, group: tuple[Event, ...]) -> None:
-        for event in group:
-            if event.item is None:
-                self._items.pop(event.key, None)
-            else:
-                self._items[event.key] = event.item
+                async with asyncio.timeout(_CATCH_UP_SECONDS):
+                    await self._advanced.wait()
+            except TimeoutError:
+                self._check_open()
+                # A write outside the prefix causes no event. Reloading gets past it, and
+                # reports why a stale cache cannot continue.
+                if self._calls.revision >= revision or self.state == "stale":
+                    await self._catch_up(revision)
 
     async def __aenter__(self) -> Self:
-        """Returns once all keys are there."""
+        """Load all keys and start following changes."""
         self._check_loop()
-        await self._load()
+        if self._is_open:
+            raise RuntimeError("the cache is already open")
+        try:
+            await self._load()
+        except ClientError as error:
+            if not self._can_open_despite(error):
+                raise
+            self._on_status(error)
         self._follower = asyncio.create_task(self._follow())
         return self
 
@@ -105,11 +134,151 @@ class Cache(LoopBound):
         if self._should_close() and self._follower is not None:
             self._follower.cancel()
             await asyncio.wait([self._follower])
+            self._confirmed_at, self._is_resumed = -inf, False
+
+    @property
+    def _is_open(self) -> bool:
+        return self._follower is not None and not self._follower.done()
+
+    @property
+    def _name(self) -> str:
+        return repr(self._prefix.decode(errors="replace"))
+
+    def _check_open(self) -> None:
+        self._check_process()
+        if not self._is_open:
+            raise RuntimeError(
+                f"the cache of {self._name} is not open: use it inside its `with` block,"
+                " while its client is open"
+            )
+
+    def _check_readable(self) -> None:
+        self._check_open()
+        age, limit = self.age_seconds, self._max_stale_seconds
+        if age == inf or (limit is not None and age > limit and self.state == "stale"):
+            since = "has not been loaded yet" if age == inf else f"is {age:.0f} s old"
+            reason = self._error or "no response from the node"
+            raise StaleCacheError(f"the cache of {self._name} {since}: {reason}", code="stale")
+
+    def _can_open_despite(self, _error: ClientError) -> bool:
+        """Return whether there is something to serve although the first load failed."""
+        return self._is_resumed
+
+    def _copy_for(self, calls: "CacheCalls") -> Self:
+        """Return an unopened copy with the same contents, for the client of a forked process."""
+        clone = copy.copy(self)
+        LoopBound.__init__(clone, calls._check_loop)  # noqa: SLF001
+        vars(clone).update(
+            _calls=calls,
+            _items=dict(self._items),
+            _follower=None,
+            _is_resumed=self._is_open,
+            _advanced=asyncio.Event(),
+            _loading=asyncio.Lock(),
+        )
+        return clone
+
+    def _sorted_items(self) -> list[Item]:
+        # The copy is atomic, so this is safe while the event loop runs in another thread.
+        return [item for _, item in sorted(self._items.copy().items()) if item is not None]
+
+    async def _follow(self) -> None:
+        needs_load = self._error is not None
+        while True:
+            try:
+                if needs_load:
+                    await self._load()
+                watch = self._calls.watch(prefix=self._prefix, from_revision=self._revision)
+                watch.on_status = self._on_status
+                async with watch:
+                    async for group in watch.groups():
+                        self._apply(group)
+            except HistoryLostError as error:
+                _log.info("reloading the cache of %s: %s", self._name, error)
+            except ClientError as error:
+                self._on_status(error)
+                await asyncio.sleep(_RETRY_SECONDS)
+            except Exception:  # noqa: BLE001 - logged, and reads raise from now on
+                _log.exception("the cache of %s has stopped", self._name)
+                return
+            # A new watch does not know the old one's epoch, so it would miss a restore.
+            needs_load = True
+
+    async def _read_all(self) -> tuple[dict[bytes, Item | None], int]:
+        page = await self._calls.list(self._prefix)
+        items: dict[bytes, Item | None] = {item.key: item for item in page.items}
+        while page.next_cursor is not None:
+            page = await self._calls.list(self._prefix, cursor=page.next_cursor)
+            items.update((item.key, item) for item in page.items)
+        return items, page.revision
+
+    async def _load(self) -> None:
+        """Replace the contents. The revision goes back if the store was restored."""
+        async with self._loading:
+            self._items, self._revision = await self._read_all()
+            self._on_change()
+            self._confirm(self._revision)
+
+    async def _catch_up(self, revision: int) -> None:
+        """Reload while the watch is running, unless the watch gets further first."""
+        async with self._loading:
+            if self._revision < revision:
+                items, loaded = await self._read_all()
+                if loaded > self._revision:
+                    self._items, self._revision = items, loaded
+                    self._on_change()
+                    self._confirm(loaded)
+
+    def _apply(self, group: tuple[Event, ...]) -> None:
+        if group[-1].revision <= self._revision:  # already loaded by `_catch_up`
+            return
+        changes = {event.key: event.item for event in group}
+        # A single update, so that other threads never see half of a transaction.
+        self._items.update(changes)
+        for key, item in changes.items():
+            if item is None:
+                del self._items[key]
+        self._revision = group[-1].revision
+        self._on_change()
+
+    def _on_change(self) -> None:
+        """React to a change of the contents; for subclasses."""
+
+    def _on_status(self, status: int | ClientError) -> None:
+        """Record that the watch is current up to a revision, or why it has failed."""
+        now = monotonic()
+        if isinstance(status, ClientError):
+            self._error = status
+            if now - self._warned_at >= _WARN_EVERY_SECONDS:
+                self._warned_at = now
+                _log.warning("the cache of %s is not being updated: %s", self._name, status)
+            return
+        if self._warned_at > -inf:
+            _log.warning("the cache of %s is being updated again", self._name)
+        self._error, self._warned_at = None, -inf
+        self._confirm(status)
+
+    def _confirm(self, revision: int) -> None:
+        self._confirmed_at = monotonic()
+        self._revision = max(self._revision, revision)
+        self._advanced.set()
+        self._advanced.clear()
 
 
 class CacheCalls(RangeCalls, WatchCalls):
-    """Reading without asking."""
+    """Cached reads."""
 
-    def cache(self, prefix: Data) -> Cache:
-        """All keys that begin with ``prefix`` (``b""``: every key), followed as they change."""
-        return Cache(self, checked_bytes("prefix", prefix), self._check_loop)
+    def cache(self, prefix: Data, *, max_stale_seconds: float | None = None) -> Cache:
+        """Return an in-memory copy of a prefix that follows its changes.
+
+        Args:
+            prefix: ``b""`` caches every key.
+            max_stale_seconds: make reads raise `StaleCacheError` while the cache is stale and
+                older than this. By default it serves its last contents indefinitely.
+        """
+        if max_stale_seconds is not None:
+            max_stale_seconds = checked_seconds(
+                "max_stale_seconds", max_stale_seconds, may_be_zero=True
+            )
+        prefix = checked_bytes("prefix", prefix)
+        return Cache(self, prefix, self._check_loop, max_stale_seconds=max_stale_seconds)

@@ -17,6 +17,7 @@ from raftkv.client.arguments import (
     checked_seconds,
     checked_ssl,
 )
+from raftkv.client.defaults import default_endpoints, default_ssl, default_token
 from raftkv.client.errors import ClientError
 from raftkv.client.home import Home
 from raftkv.client.identity import find_identity
@@ -54,7 +55,7 @@ class Caller:
 
     def __init__(
         self,
-        endpoints: str | Sequence[str | URL],
+        endpoints: str | Sequence[str | URL] | None = None,
         *,
         token: str | None = None,
         ssl: ssl_module.SSLContext | None = None,
@@ -69,7 +70,10 @@ class Caller:
 
         Args:
             endpoints: one or more nodes or load balancers, as "http://host:port" or "host:port".
-                A string may list several, separated by commas.
+                A string may list several, separated by commas. If omitted, the client is
+                configured like the command line: from RAFTKV_ENDPOINTS (by default the nodes of
+                `raftkv local`), RAFTKV_TOKEN, RAFTKV_TOKEN_FILE, RAFTKV_CACERT, RAFTKV_CERT and
+                RAFTKV_KEY.
             token: a bearer token. Defaults to the mounted one (`raftkv.client.identity`).
             ssl: the TLS context for https endpoints, see `ssl_context`. By default the system's
                 CAs and the mounted CA are trusted.
@@ -85,6 +89,11 @@ class Caller:
         Raises:
             TypeError, ValueError: an argument is invalid.
         """
+        if endpoints is None:
+            # Only in this case: the environment's credentials are not meant for other clusters.
+            endpoints = default_endpoints()
+            token = default_token() if token is None else token
+            ssl = default_ssl() if ssl is None else ssl
         identity = find_identity()
         is_known = identity is not None and identity.has_ca
         self._transport = Transport(
@@ -97,6 +106,7 @@ class Caller:
             fail_fast=fail_fast,
         )
         self._read_your_writes = read_your_writes
+        self._fail_fast = fail_fast
         self._prefer_leader = prefer_leader
         self._leader_search: asyncio.Task[None] | None = None
         self._next_search_at = 0.0

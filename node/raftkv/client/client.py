@@ -2,16 +2,16 @@
 
 from raftkv.client.backup import BackupCalls
 from raftkv.client.batch import BatchCalls
-from raftkv.client.cache import CacheCalls
 from raftkv.client.cluster import ClusterCalls
 from raftkv.client.keys import KeyCalls
 from raftkv.client.leases import LeaseCalls
 from raftkv.client.locks import LockCalls
+from raftkv.client.settings import SettingsCalls
 
 
 class Client(
     KeyCalls,
-    CacheCalls,
+    SettingsCalls,
     BatchCalls,
     LeaseCalls,
     LockCalls,

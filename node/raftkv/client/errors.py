@@ -13,14 +13,18 @@ ClientError
 ├── OutcomeUnknownError         a write may or may not have taken effect, or still may
 ├── LeaseLostError              a lease expired or could not be renewed
 │   └── LockLostError           likewise for a lock, which may have a new holder
+├── StaleCacheError             a cache is older than its ``max_stale_seconds``
+├── InvalidSettingsError        the stored settings do not fit their model
 └── DamagedBackupError          a downloaded backup is truncated or corrupt
 
 Each has ``status`` (0 without a response), the API's stable ``code``, ``outcome`` and ``detail``.
 """
 
-from typing import Literal
+from typing import Final, Literal
 
 Outcome = Literal["not_committed", "committed", "unknown"]
+
+_TRANSIENT_STATUSES: Final = frozenset({429, 500, 502, 503, 504})
 
 
 class ClientError(Exception):
@@ -39,6 +43,18 @@ class ClientError(Exception):
         self.status = status
         self.code = code
         self.outcome: Outcome = outcome
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether the cause, such as an outage or overload, may pass without intervention.
+
+        Check ``outcome`` before repeating a write that is not idempotent.
+        """
+        if self.status:
+            return self.status in _TRANSIENT_STATUSES
+        return isinstance(
+            self, (UnreachableError, OutcomeUnknownError, LeaseLostError, StaleCacheError)
+        )
 
 
 class UnreachableError(ClientError):
@@ -105,8 +121,10 @@ class OutcomeUnknownError(ClientError):
     """The write was sent, but the response was lost or the node does not know the outcome."""
 
     def __init__(self, reason: str, *, status: int = 0, code: str = "unknown") -> None:
+        # pickle and Celery rebuild an exception from its message, which already has the prefix.
+        prefix = "the write may or may not have taken effect: "
         super().__init__(
-            f"the write may or may not have taken effect: {reason}",
+            prefix + str(reason).removeprefix(prefix),
             status=status,
             code=code,
             outcome="unknown",
@@ -119,6 +137,14 @@ class LeaseLostError(ClientError):
 
 class LockLostError(LeaseLostError):
     """The lock expired or could not be renewed. Another client may hold it now."""
+
+
+class StaleCacheError(ClientError):
+    """The cache is disconnected and too old to be read, or has never been loaded."""
+
+
+class InvalidSettingsError(ClientError):
+    """The stored settings do not fit their model."""
 
 
 class DamagedBackupError(ClientError):

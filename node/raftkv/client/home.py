@@ -2,16 +2,12 @@
 
 import asyncio
 import os
-import sys
 from collections.abc import AsyncGenerator, Callable
 from functools import wraps
 from types import TracebackType
 from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
 
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
+from typing_extensions import override
 
 Yielded = TypeVar("Yielded")
 Arguments = ParamSpec("Arguments")
@@ -67,6 +63,15 @@ class LoopBound:
         self._home = self._home or self._find_home()
         self._home.check()
         return self._home
+
+    @property
+    def _is_inherited(self) -> bool:
+        return self._home is not None and self._home.is_inherited
+
+    def _check_process(self) -> None:
+        """Raise after a fork. Unlike `_check_loop`, this can be called from any thread."""
+        if self._is_inherited:
+            raise RuntimeError(_FORKED)
 
     def _should_close(self) -> bool:
         return self._home is None or self._home.is_left()

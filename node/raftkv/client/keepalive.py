@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Final, Self
 
-from raftkv.client.errors import ClientError, LeaseLostError, RequestFailedError
+from raftkv.client.errors import LeaseLostError, RequestFailedError
 from raftkv.client.home import Home, LoopBound
 
 _RENEWALS_PER_TTL: Final = 3
@@ -18,7 +18,7 @@ class KeptAlive(LoopBound):
     *sent*. Nodes start counting later, so the client always notices before they expire it.
     """
 
-    def __init__(self, what: str, find_home: Callable[[], Home]) -> None:
+    def __init__(self, what: str, find_home: Callable[[], Home] = Home) -> None:
         """Initialize it; ``what`` is its name in error messages."""
         super().__init__(find_home)
         self._what = what
@@ -34,6 +34,7 @@ class KeptAlive(LoopBound):
     @property
     def is_lost(self) -> bool:
         """Whether the lease or lock is known to be lost."""
+        self._check_process()
         return self.lost.is_set()
 
     def _start_renewing(
@@ -77,7 +78,7 @@ class KeptAlive(LoopBound):
                         error_type(f"{self._what} has expired or was revoked: {error}")
                     )
                 reason, pause = str(error), self._ttl_seconds / (4 * _RENEWALS_PER_TTL)
-            except ClientError as error:
+            except Exception as error:  # noqa: BLE001 - any failure must end in a renewal or a loss
                 reason, pause = str(error), self._ttl_seconds / (4 * _RENEWALS_PER_TTL)
 
     def _lose(self, loss: LeaseLostError) -> None:
@@ -102,6 +103,8 @@ class KeptAlive(LoopBound):
 
     async def __aenter__(self) -> Self:
         self._check_loop()
+        self._loss = None  # of an earlier block
+        self.lost.clear()
         await self._acquire()
         return self
 

@@ -1,11 +1,11 @@
 """Leases: groups of keys that expire together unless they are renewed."""
 
 import asyncio
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
+from typing_extensions import override
 
 from raftkv.client.arguments import checked_seconds, checked_text
 from raftkv.client.calls import Caller
@@ -16,11 +16,6 @@ from raftkv.client.model import LeaseInfo
 from raftkv.client.transport import Request
 from raftkv.client.wire import decode, duration, segment, to_bytes
 from raftkv.quantities import parse_seconds
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 
 class _KeyBody(msgspec.Struct, frozen=True):
@@ -56,7 +51,7 @@ class Lease(KeptAlive):
         self,
         calls: "LeaseCalls",
         ttl_seconds: float,
-        find_home: Callable[[], Home],
+        find_home: Callable[[], Home] = Home,
         *,
         cancel_on_loss: bool,
     ) -> None:

@@ -5,14 +5,15 @@ writes that pass ``fence=lock.fence`` are rejected once the lock is lost.
 """
 
 import asyncio
+import logging
 import secrets
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from typing import Final
 
 import msgspec
+from typing_extensions import override
 
 from raftkv.client.arguments import (
     checked_bytes,
@@ -36,13 +37,12 @@ from raftkv.client.transport import Request
 from raftkv.client.wire import bytes_fields, decode, duration, segment, to_name
 from raftkv.quantities import parse_seconds
 
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
-
 # The longest wait of one request. A longer wait repeats the request with the same owner.
 _WAIT_SECONDS_MAX: Final = 30.0
+_RETRY_SECONDS: Final = 0.5
+_WARN_EVERY_SECONDS: Final = 60.0
+
+_log: Final = logging.getLogger("raftkv.client")
 
 
 class _OwnerBody(msgspec.Struct, frozen=True):
@@ -91,17 +91,19 @@ class Lock(KeptAlive):
         calls: "LockCalls",
         name: str,
         ttl_seconds: float,
-        find_home: Callable[[], Home],
+        find_home: Callable[[], Home] = Home,
         *,
         wait_seconds: float | None,
         owner: str | None,
         cancel_on_loss: bool,
+        fail_fast: bool = False,
     ) -> None:
         super().__init__(f"the lock {name!r}", find_home)
         self._calls = calls
         self._requested_ttl = ttl_seconds
         self._wait_seconds = wait_seconds
         self._cancel_on_loss = cancel_on_loss
+        self._fail_fast = fail_fast
         self.name = name
         self.owner = owner or secrets.token_hex(8)
         self.token = 0
@@ -114,24 +116,35 @@ class Lock(KeptAlive):
     @override
     async def _acquire(self) -> None:
         loop = asyncio.get_running_loop()
-        deadline = None if self._wait_seconds is None else loop.time() + self._wait_seconds
-        held: LockInfo | None = None
-        sent_at = loop.time()
-        while held is None:
-            left = _WAIT_SECONDS_MAX if deadline is None else max(0.0, deadline - loop.time())
-            sent_at = loop.time()
+        deadline = loop.time() + (inf if self._wait_seconds is None else self._wait_seconds)
+        # With fail_fast, the first attempt does not queue, so that a wrong address fails promptly.
+        is_probe = self._fail_fast
+        warned_at = -inf
+        while True:
+            wait_seconds = 0.0 if is_probe else min(_WAIT_SECONDS_MAX, deadline - loop.time())
             try:
-                held = await self._calls.acquire_lock(
-                    self.name,
-                    self._requested_ttl,
-                    owner=self.owner,
-                    wait_seconds=min(_WAIT_SECONDS_MAX, left),
-                )
+                return await self._attempt(wait_seconds)
             except LockHeldError:
-                if deadline is not None and loop.time() >= deadline - 0.001:
+                if loop.time() >= deadline - 0.001:
                     raise
-        token = held.token
-        self.token = token
+            except ClientError as error:
+                is_unconnected = is_probe and not error.status
+                if is_unconnected or not error.is_transient or loop.time() >= deadline:
+                    raise
+                if loop.time() - warned_at >= _WARN_EVERY_SECONDS:
+                    warned_at = loop.time()
+                    _log.warning("still waiting for the lock %r: %s", self.name, error)
+                await asyncio.sleep(min(_RETRY_SECONDS, deadline - loop.time()))
+            is_probe = False
+
+    async def _attempt(self, wait_seconds: float) -> None:
+        """Request the lock once. Repeating this is safe, because the owner keeps its token."""
+        loop = asyncio.get_running_loop()
+        sent_at = loop.time()
+        held = await self._calls.acquire_lock(
+            self.name, self._requested_ttl, owner=self.owner, wait_seconds=wait_seconds
+        )
+        token = self.token = held.token
         if loop.time() - sent_at > held.ttl_seconds / 4:
             # The TTL started at an unknown time during the wait, so renew to get a known start.
             sent_at = loop.time()
@@ -173,6 +186,7 @@ class LockCalls(Caller):
             name: 1 to 511 bytes. Locks and keys have separate namespaces.
             ttl_seconds: how long the lock outlives this process after a crash.
             wait_seconds: raise `LockHeldError` after this time. By default, wait indefinitely.
+                Waiting continues through an outage.
             owner: the name shown by `list_locks`, random by default. An owner that already
                 holds the lock acquires it again immediately.
             cancel_on_loss: cancel the block if the lock is lost. If False, check ``lost``.
@@ -187,6 +201,7 @@ class LockCalls(Caller):
             wait_seconds=wait_seconds,
             owner=None if owner is None else checked_text("owner", owner),
             cancel_on_loss=cancel_on_loss,
+            fail_fast=self._fail_fast,
         )
 
     async def acquire_lock(

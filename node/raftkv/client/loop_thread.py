@@ -37,8 +37,8 @@ _FORKED: Final = (
 class ClosedError(RuntimeError):
     """The client was closed while a call was in progress."""
 
-    def __init__(self) -> None:
-        super().__init__("the client was closed during the call")
+    def __init__(self, message: str = "the client was closed during the call") -> None:
+        super().__init__(message)
 
 
 class LoopThread:
@@ -59,6 +59,11 @@ class LoopThread:
         """Whether the thread belongs to a parent process; threads do not survive a fork."""
         return self._process != os.getpid()
 
+    def check_process(self) -> None:
+        """Raise RuntimeError if the thread belongs to a parent process."""
+        if self.is_inherited:
+            raise RuntimeError(_FORKED)
+
     def run(
         self,
         function: Callable[Arguments, Coroutine[Any, Any, Result]],
@@ -71,8 +76,7 @@ class LoopThread:
 
     def submit(self, start: Callable[[], Coroutine[Any, Any, Result]]) -> "LoopTask[Result]":
         """Start a coroutine in the loop without waiting for it."""
-        if self.is_inherited:
-            raise RuntimeError(_FORKED)
+        self.check_process()
         if _is_in_a_loop():
             raise RuntimeError(_IN_A_LOOP)
         task = LoopTask(start, self._opened(), self._tasks)
@@ -167,9 +171,13 @@ class LoopTask(Generic[Result]):
             self._loop.call_soon_threadsafe(lambda: self._task and self._task.cancel())
 
     def _create_task(self) -> None:
-        self._task = self._loop.create_task(self._start())
+        self._task = self._loop.create_task(self._run())
         self._tasks.add(self._task)
         self._task.add_done_callback(self._on_done)
+
+    async def _run(self) -> Result:
+        # Called inside the task, so that a TypeError from a wrong argument reaches the caller.
+        return await self._start()
 
     def _on_done(self, task: asyncio.Task[Result]) -> None:
         self._tasks.discard(task)
@@ -193,6 +201,13 @@ class HeldBlock(Generic[Entered]):
         self._exited = asyncio.Event()
         self._has_failed = False
         self._task: LoopTask[None] | None = None
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether the block ended, for example by closing the client, before its thread left it."""
+        if self._task is None or not self._task.outcome.done() or self._exited.is_set():
+            return False
+        return self._entered.done() and self._entered.exception() is None
 
     def enter(self) -> Entered:
         self._task = self._thread.submit(self._hold)

@@ -3,7 +3,9 @@
 A revision numbers the changes to the whole store. An item's ``mod_revision`` is its ETag.
 """
 
-from typing import Literal
+import json
+import warnings
+from typing import Any, Literal
 
 import msgspec
 
@@ -15,6 +17,16 @@ JsonObject = dict[str, object]
 
 # The lease ID of a key without a lease.
 NO_LEASE = "0"
+
+
+def always_true(result: object, attribute: str) -> bool:
+    """Warn that testing ``result`` is meaningless. It stays true, because programs rely on that."""
+    warnings.warn(
+        f"a {type(result).__name__} object is always true; test its .{attribute} instead",
+        RuntimeWarning,
+        stacklevel=3,
+    )
+    return True
 
 
 class Item(msgspec.Struct, frozen=True):
@@ -29,6 +41,19 @@ class Item(msgspec.Struct, frozen=True):
     lease: str = NO_LEASE
     # For bounded and local reads, an upper bound on staleness. None if current or unknown.
     age_seconds: float | None = None
+
+    @property
+    def text(self) -> str:
+        """The value decoded as UTF-8. Raises UnicodeDecodeError if it is binary."""
+        return self.value.decode()
+
+    def json(self) -> Any:  # noqa: ANN401 - as json.loads
+        """Parse the value as JSON. Raises ValueError if it is not JSON."""
+        try:
+            return json.loads(self.value)
+        except ValueError as error:
+            error.add_note(f"in the value of {self.key!r}")
+            raise
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -46,6 +71,9 @@ class Deleted(msgspec.Struct, frozen=True):
     revision: int
     prev: Item | None = None  # the previous item, with prev=True
 
+    def __bool__(self) -> bool:
+        return always_true(self, "deleted")
+
 
 class Page(msgspec.Struct, frozen=True):
     """One page of a range."""
@@ -54,6 +82,9 @@ class Page(msgspec.Struct, frozen=True):
     prefixes: tuple[bytes, ...]  # common prefixes of the keys that contain the delimiter
     revision: int  # the store's revision, the same on every page
     next_cursor: str | None  # None on the last page
+
+    def __bool__(self) -> bool:
+        return always_true(self, "items")
 
 
 class Change(msgspec.Struct, frozen=True):

@@ -21,8 +21,8 @@ from raftkv.client.wire import (
     query_bytes,
 )
 
-# One item per line: a 16 MiB value in base64, plus the key and metadata.
-_LINE_BYTES_MAX: Final = 24 << 20
+# One item per line: a value of up to 16 MiB, which JSON escapes can make six times as long.
+_LINE_BYTES_MAX: Final = 97 << 20
 _READ_TIMEOUT_SECONDS: Final = 30.0
 _NDJSON: Final = "application/x-ndjson"
 

@@ -1,7 +1,7 @@
 """Failover and line splitting for streaming responses."""
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncIterable, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 import aiohttp
@@ -25,7 +25,7 @@ class Streams:
     """Opens and reopens a streaming response on any available endpoint.
 
     It gives up after the client's timeout passes without progress. With ``is_endless``, it never
-    gives up once some data has arrived.
+    gives up once some data has arrived. ``on_error`` is called for each failure to open.
     """
 
     def __init__(
@@ -35,12 +35,14 @@ class Streams:
         *,
         silence_seconds: float,
         is_endless: bool = False,
+        on_error: Callable[[ClientError], None] = lambda _: None,
     ) -> None:
         self._transport = transport
         self._content_type = content_type
         self._endpoint: Endpoint | None = None  # serving the current response
         self._silence_seconds = silence_seconds
         self._is_endless = is_endless
+        self._on_error = on_error
         self._deadline: float | None = self._new_deadline()
 
     def _new_deadline(self) -> float:
@@ -86,7 +88,9 @@ class Streams:
                 what = (
                     "cannot connect to" if isinstance(error, NotSentError) else "no response from"
                 )
-                self._raise_if_expired(UnreachableError(f"{what} {_with_origin(endpoint, error)}"))
+                unreachable = UnreachableError(f"{what} {_with_origin(endpoint, error)}")
+                self._on_error(unreachable)
+                self._raise_if_expired(unreachable)
 
     async def _next_endpoint(self) -> Endpoint:
         loop = asyncio.get_running_loop()
@@ -101,6 +105,7 @@ class Streams:
         if rejection.status < 429 or (problem is not None and not problem.retryable):
             raise error
         self._failed(endpoint, rejection.retry_after_seconds())
+        self._on_error(error)
         self._raise_if_expired(error)
 
     def _failed(self, endpoint: Endpoint, retry_after_seconds: float = 0.0) -> None:

@@ -5,7 +5,9 @@ inherits its signature and docstring, and runs it in `raftkv.client.loop_thread`
 """
 
 import asyncio
+import inspect
 import os
+import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, suppress
@@ -13,21 +15,26 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar
 
+from typing_extensions import override
 from yarl import URL
 
 from raftkv.client.backup import Backup
 from raftkv.client.batch import Batch, Writer
-from raftkv.client.cache import Cache
+from raftkv.client.cache import Cache, CacheState
 from raftkv.client.client import Client
+from raftkv.client.errors import ClientError, InvalidSettingsError
 from raftkv.client.keepalive import KeptAlive
 from raftkv.client.leases import Lease
 from raftkv.client.locks import Lock
-from raftkv.client.loop_thread import HeldBlock, LoopThread
-from raftkv.client.model import Data, Fence, Item
+from raftkv.client.loop_thread import ClosedError, HeldBlock, LoopThread
+from raftkv.client.model import Data, Fence, Item, always_true
+from raftkv.client.settings import LiveSettings, check_callback
 from raftkv.client.txn import TxnParts, TxnResult
 from raftkv.client.watch import Watch
 
 Result = TypeVar("Result")
+Model = TypeVar("Model")
+Cached = TypeVar("Cached", bound=Cache)
 Made = TypeVar("Made")
 Inner = TypeVar("Inner")
 Inner_co = TypeVar("Inner_co", covariant=True)
@@ -103,7 +110,7 @@ def _factory(
     method: Callable[Concatenate[Client, Arguments], Made],
     wrapper: Callable[["SyncClient", Made], Result],
 ) -> Callable[Concatenate["SyncClient", Arguments], Result]:
-    """Wrap a factory method so that it returns the blocking wrapper ``wrapper``."""
+    """Wrap a factory method so that it returns its result inside ``wrapper``."""
 
     @wraps(method)
     def make(self: "SyncClient", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
@@ -126,6 +133,7 @@ class _Block(Generic[Block]):
         self._client = client  # prevents the client from being garbage-collected
         self._thread = client._thread  # noqa: SLF001
         self._inner = inner
+        self._held: HeldBlock[Any] = HeldBlock(self._thread, inner)
 
     def __enter__(self) -> Self:
         self._held = HeldBlock(self._thread, self._inner)
@@ -175,41 +183,122 @@ class SyncWatch(_Block[Watch]):
         return self._inner.revision
 
 
-class SyncCache(_Block[Cache]):
-    """`Cache`: ``with client.cache("config/") as cache``, then read from it without waiting."""
+class _CachingBlock(_Block[Cached]):
+    """A cache that reopens itself on first use in a forked process."""
 
-    wait_for = _blocking(Cache.wait_for)
+    def __init__(self, client: "SyncClient", inner: Cached) -> None:
+        super().__init__(client, inner)
+        # One lock per PID, because a lock that is held during a fork is never released.
+        self._reopen_locks: dict[int, threading.Lock] = {}
+
+    def open(self) -> Self:
+        """Open it without a ``with`` block, for example at module level."""
+        return self.__enter__()
+
+    def close(self) -> None:
+        """Stop following changes. Exiting the program or closing the client does this too."""
+        with suppress(ClosedError):
+            self.__exit__(None, None, None)
 
     @property
     def revision(self) -> int:
-        """The store's revision that it shows."""
-        return self._inner.revision
+        """The store revision that the contents reflect."""
+        return self._current().revision
+
+    @property
+    def state(self) -> CacheState:
+        """Either "live" (following changes), "stale" (disconnected) or "closed"."""
+        return self._current().state
+
+    @property
+    def age_seconds(self) -> float:
+        """The time since a node last confirmed the contents; up to 10 s for an idle, live cache."""
+        return self._current().age_seconds
+
+    @property
+    def error(self) -> ClientError | None:
+        """The error that currently keeps the cache from updating, if any."""
+        return self._current().error
 
     def get(self, key: Data) -> Item | None:
-        """The item under ``key``, or None."""
-        return self._inner.get(key)
+        """Return the item under ``key``, or None. The key includes the prefix."""
+        return self._current().get(key)
 
     def items(self) -> list[Item]:
-        """All of them, by key, as of one moment."""
-        return self._thread.run(self._items)
+        """Return all items as of one revision, sorted by key."""
+        return self._current().items()
 
-    async def _items(self) -> list[Item]:
-        return self._inner.items()
+    def wait_for(self, revision: int) -> None:
+        """Wait until the cache reflects ``revision``; raise `ClientError` if it cannot catch up."""
+        inner = self._current()
+        self._thread.run(inner.wait_for, revision)
+
+    @override
+    def __enter__(self) -> Self:
+        if self._current()._is_open:  # noqa: SLF001
+            raise RuntimeError("the cache is already open")
+        if self._thread is not self._client._thread:  # noqa: SLF001 - forked, or closed since
+            self._rebind()
+            return self
+        return super().__enter__()
+
+    def _current(self) -> Cached:
+        """Return the async cache, reopening it first if it was open in the parent process."""
+        if self._thread.is_inherited:
+            with self._reopen_locks.setdefault(os.getpid(), threading.Lock()):
+                if self._inner._is_open and self._inner._is_inherited:  # noqa: SLF001
+                    self._rebind()
+        return self._inner
+
+    def _rebind(self) -> None:
+        """Open a copy of the cache in the client's current thread."""
+        thread = self._client._thread  # noqa: SLF001
+        inner = self._inner._copy_for(thread.client)  # noqa: SLF001
+        held = HeldBlock(thread, inner)
+        held.enter()
+        self._inner, self._held = inner, held
+        self._thread = thread  # last, because other threads check it without the lock
+
+
+class SyncCache(_CachingBlock[Cache]):
+    """A blocking `Cache`: ``with client.cache("config/") as cache``. It also works after a fork."""
+
+
+class SyncLiveSettings(_CachingBlock[LiveSettings[Model]]):
+    """Blocking `LiveSettings`: ``with client.settings("app/", Config) as settings``."""
+
+    @property
+    def value(self) -> Model:
+        """The current settings. Read this once to get several fields of the same revision."""
+        return self._current().value
+
+    @property
+    def validation_error(self) -> InvalidSettingsError | None:
+        """Why the stored keys are being ignored, or None if they are valid."""
+        return self._current().validation_error
 
 
 class Lost:
     """A read-only `threading.Event` lookalike that is set when a lease or lock is lost."""
 
-    def __init__(self, thread: LoopThread, inner: asyncio.Event) -> None:
+    def __init__(
+        self, thread: LoopThread, inner: asyncio.Event, held: HeldBlock[Any] | None = None
+    ) -> None:
         self._thread = thread
         self._inner = inner
+        self._held = held
 
     def is_set(self) -> bool:
-        return self._inner.is_set()
+        self._thread.check_process()
+        # Closing the client releases a lock while the thread that holds it continues.
+        return self._inner.is_set() or (self._held is not None and self._held.was_interrupted)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait up to ``timeout`` seconds for the loss, and return whether it happened."""
         return self._thread.run(self._wait, timeout)
+
+    def __bool__(self) -> bool:
+        return always_true(self, "is_set()")
 
     async def _wait(self, seconds: float | None) -> bool:
         with suppress(TimeoutError):
@@ -228,12 +317,12 @@ class _RenewedBlock(_Block[Kept]):
     @property
     def lost(self) -> Lost:
         """An event that is set on loss."""
-        return Lost(self._thread, self._inner.lost)
+        return Lost(self._thread, self._inner.lost, self._held)
 
     @property
     def is_lost(self) -> bool:
         """Whether the lease or lock is known to be lost."""
-        return self._inner.is_lost
+        return self.lost.is_set()
 
 
 class SyncLease(_RenewedBlock[Lease]):
@@ -340,6 +429,26 @@ class SyncClient:
     cache = _factory(Client.cache, SyncCache)
     commit_txn = _blocking(Client.commit_txn)
 
+    def settings(
+        self,
+        prefix: Data,
+        model: type[Model],
+        *,
+        default: Model | None = None,
+        on_change: Callable[[Model, Model], object] | None = None,
+    ) -> SyncLiveSettings[Model]:
+        """Bind the keys under ``prefix`` to a dataclass or pydantic model; see `Client.settings`.
+
+        ``on_change`` runs in a worker thread, where it can block and use this client.
+        """
+        if on_change is not None:
+            check_callback(on_change)
+            if inspect.iscoroutinefunction(on_change):
+                raise TypeError("on_change cannot be a coroutine function with a SyncClient")
+            on_change = partial(_call_in_thread, on_change)
+        inner = self._inner.settings(prefix, model, default=default, on_change=on_change)
+        return SyncLiveSettings(self, inner)
+
     def txn(self) -> SyncTxn:
         """Return a builder for a new transaction."""
         return SyncTxn(self)
@@ -407,6 +516,10 @@ class SyncClient:
     @property
     def _inner(self) -> Client:
         return self._thread.client
+
+
+async def _call_in_thread(callback: Callable[..., object], *args: object) -> None:
+    await asyncio.to_thread(callback, *args)
 
 
 def _close_thread(threads: dict[int, LoopThread]) -> None:

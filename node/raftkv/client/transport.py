@@ -16,7 +16,6 @@ import io
 import os
 import secrets
 import ssl as ssl_module
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from enum import Enum, auto
@@ -25,6 +24,7 @@ from typing import Any, Final
 
 import aiohttp
 import msgspec
+from typing_extensions import override
 from yarl import URL
 
 from raftkv.client.endpoints import Endpoint, EndpointPool
@@ -33,11 +33,6 @@ from raftkv.client.home import Home
 from raftkv.client.identity import Identity
 from raftkv.client.tls import ssl_context
 from raftkv.client.wire import Response, duration, failure
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 # Extra time for a response that the node sends right at its deadline.
 _RESPONSE_GRACE_SECONDS: Final = 1.0
@@ -361,6 +356,8 @@ class _Call:
             if isinstance(outcome, Response):
                 return outcome
             failed = outcome
+            if self._request.wait_seconds and not self._unconnected:
+                self._fail_fast = False  # the address is right, so wait out the outage
             if self._fail_fast and self._unconnected >= len(self._pool) and not self._unknown:
                 raise failed
 

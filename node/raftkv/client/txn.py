@@ -22,7 +22,7 @@ from raftkv.client.arguments import (
     checked_text,
 )
 from raftkv.client.calls import Caller
-from raftkv.client.model import Data, Fence, Item
+from raftkv.client.model import Data, Fence, Item, always_true
 from raftkv.client.transport import Request
 from raftkv.client.wire import ItemBody, bytes_fields, decode, duration
 
@@ -63,11 +63,17 @@ class GetResult(msgspec.Struct, frozen=True):
 
     item: Item | None
 
+    def __bool__(self) -> bool:
+        return always_true(self, "item")
+
 
 class DeleteResult(msgspec.Struct, frozen=True):
     """The result of `op.delete` or `op.delete_range`."""
 
     deleted: int
+
+    def __bool__(self) -> bool:
+        return always_true(self, "deleted")
 
 
 OpResult = PutResult | CounterResult | GetResult | DeleteResult
@@ -82,6 +88,9 @@ class TxnResult(msgspec.Struct, frozen=True):
     # True if this is the replayed result of an earlier attempt. Nodes do not store what `op.get`
     # read, so those items are None; read the keys again at ``revision``.
     replayed: bool = False
+
+    def __bool__(self) -> bool:
+        return always_true(self, "succeeded")
 
 
 class _ResultBody(msgspec.Struct, frozen=True):

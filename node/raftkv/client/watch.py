@@ -6,7 +6,7 @@ another endpoint after the last complete revision, using Last-Event-ID, and drop
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from types import TracebackType
 from typing import Final, Literal, Self
 
@@ -14,7 +14,7 @@ import msgspec
 
 from raftkv.client.arguments import checked_bytes, checked_number
 from raftkv.client.calls import Caller
-from raftkv.client.errors import CompactedError, EpochChangedError, UnreachableError
+from raftkv.client.errors import ClientError, CompactedError, EpochChangedError, UnreachableError
 from raftkv.client.home import LoopBound, bound_to_loop
 from raftkv.client.model import Data, Event, Item
 from raftkv.client.sse import SseEvent, SseParser
@@ -25,10 +25,10 @@ from raftkv.client.wire import ItemBody, decode_line, query_bytes, to_bytes
 # The server sends an event or a keepalive at least every 10 s.
 _READ_TIMEOUT_SECONDS: Final = 25.0
 _EVENTS: Final = "text/event-stream"
-# One event per line: the new and the previous value, up to 16 MiB each, in base64.
-_LINE_BYTES_MAX: Final = 48 << 20
-# The most keys that one revision can change.
-_GROUP_EVENTS_MAX: Final = 10_000
+# One event per line: two values of up to 16 MiB, which JSON escapes can make six times as long.
+_LINE_BYTES_MAX: Final = 193 << 20
+# The most keys that one revision can change, through etcd's API.
+_GROUP_EVENTS_MAX: Final = 1 << 16
 
 
 class _EventBody(msgspec.Struct, frozen=True):
@@ -69,6 +69,9 @@ class Watch(LoopBound):
         self._groups: AsyncIterator[tuple[Event, ...]] | None = None
         # The remaining events of a partly consumed group.
         self._buffered: deque[Event] = deque()
+        # Called with `revision` whenever all events up to it have been consumed, including on an
+        # idle stream, and with the error whenever reconnecting fails.
+        self.on_status: Callable[[int | ClientError], None] = lambda _: None
 
     async def __aenter__(self) -> Self:
         """Wait until the server has confirmed the starting revision."""
@@ -128,7 +131,11 @@ class Watch(LoopBound):
     async def _follow(self) -> AsyncIterator[tuple[Event, ...]]:
         """Yield groups indefinitely, starting with an empty one for the first progress event."""
         streams = Streams(
-            self._transport, _EVENTS, silence_seconds=_READ_TIMEOUT_SECONDS, is_endless=True
+            self._transport,
+            _EVENTS,
+            silence_seconds=_READ_TIMEOUT_SECONDS,
+            is_endless=True,
+            on_error=self.on_status,
         )
         is_first = True
         reason = "the stream ended"
@@ -149,6 +156,8 @@ class Watch(LoopBound):
                             yield complete
                         if event.kind == "bye":
                             break
+                        if event.id is not None:
+                            self.on_status(self.revision)
             except BrokenStreamError as error:
                 reason = str(error)
             # Back off from this endpoint, so that a broken one is not retried in a tight loop.

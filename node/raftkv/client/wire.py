@@ -20,6 +20,7 @@ from raftkv.client.errors import (
     RequestFailedError,
 )
 from raftkv.client.model import NO_LEASE, Fence, Item
+from raftkv.quantities import parse_seconds
 
 Shape = TypeVar("Shape")
 
@@ -56,6 +57,11 @@ def query_bytes(data: bytes) -> str:
 def duration(seconds: float) -> str:
     """Format a duration as whole milliseconds, at least one."""
     return f"{max(1, round(seconds * 1000))}ms"
+
+
+def parse_duration(text: str) -> float:
+    """Parse a duration from the API, such as "1500ms", into seconds."""
+    return parse_seconds(text)
 
 
 def fence_header(fence: Fence) -> str:

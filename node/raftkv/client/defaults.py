@@ -1,0 +1,52 @@
+"""The configuration of a client without endpoints, from the variables of the command line."""
+
+import os
+import ssl
+from pathlib import Path
+from typing import Final
+
+from raftkv.client.arguments import ArgumentError
+from raftkv.client.tls import ssl_context
+from raftkv.text_files import BYTE_ORDER_MARK, decode_text
+
+#: The nodes of `raftkv local`.
+LOCAL_ENDPOINTS: Final = (
+    "http://127.0.0.1:7400",
+    "http://127.0.0.1:7410",
+    "http://127.0.0.1:7420",
+)
+
+
+def default_endpoints() -> tuple[str, ...]:
+    """Return the endpoints in RAFTKV_ENDPOINTS, or those of `raftkv local`."""
+    parts = _variable("RAFTKV_ENDPOINTS").split(",")
+    return tuple(part.strip() for part in parts if part.strip()) or LOCAL_ENDPOINTS
+
+
+def default_token() -> str | None:
+    """Return the first line of RAFTKV_TOKEN_FILE, or else RAFTKV_TOKEN, or None."""
+    file = _path("RAFTKV_TOKEN_FILE")
+    if file is None:
+        return _variable("RAFTKV_TOKEN") or None
+    try:
+        token = decode_text(file.read_bytes()).partition("\n")[0].strip()
+    except (OSError, ValueError) as error:
+        raise ArgumentError(f"cannot read RAFTKV_TOKEN_FILE ({file}): {error}") from None
+    if not token:
+        raise ArgumentError(f"the first line of RAFTKV_TOKEN_FILE ({file}) is empty")
+    return token
+
+
+def default_ssl() -> ssl.SSLContext | None:
+    """Return a TLS context from RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY, if any is set."""
+    cacert, cert, key = map(_path, ("RAFTKV_CACERT", "RAFTKV_CERT", "RAFTKV_KEY"))
+    return ssl_context(cacert=cacert, cert=cert, key=key) if cacert or cert or key else None
+
+
+def _variable(name: str) -> str:
+    # A variable that was filled from a file can contain its byte-order mark and line ending.
+    return os.environ.get(name, "").removeprefix(BYTE_ORDER_MARK).strip()
+
+
+def _path(name: str) -> Path | None:
+    return Path(text) if (text := _variable(name)) else None

@@ -1,0 +1,159 @@
+"""Live settings: a prefix bound to a dataclass or a pydantic model."""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from types import TracebackType
+from typing import Final, Generic, Self, TypeVar
+
+from typing_extensions import override
+
+from raftkv.client.arguments import checked_bytes
+from raftkv.client.cache import Cache, CacheCalls
+from raftkv.client.errors import ClientError, InvalidSettingsError
+from raftkv.client.model import Data
+from raftkv.client.settings_model import check_model, parse_settings
+
+Model = TypeVar("Model")
+
+_log: Final = logging.getLogger("raftkv.client")
+
+
+class LiveSettings(Cache, Generic[Model]):
+    """A cache that parses its keys: ``async with client.settings("app/", Config) as settings``.
+
+    `value` is replaced as a whole after each revision, so it never shows half of a transaction.
+    If the stored keys are invalid, it keeps the last valid value and logs a warning.
+    """
+
+    def __init__(
+        self,
+        calls: CacheCalls,
+        prefix: bytes,
+        model: type[Model],
+        *,
+        default: Model | None,
+        on_change: Callable[[Model, Model], object] | None,
+    ) -> None:
+        super().__init__(calls, prefix, calls._check_loop)  # noqa: SLF001
+        self._model = model
+        self._value = default
+        self._callback = on_change
+        self._notifier: asyncio.Task[None] | None = None
+        self._validation_error: InvalidSettingsError | None = None
+        self._unknown_keys: frozenset[str] = frozenset()
+
+    @property
+    def value(self) -> Model:
+        """The current settings. Read this once to get several fields of the same revision."""
+        self._check_open()
+        assert self._value is not None
+        return self._value
+
+    @property
+    def validation_error(self) -> InvalidSettingsError | None:
+        """Why the stored keys are being ignored, or None if they are valid."""
+        return self._validation_error
+
+    @override
+    async def __aenter__(self) -> Self:
+        if not self._is_open:
+            self._notifier = None  # may belong to the parent of a forked process
+        return await super().__aenter__()
+
+    @override
+    async def __aexit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await super().__aexit__(error_type, error, traceback)
+        if self._should_close() and self._notifier is not None:
+            self._notifier.cancel()
+            await asyncio.wait([self._notifier])
+
+    @override
+    def _can_open_despite(self, error: ClientError) -> bool:
+        return super()._can_open_despite(error) or (self._value is not None and error.is_transient)
+
+    @override
+    def _on_change(self) -> None:
+        stored = {
+            item.key.removeprefix(self._prefix).decode(errors="replace"): item.value
+            for item in self._sorted_items()
+        }
+        try:
+            new, unknown_keys = parse_settings(self._model, stored)
+        except ValueError as problem:
+            error = InvalidSettingsError(f"invalid settings in {self._name}: {problem}")
+            if self._value is None:
+                raise error from None
+            if str(error) != str(self._validation_error):
+                _log.warning("%s; keeping the previous settings", error)
+            self._validation_error = error
+            return
+        for key in sorted(unknown_keys - self._unknown_keys):
+            _log.warning("%s has no field for %r in %s", self._model.__name__, key, self._name)
+        old, self._value = self._value, new
+        self._validation_error, self._unknown_keys = None, unknown_keys
+        is_notifying = self._notifier is not None and not self._notifier.done()
+        if (self._is_open or self._is_resumed) and old is not None and not is_notifying:
+            self._notifier = asyncio.create_task(self._notify(old))
+
+    async def _notify(self, old: Model) -> None:
+        """Run the callback until it has seen the latest value.
+
+        This is a separate task, so a slow callback skips values instead of delaying updates.
+        """
+        while self._callback is not None and (new := self._value) is not None and new != old:
+            try:
+                result = self._callback(old, new)
+                if inspect.isawaitable(result):
+                    await result
+            except Exception:  # noqa: BLE001 - must not stop later callbacks
+                _log.exception("the on_change callback for %s failed", self._name)
+            old = new
+
+
+class SettingsCalls(CacheCalls):
+    """Live settings."""
+
+    def settings(
+        self,
+        prefix: Data,
+        model: type[Model],
+        *,
+        default: Model | None = None,
+        on_change: Callable[[Model, Model], object] | None = None,
+    ) -> LiveSettings[Model]:
+        """Bind the keys under ``prefix`` to the fields of a dataclass or pydantic model.
+
+        Args:
+            prefix: such as "app/", whose key "app/db/port" sets the field ``db.port``.
+            model: the class to parse into. Fields without a key get their defaults.
+            default: the value to start with if the cluster is unreachable or its keys are
+                invalid. Without one, entering the block raises in those cases.
+            on_change: called with the old and the new value after each change, one call at a
+                time. It may be a coroutine function.
+        """
+        prefix = checked_bytes("prefix", prefix)
+        if prefix[-1:].isalnum():
+            prefix += b"/"
+        check_model(model)
+        if default is not None and not isinstance(default, model):
+            raise TypeError(f"default must be an instance of {model.__name__}")
+        if on_change is not None:
+            check_callback(on_change)
+        return LiveSettings(self, prefix, model, default=default, on_change=on_change)
+
+
+def check_callback(on_change: Callable[..., object]) -> None:
+    """Raise TypeError now, instead of at the first change, if it cannot take two values."""
+    try:
+        inspect.signature(on_change).bind(None, None)
+    except TypeError:
+        raise TypeError("on_change must be a function of two arguments: old and new") from None
+    except ValueError:  # some builtins have no signature
+        pass
