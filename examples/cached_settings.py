@@ -4,8 +4,7 @@ The cache lags slightly, and more during an outage. Use `client.get` for decisio
 rely on a stale value, such as authorizing a payment.
 """
 
-from raftkv.client import SyncClient
-from raftkv.client.sync import SyncCache
+from raftkv.client import SyncCache, SyncClient
 
 
 class Settings:
@@ -16,12 +15,12 @@ class Settings:
 
     def get(self, name: str, default: str) -> str:
         item = self._cache.get(f"settings/{name}")
-        return item.value.decode() if item else default
+        return item.text if item else default
 
 
 def main() -> None:
     """Print a setting whenever Enter is pressed."""
-    with SyncClient("http://127.0.0.1:7400").cache("settings/") as cache:
+    with SyncClient().cache("settings/") as cache:
         settings = Settings(cache)
         while input() == "":
             print(settings.get("colour", "blue"))

@@ -7,7 +7,6 @@ In a larger project, define `client` in a module that the views import. It is th
 forking server such as gunicorn can preload it.
 """
 
-import os
 import sys
 
 from django.conf import settings
@@ -22,7 +21,7 @@ settings.configure(
     DEBUG=False,
     ROOT_URLCONF=__name__,
 )
-client = SyncClient(os.environ.get("RAFTKV_ENDPOINTS", "http://127.0.0.1:7400"))
+client = SyncClient()  # uses RAFTKV_ENDPOINTS, or `raftkv local`
 
 
 def notes(request: HttpRequest, name: str) -> HttpResponse:

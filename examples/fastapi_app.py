@@ -6,7 +6,6 @@
 The lifespan handler opens the client in the application's event loop.
 """
 
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -14,7 +13,7 @@ from fastapi import FastAPI, HTTPException, Request, Response
 
 from raftkv.client import Client
 
-client = Client(os.environ.get("RAFTKV_ENDPOINTS", "http://127.0.0.1:7400"))
+client = Client()
 
 
 @asynccontextmanager

@@ -6,14 +6,12 @@
 The client is thread-safe, and a forking server such as gunicorn can preload it.
 """
 
-import os
-
 from flask import Flask, abort, request
 
 from raftkv.client import ClientError, SyncClient
 
 app = Flask(__name__)
-client = SyncClient(os.environ.get("RAFTKV_ENDPOINTS", "http://127.0.0.1:7400"))
+client = SyncClient()  # uses RAFTKV_ENDPOINTS, or `raftkv local`
 
 
 @app.get("/notes/<name>")

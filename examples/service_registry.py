@@ -4,10 +4,13 @@ A dead instance stays listed for up to ten seconds, and a live one is dropped if
 the cluster for longer. Callers should therefore fail over to another instance.
 """
 
+import logging
 import time
 from collections.abc import Callable
 
 from raftkv.client import ClientError, SyncClient
+
+TTL_SECONDS = 10.0
 
 
 def register(
@@ -16,11 +19,12 @@ def register(
     """Keep ``address`` registered while ``is_running()``. Call this in a separate thread."""
     while is_running():
         try:
-            with client.lease(10) as lease:
+            with client.lease(TTL_SECONDS) as lease:
                 client.put(f"services/{service}/{address}", "", lease=lease.id)
                 while is_running() and not lease.lost.wait(1):
                     pass
-        except ClientError:  # lost lease or an outage: register again
+        except ClientError as error:  # a lost lease or an outage
+            logging.getLogger(__name__).warning("registering again: %s", error)
             time.sleep(1)
 
 

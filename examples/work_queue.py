@@ -7,11 +7,20 @@ task that always fails is retried indefinitely.
 Workers scan for a free task, which suits about a hundred tasks per second. For more, use a broker.
 """
 
+import logging
 import secrets
 import time
 from collections.abc import Callable
 
-from raftkv.client import ConditionFailedError, LockHeldError, LockLostError, SyncClient, op
+from raftkv.client import (
+    ClientError,
+    ConditionFailedError,
+    HistoryLostError,
+    LockHeldError,
+    LockLostError,
+    SyncClient,
+    op,
+)
 
 TTL_SECONDS = 30.0
 
@@ -29,7 +38,7 @@ def work_one(client: SyncClient, queue: str, do: Callable[[str], None]) -> bool:
             with client.lock(item.key.decode(), TTL_SECONDS, wait_seconds=0) as lock:
                 if client.get(item.key) is None:  # finished since the scan
                     continue
-                do(item.value.decode())
+                do(item.text)
                 client.delete(item.key, fence=lock.fence)
                 return True
         except (LockHeldError, LockLostError, ConditionFailedError):
@@ -38,9 +47,16 @@ def work_one(client: SyncClient, queue: str, do: Callable[[str], None]) -> bool:
 
 
 def work(client: SyncClient, queue: str, do: Callable[[str], None]) -> None:
-    """Do all tasks, and wait for more."""
+    """Run tasks indefinitely, waiting through outages."""
     while True:
         seen = client.revision
-        if not work_one(client, queue, do):
-            # No event announces that a crashed worker's task is free, so also poll.
-            client.wait_for_change(f"{queue}/added", after=seen, wait_seconds=TTL_SECONDS)
+        try:
+            if not work_one(client, queue, do):
+                # No event announces that a crashed worker's task is free, so also poll.
+                client.wait_for_change(f"{queue}/added", after=seen, wait_seconds=TTL_SECONDS)
+        except ClientError as error:
+            # After a long outage or a restore, `seen` may no longer be in the history.
+            if not (error.is_transient or isinstance(error, HistoryLostError)):
+                raise
+            logging.getLogger(__name__).warning("retrying: %s", error)
+            time.sleep(1)

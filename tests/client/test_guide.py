@@ -1,7 +1,5 @@
 """The samples in docs/client.md run as written."""
 
-import ast
-import asyncio
 import inspect
 import re
 from pathlib import Path
@@ -11,30 +9,34 @@ import pytest
 
 import raftkv.client
 from raftkv.client import Client
-from tests.client.contract_server import contract_server
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "client.md").read_text()
 SAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
 
 
-async def test_samples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.process
+def test_samples_run(raftkv_client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert len(SAMPLES) > 8
     names: dict[str, Any] = {}
-    async with contract_server() as server:
+    try:
         for number, sample in enumerate(SAMPLES):
-            text = re.sub(r"http://127\.0\.0\.1:74[0-9]0", server.url, sample)
-            code = compile(text, f"<sample {number}>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-            if "SyncClient" in text:
-                await asyncio.to_thread(exec, code, {})
-                continue
-            running = eval(code, names)
-            if inspect.isawaitable(running):
-                await running
-        assert len(server.items) > 1000
-        assert server.items[b"log"].value == b"one line\norder 7\n"
-        assert server.items[b"report"].value == b"..."
-        assert (tmp_path / "store.backup").read_bytes() == server.backup
+            exec(compile(sample, f"<sample {number}>", "exec"), names)
+    finally:
+        names["client"].close()
+    assert raftkv_client.count() > 1000
+    assert raftkv_client.get("log").text == "one line\norder 7\n"
+    assert raftkv_client.get("report").text == "done"
+    assert (tmp_path / "store.backup").stat().st_size > 1000
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("name", ["test_counter", "test_failover"])
+def test_sample_tests_pass(name: str, raftkv_cluster, raftkv_client) -> None:
+    names: dict[str, Any] = {}
+    exec(next(sample for sample in SAMPLES if f"def {name}" in sample), names)
+    fixtures = {"raftkv_cluster": raftkv_cluster, "raftkv_client": raftkv_client}
+    names[name](*(fixtures[each] for each in inspect.signature(names[name]).parameters))
 
 
 def test_public_api_has_docstrings() -> None:

@@ -1,7 +1,10 @@
 """Runs each file in `examples/` against a real node."""
 
 import importlib
+import os
 import runpy
+import shutil
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -12,30 +15,17 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import ClientError, ConditionFailedError, SyncClient
-from raftkv.client.sync import SyncLock
-from tests.cli.conftest import in_a_thread
-from tests.process.cluster import Cluster
+from raftkv.client import ClientError, ConditionFailedError, SyncClient, SyncLock
 
 pytestmark = pytest.mark.process
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    directory = tmp_path_factory.mktemp("node")
-    with in_a_thread(lambda: Cluster(directory, count=1)) as cluster:
-        yield cluster.urls[0]
-
-
 @pytest.fixture
-def client(node: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[SyncClient]:
+def client(raftkv_client: SyncClient) -> SyncClient:
     """A client of an empty store. The examples find the node through the environment."""
-    monkeypatch.setenv("RAFTKV_ENDPOINTS", node)
-    with SyncClient(node) as opened:
-        opened.delete_range(all_keys=True)
-        yield opened
+    return raftkv_client
 
 
 @pytest.fixture(autouse=True)
@@ -48,10 +38,9 @@ def programs() -> Iterator[None]:
 
 
 @pytest.fixture
-def other(node: str) -> Iterator[SyncClient]:
+def other(raftkv_server) -> SyncClient:
     """A second client, standing in for another process."""
-    with SyncClient(node) as opened:
-        yield opened
+    return raftkv_server.client()
 
 
 def example(name: str) -> ModuleType:
@@ -64,6 +53,22 @@ def started(function: Callable[..., object], *args: object) -> threading.Thread:
     thread = threading.Thread(target=function, args=args, daemon=True)
     thread.start()
     return thread
+
+
+def worker(client: SyncClient, done: list[str]) -> threading.Thread:
+    """Start a worker for the queue "mail" that exits when it gets the task "stop"."""
+
+    def do(task: str) -> None:
+        if task == "stop":
+            raise EOFError
+        done.append(task)
+
+    def work() -> None:
+        with suppress(EOFError):
+            queue.work(client, "mail", do)
+
+    queue = example("work_queue")
+    return started(work)
 
 
 def until(holds: Callable[[], object]) -> None:
@@ -160,6 +165,7 @@ def test_leader_election(client: SyncClient, other: SyncClient) -> None:
         assert not thread.is_alive()
 
 
+@pytest.mark.long
 def test_service_registry(client: SyncClient, other: SyncClient) -> None:
     """A running instance registers again after losing its lease; a stopped one is removed."""
     registry = example("service_registry")
@@ -214,13 +220,101 @@ def test_work_queue(client: SyncClient, other: SyncClient) -> None:
     assert queue.work_one(client, "mail", lose_the_first)
     assert done == ["0", "1"]
 
-    def work(each: SyncClient) -> None:
-        with suppress(RuntimeError, ClientError):  # runs until its client is closed
-            queue.work(each, "mail", done.append)
-
-    for each in (client, other):
-        started(work, each)
+    workers = [worker(each, done) for each in (client, other)]
     until(lambda: client.count("mail/tasks/") == 0)
     queue.add(client, "mail", "late")  # idle workers pick up new tasks
     until(lambda: "late" in done)
     assert sorted(done[1:-1]) == [str(number) for number in range(10)]  # task 0 ran twice
+
+    def have_stopped() -> bool:
+        queue.add(client, "mail", "stop")
+        return not any(thread.is_alive() for thread in workers)
+
+    until(have_stopped)
+
+
+@pytest.mark.long
+def test_every_recipe_survives_an_outage(raftkv_cluster, monkeypatch, caplog) -> None:
+    """The majority stays down until each recipe has seen a whole call fail."""
+    monkeypatch.setattr("raftkv.client.locks._WAIT_SECONDS_MAX", 0.3)
+    queue, registry = example("work_queue"), example("service_registry")
+    for recipe in (queue, registry, example("leader_election")):
+        monkeypatch.setattr(recipe, "TTL_SECONDS", 2.0)
+    client, admin = raftkv_cluster.client(timeout_seconds=0.5), raftkv_cluster.client()
+    finished = threading.Event()
+    tokens: list[int] = []
+    done: list[str] = []
+
+    def lead(lock: SyncLock) -> None:
+        tokens.append(lock.token)
+        while not finished.wait(0.05):
+            client.increment("ticks", fence=lock.fence)
+
+    leaders = [started(example("leader_election").lead, client, "cron", lead) for _ in range(2)]
+    others = [
+        worker(client, done),
+        started(registry.register, client, "web", "a:80", lambda: not finished.is_set()),
+    ]
+    cache = client.cache("settings/").open()
+    settings = example("cached_settings").Settings(cache)
+    until(lambda: tokens and admin.get_lock("leader/cron").waiters and admin.count("services/"))
+
+    for node in raftkv_cluster.nodes[:2]:
+        node.stop()
+    with pytest.raises(ClientError):
+        example("counter").count(client, "a")
+    for warning in ("no longer the leader", "still waiting", "retrying", "registering again"):
+        until(lambda warning=warning: warning in caplog.text)
+    assert settings.get("colour", "blue") == "blue"
+    raftkv_cluster.nodes[0].start()
+
+    assert all(thread.is_alive() for thread in leaders + others)
+    assert example("counter").count(admin, "a") == 1
+    queue.add(admin, "mail", "after")
+    admin.put("settings/colour", "red")
+    until(lambda: "after" in done and settings.get("colour", "blue") == "red")
+    until(lambda: registry.instances(admin, "web") == ["a:80"])
+    finished.set()
+    until(lambda: not any(thread.is_alive() for thread in [*leaders, others[1]]))
+    assert len(tokens) >= 3  # both led again after the first term was interrupted
+    queue.add(admin, "mail", "stop")
+    until(lambda: not others[0].is_alive())
+
+
+@pytest.mark.long
+def test_lock_command_waits_through_an_outage(raftkv_server, raftkv_client) -> None:
+    held = raftkv_client.acquire_lock("jobs", 600, owner="other")
+    program = "import raftkv.client.locks as locks, raftkv.__main__ as cli\n"
+    program += "locks._WAIT_SECONDS_MAX = 1; cli.main()"
+    command = [
+        sys.executable,
+        "-c",
+        program,
+        "lock",
+        "jobs",
+        "--timeout",
+        "1s",
+        "--",
+        "echo",
+        "ran",
+    ]
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as waiter:
+        try:
+            until(lambda: raftkv_client.get_lock("jobs").waiters)
+            raftkv_server.nodes[0].stop()
+            assert "still waiting" in waiter.stderr.readline()
+            raftkv_server.nodes[0].start()
+            raftkv_client.release_lock("jobs", held.token)
+            assert (waiter.communicate(timeout=30)[0], waiter.returncode) == ("ran\n", 0)
+        finally:
+            waiter.kill()
+
+
+@pytest.mark.long
+def test_shop_passes_its_own_tests(tmp_path: Path) -> None:
+    shutil.copytree(EXAMPLES / "shop", tmp_path / "shop")
+    command = [sys.executable, "-m", "pytest", "-Werror", "-praftkv.pytest_plugin", "shop"]
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True)
