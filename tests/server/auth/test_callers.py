@@ -4,9 +4,10 @@ import hashlib
 
 import pytest
 
-from raftkv.kv.users import User, Users, decode_users, encode_users
+from raftkv.kv.users import Permission, User, Users, decode_users, encode_users
+from raftkv.server.auth.access import ReadRange, allows
 from raftkv.server.auth.callers import Callers
-from raftkv.server.auth.users import check_password, issue_token
+from raftkv.server.auth.users import check_password, grants_of, issue_token
 from tests.server.auth.test_every_call import PROOF, USER
 
 USERS = Users(2, True, {"ann": USER})
@@ -55,3 +56,8 @@ def test_bcrypt_user_fails_closed_on_a_version_without_bcrypt():
     for password in (b"", b"password"):
         proof = hashlib.scrypt(password, salt=user.salt, dklen=32, n=1 << 14, r=8, p=1)
         assert hashlib.sha256(proof).digest() != user.proof_digest
+
+
+def test_permission_on_all_keys_covers_the_empty_prefix():
+    users = Users(2, True, {"ann": User(("r",))}, {"r": (Permission(b"\0", None, True, False),)})
+    assert allows(grants_of(users, "ann"), ReadRange(b"", None))

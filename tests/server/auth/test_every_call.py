@@ -52,10 +52,10 @@ NEEDS = {
     "nothing": "GET /openapi.json,GET /livez,GET /readyz,GET /,GET /console/{file},"
     "OPTIONS /v1/status,OPTIONS /v1/cluster,Check,Health.Watch,Authenticate",
     "any": "GET /v1/status,GET /v1/cluster,GET /metrics,GET /v1/leases,GET /v1/locks,"
-    "MemberList,Status,Alarm",
+    "MemberList,Status,Alarm,AuthStatus",
     "leases": "POST /v1/leases,LeaseGrant",
     "read": "GET /v1/kv,GET /v1/kv/{key},GET /v1/k/{base64url},GET /v1/watch,GET /v1/leases/{id},"
-    "GET /v1/locks/{name},Range,RangeStream,Watch,LeaseTimeToLive,Leader,Observe",
+    "GET /v1/locks/{name},Range,RangeStream,Watch,LeaseTimeToLive,LeaseLeases,Leader,Observe",
     "write": "DELETE /v1/kv,PUT /v1/kv/{key},DELETE /v1/kv/{key},PUT /v1/k/{base64url},"
     "DELETE /v1/k/{base64url},DELETE /v1/leases/{id},POST /v1/leases/{id}/keepalive,"
     "POST /v1/locks/{name},DELETE /v1/locks/{name},POST /v1/locks/{name}/keepalive,"
@@ -173,6 +173,7 @@ def request_of(rpc):
         "name": key if rpc.name in ("Lock", "Campaign", "Leader", "Observe") else "somebody",
         "ID": 0 if rpc.name == "LeaseGrant" else ETCD_LEASE,
         "lease": ETCD_LEASE,
+        "keys": True,
         "targetID": LEADER_ID,
         "leader": {"key": key},
         "create_request": {"key": key},
@@ -180,6 +181,8 @@ def request_of(rpc):
         "success": [{"request_put": {"key": key}}],
         "hashedPassword": base64.b64encode(HASH).decode(),
     }
+    if rpc.name == "MemberUpdate":
+        fields["peerURLs"] = ["http://n3:7401"]
     if rpc.name == "Authenticate":
         fields = {"name": "reader", "password": "password"}
     return json_format.ParseDict(fields, rpc.request_type(), ignore_unknown_fields=True)
@@ -211,9 +214,10 @@ async def call_gateway(rpc, path, served, _client, token) -> bool:
     async with served.connect() as raw:
         raw.send(head.encode() + b"\r\n" + body)
         response = await raw.answer()
-        text = response.body or await raw.reader.readuntil(b"}")  # the start of a stream
-        if not response.body and b"result" in text:
-            text += await raw.reader.readline()
+        text = response.body
+        if not text:  # the start of the first chunk of a stream
+            size = int(await raw.reader.readline(), 16)
+            text = await raw.reader.readexactly(min(size, 4096))
     assert b'"code":13' not in text.replace(b" ", b""), path
     return bool(REFUSAL.search(text.decode())) or b"no such path" in text
 
@@ -270,7 +274,8 @@ async def test_call_is_served_only_with_the_rights_it_needs(listener, caller):
             before = effects(served.driver)
             is_refused = await call.is_refused(served, client, token_of(caller))
             is_changed = is_refused and effects(served.driver) != before
-            if is_changed or is_refused == (call.need in rights):
+            is_allowed = call.need in rights or (caller, call.name) == ("anonymous", "AuthStatus")
+            if is_changed or is_refused == is_allowed:
                 wrong.append((call.label, "refused" if is_refused else "served"))
     assert not wrong
 

@@ -2,10 +2,12 @@
 
 import base64
 import json
+from functools import partial
 
 import bcrypt
 import pytest
 
+from raftkv.kv.commands import ChangeUsers
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.rpc_pb2 import Permission
 from raftkv.server.grpc.call import Code
@@ -257,3 +259,28 @@ async def test_unknown_permission_type_grants_nothing(client):
     with pytest.raises(RpcError, match="permType"):
         await add_role(client, "r", (7, b"k", b""))
     assert client.driver.users.roles == {"r": ()}
+
+
+async def test_member_list_needs_no_token_until_users_are_enabled():
+    """etcdctl 3.6 sends no credentials when it lists the members for `--cluster`."""
+    async with etcd(tokens=two_tokens()) as client:
+        list_members = partial(client.call, "Cluster/MemberList")
+        request = rpc.MemberListRequest(linearizable=True)
+        assert (await list_members(request)).members
+        await is_refused(list_members(request, token="wrong"), "invalid auth token")
+        await is_refused(
+            client.call("Maintenance/Status", rpc.StatusRequest()), "invalid auth token"
+        )
+        client.driver.unapplied = ChangeUsers(1, True)
+        for _ in range(2):
+            await is_refused(list_members(request), "user name is empty")
+
+
+async def test_any_user_sees_the_ttl_of_a_lease_but_not_its_keys(client):
+    await client.call("Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=1, TTL=9))
+    await client.put(b"k", lease=1)
+    await add_user(client, "guest", "pw")
+    await enable(client)
+    call = partial(client.call, "Lease/LeaseTimeToLive", token=await log_in(client, "guest", "pw"))
+    assert (await call(rpc.LeaseTimeToLiveRequest(ID=1))).grantedTTL == 9
+    await is_refused(call(rpc.LeaseTimeToLiveRequest(ID=1, keys=True)), "permission denied")

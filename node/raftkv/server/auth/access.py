@@ -68,8 +68,6 @@ class Grant:
         if self.within is None:
             return self.prefix
         first, last = self.within
-        if first == b"\0" and last is None:  # etcd's spelling of all keys
-            return b""
         return first if last == end_of_prefix(first) else None
 
 
@@ -209,13 +207,19 @@ class Caller:
             self._check(accesses)
             self.is_allowed = True
 
+    def allow_if_missing(self, *details: str) -> bool:
+        """Allow the request if it lacks credentials for one of these reasons. Return whether so."""
+        problem = None if self.identify is None else self.identify().problem
+        self.is_allowed = problem is not None and problem.detail in details
+        return self.is_allowed
+
     def recheck(self) -> None:
         """Raise Refused if the accesses so far are no longer allowed."""
         self._check(self.accesses)
 
     def _check(self, accesses: Iterable[Access]) -> None:
         grants = self.grants()
-        if not all(allows(grants, access) for access in accesses):
+        if grants is not EVERYTHING and not all(allows(grants, access) for access in accesses):
             raise Refused.because(_DENIED)
 
     @property

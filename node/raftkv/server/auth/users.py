@@ -118,7 +118,8 @@ def _joined(permissions: Iterable[Permission]) -> list[tuple[bytes, bytes | None
             first, last = joined[-1]
             joined[-1] = first, None if last is None or end is None else max(last, end)
         else:
-            joined.append((start, end))
+            # etcd spells the first key "\0". Keys are never empty, so "" means the same.
+            joined.append((b"" if start == b"\0" else start, end))
     return joined
 
 

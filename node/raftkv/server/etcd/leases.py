@@ -20,11 +20,11 @@ from raftkv.node.events import GetLease, LeaseFound, LeasesFound, ListLeases
 from raftkv.server.api.problems import LEASE_NOT_FOUND, OVERLOADED, UNKNOWN, Refused
 from raftkv.server.api.service import LINEARIZABLE
 from raftkv.server.auth.access import (
-    Admin,
     Caller,
     CreateLease,
     ReadLease,
     WriteLease,
+    has_every_prefix,
     prefix_to_revoke,
 )
 from raftkv.server.etcd import errors
@@ -103,7 +103,9 @@ class Leases:
         header, known = self._etcd.header(found.revision), found.lease
         if known is None:
             return LeaseTimeToLiveResponse(header=header, ID=request.ID, TTL=-1)
-        caller.must_be_allowed(ReadLease(known.names))
+        # As in etcd, every user may see the TTL of a lease; only its keys are protected.
+        if request.keys or known.lock or caller.user is None:
+            caller.must_be_allowed(ReadLease(known.names))
         return LeaseTimeToLiveResponse(
             header=header,
             ID=request.ID,
@@ -115,13 +117,15 @@ class Leases:
     async def list_leases(
         self, caller: Caller, _request: LeaseLeasesRequest
     ) -> LeaseLeasesResponse:
-        caller.must_be_allowed(Admin())
+        caller.must_be_allowed(ReadLease(()))
         listed: list[LeaseStatus] = []
         after: int | None = 0
         revision = 0
         while after is not None:
             query = ListLeases(after, _LISTED_AT_ONCE)
             found = (await self._service.read(query, LINEARIZABLE, LeasesFound, caller)).found
+            for each in () if has_every_prefix(caller.grants(), ReadLease) else found.leases:
+                await self._service.must_be_allowed_lease(caller.fork(), each.lease, ReadLease)
             listed += [LeaseStatus(ID=lease_to_wire(each.lease)) for each in found.leases]
             after, revision = found.next_after, found.revision
         return LeaseLeasesResponse(header=self._etcd.header(revision), leases=listed)

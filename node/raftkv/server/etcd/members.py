@@ -17,7 +17,7 @@ from raftkv.raft.configuration import (
 )
 from raftkv.raft.messages import Member as RaftMember
 from raftkv.server.api.service import unless_failed
-from raftkv.server.auth.access import Admin, AnyRole, Caller
+from raftkv.server.auth.access import ANONYMOUS, TOKEN_NEEDED, Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus
 from raftkv.server.etcd.rpc_pb2 import (
@@ -46,6 +46,10 @@ class Members:
         self._driver = etcd.driver
 
     async def list_members(self, caller: Caller, request: MemberListRequest) -> MemberListResponse:
+        # etcdctl up to 3.6 lists the members for `--cluster` without its credentials. That is
+        # accepted where tokens are required, but not once users are enabled, as in etcd 3.7.
+        if caller.allow_if_missing(TOKEN_NEEDED):
+            caller = ANONYMOUS
         caller.must_be_allowed(AnyRole())
         if request.linearizable:
             await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)

@@ -148,7 +148,6 @@ class EtcdService:
 
         async def attempt(call: Call, request: Request) -> None:
             caller = await self.admit(call, is_gated=is_gated)
-            caller.grants()
             response = await work(caller, request)
             _must_have_asked(caller)
             call.respond(response.SerializeToString())

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftkv.kv.commands import ChangeUsers, encode_command
 from raftkv.kv.outcomes import Swept
 from raftkv.kv.users import Permission, Role, User, Users, encode_users
-from raftkv.server.auth.access import NODE, Admin, Caller
+from raftkv.server.auth.access import NODE, USER_NEEDED, Admin, AnyRole, Caller
 from raftkv.server.auth.users import (
     ROOT,
     check_password,
@@ -102,8 +102,10 @@ class Accounts:
         return users
 
     async def status(self, caller: Caller, _: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
-        caller.must_be_allowed(Admin())
-        users = await self._users(caller)
+        # As in etcd, clients may ask whether they have to log in.
+        if not caller.allow_if_missing(USER_NEEDED):
+            caller.must_be_allowed(AnyRole())
+        users = await self._users(NODE)
         return rpc.AuthStatusResponse(
             header=self._header(), enabled=users.are_needed, authRevision=users.revision
         )
