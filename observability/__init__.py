@@ -1,7 +1,6 @@
-"""Dashboards and alerts, as Python: `make dashboards` writes the files that people import.
+"""Dashboards and alerts as Python code. `make dashboards` writes them into the chart.
 
-`alerts` holds the rules; `cluster`, `node` and `operator` hold the dashboards, made of the parts in
-`panels` (with Grafana's typed SDK), and `dashboards` lists them. `__main__` writes all of it into
-the chart, `draw` draws a dashboard from a Prometheus without Grafana. Nothing of it is in the
-image.
+`alerts` has the rules. `cluster`, `node` and `operator` build the dashboards from `panels`, which
+wraps Grafana's typed SDK. `draw` renders a dashboard without Grafana, for the docs. None of this is
+in the image.
 """

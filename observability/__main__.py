@@ -1,4 +1,4 @@
-"""Write the dashboards and the rules into the chart, or say which are out of date."""
+"""Write the dashboards and alert rules into the chart, or list the outdated files."""
 
 import argparse
 import sys
@@ -14,18 +14,18 @@ FILES: Final = Path(__file__).parents[1] / "charts" / "raftkv-operator" / "files
 RULES: Final = FILES / "alerts.yaml"
 DASHBOARDS: Final = FILES / "dashboards"
 
-_HEAD: Final = "# Made from observability/alerts.py by `make dashboards`. Do not edit.\n"
+_HEADER: Final = "# Generated from observability/alerts.py by `make dashboards`. Do not edit.\n"
 
 
-def wanted() -> dict[Path, str]:
-    """Every file that is made, with its text."""
+def generated() -> dict[Path, str]:
+    """Return the content of every generated file."""
     texts = {DASHBOARDS / name: text for name, text in dashboards().items()}
-    return {**texts, RULES: _HEAD + yaml.safe_dump(rules(), sort_keys=False, width=100)}
+    return {**texts, RULES: _HEADER + yaml.safe_dump(rules(), sort_keys=False, width=100)}
 
 
 def outdated() -> list[Path]:
-    """Files that are not as they would be made, and those that would not be made."""
-    files = wanted()
+    """Return the files that are missing, differ, or are no longer generated."""
+    files = generated()
     differing = [
         path for path, text in files.items() if not path.exists() or path.read_text() != text
     ]
@@ -33,20 +33,19 @@ def outdated() -> list[Path]:
 
 
 def main() -> int:
-    """See the module docstring."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--write", action="store_true", help="write instead of comparing")
     is_writing = parser.parse_args().write
-    found = outdated()
+    stale = outdated()
     if is_writing:
         DASHBOARDS.mkdir(exist_ok=True)
-        for path in found:
+        for path in stale:
             path.unlink(missing_ok=True)
-        for path, text in wanted().items():
+        for path, text in generated().items():
             path.write_text(text)
-    for path in found:
+    for path in stale:
         sys.stdout.write(f"{path.name} {'written' if is_writing else 'differs'}\n")
-    return int(bool(found) and not is_writing)
+    return int(bool(stale) and not is_writing)
 
 
 if __name__ == "__main__":

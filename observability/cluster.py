@@ -1,4 +1,4 @@
-"""The dashboard of a cluster: who leads, what it still bears, how far everybody is."""
+"""The Cluster dashboard: leadership, fault tolerance and replication progress."""
 
 from typing import Final
 
@@ -17,7 +17,6 @@ _UP: Final = {"0": ("down", "red"), "1": ("up", "green")}
 
 
 def cluster() -> Layout:
-    """Who leads, what the cluster still bears, how far everybody is."""
     page = Layout(
         "raftkv-cluster",
         "RaftKV / Cluster",
@@ -27,14 +26,14 @@ def cluster() -> Layout:
     page.row(
         number(
             "Nodes up",
-            "Targets that answer",
+            "Targets that Prometheus can reach",
             "none",
             Query(f"sum(up{JOB})"),
             thresholds=_BAD_AT_ZERO,
         ),
         number(
             "Leader known",
-            "Whether every node that answers knows a leader",
+            "Whether every reachable node knows a leader",
             "none",
             Query(f"min(raftkv_has_leader{JOB})"),
             thresholds=_BAD_AT_ZERO,
@@ -42,24 +41,24 @@ def cluster() -> Layout:
         ),
         number(
             "Fault tolerance",
-            "Voters that may still be lost, as the leader knows",
+            "Further voters that can fail, according to the leader",
             "none",
             Query(f"max(raftkv_fault_tolerance{JOB})"),
             thresholds={None: "red", 0.0: "orange", 1.0: "green"},
         ),
         number("Voters", "In the configuration", "none", Query(f"max(raftkv_voters{JOB})")),
         number("Learners", "In the configuration", "none", Query(f"max(raftkv_learners{JOB})")),
-        number("Term", "The highest", "none", Query(f"max(raftkv_term{JOB})")),
+        number("Term", "Highest term of any node", "none", Query(f"max(raftkv_term{JOB})")),
         number(
             "Leader changes, 1 h",
-            "As the node saw them that saw most",
+            "Highest count of any node",
             "none",
             Query(f"max(increase(raftkv_leader_changes_total{JOB}[1h]))"),
             thresholds={None: "green", 3.0: "orange", 6.0: "red"},
         ),
         number(
             "State hash",
-            "Differences found between replicas: anything but 0 needs a person",
+            "Mismatches between replicas; investigate anything but 0",
             "none",
             Query(f"max(raftkv_hash_mismatch{JOB})"),
             thresholds=_BAD_ABOVE_ZERO,
@@ -81,29 +80,32 @@ def _roles(page: Layout) -> None:
         for role, code in codes
     )
     page.row(
-        timeline("Roles", "What each node is", Query(roles, "{{instance}}"), _ROLES),
+        timeline("Roles", "Role of each node", Query(roles, "{{instance}}"), _ROLES),
         timeline(
-            "Targets", "Whether Prometheus reaches it", Query(f"up{JOB}", "{{instance}}"), _UP
+            "Targets",
+            "Whether Prometheus can reach each node",
+            Query(f"up{JOB}", "{{instance}}"),
+            _UP,
         ),
     )
     page.row(
         graph(
             "Leader changes",
-            "How often each node saw another leader within 10 minutes",
+            "Leader changes seen by each node in 10 minutes",
             "none",
             Query(f"increase(raftkv_leader_changes_total{JOB}[10m])", "{{instance}}"),
             limit=3,
         ),
         graph(
             "Term",
-            "A term that climbs without a leader is an election that fails",
+            "A rising term without a leader means that elections are failing",
             "none",
             Query(f"raftkv_term{JOB}", "{{instance}}"),
             minimum=None,
         ),
         graph(
             "Fault tolerance",
-            "Voters that may still be lost",
+            "Further voters that can fail",
             "none",
             Query(f"max(raftkv_fault_tolerance{JOB})", "fault tolerance"),
             Query(f"max(raftkv_voters{JOB})", "voters"),
@@ -118,19 +120,19 @@ def _log(page: Layout) -> None:
     page.row(
         graph(
             "Entries committed",
-            "By the node that proposed them as leader; one entry holds all commands of a turn",
+            "By proposing leader; one entry batches many commands",
             "ops",
             Query(f"rate(raftkv_commit_seconds_count{JOB}[{RATE}])", "{{instance}}"),
         ),
         graph(
             "Committed, not applied",
-            "Entries that wait for the state machine",
+            "Entries waiting to be applied",
             "none",
             Query(f"raftkv_commit_index{JOB} - raftkv_applied_index", "{{instance}}"),
         ),
         graph(
             "Peers behind the leader",
-            "Entries",
+            "Replication lag in entries",
             "none",
             Query(f"max by (peer) (raftkv_peer_lag_entries{JOB})", "{{peer}}"),
         ),
@@ -138,19 +140,19 @@ def _log(page: Layout) -> None:
     page.row(
         graph(
             "Round trip to peers",
-            "Of the last heartbeat",
+            "Measured with the last heartbeat",
             "s",
             Query(f"max by (peer) (raftkv_peer_rtt_seconds{JOB})", "{{peer}}"),
             limit=0.15,
         ),
         graph(
-            "Since a peer answered",
-            "As the leader knows",
+            "Time since last contact",
+            "Time since each peer last responded to the leader",
             "s",
             Query(f"max by (peer) (raftkv_peer_last_contact_seconds{JOB})", "{{peer}}"),
         ),
         graph(
-            "Frames between nodes not handed on",
+            "Dropped peer frames",
             "By reason",
             "ops",
             Query(
@@ -165,21 +167,21 @@ def _clients(page: Layout) -> None:
     page.row(
         graph(
             "Requests by method",
-            "Answered requests",
+            "Completed HTTP and gRPC requests",
             "reqps",
             Query(f"sum by (method) (rate(raftkv_http_requests_total{JOB}[{RATE}]))", "{{method}}"),
             is_stacked=True,
         ),
         graph(
-            "Answers by code",
-            "Answered requests",
+            "Responses by status code",
+            "Completed HTTP and gRPC requests",
             "reqps",
             Query(f"sum by (code) (rate(raftkv_http_requests_total{JOB}[{RATE}]))", "{{code}}"),
             is_stacked=True,
         ),
         graph(
             "Writes",
-            "Applied, and those that failed or are unknown",
+            "Committed writes, and those that failed or have an unknown outcome",
             "ops",
             Query(f"sum(rate(raftkv_proposals_committed_total{JOB}[{RATE}]))", "committed"),
             Query(f"sum(rate(raftkv_proposals_failed_total{JOB}[{RATE}]))", "failed"),

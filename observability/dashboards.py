@@ -1,4 +1,4 @@
-"""All dashboards, as the files that people import."""
+"""The list of dashboards."""
 
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 
@@ -8,7 +8,7 @@ from observability.operator import operator
 
 
 def dashboards() -> dict[str, str]:
-    """All dashboards as JSON, by the name of their file."""
+    """Return the JSON of each dashboard, by file name."""
     pages = {
         "cluster": cluster(),
         "latency": latency(),

@@ -1,8 +1,7 @@
-"""Draws a dashboard's panels as one HTML page, from what Prometheus answered. Not by Grafana.
+"""Renders a dashboard as an HTML page from Prometheus query results, without Grafana.
 
-For pictures in the documentation, where there is no Grafana. What is drawn are the titles, places,
-queries, units, thresholds and value names of the dashboard's own JSON; Grafana draws the same
-finer. Pure: who asks Prometheus is tests/observability/screenshots.py.
+The pictures in the documentation come from here. Titles, positions, queries, units, thresholds and
+value names are read from the dashboard's JSON. tests/observability/screenshots.py runs the queries.
 """
 
 import math
@@ -48,7 +47,7 @@ text{fill:#8e8ea0;font-size:10.5px}
 
 @dataclass(frozen=True)
 class Series:
-    """A named line; times in seconds, values never NaN."""
+    """A named time series. Times are in seconds, and values are never NaN."""
 
     name: str
     points: Sequence[tuple[float, float]]
@@ -56,19 +55,19 @@ class Series:
 
 @dataclass(frozen=True)
 class Span:
-    """The time that is shown, in seconds since 1970."""
+    """The displayed time range, in Unix time."""
 
     start: float
     end: float
     step: float  # between two samples of a series
 
     def x(self, time: float, left: float, right: float) -> float:
-        """Where ``time`` is between ``left`` and ``right``."""
+        """Map ``time`` to a position between ``left`` and ``right``."""
         return left + (time - self.start) / (self.end - self.start) * (right - left)
 
 
 def number_text(value: float, unit: str) -> str:
-    """A value as a person reads it, in one of the units that the dashboards use."""
+    """Format a value in one of the dashboards' units."""
     if unit == "percentunit":
         return f"{value * 100:.3g}%"
     if unit == "s":
@@ -93,7 +92,7 @@ def _seconds_text(value: float) -> str:
 
 
 def page(dashboard: dict[str, Any], drawn: dict[int, list[Series]], span: Span, note: str) -> str:
-    """The whole page; ``drawn`` are the series by the id of the panel."""
+    """Render the page. ``drawn`` holds the series of each panel, by panel id."""
     parts, height = [], 0
     for panel in dashboard["panels"]:
         place = panel["gridPos"]
@@ -116,7 +115,7 @@ def page(dashboard: dict[str, Any], drawn: dict[int, list[Series]], span: Span, 
 
 
 def page_size_px(dashboard: dict[str, Any]) -> tuple[int, int]:
-    """Width and height of `page`."""
+    """Return the width and height of `page`."""
     rows = max(panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel in dashboard["panels"])
     return 24 * _CELL_PX + 10, rows * _ROW_PX + 66
 
@@ -130,7 +129,7 @@ def _panel(panel: dict[str, Any], series: list[Series], span: Span, width: int, 
 
 
 def _names(panel: dict[str, Any]) -> dict[str, dict[str, str]]:
-    """Words and colors of values."""
+    """Return the panel's value mappings: a label and a color for each value."""
     mappings = panel["fieldConfig"]["defaults"].get("mappings") or []
     return {key: value for mapping in mappings for key, value in mapping["options"].items()}
 
@@ -187,18 +186,20 @@ def _timeline(
 def _bars(
     points: Sequence[tuple[float, float]], span: Span
 ) -> Iterator[tuple[float, float, float]]:
-    """Begin, end and value of each stretch in which a series had one value."""
-    for part in _unbroken(points, span):
-        began_at, held = part[0]
+    """Yield the start, end and value of each run of equal values."""
+    for part in _split_at_gaps(points, span):
+        started_at, held = part[0]
         for time, value in part[1:]:
             if value != held:
-                yield began_at, time, held
-                began_at, held = time, value
-        yield began_at, min(part[-1][0] + span.step, span.end), held
+                yield started_at, time, held
+                started_at, held = time, value
+        yield started_at, min(part[-1][0] + span.step, span.end), held
 
 
-def _unbroken(points: Sequence[tuple[float, float]], span: Span) -> list[list[tuple[float, float]]]:
-    """The points, cut where samples are missing."""
+def _split_at_gaps(
+    points: Sequence[tuple[float, float]], span: Span
+) -> list[list[tuple[float, float]]]:
+    """Split the points at gaps in the samples."""
     parts: list[list[tuple[float, float]]] = []
     for point in points:
         if not parts or point[0] - parts[-1][-1][0] > 1.5 * span.step:
@@ -238,22 +239,22 @@ def _graph(panel: dict[str, Any], series: list[Series], span: Span, width: int, 
             f'<path d="M{left},{y_of(limit):.1f}H{right}" stroke="#f2495c"'
             ' stroke-dasharray="7 5" opacity="0.8"/>'
         )
-    # The largest sum is behind the others.
+    # Draw the largest sum first, behind the others.
     for number, item in reversed(list(enumerate(lines))):
         color = _COLORS[number % len(_COLORS)]
-        for part in _unbroken(item.points, span):
-            places = [(span.x(time, left, right), y_of(value)) for time, value in part]
+        for part in _split_at_gaps(item.points, span):
+            pixels = [(span.x(time, left, right), y_of(value)) for time, value in part]
             floor = y_of(max(low, 0.0))
-            shapes += _line(places, floor, color, fill=0.3 if is_stacked else 0.07)
+            shapes += _line(pixels, floor, color, fill=0.3 if is_stacked else 0.07)
     legend = [(item.name, _COLORS[n % len(_COLORS)]) for n, item in enumerate(series)]
     return _svg(shapes, width, tall) + _legend(legend)
 
 
-def _line(places: list[tuple[float, float]], floor: float, color: str, fill: float) -> list[str]:
-    if len(places) == 1:
-        return [f'<circle cx="{places[0][0]:.1f}" cy="{places[0][1]:.1f}" r="2" fill="{color}"/>']
-    path = "L".join(f"{x:.1f},{y:.1f}" for x, y in places)
-    area = f"M{places[0][0]:.1f},{floor:.1f}L{path}L{places[-1][0]:.1f},{floor:.1f}Z"
+def _line(pixels: list[tuple[float, float]], floor: float, color: str, fill: float) -> list[str]:
+    if len(pixels) == 1:
+        return [f'<circle cx="{pixels[0][0]:.1f}" cy="{pixels[0][1]:.1f}" r="2" fill="{color}"/>']
+    path = "L".join(f"{x:.1f},{y:.1f}" for x, y in pixels)
+    area = f"M{pixels[0][0]:.1f},{floor:.1f}L{path}L{pixels[-1][0]:.1f},{floor:.1f}Z"
     return [
         f'<path d="{area}" fill="{color}" opacity="{fill}"/>',
         f'<path d="M{path}" fill="none" stroke="{color}" stroke-width="1.3"/>',
@@ -268,16 +269,16 @@ def _limit(defaults: dict[str, Any]) -> float | None:
 
 def _stacked(series: list[Series]) -> list[Series]:
     sums: dict[float, float] = {}
-    made = []
+    stacked = []
     for item in series:
         for time, value in item.points:
             sums[time] = sums.get(time, 0.0) + value
-        made.append(Series(item.name, [(time, sums[time]) for time, _ in item.points]))
-    return made
+        stacked.append(Series(item.name, [(time, sums[time]) for time, _ in item.points]))
+    return stacked
 
 
 def _ticks(low: float, high: float, base: float) -> list[float]:
-    """About five values that are round to this base."""
+    """Return about five round values between ``low`` and ``high``."""
     step = base ** math.floor(math.log((high - low) / 4, base))
     factors = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000)
     step *= next(factor for factor in factors if (high - low) / (step * factor) <= 5)
@@ -287,8 +288,8 @@ def _ticks(low: float, high: float, base: float) -> list[float]:
 
 def _times(span: Span, left: int, right: int, y: int) -> list[str]:
     seconds = span.end - span.start
-    room = max(1, (right - left) // 62)
-    step = next(step for step in (15, 30, 60, 120, 300, 900, 86400) if seconds / step <= room)
+    marks_max = max(1, (right - left) // 62)
+    step = next(step for step in (15, 30, 60, 120, 300, 900, 86400) if seconds / step <= marks_max)
     marks = []
     for before in range(0, int(seconds) + 1, step):
         x = span.x(span.end - before, left, right)

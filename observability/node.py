@@ -1,4 +1,4 @@
-"""The dashboards of what nodes do: latency, storage, watches and leases."""
+"""The Latency, Storage and Watches dashboards."""
 
 from typing import Final
 
@@ -8,13 +8,13 @@ _BAD_ABOVE_ZERO: Final = {None: "green", 1.0: "red"}
 
 
 def latency() -> Layout:
-    """Where the time of a request goes: the wait for the disk, the disk, the quorum, the store."""
+    """Break down the time of a write: disk queue, fsync, quorum and apply."""
     page = Layout(
         "raftkv-latency", "RaftKV / Latency", "Where the time of a write goes", ["raftkv_term"]
     )
     stages = (
         ("HTTP write", "raftkv_http_request_seconds", '{job="$job", method=~"PUT|POST|DELETE"}'),
-        ("wait for the disk", "raftkv_wal_queue_seconds", JOB),
+        ("disk queue", "raftkv_wal_queue_seconds", JOB),
         ("write and fsync", "raftkv_wal_fsync_seconds", JOB),
         ("proposal to commit", "raftkv_commit_seconds", JOB),
         ("apply", "raftkv_apply_seconds", JOB),
@@ -22,7 +22,7 @@ def latency() -> Layout:
     panels = [
         graph(
             f"Stages of a write, {name}",
-            "Stages overlap: the commit holds the wait and the fsync of a quorum",
+            "Stages overlap: the commit includes the queueing and fsync of a quorum",
             "s",
             *(Query(quantile(q, metric, "", where), stage) for stage, metric, where in stages),
         )
@@ -46,7 +46,7 @@ def latency() -> Layout:
         ),
         graph(
             "Requests, 99th percentile by route",
-            "Long polls wait on purpose",
+            "Long polls are slow by design",
             "s",
             Query(quantile(0.99, http, "route, method", JOB), "{{method}} {{route}}"),
         ),
@@ -56,42 +56,42 @@ def latency() -> Layout:
         *(
             graph(
                 title,
-                why,
+                description,
                 "s",
                 Query(quantile(0.99, metric, "instance", JOB), "{{instance}}"),
                 limit=limit,
             )
-            for title, why, metric, limit in (
+            for title, description, metric, limit in (
                 (
-                    "Wait for the disk",
-                    "Of an entry, until its write began",
+                    "Disk queue",
+                    "Time until an entry's write starts",
                     "raftkv_wal_queue_seconds",
                     None,
                 ),
-                ("Write and fsync", "Of a batch of the log", "raftkv_wal_fsync_seconds", 0.5),
+                ("Write and fsync", "Per batch of log entries", "raftkv_wal_fsync_seconds", 0.5),
                 ("Proposal to commit", "On the leader", "raftkv_commit_seconds", None),
-                ("Apply", "Of one slice of entries", "raftkv_apply_seconds", None),
+                ("Apply", "Per slice of entries", "raftkv_apply_seconds", None),
             )
         ),
     )
-    page.heading("What makes everything late")
+    page.heading("Process load")
     page.row(
         graph(
-            "Event loop late, 99th percentile",
-            "A timer ran so much later than it was due",
+            "Event loop lag, 99th percentile",
+            "How late timers fire",
             "s",
             Query(quantile(0.99, "raftkv_event_loop_lag_seconds", "instance", JOB), "{{instance}}"),
             limit=0.3,
         ),
         graph(
             "Garbage collector",
-            "Share of the time",
+            "Fraction of time spent collecting",
             "percentunit",
             Query(f"rate(raftkv_gc_pause_seconds_sum{JOB}[{RATE}])", "{{instance}}"),
         ),
         graph(
             "Fsync rate",
-            "Writes of the log made durable",
+            "Log syncs per second",
             "ops",
             Query(f"rate(raftkv_wal_fsync_seconds_count{JOB}[{RATE}])", "{{instance}}"),
         ),
@@ -106,7 +106,7 @@ def latency() -> Layout:
 
 
 def storage() -> Layout:
-    """What is stored, how near the quota is, and whether logs are cut by snapshots."""
+    """Show the store's size, quota usage and log compaction."""
     page = Layout(
         "raftkv-storage", "RaftKV / Storage", "Quota, log, snapshots, memory", ["raftkv_term"]
     )
@@ -114,21 +114,26 @@ def storage() -> Layout:
     page.row(
         number(
             "Quota used",
-            "Beyond it only writes that make room are taken",
+            "At 100 %, only writes that free space are accepted",
             "percentunit",
             Query(f"max({share.format(JOB)})"),
             thresholds={None: "green", 0.75: "orange", 0.9: "red"},
         ),
         number("Keys", "In the store", "short", Query(f"max(raftkv_keys{JOB})")),
-        number("Revision", "Of the store", "short", Query(f"max(raftkv_revision{JOB})")),
+        number(
+            "Revision",
+            "Current revision of the store",
+            "short",
+            Query(f"max(raftkv_revision{JOB})"),
+        ),
         number(
             "Oldest revision",
-            "That can still be read; 0: all can",
+            "Oldest readable revision; 0 if nothing is compacted",
             "short",
             Query(f"max(raftkv_compacted_revision{JOB})"),
         ),
         number(
-            "Snapshots fail on",
+            "Snapshots failing",
             "Nodes whose last attempt failed",
             "none",
             Query(f"sum(raftkv_snapshot_failing{JOB})"),
@@ -136,7 +141,7 @@ def storage() -> Layout:
         ),
         number(
             "Files not reloaded",
-            "Certificates or tokens that were changed and cannot be read",
+            "Certificates or tokens that changed and could not be loaded",
             "none",
             Query(f"sum(raftkv_reload_failing{JOB}) or vector(0)"),
             thresholds=_BAD_ABOVE_ZERO,
@@ -153,14 +158,14 @@ def storage() -> Layout:
     page.row(
         graph(
             "Quota used",
-            "What the store holds, as the quota counts it",
+            "Size of the data relative to the quota",
             "percentunit",
             Query(share.format(JOB), "{{instance}}"),
             limit=0.9,
         ),
         graph(
             "Store",
-            "File of the state machine, and what it holds",
+            "Size of the store's file, and of the data in it",
             "bytes",
             Query(f"raftkv_db_bytes{JOB}", "{{instance}} file"),
             Query(f"raftkv_logical_bytes{JOB}", "{{instance}} content"),
@@ -176,20 +181,20 @@ def storage() -> Layout:
             Query(f"raftkv_last_log_index{JOB} - raftkv_first_log_index + 1", "{{instance}}"),
         ),
         graph(
-            "Not on this node's disk yet",
+            "Entries not yet durable",
             "Entries",
             "none",
             Query(f"raftkv_last_log_index{JOB} - raftkv_durable_index", "{{instance}}"),
         ),
         graph(
             "Age of the newest snapshot",
-            "Made or received by this process",
+            "Taken or received by this process",
             "s",
             Query(f"raftkv_snapshot_age_seconds{JOB}", "{{instance}}"),
         ),
         graph(
-            "Time to make a snapshot",
-            "The last one",
+            "Snapshot duration",
+            "Duration of the last snapshot",
             "s",
             Query(f"raftkv_snapshot_duration_seconds{JOB}", "{{instance}}"),
         ),
@@ -198,31 +203,31 @@ def storage() -> Layout:
     page.row(
         graph(
             "Memory",
-            "Resident; the store's pages count where the kernel keeps them",
+            "Resident memory, including mapped pages of the store",
             "bytes",
             Query(f"process_resident_memory_bytes{JOB}", "{{instance}}"),
         ),
         graph(
             "Open files",
-            "Sockets are files, too",
+            "Includes sockets",
             "none",
             Query(f"process_open_fds{JOB}", "{{instance}}"),
         ),
         graph(
             "Idempotency records",
-            "Outcomes kept for at least 10 minutes",
+            "Results are kept for at least 10 minutes",
             "short",
             Query(f"raftkv_idempotency_records{JOB}", "{{instance}}"),
         ),
         graph(
             "Size of idempotency records",
-            "Part of what the quota counts",
+            "Counts towards the quota",
             "bytes",
             Query(f"raftkv_idempotency_bytes{JOB}", "{{instance}}"),
         ),
         graph(
-            "Up for",
-            "Since the process began",
+            "Uptime",
+            "Time since the process started",
             "s",
             Query(f"time() - process_start_time_seconds{JOB}", "{{instance}}"),
         ),
@@ -231,21 +236,23 @@ def storage() -> Layout:
 
 
 def watches() -> Layout:
-    """Who watches, how late they are told, and what ends by time."""
+    """Show watches and their lag, leases and locks."""
     page = Layout(
         "raftkv-watches", "RaftKV / Watches and leases", "Watches, leases, locks", ["raftkv_term"]
     )
     page.row(
-        graph("Watches", "And long polls", "none", Query(f"raftkv_watchers{JOB}", "{{instance}}")),
         graph(
-            "Watchers told, 99th percentile",
-            "From the change until all live watches were told",
+            "Watches", "Includes long polls", "none", Query(f"raftkv_watchers{JOB}", "{{instance}}")
+        ),
+        graph(
+            "Watch lag, 99th percentile",
+            "Time from a change until all live watches are notified",
             "s",
             Query(quantile(0.99, "raftkv_watch_lag_seconds", "instance", JOB), "{{instance}}"),
         ),
         graph(
-            "Watches cut",
-            "Their clients read too slowly",
+            "Slow watches dropped",
+            "Watches ended because the client read too slowly",
             "ops",
             Query(f"rate(raftkv_watches_cut_total{JOB}[{RATE}])", "{{instance}}"),
         ),
@@ -253,14 +260,14 @@ def watches() -> Layout:
     page.row(
         graph(
             "Leases",
-            "With those of locks and of single keys",
+            "Includes those of locks and key TTLs",
             "none",
             Query(f"max(raftkv_leases{JOB})", "leases"),
         ),
-        graph("Locks", "That are held", "none", Query(f"max(raftkv_locks{JOB})", "locks")),
+        graph("Locks", "Locks currently held", "none", Query(f"max(raftkv_locks{JOB})", "locks")),
         graph(
-            "Retries answered from the record",
-            "Requests with an idempotency key that came again",
+            "Idempotent replays",
+            "Retried requests served from an idempotency record",
             "ops",
             Query(f"rate(raftkv_idempotency_hits_total{JOB}[{RATE}])", "{{instance}}"),
         ),
@@ -269,7 +276,7 @@ def watches() -> Layout:
     page.row(
         graph(
             "Requests for watches, leases and locks",
-            "Answered requests",
+            "Completed requests",
             "reqps",
             Query(
                 f"sum by (route, method) (rate(raftkv_http_requests_total{routes}[{RATE}]))",
@@ -279,7 +286,7 @@ def watches() -> Layout:
         ),
         graph(
             "Connections beyond the limit",
-            "Idle ones closed to make room, and new ones refused",
+            "Idle connections evicted, and new ones refused",
             "ops",
             Query(
                 f"rate(raftkv_http_connections_evicted_total{JOB}[{RATE}])", "{{instance}} closed"

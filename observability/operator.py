@@ -1,4 +1,4 @@
-"""The dashboard of the operator."""
+"""The Operator dashboard."""
 
 from typing import Final
 
@@ -11,7 +11,7 @@ _YES_NO: Final = {"0": ("no", "#808080"), "1": ("yes", "blue")}
 
 
 def operator() -> Layout:
-    """What the operator says of its clusters, and whether it gets on."""
+    """Show the state of each cluster, and the operator's own health."""
     page = Layout(
         "raftkv-operator",
         "RaftKV / Operator",
@@ -22,13 +22,13 @@ def operator() -> Layout:
     page.row(
         number(
             "Clusters",
-            "That it serves",
+            "Clusters that the operator manages",
             "none",
             Query(f"count(raftkv_operator_cluster_ready{JOB})"),
         ),
         number(
             "Not available",
-            "Though they should be",
+            "Clusters with replicas that are not available",
             "none",
             Query(
                 f"sum((1 - raftkv_operator_cluster_ready{JOB})"
@@ -38,14 +38,14 @@ def operator() -> Layout:
         ),
         number(
             "Failing",
-            "Clusters whose last pass failed",
+            "Clusters whose last reconciliation failed",
             "none",
             Query(f"sum(raftkv_operator_cluster_failed_passes{JOB} > bool 0)"),
             thresholds=_BAD_ABOVE_ZERO,
         ),
         number(
             "Operator",
-            "Whether Prometheus reaches it",
+            "Whether Prometheus can reach the operator",
             "none",
             Query(f"max(up{JOB})"),
             thresholds=_BAD_AT_ZERO,
@@ -62,7 +62,7 @@ def operator() -> Layout:
         ),
         timeline(
             "Conditions",
-            "Those that are told for each cluster",
+            "The status conditions of each cluster",
             Query(f"raftkv_operator_cluster_condition{JOB}", f"{name} {{{{type}}}}"),
             _YES_NO,
         ),
@@ -70,20 +70,20 @@ def operator() -> Layout:
     page.row(
         graph(
             "Members",
-            "Of each cluster, and the voters its spec asks for",
+            "Current members and desired replicas of each cluster",
             "none",
             Query(f"raftkv_operator_cluster_members{JOB}", f"{name} members"),
-            Query(f"raftkv_operator_cluster_replicas{JOB}", f"{name} wanted"),
+            Query(f"raftkv_operator_cluster_replicas{JOB}", f"{name} desired"),
         ),
         graph(
             "Fault tolerance",
-            "Voters that may still be lost; 0 while no leader tells",
+            "Further voters that can fail; 0 without a leader",
             "none",
             Query(f"raftkv_operator_cluster_fault_tolerance{JOB}", name),
         ),
         graph(
             "Failed passes",
-            "In a row",
+            "Consecutive failed reconciliations",
             "none",
             Query(f"raftkv_operator_cluster_failed_passes{JOB}", name),
         ),
@@ -98,7 +98,7 @@ def operator() -> Layout:
     page.row(
         graph(
             "Passes",
-            "Over all clusters",
+            "Reconciliations of all clusters",
             "ops",
             Query(f"rate(raftkv_operator_reconcile_total{JOB}[{RATE}])", "passes"),
             Query(f"rate(raftkv_operator_reconcile_errors_total{JOB}[{RATE}])", "failed"),
@@ -114,7 +114,7 @@ def operator() -> Layout:
         ),
         graph(
             "Duration of a pass",
-            "Over all clusters",
+            "Reconciliations of all clusters",
             "s",
             Query(quantile(0.5, "raftkv_operator_reconcile_seconds", "", JOB), "median"),
             Query(quantile(0.99, "raftkv_operator_reconcile_seconds", "", JOB), "99th percentile"),

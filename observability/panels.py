@@ -1,4 +1,4 @@
-"""The panels that the dashboards are made of. Thin over Grafana's SDK: one look for all of them."""
+"""Panel builders: a thin layer over Grafana's SDK that gives all dashboards one style."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -25,9 +25,9 @@ from grafana_foundation_sdk.models.common import (
 )
 
 DATASOURCE: Final = model.DataSourceRef(type_val="prometheus", uid="${datasource}")
-#: What Grafana puts in the place of the range of a rate: at least four scrapes.
+#: Grafana's range for rates, which covers at least four scrapes.
 RATE: Final = "$__rate_interval"
-#: The cluster that is shown: clusters are told apart by the label `job` (docs/monitoring.md).
+#: Selects the displayed cluster. The `job` label identifies clusters (docs/monitoring.md).
 JOB: Final = '{job="$job"}'
 HEIGHT: Final = 8
 _COLUMNS: Final = 24
@@ -37,14 +37,14 @@ Panel = Builder[model.Panel]
 
 @dataclass(frozen=True)
 class Query:
-    """A PromQL expression, and how its series are named."""
+    """A PromQL expression and the legend of its series."""
 
     expr: str
     legend: str = ""
 
 
 def _targets(queries: Sequence[Query], *, is_instant: bool) -> list[prometheus.Dataquery]:
-    made = []
+    targets = []
     for letter, query in zip("ABCDEFGH", queries, strict=False):
         target = (
             prometheus.Dataquery()
@@ -53,8 +53,8 @@ def _targets(queries: Sequence[Query], *, is_instant: bool) -> list[prometheus.D
             .expr(query.expr)
             .legend_format(query.legend or "__auto")
         )
-        made.append(target.instant() if is_instant else target.range())
-    return made
+        targets.append(target.instant() if is_instant else target.range())
+    return targets
 
 
 def _steps(thresholds: Mapping[float | None, str]) -> ThresholdsConfig:
@@ -71,7 +71,7 @@ def graph(
     limit: float | None = None,
     minimum: float | None = 0.0,
 ) -> timeseries.Panel:
-    """Lines over time. ``limit`` is the threshold of the alert that watches the same."""
+    """Build a time series panel. ``limit`` is the threshold of the corresponding alert."""
     panel = (
         timeseries.Panel()
         .title(title)
@@ -111,7 +111,7 @@ def number(
     thresholds: Mapping[float | None, str] | None = None,
     names: Mapping[str, tuple[str, str]] | None = None,
 ) -> stat.Panel:
-    """One value of now. ``names`` gives values a word and a color."""
+    """Build a panel with one current value. ``names`` maps values to a label and a color."""
     panel = (
         stat.Panel()
         .title(title)
@@ -134,7 +134,7 @@ def number(
 def timeline(
     title: str, description: str, query: Query, names: Mapping[str, tuple[str, str]]
 ) -> statetimeline.Panel:
-    """A colored bar for each series; ``names`` gives each value a word and a color."""
+    """Build a state timeline. ``names`` maps values to a label and a color."""
     panel = (
         statetimeline.Panel()
         .title(title)
@@ -164,16 +164,16 @@ def _mapping(names: Mapping[str, tuple[str, str]]) -> model.ValueMap:
 
 
 def quantile(q: float, metric: str, by: str, where: str) -> str:
-    """A quantile of a histogram for each value of the labels ``by``."""
+    """Return the PromQL for a histogram quantile, grouped by the labels ``by``."""
     labels = f"{by}, le" if by else "le"
     return f"histogram_quantile({q}, sum by ({labels}) (rate({metric}_bucket{where}[{RATE}])))"
 
 
 class Layout:
-    """Puts panels on a dashboard, row by row, in the order in which they come."""
+    """Arranges panels on a dashboard, row by row."""
 
     def __init__(self, uid: str, title: str, description: str, variables: Sequence[str]) -> None:
-        """``variables`` are metrics; the first names clusters by its label `job`."""
+        """``variables`` are metrics whose `job` label fills the cluster selector."""
         self._dashboard = (
             Dashboard(title)
             .uid(uid)
@@ -199,7 +199,7 @@ class Layout:
         self._id = 0
 
     def heading(self, title: str) -> None:
-        """A row's title; what follows is below it."""
+        """Add a section heading."""
         self._dashboard = self._dashboard.with_row(
             Row(title).grid_pos(model.GridPos(x=0, y=self._y, w=_COLUMNS, h=1))
         )
@@ -208,7 +208,7 @@ class Layout:
     def row(
         self, *panels: "timeseries.Panel | stat.Panel | statetimeline.Panel", height: int = HEIGHT
     ) -> None:
-        """Panels of about equal width, side by side."""
+        """Add a row of panels of about equal width."""
         for number_in_row, panel in enumerate(panels):
             self._id += 1
             # Whole columns, which together fill the row.
@@ -221,5 +221,5 @@ class Layout:
         self._y += height
 
     def build(self) -> model.Dashboard:
-        """The dashboard, ready for the SDK's encoder."""
+        """Return the dashboard, ready for the SDK's encoder."""
         return self._dashboard.build()

@@ -298,13 +298,13 @@ PROVOCATIONS: dict[str, Provocation] = {
     ),
     "RaftKVFsyncSlow": Provocation("faults", slow_disk, "latency", "Write and fsync", above(0.5)),
     "RaftKVSnapshotFailing": Provocation(
-        "faults", full_disk, "storage", "Snapshots fail on", above(0)
+        "faults", full_disk, "storage", "Snapshots failing", above(0)
     ),
     "RaftKVPeerSlow": Provocation(
         "faults", slow_network, "cluster", "Round trip to peers", above(0.15)
     ),
     "RaftKVEventLoopLag": Provocation(
-        "faults", starved_process, "latency", "Event loop late, 99th percentile", above(0.3)
+        "faults", starved_process, "latency", "Event loop lag, 99th percentile", above(0.3)
     ),
     "RaftKVHashMismatch": Provocation(
         "faults", memory_that_lies, "cluster", "State hash", above(0)

@@ -169,7 +169,7 @@ async def test_an_event_from_which_nothing_follows_waits_for_the_next_one(settin
     assert node.turns == [[Look(), Tick()]]
 
 
-async def test_news_of_a_commit_are_told_once_after_the_last_that_came_soon(
+async def test_commit_of_a_commit_are_told_once_after_the_last_that_came_soon(
     setting: Setting,
 ) -> None:
     effects: dict[type, Sequence[Effect]] = {Tick: [TellCommitSoon(0.01)]}
@@ -188,13 +188,13 @@ async def test_a_timer_that_is_put_off_does_not_spin(
 ) -> None:
     """A loop that keeps its timers in milliseconds fires one for less of them at once."""
     fired: list[float] = []
-    on_timer = Driver._on_news_timer
+    on_timer = Driver._on_commit_timer
 
     def count(self: Driver) -> None:
         fired.append(self._loop.time())
         on_timer(self)
 
-    monkeypatch.setattr(Driver, "_on_news_timer", count)
+    monkeypatch.setattr(Driver, "_on_commit_timer", count)
     effects: dict[type, Sequence[Effect]] = {Tick: [TellCommitSoon(0.002)]}
     driver = setting.driver(FakeNode(react=lambda event: effects.get(type(event), ())))
     for _ in range(300):

@@ -1,4 +1,4 @@
-# Made from observability/alerts.py by `make dashboards`. Do not edit.
+# Generated from observability/alerts.py by `make dashboards`. Do not edit.
 groups:
 - name: raftkv
   rules:
@@ -8,8 +8,8 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.instance }} of {{ $labels.job }} knows no leader'
-      description: It serves no linearizable read and takes no write. If all nodes say so, the cluster
+      summary: '{{ $labels.instance }} of {{ $labels.job }} has no leader'
+      description: It cannot serve writes or linearizable reads. If all nodes report this, the cluster
         has no quorum.
       runbook: docs/monitoring.md#raftkvnoleader
   - alert: RaftKVInsufficientMembers
@@ -23,8 +23,8 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.job }} has no quorum: {{ $value }} nodes answer'
-      description: Fewer nodes answer Prometheus than a quorum needs. The cluster takes no writes.
+      summary: '{{ $labels.job }} has no quorum: {{ $value }} nodes are up'
+      description: Prometheus can reach fewer nodes than a quorum. The cluster cannot accept writes.
       runbook: docs/monitoring.md#raftkvinsufficientmembers
   - alert: RaftKVNodeDown
     expr: up == 0 and on (job) max by (job) (last_over_time(raftkv_term[1d]))
@@ -32,8 +32,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} of {{ $labels.job }} does not answer'
-      description: Prometheus gets no metrics from this node.
+      summary: '{{ $labels.instance }} of {{ $labels.job }} is down'
+      description: Prometheus cannot scrape this node.
       runbook: docs/monitoring.md#raftkvnodedown
   - alert: RaftKVQuorumFragile
     expr: max by (job) (raftkv_fault_tolerance) < 1 and max by (job) (raftkv_voters) > 2
@@ -41,8 +41,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.job }} bears no further failure'
-      description: The loss of one more voter would stop a cluster that was built to bear one.
+      summary: '{{ $labels.job }} cannot tolerate another failure'
+      description: Losing one more voter would stop a cluster that is sized to tolerate a failure.
       runbook: docs/monitoring.md#raftkvquorumfragile
   - alert: RaftKVLeaderFlapping
     expr: max by (job) (increase(raftkv_leader_changes_total[10m])) >= 3
@@ -51,8 +51,8 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.job }} changed its leader {{ $value | humanize }} times in 10 minutes'
-      description: Each change stops writes for about a second. Network, disk or CPU of the leaders are
-        too slow for the election timeout.
+      description: Each change stops writes for about a second. The leaders' network, disk or CPU is too
+        slow for the election timeout.
       runbook: docs/monitoring.md#raftkvleaderflapping
   - alert: RaftKVFsyncSlow
     expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(raftkv_wal_fsync_seconds_bucket[2m])))
@@ -62,8 +62,8 @@ groups:
       severity: warning
     annotations:
       summary: The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a write
-      description: 99th percentile of making a batch of the log durable. Every write of the cluster waits
-        for the disks of a quorum.
+      description: This is the 99th percentile of the log's fsync time. Every write waits for the disks
+        of a quorum.
       runbook: docs/monitoring.md#raftkvfsyncslow
   - alert: RaftKVPeerSlow
     expr: avg_over_time(raftkv_peer_rtt_seconds[2m]) > 0.15
@@ -71,10 +71,10 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} waits {{ $value | humanizeDuration }} for answers of {{ $labels.peer
+      summary: '{{ $labels.instance }} waits {{ $value | humanizeDuration }} for responses from {{ $labels.peer
         }}'
-      description: Mean round trip of heartbeats over 2 minutes. It adds to every write if the peer is
-        needed for the quorum, and comes near the election timeout.
+      description: This is the mean heartbeat round trip over 2 minutes. It delays every write that needs
+        this peer for its quorum, and is close to the election timeout.
       runbook: docs/monitoring.md#raftkvpeerslow
   - alert: RaftKVProposalsFailing
     expr: sum by (job) (rate(raftkv_proposals_failed_total[2m])) / (sum by (job) (rate(raftkv_proposals_failed_total[2m]))
@@ -84,7 +84,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $value | humanizePercentage }} of the writes of {{ $labels.job }} fail'
-      description: Writes that were refused or whose outcome is unknown, of all that clients sent.
+      description: This share of client writes was rejected or has an unknown outcome.
       runbook: docs/monitoring.md#raftkvproposalsfailing
   - alert: RaftKVQuotaNearlyFull
     expr: max by (job) (raftkv_logical_bytes / raftkv_quota_bytes) > 0.9
@@ -93,7 +93,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota'
-      description: Beyond the quota every write that needs room is refused with 507.
+      description: At the quota, every write that needs more space fails with 507.
       runbook: docs/monitoring.md#raftkvquotanearlyfull
   - alert: RaftKVLearnerStuck
     expr: max by (job) (raftkv_learners) > 0
@@ -111,7 +111,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.instance }} and a peer hold different data'
-      description: 'Two replicas that applied the same entries differ: one of them answers wrongly.'
+      description: 'Two replicas that applied the same entries differ: one of them serves wrong data.'
       runbook: docs/monitoring.md#raftkvhashmismatch
   - alert: RaftKVEventLoopLag
     expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(raftkv_event_loop_lag_seconds_bucket[2m])))
@@ -120,8 +120,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} reacts {{ $value | humanizeDuration }} late'
-      description: 99th percentile of how late timers run. From about an election timeout on, the node
+      summary: '{{ $labels.instance }} has an event loop lag of {{ $value | humanizeDuration }}'
+      description: This is the 99th percentile of timer delay. At about one election timeout, the node
         loses its leadership.
       runbook: docs/monitoring.md#raftkveventlooplag
   - alert: RaftKVSnapshotFailing
@@ -130,8 +130,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} cannot make a snapshot'
-      description: Its log is not cut and grows until the volume is full. The log of the node says why.
+      summary: '{{ $labels.instance }} cannot take a snapshot'
+      description: Its Raft log grows until the volume is full. The node logs the reason.
       runbook: docs/monitoring.md#raftkvsnapshotfailing
   - alert: RaftKVReloadFailing
     expr: raftkv_reload_failing == 1
@@ -139,9 +139,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.instance }} does not use its changed files ({{ $labels.files }})'
-      description: Certificates or tokens were changed and cannot be read. The node goes on with the old
-        ones, until they expire.
+      summary: '{{ $labels.instance }} cannot reload its files ({{ $labels.files }})'
+      description: Changed certificates or tokens could not be loaded. The node keeps using the old ones.
       runbook: docs/monitoring.md#raftkvreloadfailing
   - alert: RaftKVCertificateExpiring
     expr: raftkv_certificate_expiring == 1
@@ -160,9 +159,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: The operator cannot do what {{ $labels.namespace }}/{{ $labels.name }} needs
-      description: Every pass over the cluster fails; {{ $value }} so far. Conditions and Events of the
-        cluster say why.
+      summary: The operator cannot reconcile {{ $labels.namespace }}/{{ $labels.name }}
+      description: The last {{ $value }} attempts failed. The cluster's conditions give the reason.
       runbook: docs/monitoring.md#raftkvreconcilestuck
   - alert: RaftKVClusterUnavailable
     expr: raftkv_operator_cluster_ready == 0 and raftkv_operator_cluster_replicas > 0
@@ -171,7 +169,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.name }} is not Available'
-      description: The operator finds no leader. The condition Available of the cluster says why.
+      description: The operator finds no leader. The cluster's Available condition gives the reason.
       runbook: docs/monitoring.md#raftkvclusterunavailable
   - alert: RaftKVBackupOverdue
     expr: time() - raftkv_operator_backup_verified_timestamp_seconds > 2 * raftkv_operator_backup_interval_seconds
@@ -179,9 +177,9 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.name }} has no backup that is new enough'
-      description: Two backups in a row were not made, or could not be restored for a try. The condition
-        BackedUp of the cluster says why.
+      summary: '{{ $labels.namespace }}/{{ $labels.name }} has no recent backup'
+      description: Two consecutive backups were missed or failed their test restore. The cluster's BackedUp
+        condition gives the reason.
       runbook: docs/monitoring.md#raftkvbackupoverdue
   - alert: RaftKVArchiveGap
     expr: raftkv_operator_archive_gap_timestamp_seconds > 0
@@ -189,9 +187,9 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: Changes of {{ $labels.namespace }}/{{ $labels.name }} are not in the archive
-      description: Only the moments of its backups can be restored. The condition BackedUp of the cluster
-        says since when, and why.
+      summary: Continuous archiving of {{ $labels.namespace }}/{{ $labels.name }} has stalled
+      description: Point-in-time recovery is not possible for this period. The cluster's BackedUp condition
+        gives the start and the reason.
       runbook: docs/monitoring.md#raftkvarchivegap
   - alert: RaftKVOperatorDown
     expr: max by (job) (last_over_time(raftkv_operator_reconcile_total[1d])) unless on (job) up == 1
@@ -199,6 +197,6 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: The RaftKV operator does not answer
-      description: Clusters go on serving, but nobody repairs or changes them.
+      summary: The RaftKV operator is down
+      description: Clusters keep serving, but are not repaired or reconfigured.
       runbook: docs/monitoring.md#raftkvoperatordown

@@ -1,15 +1,14 @@
-"""The asyncio shell of a node: turns sockets, timers and the disk into events, and acts.
+"""The asyncio shell of a node: turns I/O into events, and carries out the node's effects.
 
-Owns *when* the node class is called and how its effects are carried out; decides nothing itself.
-All inputs that came since the last turn are given to the node together, once per turn of the event
-loop, also while the disk works: that is what makes requests share log entries, disk writes and
-quorum rounds without any timer.
+The driver decides *when* the node runs, and nothing else. Once per event loop iteration (a turn),
+even while the disk is busy, it passes the node all inputs that arrived since the last turn. This is
+how requests share log entries, disk writes and quorum rounds without a batching timer.
 
-    sockets, timers, disk lanes, HTTP handlers --post()--> events --Node.handle()--> effects
-    effects --> transport, disk lanes, futures of the HTTP handlers
+    sockets, timers, disk lanes, handlers --post()--> events --Node.handle()--> effects
+    effects --> transport, disk lanes, callbacks of the handlers
 
-Everything runs on the event loop's thread. An exception out of the node means that its state can
-no longer be trusted: the driver stops for good, and the process ends.
+Everything runs on the event loop. If the node raises, its state can no longer be trusted: the
+driver stops permanently, and the process exits.
 """
 
 import asyncio
@@ -62,34 +61,35 @@ from raftkv.storage.os_disk import OsDisk
 
 _LOG: Final = logging.getLogger(__name__)
 
-Wanted = TypeVar("Wanted")
+ResultT = TypeVar("ResultT")
 
-#: Takes the answer to a request, once.
+#: A callback that receives the result of a request, exactly once.
 Done = Callable[[Answer], None]
 Work = Callable[[], None]
 
-# Refused when too many are in flight. What operates the node is taken in even then.
-_OF_CLIENTS: Final = frozenset({WriteRequest, ReadRequest, LockRequest})
-# Of these nobody knows what became of them when the node stops before it has answered.
-_MAY_BE_DONE: Final = frozenset({WriteRequest, LockRequest, ConfigChangeRequest, TransferRequest})
-_BROKEN_OFF: Final = Failure(
-    FailureCode.UNKNOWN, "the node stopped while the request was on its way"
+# Rejected under overload. Admin requests are always accepted.
+_CLIENT_REQUESTS: Final = frozenset({WriteRequest, ReadRequest, LockRequest})
+# If the node stops before responding to these, their outcome is unknown.
+_MUTATIONS: Final = frozenset({WriteRequest, LockRequest, ConfigChangeRequest, TransferRequest})
+_INTERRUPTED: Final = Failure(
+    FailureCode.UNKNOWN, "the node stopped while the request was in flight"
 )
 _OVERLOADED: Final = Failure(FailureCode.OVERLOADED, "too many requests are in flight on this node")
 _STOPPED: Final = Failure(FailureCode.STOPPED, "the node is stopping")
 
-# The probe of liveness fails when the disk has not answered for so long.
+# The liveness probe fails when a disk operation takes this long.
 STUCK_SECONDS: Final = 30.0
-# The same for one operation on a snapshot, which is as long as the state is large.
+# The limit for a snapshot operation, whose duration grows with the state.
 BULK_STUCK_SECONDS: Final = 900.0
-# How long the end of the process waits for the disk; with a drain before, less than Kubernetes'.
+# How long shutdown waits for the disk. Together with the drain, it stays within the pod's grace
+# period.
 DISK_SECONDS_MAX: Final = 5.0
 
 
 class Driver:
-    """Runs one node. Whoever wants something of it builds the request and gives it to `ask`.
+    """Runs one node. Callers build a request and pass it to `ask` or `begin`.
 
-    After `start`, whoever owns it awaits `stopped` and ends the process when it has a reason.
+    After `start`, the owner awaits `stopped` and exits the process when it resolves.
     """
 
     def __init__(
@@ -118,32 +118,32 @@ class Driver:
             rng,
             lambda reason: metrics.count_peer_refused(reason.value),
         )
-        #: When the node is run; whoever serves clients has them taken and answered there.
+        #: Schedules the turns, in which protocol servers also parse and write.
         self.turns = Turns(self._run_node)
         self._events: list[Event] = []  # inputs since the last turn
-        # Requests, and who takes their answers.
+        # Pending requests and their callbacks.
         self._pending: dict[RequestId, tuple[Request[Any], Done]] = {}
-        #: For a new request.
+        #: Returns an id for a new request.
         self.next_id: Callable[[], RequestId] = count(1).__next__
         self._tick_due_at = 0.0
         self._tick_timer: asyncio.TimerHandle | None = None
-        self._news_timer: asyncio.TimerHandle | None = None
-        self._news_due_at = 0.0
+        self._commit_timer: asyncio.TimerHandle | None = None
+        self._commit_due_at = 0.0
         self._is_closing = False
-        #: Loop time at which the drain under way began.
+        #: Loop time at which the current drain started.
         self.draining_since: float | None = None
-        #: Resolved with the reason when the node can no longer go on.
+        #: Resolves to the reason when the node cannot continue.
         self.stopped: asyncio.Future[str] = self._loop.create_future()
-        #: Told the store's revision whenever it has grown; watches set it.
+        #: Called with each new revision of the store. Set by `Watches`.
         self.on_revision: Callable[[int], None] = lambda _: None
-        #: Users, roles and permissions of etcd's API; None: the node is starting.
+        #: The users, roles and permissions of etcd's API; None during startup.
         self.users: Users | None = None
-        #: Told of them whenever they change.
+        #: Called whenever they change.
         self.on_users: list[Callable[[Users], None]] = []
-        #: Whether anybody wants to be told of revisions; watches set it too.
+        #: Returns whether there are any watchers. Set by `Watches`.
         self.is_watched: Callable[[], bool] = lambda: False
-        # Called after each turn while somebody waits for the node to come to a state.
-        self._watcher: Callable[[], None] | None = None
+        # Called after each turn while `_until` waits.
+        self._after_turn: Callable[[], None] | None = None
         self._perform: dict[type, Callable[[Any], None]] = {
             Reply: self._on_reply,
             Send: self._on_send,
@@ -158,12 +158,12 @@ class Driver:
             TellCommitSoon: self._on_tell_commit_soon,
         }
 
-    # ---- life -------------------------------------------------------------------------------
+    # ---- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Recover and begin to tick; returns when the node knows who it is, or has stopped."""
-        who = "the kernel" if self._disk.start() else "a thread"
-        _LOG.debug("%s waits for the disk", who)
+        """Recover and start ticking. Return once the node has its identity, or has stopped."""
+        method = "the kernel" if self._disk.start() else "a thread"
+        _LOG.debug("the log is synced by %s", method)
         for effect in self._node.start(self._loop.time()):
             self._perform[type(effect)](effect)
         self._tick_due_at = self._loop.time() + self._tick_seconds
@@ -171,18 +171,14 @@ class Driver:
         await self._until(lambda: self._node.identity is not None)
 
     def refuse_requests(self) -> None:
-        """Take nothing in any more. To be followed by `close`.
-
-        What is still pending is answered STOPPED, or UNKNOWN if it is a write.
-        """
+        """Reject new requests, and fail pending ones: writes with UNKNOWN, others with STOPPED."""
         self._is_closing = True
         self._fail_pending()
 
     async def close(self) -> bool:
-        """Refuse requests, let the disk finish, and close the node cleanly.
+        """Reject requests, wait for the disk, and close the node cleanly.
 
-        Returns whether the disk is at rest. One that does not finish is left as it is: the next
-        start recovers, as after a crash.
+        Return whether the disk finished. If it did not, the next start recovers as after a crash.
         """
         self.refuse_requests()
         if self._tick_timer is not None:
@@ -192,7 +188,7 @@ class Driver:
             async with asyncio.timeout(DISK_SECONDS_MAX):
                 await self._until(lambda: self._disk.is_idle and not self.turns.is_due)
         except TimeoutError:
-            _LOG.warning("the disk has not finished for %g s: not waiting", DISK_SECONDS_MAX)
+            _LOG.warning("disk I/O did not finish within %g s; exiting anyway", DISK_SECONDS_MAX)
             return False
         self._disk.close()
         if not self.stopped.done():
@@ -207,33 +203,33 @@ class Driver:
             if not reached.done() and (condition() or self.stopped.done()):
                 reached.set_result(None)
 
-        self._watcher = check
+        self._after_turn = check
         check()
         try:
             await reached
         finally:
-            self._watcher = None
+            self._after_turn = None
 
     # ---- requests ---------------------------------------------------------------------------
 
     def deadline(self, seconds: float) -> float:
-        """The time in ``seconds`` by the node's clock, for a new request."""
+        """Return the time ``seconds`` from now on the node's clock."""
         return self._loop.time() + seconds
 
-    async def ask(self, request: Request[Wanted]) -> Wanted | Failure:
-        """The node's answer to ``request``; when cancelled, the node is told to forget it."""
+    async def ask(self, request: Request[ResultT]) -> ResultT | Failure:
+        """Submit ``request`` and await its result. Cancelling this cancels the request."""
         future: asyncio.Future[Any] = self._loop.create_future()
         self.begin(request, partial(_resolve, future))
         try:
-            answer: Wanted | Failure = await future
+            answer: ResultT | Failure = await future
         except asyncio.CancelledError:
             self.forget(request.id)
             raise
         return answer
 
     def begin(self, request: Request[Any], done: Done) -> None:
-        """As `ask`, for who does not wait: ``done`` is called with the answer, never from here."""
-        if len(self._pending) >= self._pending_requests_max and type(request) in _OF_CLIENTS:
+        """Submit ``request``; ``done`` is called with the result, never synchronously."""
+        if len(self._pending) >= self._pending_requests_max and type(request) in _CLIENT_REQUESTS:
             self._loop.call_soon(done, _OVERLOADED)
         elif self._is_closing:
             self._loop.call_soon(done, _STOPPED)
@@ -244,12 +240,12 @@ class Driver:
                 self.turns.request()
 
     def forget(self, request_id: RequestId) -> None:
-        """The caller went away: the ``done`` of this request is not called."""
+        """Cancel a request whose caller is gone. Its callback will not be called."""
         if self._pending.pop(request_id, None) is not None:
             self.post(CancelRequest(request_id))
 
     async def drain(self, *, draining: bool, avoid: tuple[NodeId, ...] = ()) -> Drained | Failure:
-        """Start or undo the drain (`DrainRequest`), and remember since when it goes on."""
+        """Start or cancel a drain, and record when it started."""
         if not draining:
             self.draining_since = None
         elif self.draining_since is None:
@@ -257,33 +253,33 @@ class Driver:
         return await self.ask(DrainRequest(self.next_id(), draining, avoid))
 
     def _fail_pending(self) -> None:
-        """Answer everybody for whom no answer will come."""
+        """Fail every request that will no longer get a result."""
         for request_id in list(self._pending):
             pending = self._pending.pop(request_id, None)
-            if pending is not None:  # else it was forgotten by one before it
+            if pending is not None:  # an earlier callback may have cancelled it
                 request, done = pending
-                done(_BROKEN_OFF if type(request) in _MAY_BE_DONE else _STOPPED)
+                done(_INTERRUPTED if type(request) in _MUTATIONS else _STOPPED)
 
-    # ---- what the node is like now ----------------------------------------------------------
+    # ---- state ------------------------------------------------------------------------------
 
     @property
     def identity(self) -> Identity | None:
-        """Who the node is; None until recovery has told."""
+        """The node's identity; None during recovery."""
         return self._node.identity
 
     def status(self) -> Status:
-        """This node."""
+        """Return the status of this node."""
         return status_of(self._node, self._loop.time())
 
     def cluster(self) -> ClusterStatus:
-        """The configuration and its members."""
+        """Return the configuration and the status of its members."""
         return cluster_of(self._node, self._loop.time())
 
     def is_stuck(self) -> str | None:
-        """Why the process should be ended, or None.
+        """Return why the process should be restarted, or None.
 
-        A loop that hangs cannot answer at all; what is seen here is a disk that does not answer
-        and a tick that was lost.
+        This detects a hung disk and a lost tick. A hung event loop fails the probe by not
+        responding.
         """
         for lane, seconds_max in ((Lane.WAL, STUCK_SECONDS), (Lane.BULK, BULK_STUCK_SECONDS)):
             disk_seconds = self._disk.oldest_age_seconds(lane)
@@ -296,12 +292,11 @@ class Driver:
 
     @property
     def term(self) -> int:
-        """The node's."""
         return self._node.term
 
     @property
     def etcd_enabled(self) -> bool:
-        """Whether the node may be given commands of etcd's API."""
+        """Whether the cluster accepts the commands of etcd's API."""
         return self._node.etcd_enabled
 
     def knows_users(self) -> bool:
@@ -327,18 +322,18 @@ class Driver:
 
     @property
     def peer_tls(self) -> PeerTls | None:
-        """How other nodes are spoken to; None: in plain text."""
+        """The TLS settings for peer connections; None means plain text."""
         return self.transport.tls
 
     @property
     def pending_count(self) -> int:
-        """Requests that wait for the node's answer."""
+        """The number of requests that are waiting for a result."""
         return len(self._pending)
 
     # ---- one turn ---------------------------------------------------------------------------
 
     def post(self, event: Event) -> None:
-        """Give the node an input; it is handled with all others of this turn of the loop."""
+        """Queue an input, which the node handles together with the others of this turn."""
         if self.stopped.done() or (self._is_closing and type(event) is not DiskDone):
             return
         self._events.append(event)
@@ -352,13 +347,13 @@ class Driver:
         try:
             for effect in self._node.handle(events, self._loop.time()):
                 self._perform[type(effect)](effect)
-        except Exception as error:  # noqa: BLE001 - the one place that ends the process
-            # Whatever it is: half a turn was done, and going on could break a promise.
-            _LOG.critical("the node failed in a way that is a bug", exc_info=True)
+        except Exception as error:  # noqa: BLE001 - the only place that stops the process
+            # The turn is half done, so continuing could violate a safety guarantee.
+            _LOG.critical("internal error in the node", exc_info=True)
             self._stop(f"internal error: {type(error).__name__}: {error}")
         self.turns.after(self._measure)
-        if self._watcher is not None:
-            self._watcher()
+        if self._after_turn is not None:
+            self._after_turn()
 
     def _measure(self) -> None:
         self._log_times.turn(self._node.positions())
@@ -379,30 +374,30 @@ class Driver:
 
     def _on_users_known(self, known: UsersKnown) -> None:
         self.users = known.users
-        for tell in self.on_users:
-            tell(known.users)
+        for notify in self.on_users:
+            notify(known.users)
 
-    def _on_diverged(self, found: Diverged) -> None:
+    def _on_diverged(self, diverged: Diverged) -> None:
         _LOG.critical(
-            "this node and member %016x hold different states after entry %d: one of them is wrong",
-            found.peer,
-            found.index,
+            "this node and member %016x have diverged after entry %d: one of them is corrupt",
+            diverged.peer,
+            diverged.index,
         )
 
     def _on_continue(self, _: Continue) -> None:
         self.turns.request()
 
     def _on_tell_commit_soon(self, soon: TellCommitSoon) -> None:
-        # Under load this is asked for with every write: a timer that runs is left to run.
-        self._news_due_at = self._loop.time() + soon.seconds
-        if self._news_timer is None:
-            self._news_timer = self._loop.call_at(self._news_due_at, self._on_news_timer)
+        # Under load every write requests this, so move the deadline and keep the running timer.
+        self._commit_due_at = self._loop.time() + soon.seconds
+        if self._commit_timer is None:
+            self._commit_timer = self._loop.call_at(self._commit_due_at, self._on_commit_timer)
 
-    def _on_news_timer(self) -> None:
-        self._news_timer = None
-        # uvloop's timers count whole milliseconds: for less, one would fire over and over.
-        if self._loop.time() < self._news_due_at - 0.0005:
-            self._news_timer = self._loop.call_at(self._news_due_at, self._on_news_timer)
+    def _on_commit_timer(self) -> None:
+        self._commit_timer = None
+        # uvloop's timers have millisecond resolution: a shorter one would fire in a busy loop.
+        if self._loop.time() < self._commit_due_at - 0.0005:
+            self._commit_timer = self._loop.call_at(self._commit_due_at, self._on_commit_timer)
         else:
             self.post(TellCommit())
 
@@ -419,70 +414,69 @@ class Driver:
     def _on_tick_timer(self) -> None:
         now = self._loop.time()
         self._metrics.event_loop_lag_seconds.observe(max(0.0, now - self._tick_due_at))
-        # A late tick counts once: time in which this process did not run is no evidence that
-        # a leader was silent. A tick late by less than an interval keeps to the grid.
+        # A late tick counts once: time during which this process did not run says nothing about the
+        # leader. A tick that is less than one interval late keeps the schedule.
         next_due_at = self._tick_due_at + self._tick_seconds
         self._tick_due_at = next_due_at if next_due_at > now else now + self._tick_seconds
         self._tick_timer = self._loop.call_at(self._tick_due_at, self._on_tick_timer)
-        # After a stall there are heartbeats in the sockets, and they come before the tick that
-        # may start an election. Timers may run before sockets are polled (libuv), and
-        # callbacks queued now before those of the sockets (asyncio): the second hop is behind a
-        # full pass over all sockets in both.
+        # After a stall, the heartbeats waiting in the sockets must be handled before a tick that
+        # could start an election. libuv may run timers before polling sockets, and asyncio runs
+        # queued callbacks before those of sockets. In both, the second hop comes after a full poll.
         tick = Tick(is_watched=self.is_watched())
         self._loop.call_soon(self._loop.call_soon, self.post, tick)
 
 
 class Turns:
-    """The order of a turn: take what clients sent, run the node, write what they are answered.
+    """Orders each turn: parse client input, run the node, write the responses.
 
-    There is at most one for each turn of the event loop, and each step is done for all clients in
-    one go. Between two calls to the kernel for each client, the same code runs slower, as the
-    processor has forgotten it: a read costs up to a fifth more.
+    There is at most one turn per event loop iteration, and each step handles all clients in a
+    batch. Interleaving the steps with system calls evicts the CPU caches, and makes a read up to 20
+    % slower.
 
-    What is given to `before` and `after` is called once, and raises nothing.
+    Callbacks passed to `before` and `after` are called once, and must not raise.
     """
 
     def __init__(self, run: Work) -> None:
-        """``run`` gives the node what came; it raises nothing either."""
+        """``run`` passes the queued inputs to the node. It must not raise."""
         self._loop: Final = asyncio.get_running_loop()
         self._run = run
         self._before: list[Work] = []
         self._after: list[Work] = []
         self._is_running = False
-        #: Whether a turn will come soon.
+        #: Whether a turn is scheduled.
         self.is_due = False
 
     def request(self) -> None:
-        """Have a turn soon."""
+        """Schedule a turn."""
         if not self.is_due:
             self.is_due = True
             self._loop.call_soon(self._turn)
 
-    def before(self, take: Work) -> None:
-        """Have a turn soon, and ``take`` called at its beginning."""
-        self._before.append(take)
+    def before(self, callback: Work) -> None:
+        """Schedule a turn, and call ``callback`` at its start."""
+        self._before.append(callback)
         if not self.is_due:
             self.request()
 
-    def after(self, write: Work) -> None:
-        """Have ``write`` called at the end of the turn under way, or soon if there is none."""
+    def after(self, callback: Work) -> None:
+        """Call ``callback`` at the end of the current turn, or soon if none is running."""
         if self._is_running:
-            self._after.append(write)
+            self._after.append(callback)
         else:
-            self._loop.call_soon(write)
+            self._loop.call_soon(callback)
 
     def _turn(self) -> None:
         self._is_running = True
         arrived, self._before = self._before, []
-        for take in arrived:
-            take()
+        for callback in arrived:
+            callback()
         self.is_due = False
-        if self._before:  # came meanwhile
+        if self._before:  # added by one of those callbacks
             self.request()
         self._run()
         self._is_running = False
-        answered, self._after = self._after, []
-        for write in answered:
+        writers, self._after = self._after, []
+        for write in writers:
             write()
 
 

@@ -1,12 +1,11 @@
-"""The node's Prometheus metrics: their names, and how they are filled.
+"""The node's Prometheus metrics.
 
-Made once for a process. Counters and histograms are filled where the thing happens (handlers,
-driver); gauges are set at scrape time from what the node says of itself, so that nothing is
-counted twice. Labels never come from keys: every label value is from a closed set, so the number
-of series is bounded. Names are a contract: dashboards and alerts use them.
+Counters and histograms are updated where the event happens. Gauges are read from the node's status
+at scrape time. Label values come from fixed sets and never from keys, so the number of series is
+bounded. Dashboards and alerts depend on the names.
 
-Below are the collectors for what happens often, which cost less than prometheus_client's, and what
-measures times that nobody else sees: the node class and the store read no clock.
+This module also has lock-free collectors for the hot paths, and timers for the node and the store,
+which read no clock themselves.
 """
 
 import math
@@ -37,7 +36,7 @@ from raftkv.node.status import ClusterStatus, State, Status
 from raftkv.raft import Positions
 from raftkv.raft.messages import NodeId
 
-# From a write that the page cache took to a disk so slow that a leader steps down.
+# From a cached write up to a disk so slow that the leader steps down.
 _DISK_SECONDS: Final = (
     0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 3.0, 20.0,
 )  # fmt: skip
@@ -47,18 +46,17 @@ _REQUEST_SECONDS: Final = (
 _LOOP_SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.3, 1.0, 10.0)
 
 _METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "gRPC"})
-# Entries that are timed at once; those beyond (a disk or a quorum that does not answer) are not.
+# The most entries timed concurrently. Reached only when the disk or the quorum is stalled.
 _TIMED_MAX: Final = 1024
 
 _ROLES: Final = ("leader", "follower", "learner", "pre_candidate", "candidate")
 
 
 class Metrics:
-    """All metrics of one node. Used on the event loop's thread only."""
+    """All metrics of one node. Not thread-safe."""
 
     def __init__(self, version: str = "") -> None:
-        """``version`` is the node's, for `raftkv_build_info`."""
-        # A second series for each metric, which nobody graphs.
+        # These would double the number of series, and are not used.
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = registry = CollectorRegistry()
 
@@ -69,16 +67,18 @@ class Metrics:
             return Gauge(name, text, labels, registry=registry)
 
         def histogram(name: str, text: str, buckets: tuple[float, ...]) -> Histogram:
-            made = Histogram(name, text, buckets)
-            registry.register(made)
-            return made
+            collector = Histogram(name, text, buckets)
+            registry.register(collector)
+            return collector
 
         ProcessCollector(registry=registry)
-        gauge("raftkv_build_info", "Always 1; the label tells", "version").labels(version).set(1)
+        gauge("raftkv_build_info", "Always 1, labelled with the version", "version").labels(
+            version
+        ).set(1)
 
-        #: Filled by the driver and the shell.
+        #: Updated by the driver and the process.
         self.leader_changes = counter(
-            "raftkv_leader_changes_total", "Times this node saw another leader"
+            "raftkv_leader_changes_total", "Leader changes seen by this node"
         )
         self.wal_fsync_seconds = histogram(
             "raftkv_wal_fsync_seconds",
@@ -87,7 +87,7 @@ class Metrics:
         )
         self.wal_queue_seconds = histogram(
             "raftkv_wal_queue_seconds",
-            "Time an entry of the log waited for the disk until its write began",
+            "Time a log entry waited for its write to start",
             _DISK_SECONDS,
         )
         self.commit_seconds = histogram(
@@ -96,38 +96,39 @@ class Metrics:
             _DISK_SECONDS,
         )
         self.apply_seconds = histogram(
-            "raftkv_apply_seconds", "Time of one slice of applying committed entries", _DISK_SECONDS
+            "raftkv_apply_seconds", "Time to apply one slice of committed entries", _DISK_SECONDS
         )
         self.event_loop_lag_seconds = histogram(
             "raftkv_event_loop_lag_seconds", "How late the event loop ran a timer", _LOOP_SECONDS
         )
         self.gc_pause_seconds = histogram(
-            "raftkv_gc_pause_seconds", "Time of one run of the garbage collector", _LOOP_SECONDS
+            "raftkv_gc_pause_seconds", "Duration of garbage collections", _LOOP_SECONDS
         )
         self._peers_refused = counter(
-            "raftkv_peer_connections_refused_total", "Peer connections cut, by reason", "reason"
+            "raftkv_peer_connections_refused_total",
+            "Rejected peer connections, by reason",
+            "reason",
         )
         self._tls_handshakes_failed = counter(
             "raftkv_tls_handshakes_failed_total",
-            "Connections to the listeners of clients and administrators without TLS, or with a"
-            " certificate that is not accepted",
+            "Failed TLS handshakes on the client and admin listeners",
         )
         self.connections_evicted = counter(
             "raftkv_http_connections_evicted_total",
-            "Idle connections closed to make room for new ones",
+            "Idle connections closed to admit new ones",
         )
         self.connections_refused = counter(
             "raftkv_http_connections_refused_total",
-            "Connections that found all places taken by others that were not idle",
+            "Connections over the limit while none was idle",
         )
         self.audit_lines_lost = counter(
-            "raftkv_audit_lines_lost_total", "Lines of the audit log that nobody took in time"
+            "raftkv_audit_lines_lost_total", "Audit lines dropped because the output was blocked"
         )
         self._reloads = counter(
-            "raftkv_reloads_total", "Times that changed files were taken into use", "files"
+            "raftkv_reloads_total", "Successful reloads of changed files", "files"
         )
         self._reload_failing = gauge(
-            "raftkv_reload_failing", "Whether files changed, are broken and are not used", "files"
+            "raftkv_reload_failing", "1 if changed files could not be loaded", "files"
         )
         self._certificate_expiry = gauge(
             "raftkv_certificate_expiry_timestamp_seconds", "When a certificate expires", "use"
@@ -137,35 +138,36 @@ class Metrics:
         )
         self._leader: NodeId | None = None
 
-        #: Filled by the HTTP handlers.
+        #: Updated by the API handlers.
         self.proposals_committed = Tally(
             "raftkv_proposals_committed_total", "Writes received here and applied"
         )
         registry.register(self.proposals_committed)
         self.proposals_failed = counter(
-            "raftkv_proposals_failed_total", "Writes received here that failed or are unknown"
+            "raftkv_proposals_failed_total",
+            "Writes received here that failed or have an unknown outcome",
         )
         self.watch_lag_seconds = histogram(
             "raftkv_watch_lag_seconds",
-            "Time from a change in the store until all live watches were told",
+            "Time from a change in the store until all live watches were notified",
             _REQUEST_SECONDS,
         )
         self.watches_cut = counter(
             "raftkv_watches_cut_total", "Watches ended because their client read too slowly"
         )
-        self._watchers = gauge("raftkv_watchers", "Watches and long polls that are served")
+        self._watchers = gauge("raftkv_watchers", "Open watches and long polls")
         requests = RequestMetrics()
         registry.register(requests)
-        #: Count an answered request: its row of the route table, method, status, seconds.
+        #: Count a completed request, given its route, method, status and duration.
         self.observe_request = requests.observe
 
         self._idempotency_hits = counter(
             "raftkv_idempotency_hits_total",
-            "Answers of this node that told an earlier outcome again",
+            "Retried requests served from an idempotency record",
         )
-        self._hits_told = 0  # of what the node counted
+        self._hits_counted = 0  # the node's count at the last scrape
 
-        #: Filled at scrape time.
+        #: Set at scrape time.
         self._gauges = [
             (gauge(f"raftkv_{name}", text), value) for name, (text, value) in _GAUGES.items()
         ]
@@ -175,33 +177,33 @@ class Metrics:
             tuple(str(state) for state in State),
         )
         self._peer_rtt_seconds = gauge(
-            "raftkv_peer_rtt_seconds", "Round trip to a peer (leader only)", "peer"
+            "raftkv_peer_rtt_seconds", "Round-trip time to a peer (leader only)", "peer"
         )
         self._peer_lag_entries = gauge(
             "raftkv_peer_lag_entries", "Entries a peer is behind (leader only)", "peer"
         )
         self._peer_last_contact_seconds = gauge(
-            "raftkv_peer_last_contact_seconds", "Since a peer answered last (leader only)", "peer"
+            "raftkv_peer_last_contact_seconds",
+            "Time since a peer last responded (leader only)",
+            "peer",
         )
 
     def show_frames_dropped(self, sources: Mapping[str, Callable[[], int]]) -> None:
-        """Show at each scrape what the ``sources`` counted, each under its reason. Call once."""
+        """Export the dropped frame counts of ``sources``, labelled by reason. Call once."""
         self.registry.register(_FramesDropped(sources))
 
     def show_watchers(self, count: Callable[[], int]) -> None:
-        """Show at each scrape how many watches and long polls there are."""
+        """Export ``count()`` as the number of watches and long polls."""
         self._watchers.set_function(count)
 
     def count_peer_refused(self, reason: str) -> None:
-        """A peer connection was cut; ``reason`` is from the transport's closed set."""
         self._peers_refused.labels(reason).inc()
 
     def count_handshake_failed(self) -> None:
-        """A client could not be spoken to."""
         self._tls_handshakes_failed.inc()
 
     def observe_reload(self, files: str, *, loaded: bool, is_failing: bool) -> None:
-        """Watched files were looked at; ``files`` is from the process's closed set."""
+        """Record the result of polling the watched group ``files``."""
         self._reloads.labels(files).inc(int(loaded))
         self._reload_failing.labels(files).set(is_failing)
 
@@ -214,21 +216,21 @@ class Metrics:
             self._certificate_expiring.labels(use).set(is_expiring)
 
     def observe_role(self, change: RoleChanged) -> None:
-        """Count a change of leader; not the moments without one, nor a change of role."""
+        """Count a change to a different leader. Periods without a leader do not count."""
         if change.leader is not None and change.leader != self._leader:
             self._leader = change.leader
             self.leader_changes.inc()
 
     def render(self, status: Status, cluster: ClusterStatus) -> bytes:
-        """The text of a scrape, with the gauges as ``status`` and ``cluster`` say."""
+        """Set the gauges from ``status`` and ``cluster``, and return the text of a scrape."""
         for each, value in self._gauges:
             each.set(value(status, cluster))
         for role, gauge in self._roles.items():
             gauge.set(role == status.role)
         for state, gauge in self._states.items():
             gauge.set(state == status.state)
-        self._idempotency_hits.inc(max(0, status.idempotency_hits - self._hits_told))
-        self._hits_told = status.idempotency_hits
+        self._idempotency_hits.inc(max(0, status.idempotency_hits - self._hits_counted))
+        self._hits_counted = status.idempotency_hits
         self._peer_rtt_seconds.clear()
         self._peer_lag_entries.clear()
         self._peer_last_contact_seconds.clear()
@@ -246,15 +248,14 @@ class Metrics:
 
 
 class _FramesDropped:
-    """A counter whose parts are kept where frames are dropped, on the way of every message."""
+    """Collects plain integer counters, which are cheap enough for the path of every frame."""
 
     def __init__(self, sources: Mapping[str, Callable[[], int]]) -> None:
         self._sources = sources
 
     def collect(self) -> Iterator[CounterMetricFamily]:
-        """Called by the registry."""
         family = CounterMetricFamily(
-            "raftkv_peer_frames_dropped", "Frames of peers not handed on", labels=["reason"]
+            "raftkv_peer_frames_dropped", "Dropped peer frames", labels=["reason"]
         )
         for reason, count in self._sources.items():
             family.add_metric([reason], count())
@@ -262,7 +263,7 @@ class _FramesDropped:
 
 
 def _children(gauge: Gauge, values: Iterable[str]) -> dict[str, Gauge]:
-    """The children of a gauge with one label; all series are there from the start."""
+    """Create all series of a gauge with one label, so that they exist from the start."""
     return {value: gauge.labels(value) for value in values}
 
 
@@ -270,11 +271,11 @@ def _or_nan(value: float | None) -> float:
     return math.nan if value is None else value
 
 
-# By name: the help text, and what a scrape shows of (s)tatus and (c)luster.
+# Metric name -> help text, and its value as a function of (s)tatus and (c)luster.
 _GAUGES: Final[Mapping[str, tuple[str, Callable[[Status, ClusterStatus], float]]]] = {
     "has_leader": ("Whether this node knows a leader", lambda s, _: s.leader is not None),
     "is_leader": (
-        "Whether this node leads",
+        "Whether this node is the leader",
         lambda s, _: s.leader is not None and s.leader == s.member_id,
     ),
     "is_learner": ("Whether this node is a learner", lambda s, _: s.role == "learner"),
@@ -284,50 +285,56 @@ _GAUGES: Final[Mapping[str, tuple[str, Callable[[Status, ClusterStatus], float]]
     "last_log_index": ("Last index of the log", lambda s, _: s.last_log_index),
     "first_log_index": ("First index of the log in memory", lambda s, _: s.first_log_index),
     "durable_index": ("Highest index on this node's disk", lambda s, _: s.durable_index),
-    "voters": ("Voters of the configuration this node knows", lambda _, c: len(c.voters)),
-    "learners": ("Learners of the configuration this node knows", lambda _, c: len(c.learners)),
+    "voters": ("Voters in this node's configuration", lambda _, c: len(c.voters)),
+    "learners": ("Learners in this node's configuration", lambda _, c: len(c.learners)),
     "is_joint": (
-        "Whether the configuration is joint: a change of members is half done",
+        "Whether a membership change is in its joint phase",
         lambda _, c: bool(c.voters_outgoing),
     ),
     "fault_tolerance": (
-        "Voters that may still be lost (leader only; else NaN)",
+        "Further voters that can fail (leader only, otherwise NaN)",
         lambda _, c: _or_nan(c.fault_tolerance),
     ),
     "proposals_pending": (
-        "Requests waiting for the node's answer",
+        "Requests waiting for a result",
         lambda s, _: s.pending_requests,
     ),
     "db_bytes": ("Size of the store", lambda s, _: s.db_bytes),
     "keys": ("Keys in the store", lambda s, _: s.keys),
     "revision": ("Revision of the store", lambda s, _: s.revision),
     "compacted_revision": (
-        "Oldest revision that can be read; 0: all can",
+        "Oldest readable revision; 0 if nothing is compacted",
         lambda s, _: s.compacted_revision,
     ),
-    "leases": ("Leases, with those of locks and of single keys", lambda s, _: s.leases),
+    "leases": ("Leases, including those of locks and key TTLs", lambda s, _: s.leases),
     "locks": ("Locks that are held", lambda s, _: s.locks),
     "idempotency_records": (
-        "Outcomes kept for requests with an idempotency key",
+        "Stored results of requests with an idempotency key",
         lambda s, _: s.idempotency_records,
     ),
-    "idempotency_bytes": ("Size of these outcomes", lambda s, _: s.idempotency_bytes),
-    "logical_bytes": ("What the store holds, as the quota counts it", lambda s, _: s.logical_bytes),
-    "quota_bytes": ("Beyond it only writes that make room are taken", lambda s, _: s.quota_bytes),
+    "idempotency_bytes": ("Size of the idempotency records", lambda s, _: s.idempotency_bytes),
+    "logical_bytes": (
+        "Size of the data that counts towards the quota",
+        lambda s, _: s.logical_bytes,
+    ),
+    "quota_bytes": (
+        "Size above which only writes that free space are accepted",
+        lambda s, _: s.quota_bytes,
+    ),
     "hash_mismatch": (
         "Differences found between this node's state and a peer's",
         lambda s, _: s.hash_mismatches,
     ),
     "snapshot_failing": (
-        "Whether the last attempt to make a snapshot failed",
+        "Whether the last attempt to take a snapshot failed",
         lambda s, _: bool(s.snapshot_error),
     ),
     "snapshot_age_seconds": (
-        "Since this process made or received its newest snapshot; else NaN",
+        "Age of the newest snapshot that this process took or received, or NaN",
         lambda s, _: _or_nan(s.snapshot_age_seconds),
     ),
     "snapshot_duration_seconds": (
-        "Time to make the last snapshot; NaN before the first",
+        "Duration of the last snapshot; NaN before the first",
         lambda s, _: _or_nan(s.snapshot_duration_seconds),
     ),
 }
@@ -337,37 +344,33 @@ _GAUGES: Final[Mapping[str, tuple[str, Callable[[Status, ClusterStatus], float]]
 
 
 class Buckets:
-    """The counts and the sum of one series, for one thread.
+    """The bucket counts and sum of one histogram series. Not thread-safe.
 
-    A value costs one search and two additions. prometheus_client's histograms take three locks and
-    compare with one bucket after another, which was three percent of a write.
+    An observation costs one binary search and two additions. prometheus_client takes three locks
+    and scans the buckets linearly, which cost 3 % of a write.
     """
 
     __slots__ = ("_bounds", "_counts", "_sum")
 
     def __init__(self, bounds: Sequence[float]) -> None:
-        """``bounds`` ascend; one for what is beyond the last of them is added."""
+        """``bounds`` are ascending; the +Inf bucket is implied."""
         self._bounds = bounds
-        self._counts = [0] * (len(bounds) + 1)  # by bucket, each without those below
+        self._counts = [0] * (len(bounds) + 1)  # not cumulative
         self._sum = 0.0
 
     def observe(self, value: float) -> None:
-        """Add a value."""
         self._counts[bisect_left(self._bounds, value)] += 1
         self._sum += value
 
     def add_to(self, family: HistogramMetricFamily, labels: Sequence[str] = ()) -> None:
-        """Add this series to a family that is being made."""
+        """Add this series to ``family``."""
         names = (*map(floatToGoString, self._bounds), "+Inf")
         counts = list(zip(names, accumulate(self._counts), strict=True))
         family.add_metric(list(labels), counts, self._sum)
 
 
 class Tally:
-    """A counter with one series, to be registered as a collector: for what every write counts.
-
-    As for `Buckets`, prometheus_client's own takes a lock and three calls.
-    """
+    """An unlabelled counter without prometheus_client's lock, for the path of every write."""
 
     def __init__(self, name: str, text: str) -> None:
         self._name = name
@@ -375,33 +378,29 @@ class Tally:
         self._count = 0
 
     def inc(self) -> None:
-        """Count one more."""
         self._count += 1
 
     def collect(self) -> Iterator[CounterMetricFamily]:
-        """Called by the registry."""
         yield CounterMetricFamily(self._name, self._text, self._count)
 
 
 class Histogram:
-    """A metric with one series, to be registered as a collector."""
+    """An unlabelled histogram built on `Buckets`."""
 
     def __init__(self, name: str, text: str, bounds: Sequence[float]) -> None:
         self._name = name
         self._text = text
         self._buckets = Buckets(bounds)
-        #: Add a value.
         self.observe = self._buckets.observe
 
     def collect(self) -> Iterator[HistogramMetricFamily]:
-        """Called by the registry."""
         family = HistogramMetricFamily(self._name, self._text)
         self._buckets.add_to(family)
         yield family
 
 
 class _Series:
-    """Of one route, method and status; ``latency`` is of the route and method."""
+    """The count for a route, method and status. ``latency`` is shared across statuses."""
 
     __slots__ = ("count", "latency")
 
@@ -411,38 +410,34 @@ class _Series:
 
 
 class RequestMetrics:
-    """How often and how fast requests were answered.
-
-    An observation is one look-up and three additions; the families are made at scrape time.
-    """
+    """Request counts and latencies. An observation is one lookup and three additions."""
 
     def __init__(self) -> None:
         self._series: dict[tuple[str, str, int], _Series] = {}
         self._latencies: dict[tuple[str, str], Buckets] = {}
 
     def observe(self, route: str, method: str, code: int, seconds: float) -> None:
-        """Count an answered request. ``route`` is a row of the route table, never a path."""
+        """Count a completed request. ``route`` is a route template, never a concrete path."""
         series = self._series.get((route, method, code))
         if series is None:
-            series = self._series_of(route, method if method in _METHODS else "other", code)
+            series = self._create_series(route, method if method in _METHODS else "other", code)
         series.count += 1
         series.latency.observe(seconds)
 
-    def _series_of(self, route: str, method: str, code: int) -> _Series:
+    def _create_series(self, route: str, method: str, code: int) -> _Series:
         latency = self._latencies.setdefault((route, method), Buckets(_REQUEST_SECONDS))
         return self._series.setdefault((route, method, code), _Series(latency))
 
     def collect(self) -> Iterator[CounterMetricFamily | HistogramMetricFamily]:
-        """Called by the registry."""
         requests = CounterMetricFamily(
-            "raftkv_http_requests", "Answered requests", labels=["route", "method", "code"]
+            "raftkv_http_requests", "Completed requests", labels=["route", "method", "code"]
         )
         for (route, method, code), series in self._series.items():
             requests.add_metric([route, method, str(code)], series.count)
         yield requests
         seconds = HistogramMetricFamily(
             "raftkv_http_request_seconds",
-            "Time from a request's head to its answer",
+            "Time from a request's headers to its response",
             labels=["route", "method"],
         )
         for labels, latency in self._latencies.items():
@@ -454,11 +449,11 @@ class RequestMetrics:
 
 
 class LogTimes:
-    """Fills two histograms: the wait for a write to begin, and from proposal to commit.
+    """Measures how long log entries wait for their write to start, and for their commit.
 
-    The driver shows it the node's positions after every turn. The loop's clock is kept in
-    milliseconds by uvloop, too coarse for a disk that takes half of one. One entry holds all
-    commands of a turn, so what is measured is per entry, not per command.
+    The driver passes in the log positions after every turn. uvloop's clock has millisecond
+    resolution, which is too coarse for a fast disk, so this has its own. An entry holds all
+    commands of a turn, and times are per entry.
     """
 
     def __init__(
@@ -467,35 +462,35 @@ class LogTimes:
         committed: Callable[[float], None],
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        """``committed`` is told of entries that this node proposed as leader, ``queued`` of all."""
+        """``queued`` gets the time of every entry, ``committed`` of those proposed as leader."""
         self._queued = queued
         self._committed = committed
         self._clock = clock
-        self._last_index: int | None = None  # None: not seen yet
+        self._last_index: int | None = None  # None before the first turn
         # Last index of a turn's entries, and when that turn ended.
         self._unwritten: deque[tuple[int, float]] = deque()
         self._uncommitted: deque[tuple[int, float]] = deque()
 
     def turn(self, positions: Positions | None) -> None:
-        """To be called after every turn; None before recovery."""
+        """Record the positions after a turn. They are None during recovery."""
         if positions is None:
             return
         is_leader, last_index, handed_out_index, commit_index = positions
         unwritten, uncommitted = self._unwritten, self._uncommitted
         if not is_leader:
-            uncommitted.clear()  # whether they are committed, and when, is another's business
+            uncommitted.clear()  # a new leader decides whether and when they commit
         if last_index == self._last_index and not unwritten and not uncommitted:
             return
         now = self._clock()
         if self._last_index is None:
-            self._last_index = last_index  # what recovery found was proposed long ago
+            self._last_index = last_index  # recovered entries were proposed long ago
         elif last_index > self._last_index:
             if len(unwritten) < _TIMED_MAX:
                 unwritten.append((last_index, now))
             if is_leader and len(uncommitted) < _TIMED_MAX:
                 uncommitted.append((last_index, now))
         elif last_index < self._last_index:
-            # Entries were overwritten: the same indexes now name others.
+            # The log was truncated, so these indexes now refer to other entries.
             unwritten.clear()
             uncommitted.clear()
         self._last_index = last_index
@@ -506,7 +501,7 @@ class LogTimes:
 
 
 class TimedEngine:
-    """An `Engine` that reports the seconds of each write: one slice of applying."""
+    """An `Engine` that reports the duration of each write, which is one apply slice."""
 
     def __init__(self, engine: Engine, observe: Callable[[float], None]) -> None:
         self.engine = engine
@@ -517,12 +512,11 @@ class TimedEngine:
         self.close: Callable[[], None] = engine.close
 
     def write(self) -> AbstractContextManager[EngineWriter]:
-        """See `Engine.write`."""
         return _TimedWrite(self.engine.write(), self._observe)
 
 
 class _TimedWrite:
-    """A write that reports its seconds when it has ended well."""
+    """A write transaction that reports its duration if it commits."""
 
     __slots__ = ("_observe", "_started_at", "_write")
 
@@ -557,19 +551,15 @@ class TimedEngineFactory:
         self.distrust: Callable[[], None] = factory.distrust
 
     def open(self) -> Engine:
-        """See `EngineFactory.open`."""
         return TimedEngine(self._factory.open(), self._observe)
 
     def rebuild(self, reason: str) -> Engine:
-        """See `EngineFactory.rebuild`."""
         return TimedEngine(self._factory.rebuild(reason), self._observe)
 
     def start_install(self) -> EngineInstall:
-        """See `EngineFactory.start_install`."""
         return _TimedInstall(self._factory.start_install(), self._observe)
 
     def close_clean(self, engine: Engine) -> None:
-        """See `EngineFactory.close_clean`."""
         assert isinstance(engine, TimedEngine), "not an engine of this factory"
         self._factory.close_clean(engine.engine)
 
@@ -584,5 +574,4 @@ class _TimedInstall:
         self.abort: Callable[[], None] = install.abort
 
     def finish(self) -> Engine:
-        """See `EngineInstall.finish`."""
         return TimedEngine(self._install.finish(), self._observe)

@@ -1,9 +1,8 @@
-"""One node process, from settings to exit code.
+"""The lifecycle of a node process, from settings to exit code.
 
-Owns the order of things: listeners are bound before the data directory is touched (an occupied
-port changes nothing), the node recovers, serves, and ends in one of two ways: in order, after a
-signal (`raftkv.server.drain`), or at once with exit code 1, when it says that it cannot go on.
-Called by `raftkv.cli.node_command`. Everything else is somebody else's business.
+Listeners are bound before the data directory is touched, so an occupied port changes nothing. The
+node then recovers and serves. It exits gracefully after a signal (see `drain`), or immediately with
+code 1 if it cannot continue.
 """
 
 import asyncio
@@ -59,34 +58,34 @@ from raftkv.storage.os_disk import OsDisk
 
 _LOG: Final = logging.getLogger(__name__)
 
-# A thread that comes back from a system call waits so long for the interpreter lock.
+# The longest that a thread returning from a system call waits for the interpreter lock.
 SWITCH_INTERVAL_SECONDS: Final = 0.0005
-# What is left alone by the collector for so long is rarely garbage: messages and entries are
-# untracked or short-lived.
+# Collect rarely: messages and entries are untracked or short-lived, so there is little cyclic
+# garbage.
 GC_THRESHOLDS: Final = (50_000, 20, 100)
 CLOSE_SECONDS_MAX: Final = 2.0
 
 try:
     import uvloop
-except ImportError:  # not built for this system
+except ImportError:  # not available on this platform
     _new_event_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
 else:
     _new_event_loop = uvloop.new_event_loop
 
 
 class StartError(Exception):
-    """The node cannot run as it was asked to; one sentence for a person."""
+    """The node cannot start. The message is meant for the user."""
 
 
 def run(settings: ServerSettings) -> int:
-    """Run a node until it is told to end; returns the exit code. Raises StartError."""
+    """Run a node until it shuts down, and return the exit code. Raises StartError."""
     context = LogContext(settings.name)
     configure_logging(context, settings.log_format, settings.log_level)
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     try:
         restore.finish_pending(settings.data, settings.node_settings(version("raftkv")))
     except restore.RESTORE_ERRORS as error:
-        raise StartError(f"no new cluster was made of {settings.data}: {error}") from None
+        raise StartError(f"cannot create a new cluster from {settings.data}: {error}") from None
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
         return runner.run(_run(settings, context))
 
@@ -96,7 +95,7 @@ async def _run(settings: ServerSettings, context: LogContext) -> int:
 
 
 class NodeProcess:
-    """The parts of one node process. Made with the loop running, to be run once."""
+    """The components of a node process. Create it inside the event loop, and run it once."""
 
     def __init__(self, settings: ServerSettings, context: LogContext) -> None:
         self._settings = settings
@@ -141,32 +140,30 @@ class NodeProcess:
         )
         self._stall_exit_seconds = node_settings.disk_stall_exit_seconds
         self._watchdog: Watchdog | None = None
-        self._listeners = _HttpListeners()
-        self._server: HttpServer | None = None  # of clients
+        self._listeners = _Listeners()
+        self._server: HttpServer | None = None  # the client listener
         self._plain_clients = None if settings.ca_dir is None else PlainClients()
         if self._plain_clients is not None:
             self._metrics.registry.register(self._plain_clients)
         end = partial(self._on_signal, 0.0)
         self._recovery = Recovery(settings.data, driver, end)
-        # Set by the first signal to the seconds that the drain is to take; the next one hurries.
-        self._told_to_end: asyncio.Future[float] = asyncio.get_running_loop().create_future()
+        # The first signal resolves this to the drain time. A second one shortens the drain.
+        self._shutdown: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._hurry = Hurry()
 
     async def run(self) -> int:
-        """The exit code. Raises StartError."""
+        """Start, serve and shut down. Return the exit code, or raise StartError."""
         self._handle_signals()
         stopped = self._driver.stopped
         try:
-            self._secure()
+            self._load_security()
             await self._listen()
             self._lock_data()
             async with asyncio.TaskGroup() as group:
                 starting = group.create_task(self._start())
-                await asyncio.wait(
-                    (self._told_to_end, stopped), return_when=asyncio.FIRST_COMPLETED
-                )
+                await asyncio.wait((self._shutdown, stopped), return_when=asyncio.FIRST_COMPLETED)
                 if not stopped.done():
-                    seconds = self._told_to_end.result()
+                    seconds = self._shutdown.result()
                     await drain(self._driver, self._listeners, seconds, self._hurry)
                 starting.cancel()
         finally:
@@ -182,13 +179,13 @@ class NodeProcess:
     def _handle_signals(self) -> None:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._on_signal, self._settings.drain_seconds)
-        # Somebody at a terminal: no endpoints to wait for.
+        # Ctrl-C comes from a terminal, so there is no load balancer to wait for.
         loop.add_signal_handler(signal.SIGINT, self._on_signal, 0.0)
         if self._settings.stop_at_eof:
             self._watch_stdin(sys.stdin.fileno())
 
     def _watch_stdin(self, descriptor: int) -> None:
-        """Its writing end closes when whoever started this process is gone, even by SIGKILL."""
+        """Shut down at end of input. The pipe closes even if the parent dies by SIGKILL."""
         loop = asyncio.get_running_loop()
 
         def on_readable() -> None:
@@ -203,13 +200,13 @@ class NodeProcess:
         loop.add_reader(descriptor, on_readable)
 
     def _on_signal(self, drain_seconds: float) -> None:
-        if self._told_to_end.done():
+        if self._shutdown.done():
             self._hurry.begin()
         else:
-            self._told_to_end.set_result(drain_seconds)
+            self._shutdown.set_result(drain_seconds)
 
-    def _secure(self) -> None:
-        """Load certificates and tokens, before anybody can connect."""
+    def _load_security(self) -> None:
+        """Load certificates and tokens, before any listener is open."""
         try:
             self._security.load()
         except SecurityError as error:
@@ -221,15 +218,15 @@ class NodeProcess:
     async def _listen(self) -> None:
         settings = self._settings
         both = Listener.CLIENT if settings.admin_addr else Listener.CLIENT | Listener.ADMIN
-        await self._listen_http("clients", settings.addr, both)
+        await self._listen_api("clients", settings.addr, both)
         if settings.admin_addr is not None:
-            await self._listen_http("administrators", settings.admin_addr, Listener.ADMIN)
+            await self._listen_api("administrators", settings.admin_addr, Listener.ADMIN)
         if settings.metrics_addr is not None:
-            await self._listen_http("metrics", settings.metrics_addr, Listener.METRICS)
+            await self._listen_api("metrics", settings.metrics_addr, Listener.METRICS)
         with _explain_bind("peers", settings.peer_addr):
             await self._driver.transport.listen(settings.peer_addr, self._describe)
 
-    async def _listen_http(self, what: str, address: Address, listener: Listener) -> None:
+    async def _listen_api(self, purpose: str, address: Address, listener: Listener) -> None:
         security = self._security
         if Listener.CLIENT in listener:
             connections_max = client_connections_max(
@@ -237,7 +234,7 @@ class NodeProcess:
             )
         else:
             connections_max = other_connections_max(self._open_files)
-        # Prometheus and the kubelet come without certificate and token.
+        # Prometheus and the kubelet have neither a certificate nor a token.
         is_open = listener is Listener.METRICS
         is_for_clients = Listener.CLIENT in listener
         settings = replace(
@@ -264,14 +261,14 @@ class NodeProcess:
             tls = security.clients.context if is_for_clients else security.clients.admin_context
             if self._settings.ca_dir is not None:
                 tls.refuse_plain = server.refuse_plain
-        with _explain_bind(what, address):
+        with _explain_bind(purpose, address):
             await self._listeners.add(server, address, tls)
         if is_for_clients:
             self._server = server
             self._apply_rules()
 
     def _apply_rules(self) -> None:
-        """Ask of clients from now on what the operator says, if there is one."""
+        """Close plain-text client connections if the access file now requires TLS."""
         if self._server is not None and self._security.clients_need_tls:
             self._server.end_plain_connections()
 
@@ -288,17 +285,17 @@ class NodeProcess:
             raise StartError(str(error)) from None
 
     async def _start(self) -> None:
-        """Recover, then become part of a cluster if `--peers` says which."""
+        """Recover, then form a cluster from `--peers` if the node has none."""
         for warning in self._settings.warnings:
             _LOG.warning(warning)
-        self._warn_of_volume()
+        self._check_volume()
         started_at = time.monotonic()
         await self._driver.start()
         identity = self._driver.identity
         if identity is None:
-            return  # it has stopped instead
+            return  # the node stopped during recovery
         self._watch_loop()
-        self._tame_collector()
+        self._tune_gc()
         _LOG.info(
             "member %016x serves clients at %s and peers at %s after %.2f s",
             identity.member_id,
@@ -309,11 +306,11 @@ class NodeProcess:
         if identity.cluster_id is not None:
             reason = self._engines.rebuild_reason
             if reason is not None:
-                _LOG.info("the state machine was built anew from snapshot and log: %s", reason)
-            await self._tell_if_elsewhere(identity.member_id)
+                _LOG.info("the state machine was rebuilt from the snapshot and log: %s", reason)
+            await self._check_own_address(identity.member_id)
             return
         if self._settings.peers is None:
-            _LOG.info("waiting for a cluster: to be bootstrapped, or added to one")
+            _LOG.info("waiting for a cluster: bootstrap this node, or add it to one")
             return
         await form_cluster(
             self._driver,
@@ -323,42 +320,42 @@ class NodeProcess:
             tls=self._security.peers,
         )
 
-    def _warn_of_volume(self) -> None:
+    def _check_volume(self) -> None:
         try:
             mounts = Path("/proc/self/mounts").read_text()
         except OSError:
-            return  # another system
+            return  # not Linux
         kind = unsafe_file_system(self._settings.data.resolve(), mounts)
         if kind is not None:
             _LOG.warning(
-                "%s is on a file system of the kind %s: after a failure of the network or of its "
-                "server the node's data may be damaged or lost; use a local disk or a block volume",
+                "%s is on a %s file system, where a network or server failure can damage or lose "
+                "data; use a local disk or a block volume",
                 self._settings.data,
                 kind,
             )
 
-    async def _tell_if_elsewhere(self, member_id: NodeId) -> None:
-        """The other members hear this one only from the address that the configuration has."""
+    async def _check_own_address(self, member_id: NodeId) -> None:
+        """Log an error if the node is not at its configured address, where peers expect it."""
         members = self._driver.cluster().members
         listed = next((member.peer_url for member in members if member.id == member_id), None)
         here = str(self._settings.advertise_peer)
         if listed in (None, here) or len(members) == 1:
             return
         try:
-            found = await probe(listed, member_id, self._security.peers)
+            reply = await probe(listed, member_id, self._security.peers)
         except OSError:
-            answers = "nobody answers there"
+            finding = "it is unreachable"
         else:
-            if found.incarnation == self._driver.transport.incarnation:
-                return  # another spelling of the same place
-            answers = "another process answers there"
+            if reply.incarnation == self._driver.transport.incarnation:
+                return  # a different name for the same address
+            finding = "another process runs there"
         _LOG.error(
-            "this member is expected at %s and not at %s, and the others hear it only from there "
-            "(%s): if this is a copy of a member's disk, it takes no part; if the member moved, "
-            "start it at its address, or let an empty node replace it",
+            "this member is expected at %s, not at %s, and its peers accept it only from there "
+            "(%s). A copy of a member's disk cannot take part. If the member has moved, start it "
+            "at its old address, or replace it with an empty node",
             listed,
             here,
-            answers,
+            finding,
         )
 
     def _describe(self, sender: NodeId) -> ProbeReply | None:
@@ -378,7 +375,7 @@ class NodeProcess:
             incarnation=self._driver.transport.incarnation,
         )
 
-    # ---- while it runs ----------------------------------------------------------------------
+    # ---- running ----------------------------------------------------------------------------
 
     def _on_role(self, change: RoleChanged) -> None:
         self._metrics.observe_role(change)
@@ -390,49 +387,50 @@ class NodeProcess:
             _LOG.info("%s in term %d, led by %s", change.role, change.term, leader)
 
     def _watch_loop(self) -> None:
-        """End the process if the loop does not come back here for long."""
+        """Feed the watchdog, which exits the process if the event loop hangs."""
         if self._watchdog is None:
             self._watchdog = Watchdog(self._stall_exit_seconds)
         self._watchdog.beat()
         asyncio.get_running_loop().call_later(BEAT_SECONDS, self._watch_loop)
 
-    def _tame_collector(self) -> None:
-        """What lives from the start on is never looked at again; pauses are measured.
+    def _tune_gc(self) -> None:
+        """Exclude startup objects from garbage collection, and measure its pauses.
 
-        Once is enough: the store is LMDB's, so even a new snapshot adds few objects. Freezing again
-        would keep entries and requests that are to go.
+        Freezing once is enough, because the store is in LMDB and even a new snapshot adds few
+        objects. Freezing again would leak the entries and requests that are alive at that moment.
         """
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
-        began_at = 0.0
+        started_at = 0.0
 
         def observe(phase: str, _info: object) -> None:
-            nonlocal began_at
+            nonlocal started_at
             if phase == "start":
-                began_at = time.perf_counter()
+                started_at = time.perf_counter()
             else:
-                self._metrics.gc_pause_seconds.observe(time.perf_counter() - began_at)
+                self._metrics.gc_pause_seconds.observe(time.perf_counter() - started_at)
 
         gc.callbacks.append(observe)
 
-    # ---- end --------------------------------------------------------------------------------
+    # ---- shutdown ---------------------------------------------------------------------------
 
     async def _close(self) -> None:
         if self._watchdog is not None:
-            self._watchdog.close()  # to close the store may take its time
+            self._watchdog.close()  # closing the store can be slow
         self._security.close()
         self._listeners.close()
-        # Whoever is still waiting gets an answer, while there are connections to send it on.
+        # Fail pending requests while their connections are still open.
         self._driver.refuse_requests()
         await self._listeners.end_connections()
         if await self._driver.close():
-            self._disk.close()  # else the lock goes with the process, and its last write
+            # otherwise keep the lock until the process, and its last write, ends
+            self._disk.close()
         self._audit.close()
 
 
-class _HttpListeners:
-    """All HTTP listeners of the process, their sockets and their connections."""
+class _Listeners:
+    """The sockets and servers of all API listeners. Implements `drain.Listeners`."""
 
     def __init__(self) -> None:
         self._servers: list[HttpServer] = []
@@ -444,31 +442,29 @@ class _HttpListeners:
         self._servers.append(server)
 
     def in_flight(self) -> int:
-        """See `raftkv.server.drain.Listeners`."""
         return sum(server.in_flight for server in self._servers)
 
     def close(self) -> None:
-        """See `raftkv.server.drain.Listeners`."""
         for sockets in self._sockets:
             sockets.close()
         for server in self._servers:
             server.end_watches()
 
     async def end_connections(self) -> None:
-        """Close the idle connections at once and the others after their answer, or soon."""
+        """Close idle connections now, and the others after their response or a timeout."""
         for server in self._servers:
             server.close_idle_connections()
         await asyncio.gather(*(server.shutdown(CLOSE_SECONDS_MAX) for server in self._servers))
 
 
 @contextmanager
-def _explain_bind(what: str, address: Address) -> Iterator[None]:
-    """Turn the failure to listen at ``address`` into a sentence."""
+def _explain_bind(purpose: str, address: Address) -> Iterator[None]:
+    """Convert a failure to listen on ``address`` into a StartError."""
     try:
         yield
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            why = "another process listens there"
+            reason = "the address is already in use"
         else:
-            why = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
-        raise StartError(f"cannot listen for {what} at {address}: {why}") from None
+            reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
+        raise StartError(f"cannot listen for {purpose} at {address}: {reason}") from None

@@ -1,11 +1,10 @@
-"""Every way a call can fail, whatever protocol it came by. Pure.
+"""The errors of the API, independent of protocol.
 
-Owns the stable codes, and what each promises about the call: whether trying the same again can
-help, and whether it took effect. Raised as `Refused` wherever a call is worked out; each protocol
-says it in its own way.
+Each has a stable code, and promises two things: whether a retry can help, and whether the request
+took effect. Handlers raise them as `Refused`, and each protocol encodes them in its own way.
 
-Invariant: no problem with the outcome "not_committed" is ever given to a write that may have
-reached the log: its client would repeat it.
+Invariant: a write that may have reached the log never gets the outcome "not_committed", because its
+client would then repeat it.
 """
 
 from dataclasses import dataclass
@@ -35,10 +34,10 @@ CommitOutcome = Literal["not_committed", "committed", "unknown"]
 
 
 class Kind(NamedTuple):
-    """One row of the table of problems."""
+    """A class of errors."""
 
-    code: str  # stable: programs compare it
-    status: int  # of HTTP
+    code: str  # stable: programs depend on it
+    status: int  # HTTP status
     title: str
     retryable: bool = False  # the same request may succeed later, and repeating it is safe
     outcome: CommitOutcome = "not_committed"
@@ -46,17 +45,17 @@ class Kind(NamedTuple):
 
 
 MALFORMED: Final = Kind("malformed", 400, "Malformed request")
-BAD_KEY: Final = Kind("bad_key", 400, "Not a key")
+BAD_KEY: Final = Kind("bad_key", 400, "Invalid key")
 BAD_PARAMETER: Final = Kind("bad_parameter", 400, "Bad query parameter")
 BAD_HEADER: Final = Kind("bad_header", 400, "Bad header")
-BAD_ID: Final = Kind("bad_id", 400, "Not an id")
+BAD_ID: Final = Kind("bad_id", 400, "Invalid id")
 BAD_BODY: Final = Kind("bad_body", 400, "Bad request body")
 INVALID: Final = Kind("invalid", 400, "Invalid request")
 FUTURE_REVISION: Final = Kind("future_revision", 400, "Revision is in the future")
 UNAUTHENTICATED: Final = Kind("unauthenticated", 401, "No valid token")
 FORBIDDEN: Final = Kind("forbidden", 403, "Not allowed")
 FOREIGN_ORIGIN: Final = Kind("foreign_origin", 403, "Request from a foreign web page")
-FOREIGN_HOST: Final = Kind("foreign_host", 403, "Host is not a name of this machine")
+FOREIGN_HOST: Final = Kind("foreign_host", 403, "Host header does not name this machine")
 KEY_NOT_FOUND: Final = Kind("key_not_found", 404, "Key not found")
 LEASE_NOT_FOUND: Final = Kind("lease_not_found", 404, "Lease not found")
 LOCK_NOT_FOUND: Final = Kind("lock_not_found", 404, "Lock is not held")
@@ -68,23 +67,23 @@ NOT_A_COUNTER: Final = Kind("not_a_counter", 409, "Value is not a counter")
 COUNTER_OVERFLOW: Final = Kind("counter_overflow", 409, "Counter would overflow")
 TOO_MANY_KEYS: Final = Kind("too_many_keys", 409, "Too many keys")
 LEASE_FULL: Final = Kind("lease_full", 409, "Too many keys for one lease")
-LOCK_HELD: Final = Kind("lock_held", 409, "Lock is held by another")
+LOCK_HELD: Final = Kind("lock_held", 409, "Lock is held by another owner")
 COMPACTED: Final = Kind("compacted", 410, "Revision is compacted")
-EPOCH_CHANGED: Final = Kind("epoch_changed", 410, "Revision of another cluster")
+EPOCH_CHANGED: Final = Kind("epoch_changed", 410, "Revision belongs to another cluster")
 CHANGE_REFUSED: Final = Kind("change_refused", 409, "Membership change refused")
-CONFIG_CHANGED: Final = Kind("config_changed", 412, "Another configuration is in force")
+CONFIG_CHANGED: Final = Kind("config_changed", 412, "Configuration has changed")
 CONDITION_FAILED: Final = Kind("condition_failed", 412, "Condition failed")
 LOCK_LOST: Final = Kind("lock_lost", 412, "Lock is not held under this token")
 TOO_LARGE: Final = Kind("too_large", 413, "Too large")
 TARGET_TOO_LONG: Final = Kind("target_too_long", 414, "Request target is too long")
 CONTENT_ENCODING: Final = Kind("content_encoding", 415, "Content-Encoding is not accepted")
 EXPECTATION_FAILED: Final = Kind("expectation_failed", 417, "Expectation failed")
-WRONG_CLUSTER: Final = Kind("wrong_cluster", 421, "Another cluster is meant")
+WRONG_CLUSTER: Final = Kind("wrong_cluster", 421, "Wrong cluster")
 IDEMPOTENCY_MISMATCH: Final = Kind(
     "idempotency_mismatch", 422, "Idempotency-Key belongs to another request"
 )
-HEAD_TOO_LARGE: Final = Kind("head_too_large", 431, "Request head is too large")
-OVERLOADED: Final = Kind("overloaded", 429, "Too much in flight", True, retry_after_seconds=1)
+HEAD_TOO_LARGE: Final = Kind("head_too_large", 431, "Request headers are too large")
+OVERLOADED: Final = Kind("overloaded", 429, "Node is overloaded", True, retry_after_seconds=1)
 IDEMPOTENCY_FULL: Final = Kind(
     "idempotency_full", 429, "Too many idempotency records", True, retry_after_seconds=5
 )
@@ -96,10 +95,10 @@ TOKEN_UNCHECKED: Final = Kind(
     "token_unchecked", 503, "Token cannot be checked yet", True, retry_after_seconds=5
 )
 STOPPING: Final = Kind("stopping", 503, "Node is stopping", True, retry_after_seconds=1)
-DEADLINE: Final = Kind("deadline", 504, "Deadline passed", True)
+DEADLINE: Final = Kind("deadline", 504, "Deadline exceeded", True)
 UNKNOWN: Final = Kind("unknown", 504, "Outcome unknown", outcome="unknown")
 
-_OF_FAILURE: Final = {
+_BY_FAILURE: Final = {
     FailureCode.NO_LEADER: NO_LEADER,
     FailureCode.UNKNOWN: UNKNOWN,
     FailureCode.DEADLINE: DEADLINE,
@@ -119,15 +118,15 @@ _OF_FAILURE: Final = {
 }
 
 
-_OF_OUTCOME: Final[dict[type[PlainOutcome], tuple[Kind, str]]] = {
-    NotACounter: (NOT_A_COUNTER, "the value is no number"),
-    TooManyKeys: (TOO_MANY_KEYS, "more keys would be changed than one command may change"),
-    LeaseNotFound: (LEASE_NOT_FOUND, "there is no such lease"),
-    LeaseFull: (LEASE_FULL, "as many keys as a lease may have are attached to it"),
+_BY_OUTCOME: Final[dict[type[PlainOutcome], tuple[Kind, str]]] = {
+    NotACounter: (NOT_A_COUNTER, "the value is not an integer"),
+    TooManyKeys: (TOO_MANY_KEYS, "the command would change too many keys"),
+    LeaseNotFound: (LEASE_NOT_FOUND, "the lease does not exist"),
+    LeaseFull: (LEASE_FULL, "the lease has the maximum number of keys"),
     LeaseForbidden: (FORBIDDEN, "the token does not allow this"),
     LockBusy: (LOCK_HELD, "another owner holds the lock"),
     LockQueued: (LOCK_HELD, "another owner holds the lock"),
-    LockLost: (LOCK_LOST, "the lock is not held under this token, or no longer"),
+    LockLost: (LOCK_LOST, "the lock is not currently held with this token"),
     IdempotencyMismatch: (
         IDEMPOTENCY_MISMATCH,
         "this Idempotency-Key was used for another request",
@@ -137,19 +136,19 @@ _OF_OUTCOME: Final[dict[type[PlainOutcome], tuple[Kind, str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """What went wrong with one request."""
+    """The error of one request."""
 
     kind: Kind
-    detail: str  # one sentence for a person
-    revision: int | None = None  # the store's, if the answer that failed named one
-    fields: tuple[tuple[str, int | str], ...] = ()  # more that programs may want to know
-    mod_revision: int = 0  # of the key, if it exists and a condition on it failed
-    is_replay: bool = False  # it is the answer to an earlier call with the same idempotency key
-    allowed_methods: str = ""  # of HTTP, where the method is wrong
+    detail: str  # human-readable
+    revision: int | None = None  # the store's revision, if the failed result had one
+    fields: tuple[tuple[str, int | str], ...] = ()  # additional machine-readable details
+    mod_revision: int = 0  # the key's revision, if it exists and a condition on it failed
+    is_replay: bool = False  # the stored result of an earlier call with this idempotency key
+    allowed_methods: str = ""  # the Allow header of a 405 response
 
 
-class Refused(Exception):  # noqa: N818 it is an answer to the client, not an error of ours
-    """Leaves the handling of a call that is answered with ``problem``."""
+class Refused(Exception):  # noqa: N818 a response, not a server fault
+    """Aborts a call, which then responds with ``problem``."""
 
     def __init__(self, kind: Kind, detail: str) -> None:
         super().__init__(detail)
@@ -157,24 +156,24 @@ class Refused(Exception):  # noqa: N818 it is an answer to the client, not an er
 
     @classmethod
     def because(cls, problem: Problem) -> "Refused":
-        """With all that ``problem`` says."""
+        """Wrap an existing ``problem``, keeping all its fields."""
         refused = cls(problem.kind, problem.detail)
         refused.problem = problem
         return refused
 
 
 def problem_of(failure: Failure) -> Problem:
-    """The node could not do as asked."""
+    """Convert a failure of the node."""
     fields: tuple[tuple[str, int | str], ...] = ()
     if failure.code is FailureCode.COMPACTED:
         fields = (("oldest_revision", failure.revision),)
     elif failure.code is FailureCode.REFUSED:
         fields = (("reason", failure.reason),)
-    return Problem(_OF_FAILURE[failure.code], failure.detail, fields=fields)
+    return Problem(_BY_FAILURE[failure.code], failure.detail, fields=fields)
 
 
 def problem_of_outcome(outcome: PlainOutcome) -> Problem | None:
-    """Why the command, which was applied, changed nothing; None: it is a success."""
+    """Return why an applied command changed nothing, or None if it succeeded."""
     if isinstance(outcome, Returned):
         return None
     revision = outcome.revision
@@ -186,7 +185,7 @@ def problem_of_outcome(outcome: PlainOutcome) -> Problem | None:
             detail = f"the result would have {outcome.value_bytes} bytes"
             return Problem(TOO_LARGE, detail, revision=revision)
         case CounterOverflow():
-            detail = f"the sum with {outcome.value} would not fit into 64 bits"
+            detail = f"the sum with {outcome.value} would overflow 64 bits"
             return Problem(COUNTER_OVERFLOW, detail, revision=revision)
         case TxnFailed():
             return _problem_of_txn(outcome)
@@ -194,14 +193,14 @@ def problem_of_outcome(outcome: PlainOutcome) -> Problem | None:
             detail = f"the store is at revision {revision}"
             return Problem(FUTURE_REVISION, detail, revision=revision)
         case _:
-            refusal = _OF_OUTCOME.get(type(outcome))
+            refusal = _BY_OUTCOME.get(type(outcome))
             return None if refusal is None else Problem(*refusal, revision)
 
 
 def _problem_of_txn(failed: TxnFailed) -> Problem:
     branch = "success" if failed.succeeded else "failure"
     reason = problem_of_outcome(failed.reason)
-    assert reason is not None, "an operation that succeeded fails no transaction"
+    assert reason is not None, "only a failed operation can fail a transaction"
     return Problem(
         reason.kind,
         f"{branch}[{failed.op}]: {reason.detail}",
@@ -211,6 +210,6 @@ def _problem_of_txn(failed: TxnFailed) -> Problem:
 
 
 def quoted(text: str) -> str:
-    """A client's own text, safe and short enough to be shown in a problem."""
-    shown = ascii(text[:64])
-    return shown if len(text) <= 64 else f"{shown} and {len(text) - 64} more characters"
+    """Escape and truncate a client's text for use in an error message."""
+    escaped = ascii(text[:64])
+    return escaped if len(text) <= 64 else f"{escaped} and {len(text) - 64} more characters"

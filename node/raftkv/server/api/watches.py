@@ -1,23 +1,22 @@
-"""All watches and long polls of a node: one feed of changes, handed to whoever wants them.
+"""The change feed that serves a node's watches and long polls.
 
-Owns who watches what. A new revision is read once, each change is encoded once and looked up (keys
-in a dictionary, prefixes by their lengths), and the same bytes are written to all connections that
-want the same: what a watch costs is one write to a socket, and no lookup of its own.
+Each new revision is read once. Each change is encoded once and matched once (keys in a dictionary,
+prefixes by length), and all equal subscriptions get the same bytes. A watch therefore costs one
+socket write and no lookup of its own.
 
-    Driver.on_revision --> feed: read, encode, match --> Topic --> Stream.push, waiting polls
+    Driver.on_revision --> feed: read, encode, match --> topic --> streams, waiting polls
 
-A stream that is behind the feed (it asked for the past) reads for itself, with flow control, until
-it has caught up; then it joins, and is *live*. How changes are spelled is the business of the
-protocol that the client speaks: an `Encoder` comes with each stream.
+A stream that starts in the past reads on its own, with flow control, until it has caught up. It
+then joins the feed and is *live*. Each stream brings the `Encoder` of its protocol.
 
-Invariants: a live stream was sent everything it wants up to the feed's position, or up to its own
-if that is beyond; the feed moves on only when all were told; so nobody misses or repeats anything.
-Nothing is buffered without bound: a stream that has left too much unread is cut, and its client
-goes on behind the last id that it read.
+Invariants: a live stream has been sent every matching change up to the feed's position, or up to
+its own if that is later. The feed advances only after notifying all of them, so no change is missed
+or repeated. Buffers are bounded: a stream with too much unread data is aborted, and its client
+resumes after the last id that it read.
 
-Telling many streams takes long, and the node has other work: it is done in slices, and then the
-feed rests for as much time as the loop worked meanwhile. So it never takes more than half of the
-loop, what comes meanwhile is told together, and while few watch nothing is delayed.
+Notifying many streams is slow, so the feed works in slices and then sleeps for as long as it
+worked. It never uses more than half of the event loop, batches the changes that arrive meanwhile,
+and adds no delay when there are few watchers.
 """
 
 import asyncio
@@ -38,147 +37,147 @@ from raftkv.server.metrics import Metrics
 
 _LOG: Final = logging.getLogger(__name__)
 
-# What the feed, or a stream that is behind, reads at once: about 2 ms with the encoding.
+# The size of one read by the feed or a lagging stream: about 2 ms, including encoding.
 FEED_RECORDS_MAX: Final = 500
 FEED_BYTES_MAX: Final = 256 << 10
-# Streams that are written to before the loop gets its turn.
+# Streams written to before yielding to the event loop.
 SLICE_STREAMS: Final = 64
-# Streams whose own reads the node answers in one turn.
+# Lagging streams that may read concurrently.
 CATCHING_UP_MAX: Final = 4
-# How often tokens are checked again, and whether the node drains or is cut off.
+# How often to recheck permissions, and whether the node is draining or isolated.
 LOOK_SECONDS: Final = 1.0
-# A node that has not heard of a leader for so long has nothing to tell.
+# After this long without a leader, the node's data is too stale for watches.
 LEADER_SEEN_SECONDS_MAX: Final = 10.0
-#: Bytes that a client may leave unread before it is cut off, beyond what one write holds.
+#: Bytes that a client may leave unread, in addition to one write, before it is disconnected.
 UNREAD_BYTES_MAX: Final = 1 << 20
 _READ_SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.05
-# A rest that would be shorter is none.
+# Shorter sleeps are skipped.
 _REST_SECONDS_MIN: Final = 0.001
 
 
 def is_cut_off(status: Status) -> bool:
-    """Whether what the node knows may be long out of date, and its watchers would not notice."""
+    """Return whether the node may be far out of date without its watchers noticing."""
     seen = status.seconds_since_leader
     return seen is None or seen > LEADER_SEEN_SECONDS_MAX
 
 
 class Told(NamedTuple):
-    """An encoded change, without its end: that may depend on what follows."""
+    """An encoded change without its terminator, which may depend on the next change."""
 
     revision: int
     body: bytes
 
 
 class Part(NamedTuple):
-    """Bytes of a stream, as they are and as the protocol frames them: made once, sent to many."""
+    """Stream data, raw and with the protocol's framing. Built once for many streams."""
 
     raw: bytes
     framed: bytes
 
 
 class Encoder(Protocol):
-    """How a protocol says what happens. One object for all streams of a cluster that speak it."""
+    """The event format of a protocol. Streams that share an instance share encoded bytes."""
 
     def encode(self, change: KeyChange, *, with_previous: bool) -> Told:
-        """One change."""
+        """Encode one change."""
         ...
 
-    def events(self, told: Iterable[Told]) -> bytes:
-        """Changes in ascending order, whole revisions."""
+    def events(self, events: Iterable[Told]) -> bytes:
+        """Join events, which are in ascending order and cover whole revisions."""
         ...
 
     def progress(self, revision: int) -> bytes:
-        """Everything up to ``revision`` was sent."""
+        """Encode a notice that everything up to ``revision`` was sent."""
         ...
 
     def bye(self, revision: int) -> bytes:
-        """The last words: go on after ``revision``, at another node."""
+        """Encode a final event: resume after ``revision`` on another node."""
         ...
 
     def compacted(self, oldest_revision: int) -> bytes:
-        """The last words: what should come next is forgotten."""
+        """Encode a final event: the next changes were compacted."""
         ...
 
     def framed(self, raw: bytes) -> bytes:
-        """``raw``, which is not empty, as it is sent to many."""
+        """Add the transport's framing to ``raw``, which is not empty."""
         ...
 
 
 class Wanted(NamedTuple):
-    """What a watch is about, and how it is told."""
+    """The keys that a watch covers, and the format of its events."""
 
-    key: bytes  # or the prefix of all keys meant
+    key: bytes  # or a prefix
     is_prefix: bool
     with_previous: bool = False
-    encoder: Encoder | None = None  # None: a long poll, which is told nothing but the revision
+    encoder: Encoder | None = None  # None for a long poll, which needs only the revision
 
     @property
     def bounds(self) -> tuple[bytes, bytes | None]:
-        """The range of keys meant, as `ChangesAfter` takes it."""
+        """The key range, as `ChangesAfter` expects it."""
         return self.key, end_of_prefix(self.key) if self.is_prefix else self.key + b"\0"
 
 
 class LiveConnection(Protocol):
-    """Where a stream goes. Its client may go away: then whoever writes is cancelled."""
+    """The connection of a stream. If the client disconnects, the writing task is cancelled."""
 
     async def write(self, raw: bytes) -> None:
-        """Send when the client has room for it. Raises ConnectionError: it is gone."""
+        """Send with flow control. Raises ConnectionError if the client is gone."""
         ...
 
     def push(self, part: Part) -> bool:
-        """Send ``part`` at once.
+        """Send ``part`` without waiting.
 
-        False, and nothing is sent, if the client has left more than `UNREAD_BYTES_MAX` unread.
+        Return False and send nothing if more than `UNREAD_BYTES_MAX` are unread.
         """
         ...
 
     def abort(self) -> None:
-        """Cut the connection."""
+        """Close the connection immediately."""
         ...
 
 
 class Stream:
-    """One watch: made by `Watches.stream`."""
+    """One watch."""
 
     def __init__(
         self, wanted: Wanted, position: int, connection: LiveConnection, check: Callable[[], None]
     ) -> None:
-        """``check`` raises Refused when the client may no longer see what it wants."""
+        """``check`` raises Refused once the client has lost permission for these keys."""
         assert wanted.encoder is not None
         self.wanted = wanted
         self.encoder = wanted.encoder
-        #: Everything up to here was sent; of a live stream: or up to the feed's position.
+        #: The last revision sent. A live stream is also complete up to the feed's position.
         self.position = position
         self.connection = connection
         self.check = check
-        #: The last bytes to be sent, when the stream is over.
+        #: Resolves to the final event when the stream ends.
         self.ended: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
-    def end(self, last_words: bytes = b"") -> None:
-        """No more is to come but ``last_words``."""
+    def end(self, final_event: bytes = b"") -> None:
+        """End the stream after sending ``final_event``."""
         if not self.ended.done():
-            self.ended.set_result(last_words)
+            self.ended.set_result(final_event)
 
-    def cut(self) -> None:
-        """The client reads too slowly."""
+    def abort(self) -> None:
+        """Disconnect a client that reads too slowly."""
         self.connection.abort()
         self.end()
 
 
 class _Topic:
-    """All who want the same."""
+    """The streams and long polls that share a subscription."""
 
     __slots__ = ("polls", "streams", "wanted")
 
     def __init__(self, wanted: Wanted) -> None:
         self.wanted = wanted
-        self.streams: set[Stream] = set()  # live ones
+        self.streams: set[Stream] = set()  # live streams only
         self.polls: set[asyncio.Future[int]] = set()
 
 
 class Watches:
-    """The watches and long polls that one listener serves. Used on the event loop's thread only."""
+    """The watches and long polls of one listener. Not thread-safe."""
 
     def __init__(
         self, driver: Driver, metrics: Metrics, *, count_max: int, progress_seconds: float
@@ -188,87 +187,86 @@ class Watches:
         self._metrics = metrics
         self._count_max = count_max
         self._loop = asyncio.get_running_loop()
-        self._streams: set[Stream] = set()  # all, also those that are catching up
+        self._streams: set[Stream] = set()  # including those that are catching up
         self._topics: dict[Wanted, _Topic] = {}
-        self._topics_of_key: dict[bytes, list[_Topic]] = {}
-        self._topics_of_prefix: dict[bytes, list[_Topic]] = {}
+        self._topics_by_key: dict[bytes, list[_Topic]] = {}
+        self._topics_by_prefix: dict[bytes, list[_Topic]] = {}
         self._prefix_lengths: list[int] = []  # ascending
         self._poll_count = 0
-        # Everything up to here was told to all live streams.
+        # All live streams have been notified up to this revision.
         self._position = 0
-        self._is_telling = False  # between reading changes and having told them
-        # Streams that want previous items, and whether what is being told has them.
+        self._is_notifying = False  # from reading a batch until it has been sent
+        # The number of streams that need previous values, and whether the current batch has them.
         self._previous_count = 0
-        self._tells_previous = False
+        self._batch_has_previous = False
         self._target = 0  # the store's revision
-        # Loop time at which the store went ahead of the feed; None: it is not.
+        # Loop time at which the feed fell behind the store, or None.
         self._behind_since: float | None = None
         self._woken = asyncio.Event()
-        # For streams that read for themselves: the node answers all reads of a turn together.
+        # Limits the reads of lagging streams, because the node serves all of a turn's at once.
         self._catching_up = asyncio.Semaphore(CATCHING_UP_MAX)
         self._feed: asyncio.Task[None] | None = None
         self._was_draining = False
         self._is_closing = False
-        #: Others who want to know of each new revision.
+        #: Additional listeners for new revisions.
         self.also_told: list[Callable[[int], None]] = []
-        #: How many watches others serve, which count towards the same limit.
+        #: Counters of watches served elsewhere, which share the limit.
         self.also_counted: list[Callable[[], int]] = []
         driver.on_revision = self.on_revision
         driver.on_users.append(lambda _: self._end_revoked(list(self._streams)))
         driver.is_watched = lambda: self.count > 0
         metrics.show_watchers(lambda: self.count)
 
-    # ---- who watches ------------------------------------------------------------------------
+    # ---- subscribers ------------------------------------------------------------------------
 
     @property
     def count(self) -> int:
-        """Watches and long polls."""
+        """The number of watches and long polls."""
         others = sum(count() for count in self.also_counted)
         return len(self._streams) + self._poll_count + others
 
     @property
     def is_full(self) -> bool:
-        """Whether as many are served as may be."""
         return self.count >= self._count_max
 
     def check_room(self) -> None:
-        """Refuse with 429 when as many are served as may be."""
+        """Raise Refused (429) if the watch limit is reached."""
         if self.is_full:
-            detail = f"this node serves {self._count_max} watches already"
+            detail = f"this node has reached its limit of {self._count_max} watches"
             raise Refused(OVERLOADED, detail)
 
     @asynccontextmanager
     async def stream(self, stream: Stream) -> AsyncIterator[None]:
-        """Know ``stream``, so that it can be ended, until the block is left."""
+        """Register ``stream`` for the duration of the block, so that it can be ended."""
         self._streams.add(stream)
         self._previous_count += stream.wanted.with_previous
         if self._is_closing:
             stream.end(stream.encoder.bye(stream.position))
-        self._run()
+        self._ensure_feed()
         try:
             yield
         finally:
             self._leave(stream)
 
     def join(self, stream: Stream) -> bool:
-        """Make ``stream`` live; False if it is behind the feed and must catch up first."""
-        if not self._is_telling and not self._topics:
-            self._position = stream.position  # nobody else to be told
+        """Make ``stream`` live. Return False if it must catch up with the feed first."""
+        if not self._is_notifying and not self._topics:
+            self._position = stream.position  # there are no other subscribers
         if stream.position < self._position:
             return False
-        if self._is_telling and stream.wanted.with_previous and not self._tells_previous:
-            return False  # what is told next will have them, since this stream is known
+        if self._is_notifying and stream.wanted.with_previous and not self._batch_has_previous:
+            return False  # the next batch will have them, now that this stream is registered
         self._topic(stream.wanted).streams.add(stream)
         self._woken.set()
         return True
 
     @asynccontextmanager
     async def poll(self, key: bytes) -> AsyncIterator[asyncio.Future[int]]:
-        """A future of the next revision that changes ``key``; 0: stop waiting, the node leaves.
+        """Yield a future of the next revision that changes ``key``, or 0 if the node stops.
 
-        What changes after the block was entered is noticed; so look at the key inside it.
+        Only changes after entering the block are detected, so read the key inside it.
         """
-        if not self._is_telling and not self._topics:
+        if not self._is_notifying and not self._topics:
             self._position = self._driver.status().revision
         wanted = Wanted(key, is_prefix=False)
         changed: asyncio.Future[int] = self._loop.create_future()
@@ -276,7 +274,7 @@ class Watches:
         self._poll_count += 1
         if self._is_closing:
             changed.set_result(0)
-        self._run()
+        self._ensure_feed()
         try:
             yield changed
         finally:
@@ -286,7 +284,7 @@ class Watches:
                 self._drop_if_empty(topic)
 
     def close(self) -> None:
-        """End all that there are and that are to come: the node serves nobody any more."""
+        """End all current and future watches, because the node is shutting down."""
         self._is_closing = True
         self._woken.set()
 
@@ -304,9 +302,9 @@ class Watches:
         topic = self._topics.get(wanted)
         if topic is None:
             topic = self._topics[wanted] = _Topic(wanted)
-            index = self._topics_of_prefix if wanted.is_prefix else self._topics_of_key
+            index = self._topics_by_prefix if wanted.is_prefix else self._topics_by_key
             index.setdefault(wanted.key, []).append(topic)
-            self._prefix_lengths = sorted({len(prefix) for prefix in self._topics_of_prefix})
+            self._prefix_lengths = sorted({len(prefix) for prefix in self._topics_by_prefix})
         return topic
 
     def _drop_if_empty(self, topic: _Topic) -> None:
@@ -314,61 +312,61 @@ class Watches:
         if topic.streams or topic.polls or self._topics.get(wanted) is not topic:
             return
         del self._topics[wanted]
-        index = self._topics_of_prefix if wanted.is_prefix else self._topics_of_key
+        index = self._topics_by_prefix if wanted.is_prefix else self._topics_by_key
         index[wanted.key].remove(topic)
         if not index[wanted.key]:
             del index[wanted.key]
-            self._prefix_lengths = sorted({len(prefix) for prefix in self._topics_of_prefix})
+            self._prefix_lengths = sorted({len(prefix) for prefix in self._topics_by_prefix})
 
-    # ---- streams that are behind ------------------------------------------------------------
+    # ---- lagging streams --------------------------------------------------------------------
 
     async def serve(self, stream: Stream, first: Changes | Failure) -> None:
-        """Tell ``first``, everything after it, and then what happens, until the stream ends."""
+        """Send ``first``, catch up, and then send live changes until the stream ends."""
         connection, encoder, wanted = stream.connection, stream.encoder, stream.wanted
-        answer = first
+        result = first
         async with self.stream(stream):
             await connection.write(encoder.progress(stream.position))
-            told_at = self._loop.time()
+            sent_at = self._loop.time()
             while True:
-                if isinstance(answer, Failure):
-                    await self._could_not_read(stream, answer)
+                if isinstance(result, Failure):
+                    await self._on_read_failure(stream, result)
                 else:
-                    stream.position = answer.revision
-                    told = [
+                    stream.position = result.revision
+                    events = [
                         encoder.encode(change, with_previous=wanted.with_previous)
-                        for change in answer.changes
+                        for change in result.changes
                     ]
-                    is_silent = self._loop.time() - told_at >= self._progress_seconds
-                    if told or is_silent:
-                        raw = encoder.events(told) or encoder.progress(stream.position)
+                    is_silent = self._loop.time() - sent_at >= self._progress_seconds
+                    if events or is_silent:
+                        raw = encoder.events(events) or encoder.progress(stream.position)
                         await connection.write(raw)
-                        told_at = self._loop.time()
+                        sent_at = self._loop.time()
                 if stream.ended.done() or self.join(stream):
                     break
-                answer = await self.read(wanted, stream.position)
-            last_words = await stream.ended
-            if last_words:
-                await connection.write(last_words)
+                result = await self.read(wanted, stream.position)
+            final_event = await stream.ended
+            if final_event:
+                await connection.write(final_event)
 
     async def read(self, wanted: Wanted, after: int) -> Changes | Failure:
-        """The next changes for one stream, from this node's store."""
+        """Read the next changes for one stream from the local store."""
         query = ChangesAfter(
             after, *wanted.bounds, FEED_RECORDS_MAX, FEED_BYTES_MAX, wanted.with_previous
         )
         async with self._catching_up:
-            answer = await self._driver.ask(self._read_here(query))
-        found = answer.found if isinstance(answer, Stale) else answer
+            result = await self._driver.ask(self._local_read(query))
+        found = result.found if isinstance(result, Stale) else result
         assert isinstance(found, Changes | Failure)
         return found
 
-    def _read_here(self, query: ChangesAfter) -> ReadRequest:
+    def _local_read(self, query: ChangesAfter) -> ReadRequest:
         driver = self._driver
         deadline = driver.deadline(_READ_SECONDS_MAX)
         return ReadRequest(driver.next_id(), query, Consistency.LOCAL, 0, deadline)
 
     @staticmethod
-    async def _could_not_read(stream: Stream, failure: Failure) -> None:
-        """``stream`` ends, or tries again."""
+    async def _on_read_failure(stream: Stream, failure: Failure) -> None:
+        """End ``stream``, or wait before it retries."""
         match failure.code:
             case FailureCode.COMPACTED:
                 stream.end(stream.encoder.compacted(failure.revision))
@@ -380,37 +378,37 @@ class Watches:
     # ---- the feed ---------------------------------------------------------------------------
 
     def on_revision(self, revision: int) -> None:
-        """The store has reached ``revision``."""
-        for tell in self.also_told:
-            tell(revision)
+        """Wake the feed, because the store has reached ``revision``."""
+        for notify in self.also_told:
+            notify(revision)
         self._target = revision
         if self._topics:
             if self._behind_since is None:
                 self._behind_since = self._loop.time()
             self._woken.set()
 
-    def _run(self) -> None:
-        """See that the feed runs as long as there is anybody to be told."""
+    def _ensure_feed(self) -> None:
+        """Start the feed if it is not running. It exits when no subscribers remain."""
         if self._feed is None or self._feed.done():
             self._was_draining = self._driver.status().state is State.DRAINING
-            self._feed = self._loop.create_task(self._tell_everybody())
+            self._feed = self._loop.create_task(self._run_feed())
             self._feed.add_done_callback(self._feed_ended)
 
     def _feed_ended(self, feed: asyncio.Task[None]) -> None:
         if feed.cancelled() or (error := feed.exception()) is None:
             return
-        # Silence would look like a store in which nothing happens.
-        _LOG.critical("the feed of changes failed in a way that is a bug", exc_info=error)
+        # End all watches: clients could not distinguish a dead feed from an idle store.
+        _LOG.critical("internal error in the change feed", exc_info=error)
         for stream in list(self._streams):
-            stream.cut()
+            stream.abort()
         self._end_all()
 
-    async def _tell_everybody(self) -> None:
+    async def _run_feed(self) -> None:
         progress_at = self._loop.time() + self._progress_seconds
-        look_at = self._loop.time() + LOOK_SECONDS
+        check_at = self._loop.time() + LOOK_SECONDS
         while self.count:
             try:
-                async with asyncio.timeout_at(min(progress_at, look_at)):
+                async with asyncio.timeout_at(min(progress_at, check_at)):
                     await self._woken.wait()
             except TimeoutError:
                 pass
@@ -419,55 +417,55 @@ class Watches:
                 self._end_all()
                 return
             now = self._loop.time()
-            if now >= look_at:
-                look_at = now + LOOK_SECONDS
+            if now >= check_at:
+                check_at = now + LOOK_SECONDS
                 self._target = max(self._target, self._driver.status().revision)
-                await self._look()
+                await self._check()
             if self._topics and self._target > self._position:
-                await self._go_on()
+                await self._advance()
             if now >= progress_at:
                 progress_at = now + self._progress_seconds
-                await self._tell_progress()
+                await self._send_progress()
 
-    async def _go_on(self) -> None:
-        """Read what follows the feed's position, and tell it."""
+    async def _advance(self) -> None:
+        """Read the next batch of changes and send it."""
         after = self._position
-        self._is_telling, self._tells_previous = True, self._previous_count > 0
+        self._is_notifying, self._batch_has_previous = True, self._previous_count > 0
         try:
             query = ChangesAfter(
                 after,
                 records_max=FEED_RECORDS_MAX,
                 bytes_max=FEED_BYTES_MAX,
-                with_previous=self._tells_previous,
+                with_previous=self._batch_has_previous,
             )
-            answer = await self._driver.ask(self._read_here(query))
-            if isinstance(answer, Failure):
-                await self._failed(answer)
+            result = await self._driver.ask(self._local_read(query))
+            if isinstance(result, Failure):
+                await self._on_feed_failure(result)
                 return
-            found = answer.found if isinstance(answer, Stale) else answer
+            found = result.found if isinstance(result, Stale) else result
             assert isinstance(found, Changes)
             if found.revision < found.store_revision:
                 self._woken.set()
-            began_at, worked_seconds = self._loop.time(), thread_time()
-            # From here on who is at the new position may join, and is not told this.
+            started_at, worked_seconds = self._loop.time(), thread_time()
+            # From now on, streams at the new position may join, and do not get this batch.
             self._position = found.revision
-            await self._tell(found.changes, after)
+            await self._notify(found.changes, after)
             worked_seconds = thread_time() - worked_seconds
             if self._behind_since is not None:
                 self._metrics.watch_lag_seconds.observe(self._loop.time() - self._behind_since)
                 is_behind = self._target > self._position
-                self._behind_since = began_at if is_behind else None
+                self._behind_since = started_at if is_behind else None
         finally:
-            self._is_telling = False
+            self._is_notifying = False
         if worked_seconds >= _REST_SECONDS_MIN:
             await asyncio.sleep(worked_seconds)
 
-    async def _failed(self, failure: Failure) -> None:
+    async def _on_feed_failure(self, failure: Failure) -> None:
         match failure.code:
             case FailureCode.COMPACTED:
-                # This node took over a snapshot: what was between is not known to it.
-                _LOG.info("watches end: %s", failure.detail)
-                # The next poll keeps its topic; the feed must not look for the gap again.
+                # The node installed a snapshot, and does not have the changes before it.
+                _LOG.info("ending all watches: %s", failure.detail)
+                # Skip the gap, or the next long poll would run into it again.
                 self._position = self._driver.status().revision
                 for topic in list(self._topics.values()):
                     for stream in topic.streams:
@@ -481,62 +479,62 @@ class Watches:
                 self._woken.set()
                 await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _tell(self, changes: Iterable[KeyChange], after: int) -> None:
+    async def _notify(self, changes: Iterable[KeyChange], after: int) -> None:
         matched = self._match(changes)
         encoded: dict[tuple[int, bool, Encoder], Told] = {}
 
         def encode(change: KeyChange, encoder: Encoder, *, with_previous: bool) -> Told:
-            known = encoded.get((id(change), with_previous, encoder))
-            if known is None:
-                known = encoder.encode(change, with_previous=with_previous)
-                encoded[id(change), with_previous, encoder] = known
-            return known
+            event = encoded.get((id(change), with_previous, encoder))
+            if event is None:
+                event = encoder.encode(change, with_previous=with_previous)
+                encoded[id(change), with_previous, encoder] = event
+            return event
 
         sends: list[tuple[Stream, Part]] = []
-        for topic, wanted in matched.items():
-            self._wake_polls(topic, wanted[-1].revision)
+        for topic, matches in matched.items():
+            self._wake_polls(topic, matches[-1].revision)
             encoder = topic.wanted.encoder
             if not topic.streams or encoder is None:
                 continue
             with_previous = topic.wanted.with_previous
-            told = [encode(change, encoder, with_previous=with_previous) for change in wanted]
-            part = _part(encoder, encoder.events(told))
+            events = [encode(change, encoder, with_previous=with_previous) for change in matches]
+            part = _part(encoder, encoder.events(events))
             for stream in topic.streams:
                 if stream.position <= after:
                     sends.append((stream, part))
                     continue
-                # It joined while this was being read, and knows some of it already.
-                rest = [each for each in told if each.revision > stream.position]
+                # It joined during the read, and already has part of this batch.
+                rest = [each for each in events if each.revision > stream.position]
                 if rest:
                     sends.append((stream, _part(encoder, encoder.events(rest))))
         await self._send(sends)
 
     def _match(self, changes: Iterable[KeyChange]) -> dict[_Topic, list[KeyChange]]:
-        """What is to be told to whom."""
+        """Group the changes by the topics that they match."""
         matched: dict[_Topic, list[KeyChange]] = {}
-        of_key, of_prefix = self._topics_of_key, self._topics_of_prefix
+        by_key, by_prefix = self._topics_by_key, self._topics_by_prefix
         for change in changes:
             key = change.key
-            for topic in of_key.get(key, ()):
+            for topic in by_key.get(key, ()):
                 matched.setdefault(topic, []).append(change)
             for length in self._prefix_lengths:
                 if length > len(key):
                     break
-                for topic in of_prefix.get(key[:length], ()):
+                for topic in by_prefix.get(key[:length], ()):
                     matched.setdefault(topic, []).append(change)
         return matched
 
     async def _send(self, sends: list[tuple[Stream, Part]]) -> None:
-        """Write to all, and let the loop have its turn now and then."""
+        """Write to all streams, yielding to the event loop between slices."""
         for number, (stream, part) in enumerate(sends, start=1):
             if not stream.ended.done() and not stream.connection.push(part):
-                stream.cut()
+                stream.abort()
                 self._metrics.watches_cut.inc()
                 self._leave(stream)
             if number % SLICE_STREAMS == 0:
                 await asyncio.sleep(0)
 
-    async def _tell_progress(self) -> None:
+    async def _send_progress(self) -> None:
         live = [stream for topic in self._topics.values() for stream in topic.streams]
         parts: dict[tuple[int, Encoder], Part] = {}
         sends: list[tuple[Stream, Part]] = []
@@ -547,10 +545,10 @@ class Watches:
             sends.append((stream, parts[at, encoder]))
         await self._send(sends)
 
-    # ---- the end ----------------------------------------------------------------------------
+    # ---- ending streams ---------------------------------------------------------------------
 
-    async def _look(self) -> None:
-        """End the streams of revoked tokens; all, when the node begins to drain or is cut off."""
+    async def _check(self) -> None:
+        """End streams that lost permission, or all if the node starts draining or is isolated."""
         status = self._driver.status()
         is_draining = status.state is State.DRAINING
         if (is_draining and not self._was_draining) or is_cut_off(status):
@@ -570,7 +568,7 @@ class Watches:
                 stream.end()
 
     def _end_all(self) -> None:
-        """Say good-bye to all there are; they find all that is missing at another node."""
+        """End all streams with the revision at which they can resume on another node."""
         live = {stream for topic in self._topics.values() for stream in topic.streams}
         for stream in self._streams:
             at = max(stream.position, self._position) if stream in live else stream.position
