@@ -69,7 +69,7 @@ class AimedFaults:
     def after_turn(self, machine: Machine, process: Process) -> None:
         """To be called after every turn of a node."""
         snapshots = process.node.snapshots
-        if not snapshots.is_installing and not snapshots._is_making:
+        if not snapshots.is_installing and not snapshots._is_creating:
             self._amid_a_snapshot.discard(machine)
         elif machine not in self._amid_a_snapshot:
             self._amid_a_snapshot.add(machine)

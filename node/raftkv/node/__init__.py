@@ -1,1 +1,1 @@
-"""The whole node without asyncio: events in, effects out."""
+"""A complete node without asyncio or I/O: it consumes events and produces effects."""

@@ -1,8 +1,7 @@
-"""Runs disk tasks (see `raftkv.storage.disk`) by turning their steps into effects and back.
+"""Drives disk tasks (`raftkv.storage.disk`): each step becomes an effect, each result an event.
 
-Owned by the node class. Knows nothing of what a task does; a failed operation is thrown into the
-task, and what the task then raises reaches the caller of `complete`, unless the task was started
-with somebody who can do without it.
+A failed operation is thrown into its task. Whatever the task then raises propagates to the caller
+of `complete`, unless the task was started with a handler for refusals.
 """
 
 from collections import deque
@@ -16,7 +15,7 @@ from raftkv.storage.errors import SnapshotRefusedError, StorageError
 
 T = TypeVar("T")
 
-# What a task may raise that need not be the end of the node. A `DiskError` always is.
+# Errors that the node may survive. A `DiskError` is always fatal.
 Refusal = SnapshotRefusedError | StorageError
 
 
@@ -29,7 +28,7 @@ class _Running:
 
 
 class DiskTasks:
-    """The tasks under way, by the number of the submission each one waits for."""
+    """The running tasks, keyed by the submission that each is waiting for."""
 
     def __init__(self, submit: Callable[[SubmitDisk], None]) -> None:
         self._submit = submit
@@ -37,7 +36,6 @@ class DiskTasks:
         self._last_submission = 0
 
     def __len__(self) -> int:
-        """How many tasks are under way."""
         return len(self._running)
 
     def start(
@@ -48,17 +46,17 @@ class DiskTasks:
         lane: Lane = Lane.WAL,
         refused: Callable[[Refusal], None] | None = None,
     ) -> None:
-        """Run ``task`` to its first operation; ``done`` is called with what it returns.
+        """Run ``task`` up to its first operation, and call ``done`` with its result when it ends.
 
-        ``refused`` is called instead with the `Refusal` that the task raises; without it, and
-        for everything else, `start` and `complete` raise.
+        If it raises a `Refusal`, call ``refused`` instead, if given. Any other exception propagates
+        from `start` or `complete`.
         """
         self._resume(_Running(task, done, lane, refused), None)
 
     def complete(self, event: DiskDone) -> None:
         """Resume the task that waited for this submission.
 
-        Raises whatever the task raises, `DiskError` above all: the caller stops the node.
+        The task's exceptions, `DiskError` above all, propagate, and the caller stops the node.
         """
         self._resume(self._running.pop(event.submission), event.results)
 
@@ -84,11 +82,11 @@ class DiskTasks:
 
 
 class WalWrites:
-    """One task at a time on the write-ahead log: writes, snapshot records, removed segments.
+    """Serializes the tasks on the write-ahead log.
 
-    The core has at most one write under way, but a snapshot record is the node's own and may come
-    at any time; whoever comes second waits here for its turn. Times the task under way, since a
-    leader whose disk stalls hands over.
+    The core has at most one write in flight, but the node may record a snapshot at any time, so
+    later tasks queue here. The running task is timed, because a leader with a stalled disk hands
+    over.
     """
 
     def __init__(self, disk: DiskTasks, clock: Callable[[], float]) -> None:
@@ -96,18 +94,18 @@ class WalWrites:
         self._clock = clock
         self._waiting: deque[tuple[Callable[[], DiskTask[Any]], Callable[[Any], None]]] = deque()
         self._is_busy = False
-        # When the task under way began; None: nothing is under way.
+        # When the running task started, or None if the log is idle.
         self.started_at: float | None = None
 
     @property
     def has_waiting(self) -> bool:
-        """Whether a task begins when the one under way ends."""
+        """Whether another task is queued behind the running one."""
         return bool(self._waiting)
 
     def run(self, make_task: Callable[[], DiskTask[T]], done: Callable[[T], None]) -> None:
-        """Run the task once the log is free; ``done`` may ask for another.
+        """Run a task once the log is idle. ``done`` may queue another.
 
-        The task is made only then, since it may look at where the log ends.
+        The task is created only then, because it may depend on where the log ends.
         """
         self._waiting.append((make_task, done))
         self._next()

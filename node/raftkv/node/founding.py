@@ -1,4 +1,4 @@
-"""When a node may found a cluster, and with which configuration."""
+"""Bootstrapping a new cluster, and joining an existing one."""
 
 from collections.abc import Callable
 
@@ -9,26 +9,26 @@ from raftkv.node.opening import Core
 from raftkv.raft.messages import ConfState, Member
 from raftkv.storage.identity import Identity, adopt_cluster
 
-# The founding entry is 1@1; a member's replication session is the entry that added it.
-_FOUNDING_INDEX = 1
+# A member's replication session is the index of the entry that added it, here 1@1.
+_BOOTSTRAP_INDEX = 1
 
 
 def founding_configuration(members: tuple[Member, ...]) -> ConfState:
-    """The first configuration of a cluster: all of ``members`` vote."""
+    """Return a cluster's initial configuration, in which all ``members`` are voters."""
     voters = tuple(sorted(member.id for member in members))
     return ConfState(
         voters=voters,
         members=tuple(sorted(members, key=lambda member: member.id)),
-        sessions=tuple((voter, _FOUNDING_INDEX) for voter in voters),
+        sessions=tuple((voter, _BOOTSTRAP_INDEX) for voter in voters),
     )
 
 
 def check_founding(
     identity: Identity, cluster_id: str, members: tuple[Member, ...]
 ) -> Bootstrapped | Failure | None:
-    """What to answer to a bootstrap call, or None: found the cluster.
+    """Return the response to a bootstrap request, or None if it should be carried out.
 
-    The same call again is answered as the first one was; anything else changes nothing.
+    Repeating a successful request succeeds again. Any other request to a member is refused.
     """
     ids = [member.id for member in members]
     if not cluster_id or not members:
@@ -46,35 +46,38 @@ def check_founding(
         detail = f"this node already belongs to cluster {identity.cluster_id}"
         return Failure(FailureCode.CONFLICT, detail)
     if identity.founding not in (None, founding_configuration(members)):
-        detail = "this node founded the cluster with another list of members"
+        detail = "this node bootstrapped the cluster with a different member list"
         return Failure(FailureCode.CONFLICT, detail)
     return Bootstrapped(cluster_id, repeated=True)
 
 
 class Joining:
-    """The two ways into a cluster, as a node takes them.
+    """Binds a node to a cluster, by bootstrap or by joining.
 
-    Either way its identity, with the cluster's id, is on disk before anything is answered: a node
-    that forgot where it belongs might found or join another.
+    Either way the cluster id is on disk before the node responds to anything. A node that lost it
+    in a crash might bootstrap or join a second cluster.
     """
 
     def __init__(self, disk: DiskTasks, answer: Callable[[RequestId, Answer], None]) -> None:
         self._disk = disk
         self._answer = answer
-        # Set while the identity file is being rewritten: the cluster is not known before it is.
+        # True while the identity file is being rewritten. Until then the node is in no cluster.
         self.is_under_way = False
-        self.bootstraps: list[BootstrapRequest] = []  # waiting for the founding entry's fsync
+        self.bootstraps: list[BootstrapRequest] = []  # waiting for the first entry's fsync
 
     def bootstrap(
-        self, core: "Core | None", request: BootstrapRequest, founded: Callable[[Core], None]
+        self,
+        core: "Core | None",
+        request: BootstrapRequest,
+        on_bootstrapped: Callable[[Core], None],
     ) -> None:
-        """Somebody wants this node to found a cluster; ``founded``: the core has done so."""
+        """Handle a bootstrap request, and call ``on_bootstrapped`` once the core has started."""
         if core is None or self.is_under_way:
             self._answer(request.id, Failure(FailureCode.UNINITIALISED, "the node is starting"))
             return
-        verdict = check_founding(core.identity, request.cluster_id, request.members)
-        if verdict is not None:
-            self._answer(request.id, verdict)
+        response = check_founding(core.identity, request.cluster_id, request.members)
+        if response is not None:
+            self._answer(request.id, response)
             return
         conf = founding_configuration(request.members)
         self.is_under_way = True
@@ -84,26 +87,26 @@ class Joining:
             self.is_under_way = False
             core.identity = identity
             core.raft.bootstrap(conf)
-            founded(core)
+            on_bootstrapped(core)
 
         self._disk.start(adopt_cluster(core.identity, request.cluster_id, conf), adopted)
 
     def durable(self, core: Core) -> None:
-        """More of the log is on disk: the founding entry perhaps."""
+        """Respond to the bootstrap requests once the first entry is on disk."""
         if self.bootstraps and core.raft.durable_index >= 1:
             for request in self.bootstraps:
                 self._answer(request.id, Bootstrapped(request.cluster_id, repeated=False))
             self.bootstraps.clear()
 
     def adopt(
-        self, core: Core, frame: PeerFrame, joined: Callable[[Core, PeerFrame], None]
+        self, core: Core, frame: PeerFrame, on_joined: Callable[[Core, PeerFrame], None]
     ) -> None:
-        """Join the cluster that addresses this node by its own random id."""
+        """Join the cluster whose frame is addressed to this node's own random id."""
         self.is_under_way = True
 
         def adopted(identity: Identity) -> None:
             self.is_under_way = False
             core.identity = identity
-            joined(core, frame)
+            on_joined(core, frame)
 
         self._disk.start(adopt_cluster(core.identity, frame.cluster_id, None), adopted)

@@ -508,7 +508,7 @@ class Node:
         if ready.write is not None:
             self._start_write(core, ready.write)
         for wanted in ready.snapshots_needed:
-            self.snapshots.wanted(core, wanted)
+            self.snapshots.on_needed(core, wanted)
         self.applying.add(ready.committed_entries)
         for read_state in ready.read_states:
             self.reads.confirm(read_state.context, read_state.index)

@@ -1,9 +1,9 @@
-"""Opens the state machine of a node that starts, so that it is what the log says.
+"""Opens the state machine at startup, and brings it in line with the log.
 
-Snapshot and log are the truth. The engine that the last process left holds what came of them, which
-saves the work of doing all again; it is used if its last entry is one of this log. One that shows
-damage is thrown away. If it does so only later, the node ends, and has the next start throw it away
-(`EngineFactory.distrust`). Used by the node class, and without one by `raftkv.backup.restore`.
+The snapshot and the log are the source of truth. The engine left by the previous process only saves
+replaying them, and is reused if its applied index lies within the log. An engine that shows damage
+is rebuilt. If the damage only shows later, the node exits and makes the next start rebuild it
+(`EngineFactory.distrust`).
 """
 
 from dataclasses import dataclass
@@ -22,7 +22,7 @@ from raftkv.storage.wal import Wal
 
 @dataclass(slots=True)
 class Core:
-    """What exists once recovery is done; the node is not started before."""
+    """The parts of a node that exist only once recovery has finished."""
 
     identity: Identity
     wal: Wal
@@ -31,29 +31,29 @@ class Core:
 
 
 def open_store(recovered: Recovered, engines: EngineFactory, last: Index) -> DiskTask[Store]:
-    """The state machine with the log's entries up to ``last`` applied, or more of them.
+    """Return the state machine with at least the entries up to ``last`` applied.
 
-    ``last`` is not before the first entry that is in memory. Raises a `StoreError` if the engine
-    fails again after it was built anew.
+    ``last`` must not precede the first entry in memory. Raise `StoreError` if the engine fails even
+    after a rebuild.
     """
     try:
         store = Store(engines.open())
-        # One before the snapshot lacks entries that are gone; one beyond the log has applied what
-        # this node may yet see overwritten.
+        # A store behind the snapshot needs entries that are gone. One beyond the log has applied
+        # entries that this node may yet see overwritten.
         if recovered.snapshot_index <= store.applied_index <= recovered.last_index:
             yield from _catch_up(store, recovered, last)
             return store
         reason = "it contradicts the log"
     except (DiskError, StorageError):
-        raise  # of the log
-    except Exception as error:  # noqa: BLE001 - a damaged engine may say anything
+        raise  # the log failed, not the engine
+    except Exception as error:  # noqa: BLE001 - a damaged engine may raise anything
         store, reason = None, f"{type(error).__name__}: {error}"
     if store is None or store.applied_index > 0:
         store = Store(engines.rebuild(reason))
     if recovered.snapshot is not None:
-        building = engines.start_install()
-        yield from load(recovered.snapshot.name, building)
-        store = Store(building.finish())
+        install = engines.start_install()
+        yield from load(recovered.snapshot.name, install)
+        store = Store(install.finish())
     yield from _catch_up(store, recovered, last)
     return store
 

@@ -1,7 +1,7 @@
-"""What a turn has to say to peers, gathered into frames: one for each peer and channel.
+"""Batches a turn's outgoing messages into frames, one per peer and channel.
 
-Owned by the node class, which hands the frames out at the end of the turn. A frame is bounded: one
-that a peer refuses for its length would cut the connection, and all that is under way on it.
+Frames are limited in size, because a peer closes the connection on an oversized one, losing
+everything else in flight on it.
 """
 
 from collections.abc import Callable, Iterator
@@ -32,8 +32,7 @@ _BULK_MESSAGES: Final = (
 )
 _SNAPSHOT_MESSAGES: Final = (SnapshotOffer, SnapshotChunk, SnapshotAck)
 
-# Of the data in one frame. A single message may be longer, as a single entry may be; peers take
-# frames of 64 MiB.
+# Data per frame. A single message may be larger, as a single entry may be; peers accept 64 MiB.
 FRAME_BYTES_MAX: Final = 8 << 20
 
 
@@ -44,11 +43,10 @@ class Outbox:
         self._messages: dict[tuple[NodeId, Channel], list[PeerMessage]] = {}
 
     def __len__(self) -> int:
-        """How many frames there are at least."""
+        """Return a lower bound on the number of frames."""
         return len(self._messages)
 
     def add(self, receiver: NodeId, message: PeerMessage) -> None:
-        """Put a message in."""
         if isinstance(message, _BULK_MESSAGES):
             channel = Channel.BULK
         elif isinstance(message, _SNAPSHOT_MESSAGES):
@@ -58,7 +56,7 @@ class Outbox:
         self._messages.setdefault((receiver, channel), []).append(message)
 
     def take(self, cluster_id: str | None, sender: NodeId) -> list[Send]:
-        """Take all out. A node of no cluster has nothing to say."""
+        """Remove and return all frames. A node without a cluster sends nothing."""
         sends: list[Send] = []
         if cluster_id is not None:
             for (receiver, channel), messages in self._messages.items():
@@ -87,7 +85,7 @@ def _parts(messages: list[PeerMessage]) -> Iterator[tuple[PeerMessage, ...]]:
 
 
 def _data_bytes(message: PeerMessage) -> int:
-    """The bytes of what a message carries, leaving out what is always small."""
+    """Return the size of a message's payload, ignoring its small fixed fields."""
     match message:
         case Append(entries=entries):
             return sum(len(entry.data) for entry in entries)
@@ -102,34 +100,34 @@ def _data_bytes(message: PeerMessage) -> int:
 
 
 class CommitNews:
-    """News of a commit that nobody waits for: held back for a moment, the next entry carries them.
+    """Briefly delays commit notifications, so that the next entry can carry them instead.
 
-    A leader that has committed an entry has answered its client; the followers only need to know so
-    that they apply it, too. Alone the news cost each follower a message, a turn of its loop and an
-    answer, and the leader two of each. The next Append tells the same, and whoever writes one key
-    after another sends it within a millisecond. So the news wait for it, or for anything else that
-    goes to the same peer, or for `NodeSettings.commit_news_seconds` to pass.
-    Where the last entry came later than that, they leave at once: watches on the followers would
-    wait for nothing.
+    Once a leader has committed an entry it has responded to its client, and the followers only need
+    to know so that they can apply it too. A separate notification costs each follower a message, a
+    loop turn and a response, and the leader two of each. The next Append carries the same
+    information, and a client that writes sequentially triggers it within a millisecond. So a
+    notification waits for any other message to the same peer, for at most
+    `NodeSettings.commit_notice_seconds`. If the last entry came later than that, notifications are
+    sent immediately, so that watches on followers do not wait in vain.
 
-    To lose, delay or overtake such a message is harmless to the core (`raftkv.raft.rawnode`).
+    Losing, delaying or reordering these messages is harmless to the core (`raftkv.raft.rawnode`).
     """
 
     def __init__(self, seconds: float, emit: Callable[[Effect], None]) -> None:
         self._soon = TellCommitSoon(seconds)
         self._emit = emit
         self._held: dict[NodeId, Append] = {}
-        self._news_at: float | None = None  # of the last ones, until an entry follows them
+        self._notice_at: float | None = None  # of the last notification, until an entry follows it
         self._is_worth_waiting = True
 
     def hold(self, message: Append, now: float) -> bool:
-        """Keep ``message`` if it may wait, instead of one that was kept before; whether it is."""
+        """Hold ``message`` if it can wait, replacing any earlier one. Return whether it is held."""
         if message.entries:
-            if self._news_at is not None:
-                self._is_worth_waiting = now - self._news_at <= self._soon.seconds
-                self._news_at = None
+            if self._notice_at is not None:
+                self._is_worth_waiting = now - self._notice_at <= self._soon.seconds
+                self._notice_at = None
             return False
-        self._news_at = now
+        self._notice_at = now
         if not self._is_worth_waiting:
             return False
         if not self._held:
@@ -138,34 +136,33 @@ class CommitNews:
         return True
 
     def take(self, peer: NodeId) -> Append | None:
-        """What is held for ``peer``: something else is on its way there."""
+        """Remove and return the notification for ``peer``, to send with another message."""
         return self._held.pop(peer, None)
 
     def take_all(self) -> list[Append]:
-        """All that is held: the time is over."""
+        """Remove and return all notifications, once the delay has expired."""
         messages = list(self._held.values())
         self._held.clear()
         return messages
 
 
 class RoundTrips:
-    """The last round trip of each peer, in seconds."""
+    """The latest heartbeat round-trip time of each peer, in seconds."""
 
     def __init__(self) -> None:
         self.seconds: dict[NodeId, float] = {}
-        # The newest unanswered one: its term and round, and when it left first.
+        # The latest unacknowledged heartbeat: its term and round, and when it was first sent.
         self._sent: dict[NodeId, tuple[tuple[int, int], float]] = {}
 
     def sent(self, message: PeerMessage, now: float) -> None:
-        """A message leaves. A heartbeat that repeats a round does not restart its clock."""
+        """Record a sent message. Repeating a heartbeat round does not restart its timer."""
         if type(message) is Heartbeat:
-            name = (message.term, message.round)  # rounds begin anew in every term
+            round_id = (message.term, message.round)  # round numbers restart in every term
             known = self._sent.get(message.receiver)
-            if known is None or known[0] != name:
-                self._sent[message.receiver] = (name, now)
+            if known is None or known[0] != round_id:
+                self._sent[message.receiver] = (round_id, now)
 
     def received(self, message: PeerMessage, now: float) -> None:
-        """A message arrived."""
         if type(message) is HeartbeatResp:
             known = self._sent.get(message.sender)
             if known is not None and known[0] == (message.term, message.round):

@@ -1,16 +1,13 @@
-"""What members say of themselves while somebody looks: roles and log positions, for consoles.
+"""Members' reports of their role and log position, and the comparison of state hashes.
 
-A leader knows how far its followers are; nobody else does, and nobody knows what another node takes
-itself for. So while `/v1/cluster` is being asked for, a node asks all members, and each answers
-with a `Report`. Nobody looks: nothing is sent.
+Only a leader knows its followers' progress, and no node knows which role another believes it has.
+So while clients are polling `/v1/cluster`, a node polls all members, and each responds with a
+`Report`. Otherwise nothing is sent.
 
-Reports decide one thing: whether commands of etcd's API may come. A node of an older version could
-not apply them. So the first client of that API lets the leader ask, and once all members have said
-that they know the commands, the leader puts `EnableEtcd` into the log. Clients' commands come only
-from nodes that have applied it. From then on every leader has it in its log, and nobody is asked
-again: it does not matter who leads, or who is down.
-
-Owned by the node class; holds no clock.
+Reports also gate new commands, which a node of an older version could not apply. The first client
+of etcd's API makes the leader poll the members, and once all have reported support, it proposes
+`EnableEtcd`. A node proposes clients' etcd commands only after applying that entry. From then on
+every leader has it in its log, so no further polling is needed, whichever members are down.
 """
 
 from collections import deque
@@ -26,18 +23,18 @@ from raftkv.node.messages import PeerMessage, Report, ReportRequest, StateHash
 from raftkv.raft import NodeId, RawNode, Role
 from raftkv.raft.messages import Index, Term
 
-# Members are not asked more often, however many look.
+# The minimum interval between polls, however many clients there are.
 ASK_SECONDS_MIN: Final = 0.2
-# Nobody has looked for so long: what was said before then says nothing about now.
-_FORGET_SECONDS: Final = 3.0
-# What members said so short a time apart is shown as of one moment.
+# Reports are stale after this long without a poll.
+_STALE_SECONDS: Final = 3.0
+# Reports received within this time of each other are shown as one moment.
 _TOGETHER_SECONDS: Final = 1.0
-# So many changes of this node's role, term or leader are remembered: several elections.
+# How many changes of role, term or leader are kept: enough for several elections.
 ROLE_CHANGES_MAX: Final = 32
 
 
 class MemberReport(msgspec.Struct, frozen=True):
-    """What a member last said of itself, asked because somebody looked (`raftkv.node.reports`)."""
+    """A member's latest report."""
 
     role: str  # as `Status.role`
     term: int
@@ -46,14 +43,14 @@ class MemberReport(msgspec.Struct, frozen=True):
     commit_index: int
     applied_index: int
     revision: int
-    match_index: int | None  # what the leader knows it to hold; None: the leader has not said
+    match_index: int | None  # according to the leader, or None if it has not reported
     age_seconds: float
 
 
 class RoleChange(msgspec.Struct, frozen=True):
-    """From ``seconds_ago`` on, this node had another role, term or leader than before."""
+    """A change of this node's role, term or leader."""
 
-    number: int  # counts from 1 in every life of the node: the same one is told with every answer
+    number: int  # a sequence number, from 1 in each process, so that clients can deduplicate
     role: str
     term: int
     leader_name: str | None
@@ -61,45 +58,45 @@ class RoleChange(msgspec.Struct, frozen=True):
 
 
 class Reports:
-    """See the module docstring."""
+    """Polls the members and keeps their reports, along with this node's role changes."""
 
     def __init__(
         self, send: Callable[[NodeId, PeerMessage], None], first_question: int = 0
     ) -> None:
-        """``first_question``: random, so that answers to an earlier life count for nothing."""
+        """``first_question`` is random, so that responses to a previous process are ignored."""
         self._send = send
         self._question = first_question
-        self._asked_at = float("-inf")
+        self._polled_at = float("-inf")
         self._received: dict[NodeId, tuple[float, Report]] = {}
-        # Since when who was asked has not answered.
-        self._unanswered: dict[NodeId, float] = {}
-        # The how manieth, when, and what was so from then on; the oldest first.
+        # For each member with an outstanding request, when it was first sent.
+        self._outstanding: dict[NodeId, float] = {}
+        # (sequence number, time, role, term, leader), oldest first.
         self._changes: deque[tuple[int, float, str, Term, NodeId | None]] = deque(
             maxlen=ROLE_CHANGES_MAX
         )
         self._change_count = 0
         self._etcd_wanted_at = float("-inf")
-        self._etcd_question = 0  # the first one since then
+        self._etcd_question = 0  # the first poll since etcd's API was requested
 
     # ---- reports ----------------------------------------------------------------------------
 
     def look(self, raft: RawNode, now: float) -> None:
-        """Somebody looks at the cluster: ask the members, unless that was done just now."""
-        if now - self._asked_at < ASK_SECONDS_MIN:
+        """Request a report from every member, unless that was just done."""
+        if now - self._polled_at < ASK_SECONDS_MIN:
             return
-        if now - self._asked_at > _FORGET_SECONDS:
+        if now - self._polled_at > _STALE_SECONDS:
             self._received.clear()
-            self._unanswered.clear()
-        self._asked_at = now
+            self._outstanding.clear()
+        self._polled_at = now
         self._question += 1
         members = {member.id for member in raft.conf_state.members}
         self._received = {
             member: kept for member, kept in self._received.items() if member in members
         }
-        self._unanswered = {
-            member: self._unanswered.get(member, now) for member in members - {raft.id}
+        self._outstanding = {
+            member: self._outstanding.get(member, now) for member in members - {raft.id}
         }
-        for member in list(self._unanswered):  # an answer may come at once
+        for member in list(self._outstanding):  # a copy: a response may arrive synchronously
             self._send(member, ReportRequest(question=self._question))
 
     def received(
@@ -110,10 +107,7 @@ class Reports:
         store: Store,
         now: float,
     ) -> None:
-        """A peer asks how this node is, or says how it is itself.
-
-        Who is no member is not remembered.
-        """
+        """Respond to a request, or store a report if it comes from a member."""
         if isinstance(message, ReportRequest):
             if not message.wants_etcd:
                 report = own_report(raft, store)
@@ -123,13 +117,13 @@ class Reports:
         elif any(member.id == sender for member in raft.conf_state.members):
             self._received[sender] = (now, message)
             self._received[raft.id] = (now, own_report(raft, store))
-            self._unanswered.pop(sender, None)
+            self._outstanding.pop(sender, None)
 
     def of(self, member: NodeId, raft: RawNode, store: Store, now: float) -> MemberReport | None:
-        """What ``member`` said last, with what its leader said of it; None: nothing yet."""
+        """Return ``member``'s latest report with the leader's match index, or None."""
         if member == raft.id:
             at, report = self._own(raft, store, now)
-        elif member in self._received and now - self._asked_at <= _FORGET_SECONDS:
+        elif member in self._received and now - self._polled_at <= _STALE_SECONDS:
             at, report = self._received[member]
         else:
             return None
@@ -146,23 +140,23 @@ class Reports:
         )
 
     def unanswered_seconds(self, member: NodeId, now: float) -> float:
-        """For how long ``member`` has been asked without an answer; 0: nothing is open."""
-        if now - self._asked_at > _FORGET_SECONDS:
-            return 0.0  # nobody looks: what is open was forgotten, not left unanswered
-        return now - self._unanswered.get(member, now)
+        """Return how long ``member`` has failed to respond, or 0 if nothing is outstanding."""
+        if now - self._polled_at > _STALE_SECONDS:
+            return 0.0  # polling has stopped, so the old request no longer counts
+        return now - self._outstanding.get(member, now)
 
     def _own(self, raft: RawNode, store: Store, now: float) -> tuple[float, Report]:
-        """How this node was when the others said how they are.
+        """Return this node's report from when the others reported.
 
-        Beside its present log theirs would seem to be behind.
+        Compared with its current log, theirs would appear to lag.
         """
         report = own_report(raft, store)
         at, kept = self._received.get(raft.id, (now, report))
-        is_so = (kept.role, kept.term) == (report.role, report.term)
-        return (at, kept) if is_so and now - at < _TOGETHER_SECONDS else (now, report)
+        is_current = (kept.role, kept.term) == (report.role, report.term)
+        return (at, kept) if is_current and now - at < _TOGETHER_SECONDS else (now, report)
 
     def _match(self, member: NodeId, raft: RawNode, store: Store, now: float) -> Index | None:
-        """How far the leader knows the member's log to be its own."""
+        """Return the member's match index according to the leader, if known."""
         leader = raft.leader_id
         if leader == raft.id:
             return dict(self._own(raft, store, now)[1].matches).get(member)
@@ -174,9 +168,9 @@ class Reports:
     # ---- etcd's API -------------------------------------------------------------------------
 
     def want_etcd(self, raft: RawNode, now: float) -> None:
-        """A client of etcd's API is there; to be repeated until its commands may come."""
+        """Ask the leader to enable etcd's API. The caller repeats this until it is enabled."""
         if raft.role.kind is Role.LEADER:
-            if now - self._etcd_wanted_at > _FORGET_SECONDS:
+            if now - self._etcd_wanted_at > _STALE_SECONDS:
                 self._etcd_question = self._question + 1
             self._etcd_wanted_at = now
             self.look(raft, now)
@@ -184,8 +178,8 @@ class Reports:
             self._send(raft.leader_id, ReportRequest(wants_etcd=True))
 
     def may_speak_etcd(self, raft: RawNode, now: float) -> bool:
-        """Whether that is wanted of this leader, and all members have said since that they can."""
-        if now - self._etcd_wanted_at > _FORGET_SECONDS:
+        """Return whether etcd's API was requested, and all members have since reported support."""
+        if now - self._etcd_wanted_at > _STALE_SECONDS:
             return False
         others = {member.id for member in raft.conf_state.members} - {raft.id}
         return all(
@@ -198,22 +192,22 @@ class Reports:
         current = {
             member
             for member, (at, report) in self._received.items()
-            if now - at <= _FORGET_SECONDS and report.command_level >= COMMAND_LEVEL
+            if now - at <= _STALE_SECONDS and report.command_level >= COMMAND_LEVEL
         }
         members = {member.id for member in raft.conf_state.members}
         return bool(members) and members <= current | {raft.id}
 
-    # ---- changes of the role ----------------------------------------------------------------
+    # ---- role changes -----------------------------------------------------------------------
 
     def role_changed(self, raft: RawNode, now: float) -> None:
-        """This node's role, term or leader is another one."""
+        """Record a change of this node's role, term or leader."""
         self._change_count += 1
         self._changes.append((self._change_count, now, role_of(raft), raft.term, raft.leader_id))
 
     def role_changes(
         self, name_of: Callable[[NodeId], str | None], now: float
     ) -> tuple[RoleChange, ...]:
-        """The last changes, the oldest first."""
+        """Return the recent changes, oldest first."""
         return tuple(
             RoleChange(number, role, term, None if leader is None else name_of(leader), now - at)
             for number, at, role, term, leader in self._changes
@@ -221,12 +215,11 @@ class Reports:
 
 
 def role_of(raft: RawNode) -> str:
-    """As `Status.role` says it."""
+    """Return the role as shown in `Status.role`."""
     return "learner" if raft.is_learner else str(raft.role.kind)
 
 
 def own_report(raft: RawNode, store: Store) -> Report:
-    """How this node is."""
     matches: tuple[tuple[NodeId, Index], ...] = ()
     if raft.role.kind is Role.LEADER:
         followers = ((member, progress.match) for member, progress in raft.progress.items())
@@ -247,19 +240,19 @@ def own_report(raft: RawNode, store: Store) -> Report:
     )
 
 
-# Between two attempts to tell the leader.
+# Ticks between attempts to send the hash to the leader.
 _PAUSE_TICKS: Final = 50
-_REMEMBERED_MAX: Final = 64
+_MISMATCHES_MAX: Final = 64
 
 
 class HashCheck:
-    """Compares what replicas hold: their chain hashes at equal indexes.
+    """Detects diverged replicas by comparing their chain hashes at equal indexes.
 
-    A follower tells its newest hash to the leader about once a second until it is answered; the
-    leader answers with its own of that index. So both notice a difference, which means that one log
-    led to different states: a bug, or memory or a disk that lies. It is counted, reported and
-    shown; no node ends for it, since a node cannot know which of two is right, and two differing
-    replicas are still one more than none.
+    A follower sends its latest hash to the leader about once a second until the leader responds
+    with its own hash at that index, so both notice a mismatch. A mismatch means that one log
+    produced different states, because of a bug or faulty hardware. It is counted, logged and shown,
+    but no node exits: neither can know which is right, and two differing replicas are better than
+    none.
     """
 
     def __init__(
@@ -268,14 +261,14 @@ class HashCheck:
         self._send = send
         self._report = report
         self._ticks = 0
-        # What the leader answered: by whom, and up to which index.
+        # The leader and index of the last completed comparison.
         self._compared: tuple[NodeId, Index] | None = None
-        #: Where this node and a peer were found to differ, each once; the oldest may be forgotten.
+        #: The distinct (peer, index) mismatches found. The oldest may be evicted.
         self.mismatches: dict[tuple[NodeId, Index], None] = {}
         self.mismatch_count = 0
 
     def tick(self, store: Store, leader: NodeId | None, own_id: NodeId) -> None:
-        """A tick passed: a follower may have something to tell."""
+        """On a follower, periodically send the latest hash to the leader."""
         self._ticks += 1
         if self._ticks < _PAUSE_TICKS:
             return
@@ -288,25 +281,25 @@ class HashCheck:
             self._send(leader, StateHash(index, chain_hash, is_answer=False))
 
     def received(self, store: Store, sender: NodeId, message: StateHash) -> None:
-        """A peer tells its hash. One of an index that is not kept here (yet) is ignored."""
+        """Compare a peer's hash with ours, unless we have none for that index."""
         own = dict(store.hashes).get(message.index)
         if own is None:
             return
         if own != message.chain_hash:
-            self._differs(sender, message.index)
+            self._record_mismatch(sender, message.index)
         if message.is_answer:
             self._compared = (sender, message.index)
         else:
             self._send(sender, StateHash(message.index, own, is_answer=True))
 
     def differs_from(self, peer: NodeId) -> bool:
-        """Whether a difference to this peer was found since this process began."""
+        """Return whether this process has found a mismatch with ``peer``."""
         return any(found == peer for found, _ in self.mismatches)
 
-    def _differs(self, peer: NodeId, index: Index) -> None:
+    def _record_mismatch(self, peer: NodeId, index: Index) -> None:
         if (peer, index) in self.mismatches:
             return
-        if len(self.mismatches) >= _REMEMBERED_MAX:
+        if len(self.mismatches) >= _MISMATCHES_MAX:
             del self.mismatches[next(iter(self.mismatches))]
         self.mismatches[peer, index] = None
         self.mismatch_count += 1

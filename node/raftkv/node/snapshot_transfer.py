@@ -1,18 +1,17 @@
-"""Snapshot files on their way from a leader to a follower: in pieces, with a window, resumable.
+"""Resumable, flow-controlled transfer of a snapshot file from leader to follower.
 
-Owned by `raftkv.node.snapshots`, one object for each transfer. Which snapshot is sent, and what
-happens once it is there, is decided elsewhere.
+`raftkv.node.snapshots` decides which snapshot to send, and what to do once it has arrived.
 
     leader                              follower
-      SnapshotOffer(transfer, info) ->    makes room, or finds what it has of the same file
-      <- SnapshotAck(transfer, n)         n bytes are there: go on from here
-      SnapshotChunk(n, ...)         ->    written in order
-      <- SnapshotAck(transfer, m)         the window moves; silence for too long ends the transfer
+      SnapshotOffer(transfer, info) ->    allocates the file, or finds a partial copy of it
+      <- SnapshotAck(transfer, n)         has n bytes: continue from there
+      SnapshotChunk(n, ...)         ->    writes the chunks in order
+      <- SnapshotAck(transfer, m)         advances the window; a long silence ends the transfer
       <- SnapshotAck(transfer, size)      complete, verified and durable
 
-The window bounds what lies in queues and memory on both sides, and the follower's disk sets the
-pace. After a broken connection the leader offers again and is told where to go on. Source: Raft
-paper 7, thesis 5.1.
+The window bounds queues and memory on both sides, so the follower's disk sets the pace. After a
+broken connection the leader repeats its offer and learns where to resume. Source: Raft paper 7,
+thesis 5.1.
 """
 
 from collections import deque
@@ -35,14 +34,14 @@ T = TypeVar("T")
 
 CHUNK_BYTES: Final = 256 << 10
 WINDOW_BYTES: Final = 8 * CHUNK_BYTES
-CHUNKS_MAX: Final = 32  # that wait to be written: more than any window
+CHUNKS_MAX: Final = 32  # queued for writing; more than any window holds
 # A follower may have to verify the whole file before its last acknowledgement.
 SILENCE_SECONDS_MAX: Final = 30.0
 REPEAT_SECONDS: Final = 2.0
 
 
 class Outgoing:
-    """A snapshot that is sent to ``peer``."""
+    """A snapshot being sent to ``peer``."""
 
     def __init__(
         self,
@@ -62,12 +61,12 @@ class Outgoing:
         self._sent_bytes = 0
         self._handle: Handle | None = None
         self._is_reading = False
-        self._heard_at = now  # the follower last said something, and
-        self._spoke_at = now  # this node last repeated itself, or had no reason to
+        self._heard_at = now  # when the follower last responded
+        self._timer_reset_at = now  # when the retransmission timer was last reset
 
     @property
     def is_complete(self) -> bool:
-        """Whether the follower has all of it, verified."""
+        """Whether the follower has received and verified the whole file."""
         return self.acked_bytes == self.offer.info.size_bytes
 
     def start(self, refused: Callable[[Refusal], None]) -> None:
@@ -85,28 +84,28 @@ class Outgoing:
         )
 
     def acknowledged(self, received_bytes: int, now: float) -> None:
-        """The follower has so much; the first time it says where to begin."""
-        self._heard_at = self._spoke_at = now
+        """Advance the window. The first acknowledgement sets the starting offset."""
+        self._heard_at = self._timer_reset_at = now
         self.acked_bytes = max(self.acked_bytes, min(received_bytes, self.offer.info.size_bytes))
         self._sent_bytes = max(self._sent_bytes, self.acked_bytes)
         self._pump()
 
     def tick(self, now: float) -> bool:
-        """Repeat what may be lost; False if the follower has said nothing for too long."""
-        if self._handle is not None and now - self._spoke_at > REPEAT_SECONDS:
-            self._spoke_at = now
+        """Retransmit after a timeout. Return False if the follower has been silent too long."""
+        if self._handle is not None and now - self._timer_reset_at > REPEAT_SECONDS:
+            self._timer_reset_at = now
             self._sent_bytes = self.acked_bytes
             self._send(self.offer)
         return now - self._heard_at <= SILENCE_SECONDS_MAX
 
     def end(self) -> None:
-        """Send no more, and let go of the file."""
+        """Stop sending and close the file."""
         self.is_ended = True
         if not self._is_reading:
             self._close()
 
     def _pump(self) -> None:
-        """Read and send the next piece, if the window has room."""
+        """Read and send the next chunk, unless the window is full."""
         if self.is_ended or self._is_reading or self._handle is None:
             return
         offset = self._sent_bytes
@@ -133,7 +132,7 @@ class Outgoing:
 
 
 class Incoming:
-    """A snapshot that is received from ``leader``. One disk task at a time."""
+    """A snapshot being received from ``leader``, with one disk task at a time."""
 
     def __init__(
         self,
@@ -146,11 +145,11 @@ class Incoming:
         offer: SnapshotOffer,
         keep_free_bytes: int,
     ) -> None:
-        """Receive what ``leader`` offers.
+        """Prepare to receive the offered snapshot.
 
-        ``complete`` is called when the file is verified and durable, also when the transfer was
-        given up (`is_given_up`) while that went on; ``ended``, in any case, when
-        nothing of the transfer is under way any more.
+        ``complete`` is called once the file is verified and durable, even if the transfer was
+        aborted during verification. ``ended`` is always called, once no task of this transfer is
+        running.
         """
         self.leader = leader
         self.offer = offer
@@ -159,41 +158,41 @@ class Incoming:
         self._complete = complete
         self._ended = ended
         self._receiver = SnapshotReceiver(offer.info, keep_free_bytes=keep_free_bytes)
-        self._chunks: deque[SnapshotChunk] = deque()  # in order, from what was received on
+        self._chunks: deque[SnapshotChunk] = deque()  # received but not yet written, in order
         self._is_busy = False
         self.is_given_up = False
 
     def start(self) -> None:
-        """Make room, and say where to begin."""
-        self._run(self._receiver.start(), lambda _: self._say(0))
+        """Allocate the file and acknowledge offset 0."""
+        self._run(self._receiver.start(), lambda _: self._send_ack(0))
 
     def renewed(self, leader: NodeId, offer: SnapshotOffer) -> bool:
-        """Go on with the same file under a new offer; False if it is another file."""
+        """Resume under a new offer of the same file. Return False if it is a different file."""
         if self.is_given_up or not self._receiver.accepts(offer.info):
             return False
         self.leader, self.offer = leader, offer
         self._chunks.clear()
         if not self._is_busy:
-            self._say(self._receiver.received_bytes)
+            self._send_ack(self._receiver.received_bytes)
         return True
 
     def take(self, chunk: SnapshotChunk) -> None:
-        """Write a piece, after those before it."""
+        """Queue a chunk for writing."""
         if self.is_given_up or chunk.transfer != self.offer.transfer:
             return
         if len(self._chunks) >= CHUNKS_MAX:
-            return  # beyond the window: the leader repeats it
+            return  # beyond the window: the leader will retransmit it
         self._chunks.append(chunk)
         self._next()
 
     def give_up(self) -> None:
-        """Forget what was received; ``ended`` follows."""
+        """Discard the partial file, and then call ``ended``."""
         self.is_given_up = True
         self._chunks.clear()
         self._next()
 
     def _next(self) -> None:
-        """Begin the next task, if there is one."""
+        """Start the next disk task, if any."""
         if self._is_busy:
             return
         receiver = self._receiver
@@ -204,9 +203,9 @@ class Incoming:
         elif self._chunks:
             chunk = self._chunks.popleft()
             if chunk.offset > receiver.received_bytes:
-                # A piece was lost on the way: from here again.
+                # A chunk was lost: ask the leader to resume from what has been written.
                 self._chunks.clear()
-                self._say(receiver.received_bytes)
+                self._send_ack(receiver.received_bytes)
             else:
                 self._run(receiver.write(chunk.offset, chunk.data), self._written)
 
@@ -221,12 +220,12 @@ class Incoming:
 
     def _written(self, received_bytes: int) -> None:
         if received_bytes < self.offer.info.size_bytes and not self.is_given_up:
-            self._say(received_bytes)
+            self._send_ack(received_bytes)
         self._next()
 
     def _finished(self, info: SnapshotInfo) -> None:
         if not self.is_given_up:
-            self._say(info.size_bytes)
+            self._send_ack(info.size_bytes)
         self._complete(self, info)
         self._ended()
 
@@ -235,5 +234,5 @@ class Incoming:
         self._acknowledge(self.leader, SnapshotAck(self.offer.transfer, None))
         self._ended()
 
-    def _say(self, received_bytes: int) -> None:
+    def _send_ack(self, received_bytes: int) -> None:
         self._acknowledge(self.leader, SnapshotAck(self.offer.transfer, received_bytes))

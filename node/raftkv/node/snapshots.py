@@ -1,17 +1,17 @@
-"""When a node makes, sends, receives and installs snapshots, and what it may forget then.
+"""When a node creates, sends, receives and installs snapshots, and truncates its log.
 
-Owned by the node class. Files are `raftkv.storage.snapshots`, transfers `snapshot_transfer`; which
-follower needs a snapshot is decided by the consensus core (`Ready.snapshots_needed`).
+`raftkv.storage.snapshots` handles the files and `snapshot_transfer` the transfers. The consensus
+core decides which follower needs a snapshot (`Ready.snapshots_needed`).
 
-    make      copy of the engine -> file, durable -> record in the log, durable -> older files and
-              segments go
-    install   file, received and verified -> the core takes it -> record in the log, durable ->
-              new engine from the file -> the write is reported durable
+    create    copy the engine to a durable file -> record it in the log -> remove older
+              snapshots and segments
+    install   receive and verify the file -> step it into the core -> record it in the log ->
+              restore a new engine from the file -> report the write as durable
 
-Two bounds are kept apart. The log on disk reaches back to the newest snapshot, because a restart
-needs it. The log in memory is only for followers that are a little behind: it is cut to
-`NodeSettings.log_bytes_max` however old the newest snapshot is, and a follower that is farther
-behind waits for a fresh one.
+The log has two separate bounds. On disk it reaches back to the latest snapshot, because a restart
+needs that. In memory it only serves slightly lagging followers, so it is trimmed to
+`NodeSettings.log_bytes_max` regardless of snapshots. A follower that is further behind waits for a
+new snapshot.
 """
 
 from collections.abc import Callable
@@ -60,25 +60,25 @@ from raftkv.storage.snapshots import (
     write_snapshot,
 )
 
-# A snapshot is due when the log since the last one has grown to half of its size, and to
-# `snapshot_bytes_min`. That bounds what a restart replays when it has to rebuild the engine. It is
-# not the size of the database: that can outgrow the log for ever, as LMDB needs more room for a key
-# than the log does, and no snapshot would be made. The price: a store that is overwritten all the
-# time writes itself to disk twice as often.
+# A snapshot is due once the log has grown by half the last snapshot's size, and by at least
+# `snapshot_bytes_min`. This bounds the replay when a restart has to rebuild the engine. The current
+# database size would not do: LMDB needs more space per key than the log, so it could outgrow the
+# log forever and no snapshot would be taken. The cost is that a constantly overwritten store is
+# written to disk twice as often.
 _GROWTH_DIVISOR: Final = 2
-# After a snapshot could not be made for want of room: not with every tick again.
+# Backoff after a snapshot failed for lack of disk space.
 RETRY_SECONDS: Final = 30.0
-# Before a follower that refused a snapshot is offered one again.
+# Backoff after a follower refused a snapshot.
 REFUSED_SECONDS: Final = 5.0
-# The log in memory may be this many times longer while a follower catches up. That lasts from
-# before its snapshot is made until after it is installed: with a gap, it would need the next one.
+# The in-memory log may be this many times longer while a follower catches up. This must last from
+# before its snapshot is created until after it is installed, or it would need another one.
 CATCH_UP_FACTOR: Final = 4
-# A follower that needs a snapshot and is silent for this many election timeouts is not waited for.
+# A follower that needs a snapshot is not waited for after this many silent election timeouts.
 _SILENT_TIMEOUTS: Final = 10
 
 
 class Snapshots:
-    """See the module docstring."""
+    """Manages this node's snapshots, and their transfers in both directions."""
 
     def __init__(
         self,
@@ -94,9 +94,9 @@ class Snapshots:
     ) -> None:
         self.newest: SnapshotInfo | None = None
         # For status and metrics.
-        self.taken_at: float | None = None  # when this process made or installed `newest`
-        self.duration_seconds: float | None = None  # of making the last one
-        self.last_refusal = ""  # why the last one was not made; "" if it was
+        self.taken_at: float | None = None  # when this process created or installed `newest`
+        self.duration_seconds: float | None = None  # of the last creation
+        self.last_refusal = ""  # why the last attempt failed, or ""
         self.made_count = 0  # by this process
         self.installed_count = 0
         self.is_installing = False
@@ -108,37 +108,38 @@ class Snapshots:
         self._clock = clock
         self._answer = answer
         self._send = send
-        self._is_making = False
-        self._is_dropping = False  # segments of the log
+        self._is_creating = False
+        self._is_dropping = False  # log segments are being removed
         self._not_before = float("-inf")
-        # To be answered by the next one that is begun: it has all that was applied before them.
+        # Served by the next snapshot to start, which includes everything applied before them.
         self._requests: list[SnapshotRequest | BackupRequest] = []
-        self._wanted: dict[NodeId, SnapshotNeeded] = {}  # followers that wait for the next
+        self._waiting: dict[NodeId, SnapshotNeeded] = {}  # followers waiting for the next one
         self.sending: dict[NodeId, Outgoing] = {}
         self._incoming: Incoming | None = None
-        self._next_offer: tuple[NodeId, SnapshotOffer] | None = None  # when `_incoming` is gone
-        # When to offer again to those that refused.
+        # starts once `_incoming` has ended
+        self._next_offer: tuple[NodeId, SnapshotOffer] | None = None
+        # When to repeat the offer to followers that refused it.
         self._retry_at: dict[NodeId, float] = {}
         self._is_verifying = False
-        # Received, verified and durable, by their last entries; the core may take them.
+        # Verified, durable snapshots that the core may install, keyed by their last entry.
         self._received: dict[EntryId, SnapshotInfo] = {}
         self.backups = Backups(disk, clock, answer)
 
-    # ---- when ----------------------------------------------------------------------------------
+    # ---- triggers ------------------------------------------------------------------------------
 
     def tick(self, core: Core) -> None:
-        """Make a snapshot if the log has grown enough, and end transfers that hang."""
+        """Create a snapshot if the log has grown enough, and end stalled transfers."""
         now = self._clock()
         factor = CATCH_UP_FACTOR if _is_any_catching_up(core.raft) else 1
         core.raft.trim(self._settings.log_bytes_max * factor)
         grown_bytes = core.wal.bytes_since_snapshot
         newest_bytes = 0 if self.newest is None else self.newest.size_bytes
         if grown_bytes > max(self._settings.snapshot_bytes_min, newest_bytes // _GROWTH_DIVISOR):
-            self._make(core)
+            self._create(core)
         if core.raft.role.kind is not Role.LEADER:
-            self._wanted.clear()
-        if self._wanted or self._requests:
-            self._make(core)  # it was refused, or an installation came between
+            self._waiting.clear()
+        if self._waiting or self._requests:
+            self._create(core)  # retry after a refusal or an intervening install
         for transfer in list(self.sending.values()):
             if core.raft.role.kind is not Role.LEADER or not transfer.tick(now):
                 self._end_outgoing(core, transfer)
@@ -149,29 +150,30 @@ class Snapshots:
         self.backups.close_idle()
 
     def on_request(self, core: Core, request: SnapshotRequest | BackupRequest) -> None:
-        """Make one now, whatever the log's size."""
+        """Create a snapshot now, regardless of the log's size."""
         if not core.store.applied_index:
-            detail = "the node has nothing to make a snapshot of: it belongs to no cluster yet"
+            detail = "the node has no state to snapshot: it belongs to no cluster yet"
             self._answer(request.id, Failure(FailureCode.UNINITIALISED, detail))
             return
         if isinstance(request, BackupRequest) and not self.backups.admit(request):
             return
         self._requests.append(request)
         self._not_before = float("-inf")
-        self._make(core)
+        self._create(core)
 
-    # ---- making --------------------------------------------------------------------------------
+    # ---- creating ------------------------------------------------------------------------------
 
-    def _make(self, core: Core) -> None:
+    def _create(self, core: Core) -> None:
         now = self._clock()
         store, raft = core.store, core.raft
-        # The core may have taken a snapshot whose write has not begun: this state is over.
+        # The core may have accepted a snapshot whose write has not started, making this state
+        # obsolete.
         is_replaced = store.applied_index < raft.first_index - 1
-        if self._is_making or self.is_installing or is_replaced or now < self._not_before:
+        if self._is_creating or self.is_installing or is_replaced or now < self._not_before:
             return
         newest = self.newest
         if newest is not None and newest.meta.last.index == store.applied_index:
-            self._made(core, newest, self._take_requests())
+            self._created(core, newest, self._take_requests())
             return
         term = raft.term_of(store.applied_index)
         assert term is not None, "the log reaches back to what is applied"
@@ -186,16 +188,16 @@ class Snapshots:
             state_bytes=store.engine.size_bytes(),
             record_format=FORMAT,
         )
-        self._is_making = True
+        self._is_creating = True
         requests = self._take_requests()
         copy = store.engine.start_copy()
 
         def written(info: SnapshotInfo) -> None:
             copy.close()
-            # Or other pages than those that were written may be in it, and go to followers.
+            # After a failed write-back the copy could contain stale pages, and spread to followers.
             self._engines.check_written()
             if self._is_overtaken(info):
-                self._is_making = False
+                self._is_creating = False
                 self._requests[:0] = requests
                 return
             self._wal_writes.run(
@@ -203,16 +205,16 @@ class Snapshots:
             )
 
         def recorded(info: SnapshotInfo) -> None:
-            self._is_making = False
+            self._is_creating = False
             self.made_count += 1
             self.duration_seconds = self._clock() - now
             self.taken_at = self._clock()
-            self._made(core, info, requests)
-            self._forget_older(core, info)
+            self._created(core, info, requests)
+            self._remove_older(core, info)
 
         def refused(refusal: Refusal) -> None:
             copy.close()
-            self._is_making = False
+            self._is_creating = False
             self._not_before = self._clock() + RETRY_SECONDS
             self.last_refusal = str(refusal)
             failure = Failure(FailureCode.REFUSED, str(refusal), "no_snapshot")
@@ -231,7 +233,7 @@ class Snapshots:
         )
 
     def _is_overtaken(self, info: SnapshotInfo) -> bool:
-        """Whether a snapshot was installed meanwhile that is newer than the one just made."""
+        """Return whether a newer snapshot was installed while ``info`` was being created."""
         newest = self.newest
         return self.is_installing or (
             newest is not None and newest.meta.last.index >= info.meta.last.index
@@ -241,10 +243,10 @@ class Snapshots:
         requests, self._requests = self._requests, []
         return requests
 
-    def _made(
+    def _created(
         self, core: Core, info: SnapshotInfo, requests: list[SnapshotRequest | BackupRequest]
     ) -> None:
-        """``info`` is the newest: everybody who waited for it gets it."""
+        """Make ``info`` the latest snapshot, and serve all that were waiting for it."""
         self.newest = info
         self.last_refusal = ""
         for request in requests:
@@ -252,11 +254,11 @@ class Snapshots:
                 self._answer(request.id, _taken(info))
             else:
                 self.backups.open(request, _taken(info))
-        wanted, self._wanted = self._wanted, {}
-        for each in wanted.values():
-            self.wanted(core, each)
+        waiting, self._waiting = self._waiting, {}
+        for need in waiting.values():
+            self.on_needed(core, need)
 
-    def _forget_older(self, core: Core, info: SnapshotInfo) -> None:
+    def _remove_older(self, core: Core, info: SnapshotInfo) -> None:
         self._disk.start(remove_older_than(info.name), lambda _: None, lane=Lane.BULK)
         if not self._is_dropping:
             self._is_dropping = True
@@ -268,34 +270,34 @@ class Snapshots:
 
     # ---- sending -------------------------------------------------------------------------------
 
-    def wanted(self, core: Core, wanted: SnapshotNeeded) -> None:
-        """A follower needs a snapshot that reaches at least to ``wanted.min_index``."""
-        before = self.sending.pop(wanted.peer, None)
+    def on_needed(self, core: Core, need: SnapshotNeeded) -> None:
+        """Send a follower a snapshot that reaches ``need.min_index``, creating one if necessary."""
+        before = self.sending.pop(need.peer, None)
         if before is not None:
             before.end()
         newest = self.newest
-        if newest is None or newest.meta.last.index < wanted.min_index:
-            self._wanted[wanted.peer] = wanted
-            self._make(core)
+        if newest is None or newest.meta.last.index < need.min_index:
+            self._waiting[need.peer] = need
+            self._create(core)
             return
-        offer = SnapshotOffer(self._rng.getrandbits(48), core.raft.term, wanted.session, newest)
+        offer = SnapshotOffer(self._rng.getrandbits(48), core.raft.term, need.session, newest)
         transfer = Outgoing(
             self._disk,
-            lambda message: self._send(wanted.peer, message),
-            peer=wanted.peer,
+            lambda message: self._send(need.peer, message),
+            peer=need.peer,
             offer=offer,
             now=self._clock(),
         )
-        self.sending[wanted.peer] = transfer
+        self.sending[need.peer] = transfer
         transfer.start(lambda _: self._end_outgoing(core, transfer))
 
     def on_ack(self, core: Core, sender: NodeId, ack: SnapshotAck) -> None:
-        """A follower tells how far it is."""
+        """Handle a follower's progress report or refusal."""
         transfer = self.sending.get(sender)
         if transfer is None or transfer.offer.transfer != ack.transfer:
             return
         if ack.received_bytes is None:
-            # No room there, or what it got was damaged: here, or on the way.
+            # Its disk is full, or the file was damaged, either here or in transit.
             del self.sending[sender]
             transfer.end()
             self._retry_at[sender] = self._clock() + REFUSED_SECONDS
@@ -308,13 +310,13 @@ class Snapshots:
             core.raft.snapshot_sent(sender, transfer.offer.info.meta.last.index)
 
     def on_peer_down(self, core: Core, peer: NodeId) -> None:
-        """The link to ``peer`` broke: offer again once it is back, and go on where it stopped."""
+        """End the transfer to ``peer``. It resumes with a new offer once the link is back."""
         transfer = self.sending.get(peer)
         if transfer is not None:
             self._end_outgoing(core, transfer)
 
     def _verify(self, info: SnapshotInfo) -> None:
-        """A follower refused it: let it not be for what happened to the file on this disk."""
+        """Check that a refused snapshot is not damaged on this node's disk."""
         if self._is_verifying or info is not self.newest:
             return
         self._is_verifying = True
@@ -326,7 +328,7 @@ class Snapshots:
             self._is_verifying = False
             self.last_refusal = str(refusal)
             if self.newest is info:
-                self.newest = None  # the next that is wanted is made anew
+                self.newest = None  # the next request creates a new one
 
         self._disk.start(verify_snapshot(info.name), verified, lane=Lane.BULK, refused=refused)
 
@@ -339,16 +341,16 @@ class Snapshots:
     # ---- receiving -----------------------------------------------------------------------------
 
     def on_offer(self, core: Core, sender: NodeId, offer: SnapshotOffer) -> None:
-        """A leader offers a snapshot: take it, unless it is of no use any more."""
+        """Start or resume receiving an offered snapshot, unless it is obsolete."""
         raft, meta = core.raft, offer.info.meta
         if offer.term < raft.term or meta.cluster_id != core.identity.cluster_id:
             return
         if meta.last.index <= raft.commit_index:
-            # Overtaken; the core tells the leader how far this node is.
+            # Obsolete. The core responds with this node's commit index.
             self._step(core, sender, offer)
             return
         if meta.record_format not in (0, FORMAT):
-            # Refused before it is fetched: to install it would end this node.
+            # Refuse it before the download, because installing it would stop this node.
             self.last_refusal = (
                 f"the leader's snapshot {offer.info.name} holds records of format "
                 f"{meta.record_format}; this version has {FORMAT}"
@@ -356,20 +358,19 @@ class Snapshots:
             self._send(sender, SnapshotAck(offer.transfer, None))
             return
         if self.is_installing:
-            return  # the leader asks again
+            return  # the leader will repeat the offer
         incoming = self._incoming
         if incoming is None:
-            self._begin_incoming(core, sender, offer)
+            self._start_incoming(core, sender, offer)
         elif not incoming.renewed(sender, offer):
             self._next_offer = (sender, offer)
             incoming.give_up()
 
     def on_chunk(self, chunk: SnapshotChunk) -> None:
-        """A piece of it."""
         if self._incoming is not None:
             self._incoming.take(chunk)
 
-    def _begin_incoming(self, core: Core, sender: NodeId, offer: SnapshotOffer) -> None:
+    def _start_incoming(self, core: Core, sender: NodeId, offer: SnapshotOffer) -> None:
         self._incoming = Incoming(
             self._disk,
             self._send,
@@ -388,18 +389,18 @@ class Snapshots:
             self.on_offer(core, sender, offer)
 
     def _complete(self, core: Core, incoming: Incoming, info: SnapshotInfo) -> None:
-        """The file is durable under its name: install it, if it is of use still."""
+        """Install a received, durable snapshot if it is still useful."""
         self._received[info.meta.last] = info
         if not incoming.is_given_up:
             self._step(core, incoming.leader, incoming.offer)
-        # Of no use: those in whose place the core takes this one, as the log was busy since they
-        # came; and this one, if the log caught up meanwhile or the leader is another.
+        # Remove the files that the core is not installing: earlier ones that this one superseded
+        # while the log was busy, and this one if the log has caught up or the leader has changed.
         for last in [last for last in self._received if last != core.raft.installing]:
-            useless = self._received.pop(last)
-            # The log never names it, so it would stay for good. One of the same name may be the
-            # node's own, or about to be.
-            if not self._is_making and last.index != core.wal.base_index:
-                self._disk.start(remove(useless.name), lambda _: None, lane=Lane.BULK)
+            obsolete = self._received.pop(last)
+            # The log never refers to it, so nothing else would remove it. But a file of the same
+            # name may be, or be about to become, this node's own snapshot.
+            if not self._is_creating and last.index != core.wal.base_index:
+                self._disk.start(remove(obsolete.name), lambda _: None, lane=Lane.BULK)
 
     def _step(self, core: Core, sender: NodeId, offer: SnapshotOffer) -> None:
         raft, meta = core.raft, offer.info.meta
@@ -418,9 +419,10 @@ class Snapshots:
     # ---- installing ----------------------------------------------------------------------------
 
     def install(self, core: Core, write: Write, done: Callable[[], None]) -> None:
-        """Carry out a write that begins with a snapshot; ``done`` once all of it is true on disk.
+        """Run a write that starts with a snapshot, and call ``done`` once all of it is durable.
 
-        Between record and engine a crash is harmless: recovery finishes it from the file.
+        A crash between the log record and the new engine is harmless: recovery restores from the
+        file.
         """
         assert write.snapshot is not None
         info = self._received[write.snapshot.last]
@@ -428,9 +430,9 @@ class Snapshots:
         self.is_installing = True
 
         def recorded(_: None) -> None:
-            building = self._engines.start_install()
+            install = self._engines.start_install()
             self._disk.start(
-                load(info.name, building), lambda _: installed(building.finish()), lane=Lane.BULK
+                load(info.name, install), lambda _: installed(install.finish()), lane=Lane.BULK
             )
 
         def installed(engine: Engine) -> None:
@@ -441,7 +443,7 @@ class Snapshots:
             self.newest = info
             self.taken_at = self._clock()
             done()
-            self._forget_older(core, info)
+            self._remove_older(core, info)
 
         self._wal_writes.run(
             lambda: core.wal.append_snapshot(
@@ -452,7 +454,7 @@ class Snapshots:
 
 
 def _is_any_catching_up(raft: RawNode) -> bool:
-    """Whether this node leads a follower that is behind, and that a longer log can help."""
+    """Return whether this node leads a lagging follower that a longer log could help."""
     silent_ticks_max = _SILENT_TIMEOUTS * raft.config.election_ticks
     return any(
         each.match + 1 >= raft.first_index or each.is_heard(silent_ticks_max)
@@ -466,25 +468,23 @@ def _taken(info: SnapshotInfo) -> SnapshotTaken:
 
 
 def _check_installed(store: Store, info: SnapshotInfo) -> None:
-    """What came out of the file must be what went in on another node."""
+    """Check that the restored state matches the snapshot's header."""
     meta = info.meta
     found = (store.applied_index, store.revision, store.chain_hash)
     if found != (meta.last.index, meta.revision, meta.chain_hash):
-        raise CorruptionError(
-            f"snapshots/{info.name}", "the state in it is not the one that its header describes"
-        )
+        raise CorruptionError(f"snapshots/{info.name}", "its state does not match its header")
 
 
-BACKUPS_MAX: Final = 4  # open or about to be
+BACKUPS_MAX: Final = 4  # open, or about to be
 IDLE_SECONDS: Final = 60.0
 PIECE_BYTES_MAX: Final = 1 << 20
 
 
 class Backups:
-    """Snapshot files that are open because somebody reads a backup of this node.
+    """The snapshot files that are open for clients downloading a backup.
 
-    Bounded in number, and closed when nobody reads on. A backup has a number that is never used
-    again, unlike that of an open file: a reader who comes back late cannot get at another's.
+    Their number is limited, and idle ones are closed. Unlike file descriptors, backup numbers are
+    never reused, so a client that returns late cannot read another's backup.
     """
 
     def __init__(
@@ -496,27 +496,27 @@ class Backups:
         self._disk = disk
         self._clock = clock
         self._answer = answer
-        self._count = 0  # with those whose snapshot is still being made
-        # By number: the file, and when it was read last.
+        self._count = 0  # including those whose snapshot is still being created
+        # Backup number -> (file, time of the last read).
         self._open: dict[int, tuple[Handle, float]] = {}
         self._last_number = 0
 
     def admit(self, request: BackupRequest) -> bool:
-        """Count a new one in; if there are too many, it is answered, and False returned."""
+        """Reserve a slot for a backup, or refuse the request and return False."""
         if self._count >= BACKUPS_MAX:
-            detail = f"{BACKUPS_MAX} backups of this node are being read already"
+            detail = f"{BACKUPS_MAX} backups of this node are already being read"
             self._answer(request.id, Failure(FailureCode.OVERLOADED, detail))
             return False
         self._count += 1
         return True
 
     def refuse(self, request: BackupRequest, failure: Failure) -> None:
-        """There is no snapshot for one that was admitted."""
+        """Fail an admitted request, and free its slot."""
         self._count -= 1
         self._answer(request.id, failure)
 
     def open(self, request: BackupRequest, taken: SnapshotTaken) -> None:
-        """The snapshot for one that was admitted is durable: open its file."""
+        """Open the snapshot file for an admitted request."""
 
         def opened(handle: Handle) -> None:
             self._last_number += 1
@@ -529,7 +529,6 @@ class Backups:
         self._disk.start(open_snapshot(taken.name), opened, lane=Lane.BULK, refused=refused)
 
     def on_read(self, request: BackupReadRequest) -> None:
-        """Read a piece."""
         if request.handle not in self._open:
             detail = f"the backup was not read for {IDLE_SECONDS:.0f} s"
             self._answer(request.id, Failure(FailureCode.DEADLINE, detail))
@@ -543,12 +542,10 @@ class Backups:
         )
 
     def on_end(self, request: BackupEndRequest) -> None:
-        """Close it."""
         if request.handle in self._open:
             self._close(request.handle)
 
     def close_idle(self) -> None:
-        """Close what nobody reads any more."""
         now = self._clock()
         for number, (_, read_at) in list(self._open.items()):
             if now - read_at > IDLE_SECONDS:

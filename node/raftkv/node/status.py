@@ -1,7 +1,4 @@
-"""What a node says of itself: plain values for `/v1/status`, `/v1/cluster`, probes and metrics.
-
-Rendered by the server. Reading them changes nothing.
-"""
+"""A node's status as plain values, for `/v1/status`, `/v1/cluster`, probes and metrics."""
 
 from enum import StrEnum
 from functools import partial
@@ -14,17 +11,17 @@ from raftkv.raft import ConfState, Member, NodeId, Role
 
 
 class State(StrEnum):
-    """Where the node is in its life (`state` of `/v1/status`)."""
+    """The node's lifecycle state (`state` in `/v1/status`)."""
 
     UNINITIALISED = "uninitialised"  # an empty volume: waits for bootstrap or to be added
-    JOINING = "joining"  # knows its cluster, has not yet caught up since it started
+    JOINING = "joining"  # knows its cluster, but has not caught up since startup
     RUNNING = "running"
     DRAINING = "draining"
     FAILED = "failed"
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """One member of the configuration, as this node sees it; only a leader knows the lag."""
+    """One member as this node sees it. Only a leader knows match index, lag and health."""
 
     id: NodeId
     name: str
@@ -32,19 +29,19 @@ class MemberStatus(msgspec.Struct, frozen=True):
     client_url: str
     role: str  # "leader", "follower", "learner"
     voter: bool
-    match_index: int | None  # None: not known here
-    lag_entries: int | None  # leader's last index minus match; None: not known here
-    last_contact_seconds: float | None  # since the member last answered this leader
+    match_index: int | None  # None if unknown here
+    lag_entries: int | None  # the leader's last index minus match_index
+    last_contact_seconds: float | None  # since the member last responded to this leader
     rtt_seconds: float | None  # of the last quorum round
-    healthy: bool | None  # answered within an election timeout; None: not known here
-    # Its state was found to differ from this node's at the same index: one of them is wrong.
+    healthy: bool | None  # responded within an election timeout
+    # Its state differed from this node's at the same index, so one of the two is wrong.
     diverged: bool = False
-    report: MemberReport | None = None  # None: it has said nothing since this node looks
-    unanswered_seconds: float = 0.0  # for so long it has been asked for a report in vain
+    report: MemberReport | None = None  # None if it has not reported since polling started
+    unanswered_seconds: float = 0.0  # how long its report has been outstanding
 
 
 class Status(msgspec.Struct, frozen=True):
-    """This node."""
+    """The status of this node."""
 
     name: str
     member_id: NodeId
@@ -64,32 +61,32 @@ class Status(msgspec.Struct, frozen=True):
     keys: int
     pending_requests: int
     is_voter: bool
-    caught_up: bool  # applied what was committed when it last heard of a leader after starting
-    seconds_since_leader: float | None  # None: has not known one since it started
-    is_transferring: bool  # a leadership transfer away from this node is under way
+    caught_up: bool  # has applied what was committed when it first found a leader
+    seconds_since_leader: float | None  # None if it has known none since startup
+    is_transferring: bool  # this node is transferring its leadership
     version: str
-    # Was a member of its cluster, and left it for good: it may be shut down.
+    # It was permanently removed from its cluster, and can be shut down.
     removed: bool = False
-    # What the state machine holds, the same on all nodes at the same revision.
-    leases: int = 0  # with those of locks and of single keys
+    # The state machine's counters, equal on all nodes at the same revision.
+    leases: int = 0  # including those of locks and of single keys
     locks: int = 0
     idempotency_records: int = 0
     idempotency_bytes: int = 0
-    logical_bytes: int = 0  # what the quota is measured by
-    compacted_revision: int = 0  # the oldest that can be read; 0: all can
+    logical_bytes: int = 0  # the size that the quota applies to
+    compacted_revision: int = 0  # the oldest readable revision, or 0 if never compacted
     log_time_ms: int = 0
     quota_bytes: int = 0
-    # Since this process began:
-    idempotency_hits: int = 0  # answers of this node that told an earlier outcome again
+    # Since this process started:
+    idempotency_hits: int = 0  # responses that replayed an earlier outcome
     hash_mismatches: int = 0  # found between this node and a peer: see `ClusterStatus`
     # The newest snapshot on this node's disk:
-    snapshot_index: int = 0  # its last entry; 0: there is none
-    snapshot_age_seconds: float | None = None  # None: there is none, or of before the start
-    snapshot_duration_seconds: float | None = None  # None: this process made none
-    snapshot_error: str = ""  # why the last attempt failed; "" if it did not
-    last_log_term: int = 0  # of the entry at ``last_log_index``: the higher one is the newer log
-    # The highest that this process heard is committed: beyond ``last_log_index``, entries are
-    # missing here that clients may know of.
+    snapshot_index: int = 0  # its last index, or 0 if there is none
+    snapshot_age_seconds: float | None = None  # None unless this process created or installed it
+    snapshot_duration_seconds: float | None = None  # None if this process has created none
+    snapshot_error: str = ""  # why the last attempt failed, or ""
+    last_log_term: int = 0  # compare this before ``last_log_index`` to find the newer log
+    # The highest commit index that this process has seen. If it is beyond ``last_log_index``, this
+    # node lacks entries that clients may have seen committed.
     known_commit_index: int = 0
 
 
@@ -103,19 +100,19 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     config_index: int
     voters: tuple[NodeId, ...]
     learners: tuple[NodeId, ...]
-    voters_outgoing: tuple[NodeId, ...]  # not empty: joint
+    voters_outgoing: tuple[NodeId, ...]  # non-empty in a joint configuration
     members: tuple[MemberStatus, ...]
-    fault_tolerance: int | None  # voters that may still be lost; None: no leader known here
+    fault_tolerance: int | None  # voters that can still fail; None except on the leader
     state_hash: str  # hex chain hash of the state machine ...
     state_hash_index: int  # ... after applying this index
     auto_promote: tuple[NodeId, ...] = ()  # learners that will vote once they have caught up
-    removed: tuple[NodeId, ...] = ()  # ids that left lately and are never used again
-    hash_mismatches: int = 0  # found between this node and a peer since this process began
-    role_changes: tuple[RoleChange, ...] = ()  # of this node, the oldest first: elections
+    removed: tuple[NodeId, ...] = ()  # recently removed ids, which are never reused
+    hash_mismatches: int = 0  # found between this node and a peer since startup
+    role_changes: tuple[RoleChange, ...] = ()  # of this node, oldest first
 
 
 def status_of(node: Node, now: float) -> Status:
-    """See `Status`. Valid before recovery too, with zeros."""
+    """Return the node's status. Before recovery has finished, its numbers are zero."""
     core = node.core
     if core is None:
         return _starting(node)
@@ -207,7 +204,6 @@ def _name_of(conf: ConfState, member_id: NodeId | None) -> str | None:
 
 
 def cluster_of(node: Node, now: float) -> ClusterStatus:
-    """See `ClusterStatus`. Only a leader knows its followers' lag and health."""
     core = node.core
     if core is None:
         return ClusterStatus(None, None, None, 0, 0, (), (), (), (), None, "", 0)

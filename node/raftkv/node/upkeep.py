@@ -1,15 +1,13 @@
-"""What the leader adds to the log by itself: log time, what ends by it, and compaction.
+"""The commands that the leader proposes automatically: log time, expiry and compaction.
 
-Commands of the leader travel in front of a batch of clients, or alone when there is none: first
-the `Stamp` that lets log time advance, then `Expire` and `Sweep` for what the store says
-is due, then `Compact` for history that was kept long enough. Apply checks each of them
-again, so one that is late, doubled or from a deposed leader does no harm; here they are only
-bounded, and not proposed again while they are under way.
+They go at the front of a batch of client commands, or alone if there is none: a `Stamp` to advance
+log time, `Compact` for history that has been kept long enough, and `Sweep` and `Expire` for
+whatever the store reports as due. The state machine checks each one again, so one that is late,
+duplicated or from a deposed leader is harmless. This module only limits their number, and avoids
+proposing one again while it is in flight.
 
-Every node notes which revision there was at which log time, so that a new leader knows how old the
-history is. What was before this process began is not known, and is kept a little longer.
-
-Owned by `raftkv.node.writes`, which asks in every turn with a tick or with writes.
+Every node samples the revision over log time, so that a new leader knows the age of the history.
+History from before this process started has no samples, and is kept a little longer.
 """
 
 from collections import deque
@@ -23,74 +21,74 @@ from raftkv.node.settings import NodeSettings
 from raftkv.raft import RawNode
 from raftkv.raft.messages import Index, Term
 
-# Without writes that carry it, log time advances so often, and only if something ends by it.
+# Interval between stamps when there are no writes, and only while something can expire.
 IDLE_STAMP_SECONDS: Final = 0.5
-# Commands under way. `Store.due` gives no more leases at once than one turn can end.
+# Limit on commands in flight. `Store.due` separately limits the keys that expire in one turn.
 UNDER_WAY_MAX: Final = 64
-# History is sampled so often in the time that it is kept, hence kept longer by this share.
+# Samples per retention period. History may be kept longer by one sample interval.
 _SAMPLES: Final = 32
-# A store that is fuller than this forgets history early, the older half of it at a time: the past
-# of a key must not keep its next value out. Where live data take more, history has half of what is
-# left.
-_ROOM_SHARE: Final = 0.8
-# However young they are, no more revisions are kept; and they are forgotten so many at a time.
+# Above this share of the quota, the older half of the history is compacted early, so that a key's
+# old values cannot block its next write. If live data alone exceeds the share, history may use half
+# of the remaining quota.
+_EARLY_COMPACTION_SHARE: Final = 0.8
+# The most revisions kept regardless of age, and the step in which the excess is compacted.
 REVISIONS_MAX: Final = 1_000_000
 _REVISIONS_STEP: Final = 10_000
 
 
 class Chores(msgspec.Struct, frozen=True):
-    """Commands to be put into the log in front of others, encoded."""
+    """Encoded leader commands to put at the front of an entry."""
 
     commands: tuple[bytes, ...] = ()
     stamp_ms: int = 0
-    names: tuple[bytes, ...] = ()  # of those not to be proposed again while under way
+    names: tuple[bytes, ...] = ()  # the commands that must not be repeated while in flight
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nothing to do."""
         return not self.commands
 
 
-#: Nothing to do.
 NO_CHORES: Final = Chores()
 
 
 class Upkeep:
-    """See the module docstring."""
+    """Decides which leader commands are due."""
 
     def __init__(self, settings: NodeSettings) -> None:
         self._clock = LogClock(settings.tick_seconds)
         self._tick_seconds = settings.tick_seconds
-        # Log time lags behind the leader's clock by what is not stamped yet. Entries without a
-        # stamp may begin something in that time: it is due by so much later.
+        # Log time lags the leader's clock by the unstamped time. An entry without a stamp may start
+        # a lease during that lag, so expiry is delayed by this margin.
         self._margin_ms = int(settings.tick_seconds * 1000) + 1
         self._keep_ms = settings.history_keep_ms
         self._quota_bytes = settings.quota_bytes
-        self._full_bytes = self._least_full_bytes = int(settings.quota_bytes * _ROOM_SHARE)
-        self._is_room_wanted = False  # by a write that waits for it
-        self._has_made_room = False  # since ``_full_bytes`` was worked out
-        # Log time and revision, ascending.
+        self._full_bytes = self._least_full_bytes = int(
+            settings.quota_bytes * _EARLY_COMPACTION_SHARE
+        )
+        self._is_space_needed = False  # a write is waiting for space
+        self._has_freed_space = False  # compacted early since ``_full_bytes`` was computed
+        # (log time, revision), ascending.
         self._samples: deque[tuple[int, int]] = deque(maxlen=2 * _SAMPLES)
-        self._under_way: dict[bytes, Index] = {}
+        self._in_flight: dict[bytes, Index] = {}
         self.is_look_due = False
-        #: All members know the commands of etcd's API, and somebody wants them.
+        #: A client has requested etcd's API, and all members support it.
         self.may_speak_etcd = False
 
     def tick(self) -> None:
-        """A tick passed: the store may be asked again what is due."""
+        """Schedule a check for due commands."""
         self.is_look_due = True
 
     def make_room(self) -> None:
-        """A write waits for room: forget history, however full the store is."""
-        self._is_room_wanted = True
+        """Compact history however full the store is, because a write is waiting for space."""
+        self._is_space_needed = True
 
     def applied(self, store: Store) -> None:
-        """Entries were applied: note how far history is, and what is done."""
-        if self._under_way:
+        """Clear the in-flight commands that have been applied, and sample the revision."""
+        if self._in_flight:
             index = store.applied_index
-            done = [name for name, at in self._under_way.items() if at <= index]
+            done = [name for name, at in self._in_flight.items() if at <= index]
             for name in done:
-                del self._under_way[name]
+                del self._in_flight[name]
             self.is_look_due = self.is_look_due or bool(done)
         if self._keep_ms > 0:
             last_ms = self._samples[-1][0] if self._samples else -1
@@ -98,13 +96,13 @@ class Upkeep:
                 self._samples.append((store.log_time_ms, store.revision))
 
     def chores(self, raft: RawNode, store: Store, now: float, *, has_batch: bool) -> Chores:
-        """What to propose now, on the leader; nothing is noted before `proposed`.
+        """Return the commands to propose now. They count as in flight only after `proposed`.
 
-        To be called with every tick while this node leads. ``has_batch``: commands of clients will
-        be proposed in any case.
+        A leader must call this on every tick. ``has_batch`` says that client commands are being
+        proposed anyway.
         """
         if self._clock.lead(raft.term, now):
-            self._under_way.clear()
+            self._in_flight.clear()
             self.is_look_due = True
         commands: list[bytes] = []
         names: tuple[bytes, ...] = ()
@@ -121,37 +119,37 @@ class Upkeep:
         return Chores(tuple(commands), stamp_ms, names) if commands else NO_CHORES
 
     def proposed(self, chores: Chores, index: Index) -> None:
-        """The commands are in the entry at ``index`` of this leader's log."""
+        """Record that the commands are in this leader's entry at ``index``."""
         self._clock.stamped(chores.stamp_ms)
         for name in chores.names:
-            self._under_way[name] = index
+            self._in_flight[name] = index
 
     def dropped(self, chores: Chores) -> None:
-        """The core took no entry: look again."""
+        """Check again after the core has dropped the proposal."""
         self.is_look_due = self.is_look_due or bool(chores.names)
 
     def _due(self, store: Store) -> list[Compact | LeaderCommand]:
-        wanted: list[Compact | LeaderCommand] = []
+        due: list[Compact | LeaderCommand] = []
         if self.may_speak_etcd and not store.etcd_enabled:
-            wanted.append(EnableEtcd())
+            due.append(EnableEtcd())
         oldest_kept = self._oldest_kept(store)
         if oldest_kept > store.compacted_revision:
-            wanted.append(Compact(oldest_kept))
-        wanted += store.due(max(0, store.log_time_ms - self._margin_ms), UNDER_WAY_MAX)
-        room = UNDER_WAY_MAX - len(self._under_way)
-        return [c for c in wanted if encode_command(c) not in self._under_way][:room]
+            due.append(Compact(oldest_kept))
+        due += store.due(max(0, store.log_time_ms - self._margin_ms), UNDER_WAY_MAX)
+        free_slots = UNDER_WAY_MAX - len(self._in_flight)
+        return [c for c in due if encode_command(c) not in self._in_flight][:free_slots]
 
     def _oldest_kept(self, store: Store) -> int:
-        """The revision up to which history is to be forgotten; 0: none."""
+        """Return the revision to compact to, or 0 if no compaction is due."""
         if store.is_swept:
-            if self._has_made_room:
-                self._has_made_room = False
-                half_of_rest = (self._quota_bytes + store.logical_bytes) // 2
-                self._full_bytes = max(self._least_full_bytes, half_of_rest)
+            if self._has_freed_space:
+                self._has_freed_space = False
+                halfway = (self._quota_bytes + store.logical_bytes) // 2
+                self._full_bytes = max(self._least_full_bytes, halfway)
             kept = store.revision - store.compacted_revision
-            if kept and (self._is_room_wanted or store.logical_bytes > self._full_bytes):
-                self._is_room_wanted = False
-                self._has_made_room = True
+            if kept and (self._is_space_needed or store.logical_bytes > self._full_bytes):
+                self._is_space_needed = False
+                self._has_freed_space = True
                 return store.compacted_revision + (kept + 1) // 2
         if self._keep_ms == 0:
             return 0
@@ -159,30 +157,30 @@ class Upkeep:
         while len(samples) > 1 and samples[1][0] <= until_ms:
             samples.popleft()
         revision = samples[0][1] if samples and samples[0][0] <= until_ms else 0
-        # In steps, lest every look proposes a compaction of its own.
+        # Round down to a step, so that not every check proposes a compaction.
         most = (store.revision - REVISIONS_MAX) // _REVISIONS_STEP * _REVISIONS_STEP
         return max(revision, most)
 
 
 class LogClock:
-    """How much log time the leader may let pass.
+    """Measures how far the leader may advance log time.
 
-    Log time is a counter in the state machine that only entries advance, so that all replicas agree
-    on when a lease ends. The leader adds what its own monotonic clock counted since its last stamp.
-    What it cannot vouch for does not count: the time before it led, and all but two ticks between
-    two looks at the clock, since a process that did not run could serve no keepalive either. So log
-    time never runs ahead of any clock that kept time all along, and what ends by it lives longer,
-    never shorter.
+    Log time is a counter in the state machine that only entries advance, so all replicas agree on
+    when a lease expires. The leader adds the time that its monotonic clock has counted since its
+    last stamp. It excludes time that it cannot vouch for: the time before it became leader, and any
+    gap of more than two ticks between clock readings, since a paused process could not have served
+    keepalives either. Log time therefore never runs ahead of real time, and a lease may live longer
+    than its TTL but never shorter.
     """
 
     def __init__(self, tick_seconds: float) -> None:
         self._gap_seconds_max = 2 * tick_seconds
-        self._term: Term | None = None  # in which this node led last
+        self._term: Term | None = None  # the last term that this node led
         self._seen_at = 0.0
         self.unstamped_seconds = 0.0
 
     def lead(self, term: Term, now: float) -> bool:
-        """This node leads ``term``; True the first time."""
+        """Account for time as leader of ``term``. Return True on the first call in that term."""
         is_new = term != self._term
         if is_new:
             self._term = term
@@ -194,9 +192,9 @@ class LogClock:
 
     @property
     def unstamped_ms(self) -> int:
-        """What a stamp may add now."""
+        """The time that a stamp may add now."""
         return int(self.unstamped_seconds * 1000)
 
     def stamped(self, elapsed_ms: int) -> None:
-        """A stamp of so much is in the log."""
+        """Deduct a stamp that has been appended to the log."""
         self.unstamped_seconds -= elapsed_ms / 1000
