@@ -1,4 +1,4 @@
-"""What a leader lets in when room is short."""
+"""Which writes a leader admits when the store is nearly full."""
 
 import pytest
 
@@ -78,7 +78,7 @@ def _name(command: ClientCommand) -> str:
 
 
 @pytest.mark.parametrize("command", NEED_ROOM, ids=_name)
-def test_beyond_the_quota_nothing_that_needs_room_is_let_in(command: ClientCommand) -> None:
+def test_writes_that_need_space_are_refused_above_the_quota(command: ClientCommand) -> None:
     store = Store(MemoryEngine())
     data = encode_command(command)
     admission = _admission(quota_bytes=100)
@@ -89,7 +89,7 @@ def test_beyond_the_quota_nothing_that_needs_room_is_let_in(command: ClientComma
 
 
 @pytest.mark.parametrize("command", MAKE_ROOM, ids=_name)
-def test_what_makes_room_or_holds_on_is_always_let_in(command: ClientCommand) -> None:
+def test_commands_that_free_space_or_renew_are_always_admitted(command: ClientCommand) -> None:
     store = Store(MemoryEngine())
     assert _admission(quota_bytes=100).refuse(store, 101, encode_command(command)) is None
 
@@ -121,7 +121,7 @@ def test_when_records_are_full_only_new_keys_are_refused(limits: dict[str, int])
     assert admission.is_open(store, 0)
     _apply(store, known)
     assert not admission.is_open(store, 0)
-    # The retry of a request that has its record is told what came of it.
+    # A retry of a request that has a record is admitted, and replays its outcome.
     assert admission.refuse(store, 0, encode_command(known)) is None
     new = Once(b"new", FINGERPRINT, 1000, DELETE)
     assert admission.refuse(store, 0, encode_command(new)) is FailureCode.IDEMPOTENCY_FULL

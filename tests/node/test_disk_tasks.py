@@ -1,4 +1,4 @@
-"""Disk tasks as effects: lanes, and who hears of what a task refuses."""
+"""Disk tasks as effects: lanes, and the handling of refusals."""
 
 from collections.abc import Callable
 
@@ -23,7 +23,7 @@ def asks(error: Exception | None = None) -> DiskTask[int]:
 
 
 class Started:
-    """Tasks, and all that they led to."""
+    """A task runner that records submissions and results."""
 
     def __init__(self) -> None:
         self.submitted: list[SubmitDisk] = []
@@ -36,7 +36,7 @@ class Started:
         self.tasks.start(task, self.done.append, lane=lane, refused=refused)
 
 
-def test_tasks_of_both_lanes_go_on_beside_each_other() -> None:
+def test_tasks_of_both_lanes_run_concurrently() -> None:
     started = Started()
     started.start(asks(), Lane.BULK, with_refused=False)
     started.start(asks(), with_refused=False)
@@ -60,7 +60,7 @@ def test_all_submissions_of_a_task_take_its_lane() -> None:
 
 
 @pytest.mark.parametrize("error", [NO_ROOM, CorruptionError("snapshots/x", "damaged")])
-def test_a_refusal_goes_to_who_can_do_without(error: Refusal) -> None:
+def test_refusal_goes_to_its_handler(error: Refusal) -> None:
     started = Started()
     started.start(asks(error), with_refused=True)
     started.tasks.complete(DiskDone(1, [7]))
@@ -68,7 +68,7 @@ def test_a_refusal_goes_to_who_can_do_without(error: Refusal) -> None:
 
 
 @pytest.mark.parametrize("error", [NO_ROOM, CorruptionError("snapshots/x", "damaged")])
-def test_a_refusal_that_nobody_expects_is_raised(error: Refusal) -> None:
+def test_refusal_without_a_handler_is_raised(error: Refusal) -> None:
     started = Started()
     started.start(asks(error), with_refused=False)
     with pytest.raises(type(error)):
@@ -76,7 +76,7 @@ def test_a_refusal_that_nobody_expects_is_raised(error: Refusal) -> None:
     assert started.done == []
 
 
-def test_a_failed_operation_is_raised_whoever_could_do_without_the_task() -> None:
+def test_disk_error_is_raised_even_with_a_refusal_handler() -> None:
     started = Started()
     started.start(asks(), with_refused=True)
     failed = DiskError(OPS[0], 5, "Input/output error")

@@ -1,9 +1,9 @@
-"""To whom leadership goes, and how long peers take to answer."""
+"""The choice of a leadership transfer's target, and round-trip times."""
 
 from types import SimpleNamespace
 from typing import Any
 
-from raftkv.node.orders import HandOver
+from raftkv.node.admin import HandOver
 from raftkv.node.outbox import RoundTrips
 from raftkv.raft import ConfState, Heartbeat, HeartbeatResp, Role
 from raftkv.raft.progress import Inflights, Progress
@@ -38,27 +38,27 @@ def _chosen(raft: Any, *avoid: int) -> int | None:
     return target
 
 
-def test_leadership_does_not_go_to_who_is_silent() -> None:
-    """One that is down may well hold the whole log, and would be asked for ever."""
+def test_leadership_does_not_go_to_a_silent_voter() -> None:
+    """A node that is down may well have the whole log, and would be chosen forever."""
     assert _chosen(FakeRaft()) == 2
     assert _chosen(FakeRaft(n2=ELECTION_TICKS + 1)) == 3
-    # Rather to one that restarts next than to one that is down.
+    # A voter that restarts next is better than one that is down.
     assert _chosen(FakeRaft(n2=ELECTION_TICKS + 1), 3) == 3
     assert _chosen(FakeRaft(n2=99, n3=99)) == 2
 
 
-def test_nobody_is_asked_twice_in_a_while() -> None:
-    """Who drains too does not take it, and each try stops the writes for a moment."""
+def test_no_voter_is_asked_twice_in_quick_succession() -> None:
+    """A voter that is also draining declines, and each attempt briefly blocks writes."""
     raft, hand_over, asked = FakeRaft(), HandOver(), list[int | None]()
     hand_over.drain((), draining=True)
     for now in range(6):
-        raft.transferee = None  # it was given up
+        raft.transferee = None  # the transfer was aborted
         hand_over.run(raft, float(now), ELECTION_TICKS)  # type: ignore[arg-type]
         asked.append(raft.transferee)
     assert asked == [2, 3, None, 2, 3, None]
 
 
-def test_who_drains_takes_no_leadership() -> None:
+def test_draining_node_declines_leadership() -> None:
     hand_over, takes = HandOver(), list[bool]()
     for draining in (False, True, False):
         hand_over.drain((), draining=draining)
@@ -68,7 +68,7 @@ def test_who_drains_takes_no_leadership() -> None:
 
 def test_a_round_trip_is_measured_within_one_term() -> None:
     trips = RoundTrips()
-    trips.sent(Heartbeat(1, 2, 5, 1, 0, round=0), now=0.0)  # never answered
+    trips.sent(Heartbeat(1, 2, 5, 1, 0, round=0), now=0.0)  # never acknowledged
     trips.sent(Heartbeat(1, 2, 7, 1, 0, round=0), now=60.0)
     trips.received(HeartbeatResp(2, 1, 7, 1, round=0), now=60.002)
     assert abs(trips.seconds[2] - 0.002) < 1e-9

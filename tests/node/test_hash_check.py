@@ -1,4 +1,4 @@
-"""Replicas compare what they hold at equal indexes."""
+"""Replicas compare their chain hashes at equal indexes."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ class FakeStore:
 
 
 class Replicas:
-    """A leader and a follower that hear each other at once."""
+    """A leader and a follower with instant message delivery."""
 
     def __init__(self, leader: FakeStore, follower: FakeStore) -> None:
         self.stores: dict[int, Any] = {LEADER: leader, FOLLOWER: follower}
@@ -40,10 +40,10 @@ class Replicas:
                 check.tick(self.stores[number], LEADER, number)
 
 
-def test_a_follower_tells_the_leader_until_it_is_answered() -> None:
+def test_follower_sends_its_hash_until_the_leader_responds() -> None:
     replicas = Replicas(FakeStore((1024, b"a")), FakeStore((1024, b"a"), (2048, b"b")))
     replicas.pass_time(3)
-    assert len(replicas.sent) == 3  # the leader has not got so far
+    assert len(replicas.sent) == 3  # the leader has not reached that index
     replicas.stores[LEADER] = FakeStore((1024, b"a"), (2048, b"b"))
     replicas.pass_time(3)
     assert [sender for sender, _ in replicas.sent[3:]] == [FOLLOWER, LEADER]

@@ -1,4 +1,4 @@
-"""Who a node listens to, and when it belongs to a cluster."""
+"""Which frames a node accepts, and when it becomes part of a cluster."""
 
 from collections.abc import Iterable
 
@@ -15,7 +15,7 @@ from raftkv.node.events import (
     SubmitDisk,
     Tick,
 )
-from raftkv.node.founding import founding_configuration
+from raftkv.node.bootstrap import founding_configuration
 from raftkv.node.messages import Failure, FailureCode, PeerFrame, PeerMessage
 from raftkv.node.node import Node
 from raftkv.raft import Append, AppendResp, Entry, EntryType, Heartbeat, Vote, VoteResp
@@ -28,7 +28,7 @@ LEADER, THIRD = 77, 78
 
 
 class Empty:
-    """A node of no cluster, whose disk answers only when it is told to."""
+    """A node without a cluster, whose disk operations complete only on demand."""
 
     def __init__(self) -> None:
         self.disk = SimDisk()
@@ -41,13 +41,11 @@ class Empty:
 
     @property
     def id(self) -> int:
-        """Its random id."""
         assert self.node.identity is not None
         return self.node.identity.member_id
 
     @property
     def cluster_id(self) -> str | None:
-        """Where it belongs."""
         assert self.node.identity is not None
         return self.node.identity.cluster_id
 
@@ -56,25 +54,24 @@ class Empty:
         self._take(self.node.handle(events, 0.0))
 
     def settle(self) -> None:
-        """Let the disk do everything it was asked."""
+        """Complete all pending disk operations."""
         while self.waiting:
             submission = self.waiting.pop(0)
             self.handle(DiskDone(submission.submission, self.disk.perform(submission.ops)))
 
     def hear(self, *messages: PeerMessage, cluster_id: str = "c1", receiver: int = 0) -> None:
-        """A frame of the leader, or of who says so."""
+        """Deliver a frame that claims to come from the leader."""
         frame = PeerFrame(cluster_id, LEADER, receiver or self.id, messages)
         self.handle(FrameReceived(frame))
 
     def append(self) -> Append:
-        """The founding entry of a cluster that lists this node."""
+        """Return the first entry of a cluster that lists this node."""
         members = (self.member(), *(Member(n, f"n{n}", f"n{n}:1", "") for n in (LEADER, THIRD)))
         data = encode_conf_state(founding_configuration(members))
         entry = Entry(1, 1, EntryType.CONFIG, data)
         return Append(LEADER, self.id, 1, 1, 0, 0, 0, (entry,))
 
     def member(self) -> Member:
-        """As whom it is listed."""
         return Member(self.id, "n1", "n1:1", "http://n1")
 
     def _take(self, effects: Iterable[Effect]) -> None:
@@ -87,7 +84,7 @@ class Empty:
                 self.sent += effect.frame.messages
 
 
-def test_a_cluster_is_adopted_from_an_append_to_the_own_id_only() -> None:
+def test_only_an_append_to_its_own_id_makes_a_node_join() -> None:
     node = Empty()
     heartbeat = Heartbeat(LEADER, node.id, 1, 1, 0, 0)
     vote = Vote(LEADER, node.id, 2, 1, 1)
@@ -102,7 +99,7 @@ def test_a_cluster_is_adopted_from_an_append_to_the_own_id_only() -> None:
     assert node.cluster_id == "c1"
 
 
-def test_nothing_is_answered_before_the_identity_is_on_disk() -> None:
+def test_nothing_is_sent_before_the_identity_is_on_disk() -> None:
     node = Empty()
     node.hear(node.append())
     node.hear(node.append())
@@ -123,7 +120,7 @@ def test_frames_of_another_cluster_or_for_another_node_are_dropped_and_counted()
     vote = Vote(THIRD, node.id, 9, 9, 9)
     node.hear(node.append(), cluster_id="c2")
     node.hear(node.append(), receiver=THIRD)
-    node.hear(vote)  # in another's name than the frame's
+    node.hear(vote)  # its sender differs from the frame's
     node.settle()
     assert node.node.frames_dropped == before + 3
     assert node.sent == []
@@ -131,13 +128,13 @@ def test_frames_of_another_cluster_or_for_another_node_are_dropped_and_counted()
 
 def test_an_uninitialised_node_never_votes() -> None:
     node = Empty()
-    # The frame is of a cluster that it then adopts; its log is still empty when the vote comes.
+    # The frame makes it join the cluster, but its log is still empty when the vote request arrives.
     node.hear(Vote(LEADER, node.id, 9, 9, 9), node.append())
     node.settle()
     assert not any(isinstance(message, VoteResp) and message.granted for message in node.sent)
 
 
-def test_a_node_that_joins_a_cluster_founds_none_meanwhile() -> None:
+def test_joining_node_refuses_to_bootstrap() -> None:
     node = Empty()
     node.hear(node.append())
     node.handle(BootstrapRequest(1, "c9", (node.member(),)))
@@ -149,14 +146,14 @@ def test_a_node_that_joins_a_cluster_founds_none_meanwhile() -> None:
     assert node.cluster_id == "c1"
 
 
-def test_founding_is_answered_when_the_founding_entry_is_on_disk_and_the_same_again() -> None:
+def test_bootstrap_completes_when_the_first_entry_is_on_disk_and_is_idempotent() -> None:
     node = Empty()
     request = BootstrapRequest(1, "c1", (node.member(),))
     node.handle(request)
     while node.cluster_id is None:
         submission = node.waiting.pop(0)
         node.handle(DiskDone(submission.submission, node.disk.perform(submission.ops)))
-    assert node.replies == []  # who it is is on disk, the entry is not
+    assert node.replies == []  # the identity is on disk, but the entry is not
     node.settle()
     assert node.replies == [Reply(1, Bootstrapped("c1", repeated=False))]
     node.handle(BootstrapRequest(2, "c1", (node.member(),)))

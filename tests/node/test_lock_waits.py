@@ -1,4 +1,4 @@
-"""Waiting for a lock: one answer each, and no trace of who went away."""
+"""Waiting for a lock: one response per request, and cleanup after disconnected clients."""
 
 from collections.abc import Callable
 from functools import partial
@@ -44,7 +44,7 @@ Then = Callable[[Answer], None]
 
 
 class Harness:
-    """Waits, with what they answer and what they write."""
+    """A `LockWaits` that records its responses and writes."""
 
     def __init__(self) -> None:
         self.answers: dict[RequestId, Answer] = {}
@@ -59,7 +59,7 @@ class Harness:
         self.written.append((decode_command(command), then))
 
     def ask(self, number: RequestId, *, once: bool = False) -> Then:
-        """A request that waits until 10.0; the result takes what came of its command."""
+        """Submit a request that waits until 10.0, and return the callback for its outcome."""
         command: Command = Once(b"id", bytes(16), 1000, ACQUIRE) if once else ACQUIRE
         data = encode_command(command)
         return self.waits.ask(LockRequest(number, data, NAME, 10.0, deadline=5.0))
@@ -69,7 +69,7 @@ class Harness:
         return [command for command, _ in self.written]
 
     def is_clean(self) -> bool:
-        """Whether nothing is remembered."""
+        """Return whether no state is left."""
         waits = self.waits
         return not (waits._requests or waits._places or waits._asking or waits._early)
 
@@ -77,14 +77,14 @@ class Harness:
 @pytest.mark.parametrize(
     "answer", [GRANTED, LockBusy(3, b"other"), UNKNOWN, Replayed(3, GRANTED)], ids=repr
 )
-def test_what_is_no_place_in_the_queue_is_the_answer(answer: Answer) -> None:
+def test_outcome_other_than_queued_completes_the_request(answer: Answer) -> None:
     node = Harness()
     node.ask(1)(answer)
     assert node.answers == {1: answer}
     assert node.is_clean()
 
 
-def test_a_waiter_is_answered_by_the_grant_of_its_ticket() -> None:
+def test_waiter_is_completed_by_the_grant_of_its_ticket() -> None:
     node = Harness()
     node.ask(1)(QUEUED)
     node.waits.granted((LockGrant(NAME, TICKET + 1, 8, 1), LockGrant(b"another", TICKET, 8, 1)))
@@ -94,7 +94,7 @@ def test_a_waiter_is_answered_by_the_grant_of_its_ticket() -> None:
     assert node.is_clean()
 
 
-def test_a_grant_may_be_applied_before_the_leader_tells_the_ticket() -> None:
+def test_grant_may_be_applied_before_the_ticket_arrives() -> None:
     node = Harness()
     then = node.ask(1)
     node.waits.granted((GRANT,))
@@ -113,7 +113,7 @@ def test_grants_of_others_are_not_remembered() -> None:
     assert node.is_clean()
 
 
-def test_who_waited_long_enough_leaves_the_queue_before_it_is_answered() -> None:
+def test_timed_out_waiter_leaves_the_queue_before_it_gets_its_response() -> None:
     node = Harness()
     node.ask(1)(QUEUED)
     node.waits.expire(9.9)
@@ -153,7 +153,7 @@ def test_a_queue_that_could_not_be_left_is_unknown() -> None:
     assert answer.code is FailureCode.UNKNOWN
 
 
-def test_who_goes_away_while_waiting_leaves_the_queue_and_gives_back_the_lock() -> None:
+def test_client_that_disconnects_while_waiting_leaves_and_releases() -> None:
     node = Harness()
     node.ask(1)(QUEUED)
     node.waits.cancel(1, is_dropped=False)
@@ -173,7 +173,9 @@ def test_who_goes_away_while_waiting_leaves_the_queue_and_gives_back_the_lock() 
     ],
     ids=repr,
 )
-def test_who_went_away_while_asking_leaves_no_trace(answer: Answer, undone: Command | None) -> None:
+def test_client_that_disconnects_while_acquiring_leaves_no_trace(
+    answer: Answer, undone: Command | None
+) -> None:
     node = Harness()
     then = node.ask(1)
     node.waits.cancel(1, is_dropped=False)
@@ -183,7 +185,7 @@ def test_who_went_away_while_asking_leaves_no_trace(answer: Answer, undone: Comm
     assert node.is_clean()
 
 
-def test_who_went_away_before_its_command_left_is_forgotten() -> None:
+def test_client_that_disconnects_before_its_command_is_sent_is_dropped() -> None:
     node = Harness()
     node.ask(1)
     node.waits.cancel(1, is_dropped=True)
@@ -191,8 +193,8 @@ def test_who_went_away_before_its_command_left_is_forgotten() -> None:
     assert node.is_clean()
 
 
-def test_a_lock_that_a_retry_would_be_told_of_is_not_given_back() -> None:
-    """With an idempotency key, the retry is told of this very lock."""
+def test_lock_that_a_retry_would_replay_is_not_released() -> None:
+    """With an idempotency key, the retry receives this same lock."""
     node = Harness()
     then = node.ask(1, once=True)
     node.waits.cancel(1, is_dropped=False)
@@ -216,7 +218,7 @@ def test_another_request_of_the_same_owner_keeps_place_and_lock() -> None:
     assert node.commands() == []
 
 
-def test_what_comes_after_an_unknown_answer_leaves_no_place_in_the_queue() -> None:
+def test_late_ticket_after_an_unknown_outcome_is_withdrawn() -> None:
     node = Harness()
     then = node.ask(1)
     then(UNKNOWN)
@@ -230,14 +232,14 @@ def test_what_comes_after_an_unknown_answer_leaves_no_place_in_the_queue() -> No
 
 
 def _lock_now(ticket: int, *waiting: int) -> Callable[[bytes], Lock | None]:
-    """How to find the one lock there is: granted by ``ticket``, others wait."""
+    """Return a lookup for a lock that was granted to ``ticket``, with others waiting."""
     waiters = tuple(Waiter(each, b"%d" % each, 1000, 1000) for each in waiting)
     lock = Lock(TOKEN, b"me", 30_000, ticket, waiters)
     return lambda name: lock if name == NAME else None
 
 
 @pytest.mark.parametrize("is_asking", [True, False])
-def test_who_got_the_lock_in_a_snapshot_is_told(is_asking: bool) -> None:
+def test_waiter_granted_the_lock_in_a_snapshot_is_notified(is_asking: bool) -> None:
     node = Harness()
     then = node.ask(1)
     if not is_asking:
@@ -250,7 +252,7 @@ def test_who_got_the_lock_in_a_snapshot_is_told(is_asking: bool) -> None:
 
 
 @pytest.mark.parametrize("revision", [TICKET - 1, TOKEN])
-def test_who_waits_in_a_snapshot_or_came_after_it_waits_on(revision: int) -> None:
+def test_waiter_queued_in_or_after_a_snapshot_keeps_waiting(revision: int) -> None:
     node = Harness()
     node.ask(1)(QUEUED)
     find = _lock_now(0, TICKET) if revision == TOKEN else _lock_now(TICKET - 2)
@@ -260,7 +262,7 @@ def test_who_waits_in_a_snapshot_or_came_after_it_waits_on(revision: int) -> Non
     assert node.answers == {1: GRANTED}
 
 
-def test_who_had_and_lost_the_lock_in_a_snapshot_does_not_wait_for_it() -> None:
+def test_waiter_that_had_and_lost_the_lock_in_a_snapshot_stops_waiting() -> None:
     node = Harness()
     node.ask(1)(QUEUED)
     node.waits.look_again(TOKEN, lambda _: None)
@@ -311,7 +313,7 @@ def test_waiters_on_any_node_get_the_lock_in_turn_also_after_a_leader_change() -
         held = token
 
 
-def test_a_node_that_drains_sends_its_waiters_away_and_keeps_no_place_for_them() -> None:
+def test_draining_node_ends_its_lock_waits_and_leaves_the_queue() -> None:
     script = Script(seed=6, size=3)
     leader = script.elected(script.voters)
     leaving, other = (machine for machine in script.voters if machine is not leader)
@@ -329,7 +331,7 @@ def test_a_node_that_drains_sends_its_waiters_away_and_keeps_no_place_for_them()
 
 
 def _has_places(script: Script, machines: list[Machine], count: int) -> bool:
-    """Whether ``count`` waiters have a place, and these machines were told of their own."""
+    """Return whether ``count`` waiters are queued, and these machines know their tickets."""
     return all(
         _waiting(script, machine) == count
         and machine.process is not None

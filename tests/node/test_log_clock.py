@@ -1,4 +1,4 @@
-"""How much log time a leader may let pass."""
+"""How far a leader may advance log time."""
 
 import pytest
 
@@ -7,13 +7,13 @@ from raftkv.node.upkeep import LogClock
 TICK = 0.02
 
 
-def test_only_the_time_since_the_own_election_counts() -> None:
+def test_only_the_time_since_the_election_counts() -> None:
     clock = LogClock(TICK)
     assert clock.lead(term=3, now=100.0)
     assert clock.unstamped_ms == 0
     assert not clock.lead(term=3, now=100.03)
     assert clock.unstamped_ms == 30
-    # Deposed and elected again: what passed meanwhile was another leader's to count.
+    # Deposed and re-elected: the time in between was another leader's to count.
     assert clock.lead(term=5, now=100.05)
     assert clock.unstamped_ms == 0
 
@@ -27,7 +27,7 @@ def test_zero_across_a_leader_change_also_when_no_turn_saw_it() -> None:
 
 
 def test_a_turn_counts_two_ticks_at_most() -> None:
-    """A process that slept could not take in the keepalives of those hours."""
+    """A paused process could not have served the keepalives of those hours."""
     clock = LogClock(TICK)
     clock.lead(term=3, now=1.0)
     clock.lead(term=3, now=7201.0)

@@ -22,7 +22,7 @@ COMMAND = Put(b"the key", b"the value")
 
 @dataclass
 class Encoder:
-    """Stands in for the encoder of all commands, and remembers what it was given."""
+    """Replaces the command encoder, and records what it was given."""
 
     inner: Any
     encoded: list[Command] = field(default_factory=list)
@@ -35,7 +35,7 @@ class Encoder:
 
 @dataclass
 class Trail:
-    """Where the bytes of the command were seen, each time as what carried them."""
+    """Records each message, write or entry in which the command's bytes appear."""
 
     marker: bytes
     forwarded: list[bytes] = field(default_factory=list)
@@ -79,7 +79,7 @@ def test_a_command_keeps_its_bytes_from_the_client_to_every_log_and_store(
         return apply(store, entries)
 
     monkeypatch.setattr(Store, "apply", watched_apply)
-    # In the place of the checkers, whose model of the store encodes commands for itself.
+    # This replaces the checkers, whose model of the store encodes commands too.
     script.cluster.on_turn = trail.watch
     encoder.encoded.clear()
     command = encode_command(COMMAND)
@@ -88,8 +88,8 @@ def test_a_command_keeps_its_bytes_from_the_client_to_every_log_and_store(
     assert isinstance(answer, Written)
     script.until(lambda: len(trail.applied) == 3, "all to apply it")
 
-    # The follower hands on the very bytes that it was given, and the leader makes one entry of
-    # them, which is the same object on its way to both peers and into its own store.
+    # The follower forwards the very bytes it was given. The leader builds one entry from them, and
+    # the same object goes to both peers and into its own store.
     assert [each is command for each in trail.forwarded] == [True]
     first, *others = trail.sent
     assert {entry.index for entry in trail.sent} == {first.index}
@@ -102,5 +102,5 @@ def test_a_command_keeps_its_bytes_from_the_client_to_every_log_and_store(
         (chunk,) = trail.written[machine.name]
         assert chunk.count(first.data) == 1
     assert [entry.data for entry in trail.applied] == [first.data] * 3
-    # And nobody has encoded the command but its client.
+    # Only the client has encoded the command.
     assert encoder.encoded.count(COMMAND) == 1

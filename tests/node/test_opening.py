@@ -1,4 +1,4 @@
-"""A node that starts: its state machine is what snapshot and log say, whatever the engine holds."""
+"""At startup the state machine matches the snapshot and log, whatever the engine holds."""
 
 import pytest
 from typing_extensions import override
@@ -23,7 +23,7 @@ COMMITTED = 28
 
 
 def store_at(index: int, engines: MemoryEngineFactory | None = None) -> Store:
-    """What the first entries make of an engine."""
+    """Apply the first entries to an engine."""
     store = Store((engines or MemoryEngineFactory()).open())
     while store.applied_index < index:
         store.apply(ENTRIES[store.applied_index : index])
@@ -80,7 +80,7 @@ def test_the_state_machine_has_all_entries_that_are_not_in_memory(
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-def test_an_engine_that_is_ahead_of_the_log_is_built_anew(*, has_snapshot: bool) -> None:
+def test_engine_that_is_ahead_of_the_log_is_rebuilt(*, has_snapshot: bool) -> None:
     disk = disk_with_log(has_snapshot=has_snapshot)
     engines = MemoryEngineFactory()
     store = store_at(len(ENTRIES), engines)
@@ -101,7 +101,7 @@ def test_entries_in_memory_are_applied_if_they_are_asked_for() -> None:
 
 
 class Damaged(MemoryEngineFactory):
-    """An engine that fails at its nth transaction, until it is built anew."""
+    """An engine that fails at its nth transaction, until it is rebuilt."""
 
     def __init__(self, fails_at: int, error: Exception) -> None:
         super().__init__()
@@ -140,7 +140,7 @@ class Damaged(MemoryEngineFactory):
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
 @pytest.mark.parametrize("error", [EngineError("LMDB: corrupted"), AssertionError("no record")])
-def test_an_engine_that_shows_damage_while_it_is_opened_is_built_anew(
+def test_engine_that_shows_damage_while_opening_is_rebuilt(
     *, has_snapshot: bool, error: Exception
 ) -> None:
     disk = disk_with_log(has_snapshot=has_snapshot)
@@ -161,7 +161,7 @@ def test_an_engine_that_shows_damage_while_it_is_opened_is_built_anew(
     assert places >= 4, "opening, the first read, and what is applied"
 
 
-def test_an_engine_that_fails_again_when_it_was_built_anew_ends_the_start() -> None:
+def test_engine_that_fails_after_a_rebuild_aborts_the_start() -> None:
     disk = disk_with_log(has_snapshot=False)
 
     class Broken(MemoryEngineFactory):

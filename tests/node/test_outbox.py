@@ -30,7 +30,7 @@ def test_messages_share_a_frame_for_each_peer_and_channel() -> None:
     assert outbox.take("c1", ME) == []
 
 
-def test_no_frame_is_longer_than_a_peer_takes() -> None:
+def test_no_frame_exceeds_the_peers_limit() -> None:
     outbox = Outbox()
     commands = [ForwardWrites(1, ((n, bytes(FRAME_BYTES_MAX // 3)),)) for n in range(7)]
     huge = _append(2 * FRAME_BYTES_MAX)
@@ -42,8 +42,8 @@ def test_no_frame_is_longer_than_a_peer_takes() -> None:
     assert [message for frame in frames for message in frame] == messages
 
 
-def test_a_hundred_large_answers_are_frames_that_a_peer_takes() -> None:
-    """One that is too long would cut the link, and leave all that was forwarded on it unknown."""
+def test_hundred_large_responses_are_split_into_acceptable_frames() -> None:
+    """An oversized frame would break the link, and make every forwarded write unknown."""
     outbox, book = Outbox(), ReplyBook()
     for number in range(100):
         book.add(Origin(PEER, 9, number), bytes(1 << 20))
@@ -62,7 +62,7 @@ def test_a_hundred_large_answers_are_frames_that_a_peer_takes() -> None:
     assert answered == list(range(100))
 
 
-def test_a_node_of_no_cluster_says_nothing() -> None:
+def test_node_without_a_cluster_sends_nothing() -> None:
     outbox = Outbox()
     outbox.add(PEER, _append(1))
     assert outbox.take(None, ME) == []

@@ -1,4 +1,4 @@
-"""Where a write is, and what may be said of it."""
+"""The states of a pending write, and its outcome on failure in each."""
 
 import itertools
 from unittest.mock import patch
@@ -77,7 +77,7 @@ def test_a_forwarded_write_is_lost_with_the_link_to_its_leader_only() -> None:
     writes.sent(LEADER + 1, writes.take_batch(1, 1000))
     assert [w.id for w in writes.lose_peer(LEADER)] == [1]
     assert writes.answered(LEADER, 1, gives_back=False) is None
-    assert writes.answered(LEADER, 2, gives_back=False) is None  # it was asked of another
+    assert writes.answered(LEADER, 2, gives_back=False) is None  # it was forwarded to another
     answered = writes.answered(LEADER + 1, 2, gives_back=False)
     assert answered is not None
     assert answered.id == 2
@@ -95,7 +95,7 @@ def test_an_overwritten_proposal_is_known_not_to_have_happened() -> None:
 
 
 def test_what_is_applied_decides_between_two_proposals_for_one_index() -> None:
-    """Cut from this node's log, an entry may still be on another's and come to be committed."""
+    """An entry truncated here may survive on another node and still be committed."""
     for applied_term, done_id, lost_id in ((3, 1, 2), (5, 2, 1)):
         writes = PendingWrites()
         for number, term in ((1, 3), (2, 5)):
@@ -109,7 +109,7 @@ def test_what_is_applied_decides_between_two_proposals_for_one_index() -> None:
         assert [w.id for w in lost] == [lost_id]
 
 
-def test_a_snapshot_in_the_place_of_the_log_leaves_proposals_unknown() -> None:
+def test_snapshot_leaves_replaced_proposals_unknown() -> None:
     writes = PendingWrites()
     for number, index in ((1, 8), (2, 9), (3, 10)):
         writes.hold(_write(number))
@@ -128,7 +128,7 @@ def test_a_proposal_applied_in_its_own_term_is_ours() -> None:
     assert writes.settle(proposal.writes[0])
 
 
-def test_a_cancelled_write_leaves_the_queue_or_runs_on_unanswered() -> None:
+def test_cancelled_write_is_dropped_or_completes_without_a_response() -> None:
     writes = PendingWrites()
     writes.hold(_write(1))
     writes.hold(_write(2))
@@ -142,7 +142,7 @@ def test_a_cancelled_write_leaves_the_queue_or_runs_on_unanswered() -> None:
 
 
 def test_thousands_of_clients_that_leave_cost_a_few_steps_each() -> None:
-    """A node without a leader may lose all its clients at once, and must not stand still for it."""
+    """A leaderless node may lose all its clients together, and must not stall because of it."""
     count = 16384
     looks = itertools.count(1)
 
@@ -178,7 +178,7 @@ def test_thousands_of_clients_that_leave_cost_a_few_steps_each() -> None:
         max_size=60,
     )
 )
-def test_held_writes_keep_their_order_whoever_leaves(steps: list[tuple[str, int]]) -> None:
+def test_held_writes_keep_their_order_despite_cancellations(steps: list[tuple[str, int]]) -> None:
     writes = PendingWrites()
     expected: dict[int, int] = {}  # the deadlines, by id
     for number, (step, choice) in enumerate(steps):
@@ -229,7 +229,7 @@ def test_only_a_leader_holds_the_writes_of_peers() -> None:
     assert writes.held_bytes == 12
 
 
-def test_answers_are_gathered_for_each_asking_process() -> None:
+def test_responses_are_grouped_by_sending_process() -> None:
     book = ReplyBook()
     book.add(Origin(peer=5, incarnation=6, id=1), b"a")
     book.add(Origin(peer=5, incarnation=6, id=2), None)
@@ -241,8 +241,8 @@ def test_answers_are_gathered_for_each_asking_process() -> None:
     assert len(sent) == 2
 
 
-def test_one_message_carries_about_a_mebibyte_of_answers() -> None:
-    """Each write may ask for the item it replaces, of a mebibyte: one for all would be cut off."""
+def test_one_message_carries_about_a_mebibyte_of_responses() -> None:
+    """Each write may return a 1 MiB previous item, so a single message could be too large."""
     book = ReplyBook()
     half = bytes(REPLIES_BYTES_MAX // 2)
     for number, outcome in enumerate([half, None, half, b"x", 4, bytes(3 * len(half)), b"y", None]):
@@ -258,7 +258,7 @@ def test_one_message_carries_about_a_mebibyte_of_answers() -> None:
 
 
 @given(st.lists(st.none() | st.integers(0, 14) | st.binary(max_size=10), max_size=40))
-def test_no_answer_is_lost_or_moved_between_messages(outcomes: list[bytes | int | None]) -> None:
+def test_no_response_is_lost_or_moved_between_messages(outcomes: list[bytes | int | None]) -> None:
     book = ReplyBook()
     for number, outcome in enumerate(outcomes):
         book.add(Origin(peer=5, incarnation=6, id=number), outcome)

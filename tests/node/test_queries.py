@@ -42,7 +42,7 @@ def test_leases_are_found_with_their_keys_and_listed_without() -> None:
         assert answer(store, ListLeases(beyond)) == LeasesFound((), 5, None)
 
 
-def test_locks_are_found_and_listed_with_those_who_still_wait() -> None:
+def test_locks_are_found_and_listed_with_their_live_waiters() -> None:
     store = Store(MemoryEngine())
     run(
         store,
@@ -80,7 +80,7 @@ def test_a_compacted_revision_is_refused_with_the_oldest_that_is_left() -> None:
     assert future.code is FailureCode.FUTURE_REVISION
 
 
-def test_a_turn_reads_no_more_than_it_has_time_for() -> None:
+def test_one_turn_runs_a_bounded_number_of_queries() -> None:
     store = Store(MemoryEngine())
     run(store, Put(b"large", bytes(TURN_BYTES_MAX // 2 + 1)), Put(b"small", b"v"))
     large, small = Get(b"large"), Get(b"small")

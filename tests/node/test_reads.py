@@ -1,4 +1,4 @@
-"""Linearizable reads share rounds, and a round begins after its reads."""
+"""Linearizable reads share rounds, and a round starts after its reads have arrived."""
 
 import itertools
 
@@ -30,7 +30,7 @@ def _is_empty(reads):
 
 def _reads() -> Reads:
     reads = Reads(_no_answer, first_context=100, retry_ticks=3, count_max=1 << 20)
-    reads.barrier_wanted = False  # the node's own read at start is tested apart
+    reads.barrier_wanted = False  # the startup barrier is tested separately
     return reads
 
 
@@ -68,7 +68,7 @@ def test_a_confirmed_read_waits_until_its_index_is_applied() -> None:
     assert _ids(reads.take_ready(applied=10, revision=1)) == [1]
 
 
-def test_a_retry_has_a_new_context_and_the_old_answer_is_ignored() -> None:
+def test_retry_has_a_new_context_and_the_old_response_is_ignored() -> None:
     reads = _reads()
     reads.on_read(_read(1))
     first = reads.begin_round(0.0)
@@ -147,7 +147,7 @@ def test_thousands_of_clients_that_leave_cost_a_few_steps_each() -> None:
             reads.confirm(reads.begin_round(0.0), index=10)
         elif place == 6 and reads.wants_round():
             reads.begin_round(0.0)
-    # Half of the unconfirmed could be answered, but the turn had no time for them.
+    # Half of the unconfirmed reads could be served, but did not fit in the turn.
     reads._unserved.put(reads.take_unconfirmed(revision=9, now=0.0))
     for number in range(count, 2 * count):
         reads.on_read(_read(Watched(number)))
@@ -162,7 +162,7 @@ def test_thousands_of_clients_that_leave_cost_a_few_steps_each() -> None:
     assert _count(reads) == 0
 
 
-def test_a_read_of_which_the_client_left_is_found_wherever_it_went() -> None:
+def test_cancelled_read_is_found_in_any_queue() -> None:
     reads = _reads()
     for number in range(1, 9):
         reads.on_read(_read(number, min_revision=9 if number > 4 else 0))
@@ -171,7 +171,7 @@ def test_a_read_of_which_the_client_left_is_found_wherever_it_went() -> None:
     context = reads.begin_round(0.0)
     reads.on_read(_read(9))
     reads.cancel(2)
-    reads.abandon_round(context)  # what came meanwhile joins the others
+    reads.abandon_round(context)  # reads that arrived during the round join the others
     reads.cancel(9)
     reads.confirm(reads.begin_round(0.0), index=1)
     reads.cancel(5)
@@ -182,7 +182,7 @@ def test_a_read_of_which_the_client_left_is_found_wherever_it_went() -> None:
     assert _is_empty(reads)
 
 
-def test_reads_that_a_turn_had_no_time_for_are_the_first_of_the_next() -> None:
+def test_reads_left_over_from_one_turn_come_first_in_the_next() -> None:
     reads = _reads()
     for number in range(1, 6):
         reads.on_read(_read(number))
@@ -206,7 +206,7 @@ def test_reads_that_a_turn_had_no_time_for_are_the_first_of_the_next() -> None:
     assert _is_empty(reads)
 
 
-def test_a_round_of_which_all_clients_left_is_not_begun() -> None:
+def test_round_is_not_started_if_all_its_clients_left() -> None:
     reads = _reads()
     reads.on_read(_read(1))
     reads.cancel(1)
@@ -229,7 +229,7 @@ def test_the_barrier_asks_for_a_round_of_its_own_until_it_is_confirmed() -> None
 
 
 def test_a_round_that_the_core_drops_is_asked_again_after_a_tick() -> None:
-    """At once, this node and one that no longer leads would keep each other busy."""
+    """An immediate retry would keep this node and a former leader busy."""
     reads = _reads()
     reads.on_read(_read(1))
     context = reads.begin_round(0.0)
@@ -241,7 +241,7 @@ def test_a_round_that_the_core_drops_is_asked_again_after_a_tick() -> None:
     assert reads.wants_round()
 
 
-def test_an_age_counts_from_the_beginning_of_a_round_that_is_applied() -> None:
+def test_age_counts_from_the_start_of_an_applied_round() -> None:
     reads = _reads()
     assert reads.age_seconds(1.0) is None
     reads.on_read(_read(1))
@@ -278,7 +278,7 @@ def test_a_bounded_read_waits_for_its_revision_as_long_as_its_bound_holds() -> N
     assert reads.wants_round()
 
 
-def test_what_the_store_lacks_at_the_deadline_is_told_from_what_nobody_could_be_asked() -> None:
+def test_expiry_distinguishes_a_lagging_store_from_a_missing_leader() -> None:
     reads = _reads()
     reads.on_read(_read(1, deadline=1.0))
     reads.confirm(reads.begin_round(0.0), index=10)
@@ -320,7 +320,7 @@ def test_reads_are_bounded_wherever_they_wait():
     assert client.reads.count == 1
 
 
-def test_a_local_read_says_how_old_what_it_shows_may_be():
+def test_local_read_reports_its_maximum_age():
     client = Reading()
     client.reads.on_read(_read(1, Consistency.LOCAL))
     client.reads.serve(client.store, now=1.0)
@@ -332,7 +332,7 @@ def test_a_local_read_says_how_old_what_it_shows_may_be():
 
 
 def test_a_revision_that_is_not_reached_by_the_deadline_is_no_missing_leader():
-    """The API's 504, not 503: this node lags, or the client names what never was."""
+    """The API returns 504, not 503: either this node lags or the revision never existed."""
     client = Reading()
     client.reads.on_read(_read(1, Consistency.LOCAL, min_revision=9))
     client.reads.on_read(_read(2))

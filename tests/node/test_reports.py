@@ -1,4 +1,4 @@
-"""While somebody looks, members say how they are: any node can show the whole cluster."""
+"""Members report their status on request, so any node can show the whole cluster."""
 
 from collections.abc import Mapping
 from types import SimpleNamespace
@@ -18,7 +18,7 @@ STORE: Any = SimpleNamespace(revision=7)
 
 
 def raft_of(number: int, progress: Mapping[int, int] | None = None, last: int = 90) -> Any:
-    """What `Reports` reads of a core; with ``progress`` (matches by member) it leads."""
+    """The parts of a core that `Reports` reads. With ``progress``, it is the leader."""
     return SimpleNamespace(
         id=number,
         role=SimpleNamespace(kind=Role.FOLLOWER if progress is None else Role.LEADER),
@@ -37,7 +37,7 @@ def raft_of(number: int, progress: Mapping[int, int] | None = None, last: int = 
 
 
 class Members:
-    """Three members that hear each other at once."""
+    """Three members with instant message delivery."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[int, int, PeerMessage]] = []
@@ -68,7 +68,7 @@ class Members:
         self.reports[number].look(self.rafts[number], self.now)
 
 
-def test_nobody_looks_and_nothing_is_sent() -> None:
+def test_nothing_is_sent_without_a_poll() -> None:
     alone = Alone()
     alone.handle()
     members = Members()
@@ -91,7 +91,7 @@ def test_a_follower_shows_what_the_leader_knows() -> None:
         "commit_index": 88,
         "applied_index": 87,
         "revision": 7,
-        "match_index": 89,  # its own: what is on its disk
+        "match_index": 89,  # its own durable index
         "age_seconds": 0.0,
     }
     assert slow is not None
@@ -99,7 +99,7 @@ def test_a_follower_shows_what_the_leader_knows() -> None:
 
 
 def test_a_node_shows_itself_as_of_the_moment_of_the_others() -> None:
-    """Else a follower that shows the cluster seems to be ahead of its leader."""
+    """Otherwise a follower would appear to be ahead of its leader."""
     for shows, match in ((FOLLOWER, 80), (LEADER, 89)):
         members = Members()
         members.look(shows)
@@ -111,7 +111,7 @@ def test_a_node_shows_itself_as_of_the_moment_of_the_others() -> None:
         assert own is not None
         assert (own["last_log_index"], own["match_index"]) == (before, match)
         assert own["age_seconds"] == 0.5
-        # The others have fallen silent, or it has another role now: it is shown as it is.
+        # If the others have gone silent or its role has changed, its current state is shown.
         raft.term += 1
         assert (members.seen_by(shows, shows) or {})["last_log_index"] == before + 10
         raft.term -= 1
@@ -119,17 +119,17 @@ def test_a_node_shows_itself_as_of_the_moment_of_the_others() -> None:
         assert (members.seen_by(shows, shows) or {})["last_log_index"] == before + 10
 
 
-def test_many_who_look_ask_once() -> None:
+def test_concurrent_polls_send_one_request() -> None:
     members = Members()
     for _ in range(10):
         members.look(SLOW)
-    assert len(members.sent) == 4  # two questions, two answers
+    assert len(members.sent) == 4  # two requests, two reports
     members.now += ASK_SECONDS_MIN
     members.look(SLOW)
     assert len(members.sent) == 8
 
 
-def test_who_falls_silent_grows_old_and_who_left_is_forgotten() -> None:
+def test_silent_member_ages_and_a_removed_one_is_dropped() -> None:
     members = Members()
     members.look(FOLLOWER)
     members.silent = SLOW
@@ -151,7 +151,7 @@ def test_who_falls_silent_grows_old_and_who_left_is_forgotten() -> None:
     assert members.seen_by(FOLLOWER, SLOW) is None
 
 
-def test_what_was_said_before_a_pause_of_looking_is_not_taken_for_silence() -> None:
+def test_pause_in_polling_is_not_mistaken_for_silence() -> None:
     members = Members()
     members.look(FOLLOWER)
     assert members.seen_by(FOLLOWER, SLOW) is not None
@@ -194,7 +194,7 @@ def test_a_node_remembers_its_last_elections() -> None:
     assert kept[-1].leader_name == "n1"
 
 
-def test_commands_of_etcds_api_may_come_once_all_members_have_said_that_they_know_them() -> None:
+def test_etcd_api_can_be_enabled_once_all_members_report_support() -> None:
     members = Members()
     leader = members.rafts[LEADER]
     reports = members.reports[LEADER]
@@ -206,13 +206,13 @@ def test_commands_of_etcds_api_may_come_once_all_members_have_said_that_they_kno
     members.now += ASK_SECONDS_MIN
     members.reports[FOLLOWER].want_etcd(members.rafts[FOLLOWER], members.now)
     assert reports.may_speak_etcd(leader, members.now)
-    # One of them is started anew with an older version.
+    # One of them is restarted with an older version.
     older = msgspec.structs.replace(reports._received[SLOW][1], question=0)
     reports.received(SLOW, older, leader, STORE, members.now)
     assert not reports.may_speak_etcd(leader, members.now)
 
 
-def test_what_members_said_about_etcds_api_does_not_count_for_long() -> None:
+def test_reported_etcd_support_expires() -> None:
     members = Members()
     leader = members.rafts[LEADER]
     members.reports[LEADER].want_etcd(leader, members.now)
@@ -220,7 +220,7 @@ def test_what_members_said_about_etcds_api_does_not_count_for_long() -> None:
     assert not members.reports[LEADER].may_speak_etcd(leader, members.now + 4)
 
 
-def test_one_node_alone_lets_the_commands_of_etcds_api_come() -> None:
+def test_single_node_enables_the_etcd_api() -> None:
     alone = Alone()
     assert not alone.node.etcd_enabled
     alone.handle(Look(wants_etcd=True))

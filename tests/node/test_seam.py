@@ -1,4 +1,4 @@
-"""What a node may touch: the events it is given, and nothing else."""
+"""The node class depends only on the events it is given."""
 
 import ast
 import subprocess
@@ -18,7 +18,7 @@ from tests.simulation.world import World
 
 PACKAGE = Path(raftkv.__file__).parent
 PURE = ("raft", "kv", "storage", "node")
-# What gives a module files without a look into its imports, and the modules that give files.
+# Built-ins and modules that give access to files.
 OPENERS = {"open", "__import__", "eval", "exec"}
 FILES = {"os", "io", "pathlib", "shutil", "tempfile", "mmap", "fcntl", "lmdb", "caio", "glob"}
 
@@ -33,7 +33,7 @@ print(*sorted({"asyncio", "selectors", "socket", "aiohttp", "uvloop", "lmdb", "c
 
 
 def test_the_node_class_comes_without_event_loop_socket_and_file() -> None:
-    """Nor does anything that it imports bring them."""
+    """This includes its transitive imports."""
     loaded = subprocess.run(
         [sys.executable, "-c", _LOADED],
         capture_output=True,
@@ -46,7 +46,7 @@ def test_the_node_class_comes_without_event_loop_socket_and_file() -> None:
 
 
 def life(seed: int) -> Iterator[tuple[Event | None, list[str]]]:
-    """What a node is told, and what it does about it: founded, written to, some seconds older."""
+    """Return a node's effects as it bootstraps, takes writes and runs for a few seconds."""
     alone = Alone(seed)
     yield None, [repr(effect) for effect in alone.effects]
     for number in range(1, 40):
@@ -63,18 +63,18 @@ def life(seed: int) -> Iterator[tuple[Event | None, list[str]]]:
 
 
 def test_equal_events_at_equal_times_have_equal_effects() -> None:
-    """So it has no clock and no memory but its own: two nodes that live the same do the same."""
+    """It has no clock and no shared state: two nodes with the same inputs behave identically."""
     turns = list(life(seed=5))
     assert sum(len(effects) for _, effects in turns) > 40
     for turn, again in zip(turns, life(seed=5), strict=True):
         assert turn == again
 
 
-# ---- files by the adapters, chance by one source ------------------------------
+# ---- files only through adapters, randomness from one source ------------------------------
 
 
 def ways_to_files(module: Path) -> set[str]:
-    """What in the module's own text gives it files: modules it imports, built-ins it names."""
+    """Return the module's imports and built-ins that give access to files."""
     found = set()
     for node in ast.walk(ast.parse(module.read_text())):
         if isinstance(node, ast.Import):
@@ -87,7 +87,7 @@ def ways_to_files(module: Path) -> set[str]:
 
 
 def test_files_are_opened_by_the_adapters_only() -> None:
-    """import-linter sees imports; here the built-ins are looked for, too."""
+    """import-linter checks only imports, so this also checks built-ins."""
     modules = [path for part in PURE for path in (PACKAGE / part).rglob("*.py")]
     assert len(modules) > 40
     openers = {str(path.relative_to(PACKAGE)) for path in modules if ways_to_files(path)}
@@ -99,7 +99,7 @@ def test_files_are_opened_by_the_adapters_only() -> None:
 
 
 def first_turns(seed: int) -> tuple[int, int, list[Effect]]:
-    """The ids that a node draws as it starts on an empty disk, and what it asks of the disk."""
+    """Return the ids and disk operations of a node that starts on an empty disk."""
     disk = SimDisk()
     node = Node(SETTINGS, MemoryEngineFactory(), World(seed).rng)
     asked = list(node.start(0.0))

@@ -1,4 +1,4 @@
-"""Snapshots in the whole node: made while serving, sent in pieces, installed, recovered from."""
+"""Snapshots in a whole node: creation while serving, transfer, installation and recovery."""
 
 from collections.abc import Callable
 from functools import partial
@@ -52,7 +52,7 @@ def files_in(machine: Machine, directory: str) -> list[str]:
 
 
 def put(script: Script, machine: Machine, count: int, answers: list[Answer]) -> None:
-    """Write ``count`` values there, a few at a time, and wait until all are answered."""
+    """Write ``count`` values, a few at a time, and wait for all responses."""
     for number in range(count):
         command = encode_command(Put(b"key %d" % (number % 50), VALUE))
         deadline = script.world.now + 5.0
@@ -82,7 +82,7 @@ def converged(script: Script, machines: list[Machine]) -> bool:
     return len({applied_of(script, machine) for machine in machines}) == 1
 
 
-def test_a_snapshot_is_made_when_the_log_has_grown_and_frees_the_log() -> None:
+def test_snapshot_is_created_when_the_log_has_grown_and_frees_the_log() -> None:
     script = Script(1, 3, TINY)
     leader = script.elected(script.cluster.machines)
     put(script, leader, 600, [])
@@ -148,7 +148,7 @@ def test_the_log_for_a_follower_that_is_gone_is_bounded_in_size_and_time() -> No
 def test_a_snapshot_of_another_format_is_refused_when_it_is_offered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As from a leader of a newer version: the follower waits for its own upgrade, and lives."""
+    """As if the leader ran a newer version: the follower keeps running until it is upgraded."""
     script = Script(2, 3, NEVER)
     leader, follower = leave_behind(script, writes=100)
     machines = script.cluster.machines
@@ -172,7 +172,7 @@ def test_a_snapshot_of_another_format_is_refused_when_it_is_offered(
 
 @pytest.mark.parametrize("moment_ms", range(0, 40, 3))
 def test_an_installation_survives_a_crash_at_any_moment(moment_ms: int) -> None:
-    """Whatever a power loss leaves of it: the node comes back and catches up."""
+    """Whatever a power loss leaves behind, the node restarts and catches up."""
     script = Script(3 + moment_ms, 3, NEVER)
     leader, follower = leave_behind(script)
     machines = script.cluster.machines
@@ -185,7 +185,7 @@ def test_an_installation_survives_a_crash_at_any_moment(moment_ms: int) -> None:
     script.until(lambda: converged(script, machines), "all to be alike")
 
 
-def test_a_transfer_goes_on_where_it_broke_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_resumes_where_it_was_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     script = Script(4, 3, NEVER)
     monkeypatch.setattr("raftkv.node.snapshot_transfer.CHUNK_BYTES", 4096)
     monkeypatch.setattr("raftkv.node.snapshot_transfer.WINDOW_BYTES", 8192)
@@ -213,7 +213,7 @@ def test_a_transfer_goes_on_where_it_broke_off(monkeypatch: pytest.MonkeyPatch) 
 def test_a_received_snapshot_that_the_core_has_no_use_for_is_removed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else each of them stays until the next one is installed: there is no bound on them."""
+    """Otherwise they would accumulate without bound until the next install."""
     script = Script(8, 3, NEVER)
     _, follower = leave_behind(script, writes=100)
     machines = script.cluster.machines
@@ -236,8 +236,10 @@ def test_a_received_snapshot_that_the_core_has_no_use_for_is_removed(
     script.until(lambda: converged(script, machines), "all to be alike")
 
 
-def test_snapshots_that_wait_for_a_slow_log_do_not_gather(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader sends newer ones meanwhile: of those that came, only the last is of use."""
+def test_snapshots_that_wait_for_a_slow_log_do_not_accumulate(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The leader keeps sending newer ones, and only the last is useful."""
     script = Script(8, 3, NEVER)
     machines = script.cluster.machines
     leader = script.elected(machines)
@@ -284,7 +286,7 @@ def test_an_engine_that_is_lost_comes_back_from_the_snapshot() -> None:
     script.until(lambda: converged(script, machines), "all to be alike")
 
 
-def test_a_snapshot_on_request_is_answered_when_it_is_durable() -> None:
+def test_requested_snapshot_completes_when_it_is_durable() -> None:
     script = Script(6, 1, NEVER)
     (machine,) = script.cluster.machines
     script.elected([machine])
@@ -298,7 +300,7 @@ def test_a_snapshot_on_request_is_answered_when_it_is_durable() -> None:
     assert files_in(machine, SNAPSHOTS) == [f"{SNAPSHOTS}/{taken.name}"]
 
 
-def test_a_snapshot_that_does_not_fit_is_refused_and_the_node_goes_on() -> None:
+def test_snapshot_that_does_not_fit_is_refused_and_the_node_continues() -> None:
     script = Script(7, 1, NEVER)
     (machine,) = script.cluster.machines
     script.elected([machine])
@@ -316,7 +318,7 @@ def test_a_snapshot_that_does_not_fit_is_refused_and_the_node_goes_on() -> None:
     put(script, machine, 10, [])
 
 
-def test_a_damaged_snapshot_of_the_leader_is_made_anew() -> None:
+def test_damaged_snapshot_of_the_leader_is_recreated() -> None:
     script = Script(8, 3, NEVER)
     leader, _ = leave_behind(script)
     machines = script.cluster.machines
@@ -330,7 +332,7 @@ def test_a_damaged_snapshot_of_the_leader_is_made_anew() -> None:
     script.until(lambda: converged(script, machines), "all to be alike")
 
 
-def test_a_follower_without_room_is_not_asked_all_the_time() -> None:
+def test_follower_with_a_full_disk_is_retried_with_backoff() -> None:
     script = Script(9, 3, NEVER)
     leader, follower = leave_behind(script)
     machines = script.cluster.machines
@@ -347,7 +349,7 @@ def test_a_follower_without_room_is_not_asked_all_the_time() -> None:
     script.until(lambda: converged(script, machines), "all to be alike")
 
 
-def test_a_follower_gets_its_snapshot_once_the_leader_has_room_for_one(
+def test_follower_gets_its_snapshot_once_the_leader_has_disk_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftkv.node.snapshots.RETRY_SECONDS", 2.0)
@@ -363,7 +365,7 @@ def test_a_follower_gets_its_snapshot_once_the_leader_has_room_for_one(
 
 
 @pytest.mark.parametrize("moment", ["before", "during"])
-def test_a_snapshot_asked_for_around_an_installation_is_answered(moment: str) -> None:
+def test_snapshot_requested_around_an_install_completes(moment: str) -> None:
     script = Script(11, 3, NEVER)
     leader, follower = leave_behind(script)
     machines = script.cluster.machines
@@ -380,7 +382,7 @@ def test_a_snapshot_asked_for_around_an_installation_is_answered(moment: str) ->
     assert taken.index >= script.raft(leader).first_index - 1
 
 
-def test_backups_that_are_asked_for_at_once_are_bounded() -> None:
+def test_concurrent_backups_are_bounded() -> None:
     script = Script(12, 1, NEVER)
     (machine,) = script.cluster.machines
     script.elected([machine])
@@ -414,7 +416,7 @@ def test_a_snapshot_has_all_that_was_written_before_it_was_asked_for() -> None:
     assert revisions == [10, 11]
 
 
-def test_a_backup_that_was_given_up_is_not_taken_for_the_next_one() -> None:
+def test_abandoned_backup_is_not_confused_with_the_next_one() -> None:
     script = Script(14, 1, NEVER)
     (machine,) = script.cluster.machines
     script.elected([machine])

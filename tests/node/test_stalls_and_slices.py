@@ -45,7 +45,7 @@ SETTINGS = NodeSettings(
 
 
 class Alone:
-    """A cluster of one node, whose disk answers only when it is told to."""
+    """A single-node cluster whose disk operations complete only on demand."""
 
     def __init__(self, seed: int = 1) -> None:
         self.disk = SimDisk()
@@ -67,12 +67,12 @@ class Alone:
         self._take(self.node.handle(events, self.now))
 
     def settle(self) -> None:
-        """Let the disk do everything it was asked."""
+        """Complete all pending disk operations."""
         while self.waiting:
             self.complete()
 
     def complete(self) -> None:
-        """Let the disk do what it was asked first."""
+        """Complete the oldest pending submission."""
         submission = self.waiting.pop(0)
         self.handle(DiskDone(submission.submission, self.disk.perform(submission.ops)))
 
@@ -82,7 +82,7 @@ class Alone:
         self.waiting += [effect for effect in effects if isinstance(effect, SubmitDisk)]
 
     def stops(self) -> list[str]:
-        """Why the node gave up, if it did."""
+        """Return why the node stopped, if it did."""
         return [effect.reason for effect in self.effects if isinstance(effect, Stop)]
 
 
@@ -103,7 +103,7 @@ def test_a_disk_that_stalls_for_twenty_seconds_ends_the_process() -> None:
 
 
 def test_a_pause_of_the_whole_process_is_no_stall_of_its_disk() -> None:
-    """The tick may come ahead of the completion that waited meanwhile."""
+    """The tick may be delivered before a completion that arrived during the pause."""
     alone = Alone()
     alone.handle(_write(1))
     submission = alone.waiting.pop()
@@ -197,12 +197,12 @@ def test_heavy_requests_that_come_together_are_slices_of_their_own() -> None:
 
 
 @pytest.mark.parametrize("consistency", [Consistency.LINEARIZABLE, Consistency.LOCAL])
-def test_large_answers_are_found_a_few_in_a_turn(consistency: Consistency) -> None:
+def test_large_results_are_spread_over_several_turns(consistency: Consistency) -> None:
     alone = Alone()
     put = encode_command(Put(b"large", bytes(1 << 19)))
     alone.handle(WriteRequest(1, put, 100.0))
     alone.settle()
-    alone.handle(Tick())  # what it asked before it led is asked again
+    alone.handle(Tick())  # retries the read round from before it was leader
     alone.effects.clear()
     alone.handle(*[ReadRequest(n, Get(b"large"), consistency, 0, 100.0) for n in range(10, 60)])
     alone.handle(CancelRequest(50))
@@ -216,7 +216,7 @@ def test_large_answers_are_found_a_few_in_a_turn(consistency: Consistency) -> No
     assert answered == [number for number in range(10, 60) if number != 50]
 
 
-def test_the_host_is_told_once_a_turn_how_far_the_store_has_come() -> None:
+def test_revision_is_reported_once_per_turn() -> None:
     alone = Alone()
     alone.handle(*[_write(number) for number in range(1, 51)])
     alone.settle()

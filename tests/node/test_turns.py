@@ -1,4 +1,4 @@
-"""What a turn does first, what it puts off, and what it does not do at all."""
+"""The order of work within a turn, and which work is deferred or skipped."""
 
 from collections.abc import Iterable
 
@@ -43,7 +43,7 @@ def write(number: int) -> WriteRequest:
     return WriteRequest(number, encode_command(Put(b"k%d" % number, b"v")), 100.0)
 
 
-def test_the_disk_begins_before_what_is_committed_is_applied() -> None:
+def test_disk_write_starts_before_committed_entries_are_applied() -> None:
     alone = Alone()
     alone.handle(write(1))
     alone.handle(write(2))
@@ -63,7 +63,7 @@ def test_the_disk_begins_before_what_is_committed_is_applied() -> None:
 
 
 class Follower(Empty):
-    """One of three, with the founding entry; the test is the leader."""
+    """One of three members, holding the first entry. The test plays the leader."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -93,7 +93,7 @@ class Follower(Empty):
         return self.node.core.raft
 
     def entry(self, index: int, commit: int) -> None:
-        """The leader sends an entry, and tells of a commit."""
+        """Send an entry and a commit index from the leader."""
         put = encode_command(Put(b"k", b"v"))
         entry = Entry(1, index, EntryType.NORMAL, join_batch([put]))
         self.hear(Append(LEADER, self.id, 1, 1, 1, index - 1, commit, (entry,)))
@@ -102,7 +102,7 @@ class Follower(Empty):
         return [message.match for message in self.sent if isinstance(message, AppendResp)]
 
 
-def test_a_follower_that_nobody_looks_at_applies_at_a_tick() -> None:
+def test_follower_without_readers_applies_at_a_tick() -> None:
     node = Follower()
     for index in range(2, 12):
         node.entry(index, commit=index - 1)
@@ -113,7 +113,7 @@ def test_a_follower_that_nobody_looks_at_applies_at_a_tick() -> None:
     assert node.raft.applied_index == 10
 
 
-def test_a_follower_that_nobody_looks_at_applies_what_gathers() -> None:
+def test_follower_without_readers_applies_when_entries_accumulate() -> None:
     node = Follower()
     for index in range(2, 18):
         node.entry(index, commit=index - 1)
@@ -133,7 +133,7 @@ def test_a_read_finds_all_that_the_follower_knows_to_be_committed() -> None:
     assert node.raft.applied_index == 3
 
 
-def test_who_is_answered_can_share_the_next_round() -> None:
+def test_client_that_was_just_served_can_share_the_next_round() -> None:
     node = Follower()
 
     def asked() -> list[int]:
@@ -147,7 +147,7 @@ def test_who_is_answered_can_share_the_next_round() -> None:
     def read(number: int) -> ReadRequest:
         return ReadRequest(number, Get(b"k"), Consistency.LINEARIZABLE, 0, 100.0)
 
-    while not (first := asked()):  # it wants to know itself whether it has caught up
+    while not (first := asked()):  # its own startup barrier comes first
         node.hear(Heartbeat(LEADER, node.id, 1, 1, 1, 0))
         node.handle(Tick())
     confirm(*first)
@@ -166,7 +166,7 @@ def test_who_is_answered_can_share_the_next_round() -> None:
 
 
 def watched() -> Follower:
-    """A follower where somebody is told of changes: it applies at once."""
+    """Return a follower with watchers, which applies without delay."""
     node = Follower()
     node.handle(Tick(is_watched=True))
     return node
@@ -183,7 +183,7 @@ def test_a_follower_acknowledges_before_it_applies() -> None:
     assert node.acknowledged() == [2, 3]
 
 
-def test_to_apply_is_put_off_once_and_no_longer_whatever_the_disk_does() -> None:
+def test_apply_is_deferred_only_once_however_slow_the_disk_is() -> None:
     node = watched()
     node.entry(2, commit=1)
     node.settle()
@@ -195,7 +195,7 @@ def test_to_apply_is_put_off_once_and_no_longer_whatever_the_disk_does() -> None
     assert node.acknowledged() == [2]
 
 
-def test_a_backlog_is_put_off_once_and_then_applied_slice_by_slice() -> None:
+def test_backlog_is_deferred_once_and_then_applied_slice_by_slice() -> None:
     node = Follower()
     for index in range(2, 302):
         node.entry(index, commit=1)
@@ -209,40 +209,40 @@ def test_a_backlog_is_put_off_once_and_then_applied_slice_by_slice() -> None:
         turns += 1
     assert turns >= 2
     assert node.raft.applied_index == 301
-    assert node.waiting  # the disk has not answered all the while
+    assert node.waiting  # the write has still not completed
 
 
 # ---- a leader -------------------------------------------------------------------------------
 
 
-def test_news_of_a_commit_travel_with_what_is_next() -> None:
+def test_commit_notice_travels_with_the_next_message() -> None:
     effects: list[Effect] = []
-    news = CommitNews(0.5, effects.append)
+    notices = CommitNews(0.5, effects.append)
     first, second = (Append(1, peer, 1, 1, 1, 5, 5, ()) for peer in (2, 3))
     newer = Append(1, 2, 1, 1, 1, 6, 6, ())
     for message in (first, second, newer):
-        assert news.hold(message, 0.0)
+        assert notices.hold(message, 0.0)
     assert effects == [TellCommitSoon(0.5)]
-    assert news.take(3) == second
-    assert news.take(3) is None
-    assert news.take_all() == [newer]
-    assert news.take_all() == []
-    assert news.hold(first, 0.0)
+    assert notices.take(3) == second
+    assert notices.take(3) is None
+    assert notices.take_all() == [newer]
+    assert notices.take_all() == []
+    assert notices.hold(first, 0.0)
     assert effects == [TellCommitSoon(0.5)] * 2
 
 
-def test_news_of_a_commit_wait_only_while_entries_follow_in_time() -> None:
-    news = CommitNews(0.5, lambda _: None)
+def test_commit_notices_wait_only_while_entries_follow_in_time() -> None:
+    notices = CommitNews(0.5, lambda _: None)
     commit = Append(1, 2, 1, 1, 1, 5, 5, ())
     entry = Append(1, 2, 1, 1, 1, 5, 5, (Entry(1, 6, EntryType.NORMAL, b""),))
-    assert news.hold(commit, 0.0)
-    assert news.take_all() == [commit]
-    assert not news.hold(entry, 0.6)
-    assert not news.hold(commit, 1.0), "the last ones waited in vain"
-    assert news.take_all() == []
-    assert not news.hold(entry, 1.4)
-    assert not news.hold(entry, 3.0)  # only the first one could have carried them
-    assert news.hold(commit, 4.0), "however long a commit takes"
+    assert notices.hold(commit, 0.0)
+    assert notices.take_all() == [commit]
+    assert not notices.hold(entry, 0.6)
+    assert not notices.hold(commit, 1.0), "the last ones waited in vain"
+    assert notices.take_all() == []
+    assert not notices.hold(entry, 1.4)
+    assert not notices.hold(entry, 3.0)  # only the first one could have carried them
+    assert notices.hold(commit, 4.0), "however long a commit takes"
 
 
 def applied(script: Script, machine: Machine) -> int:
@@ -259,7 +259,7 @@ def test_followers_apply_a_lone_write_by_the_next_tick() -> None:
     assert script.world.now - began < 0.04
 
 
-def test_an_acknowledgement_from_which_nothing_follows_waits_for_the_next_turn() -> None:
+def test_acknowledgement_that_causes_no_work_waits_for_the_next_turn() -> None:
     script = Script(seed=3, size=3)
     leader = script.elected(script.voters)
     follower = next(machine for machine in script.voters if machine is not leader)
@@ -286,7 +286,7 @@ def test_an_acknowledgement_from_which_nothing_follows_waits_for_the_next_turn()
     assert not may_wait(accepted)
 
 
-def test_the_end_of_the_leaders_write_waits_while_no_follower_has_answered() -> None:
+def test_leaders_write_completion_waits_until_a_follower_has_acknowledged() -> None:
     script = Script(seed=3, size=3)
     leader = script.elected(script.voters)
     raft, deliver = script.raft(leader), script.cluster.deliver
@@ -303,11 +303,11 @@ def test_the_end_of_the_leaders_write_waits_while_no_follower_has_answered() -> 
         script.write(leader)
         last = raft.last_index
         script.until(lambda last=last: raft.applied_index > last, "the write to be applied")
-    # Whether a follower holds the entry, and whether the leader's own disk is news then.
+    # Whether a follower holds the entry, and whether the leader's own write then matters.
     assert seen == {(False, True), (True, False)}
 
 
-def test_the_only_member_hears_of_its_disk_at_once() -> None:
+def test_single_member_handles_its_write_completion_immediately() -> None:
     alone = Alone()
     alone.handle(write(1))
     assert not alone.node.may_wait(DiskDone(alone.waiting[0].submission, []))

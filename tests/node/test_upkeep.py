@@ -1,4 +1,4 @@
-"""What the leader proposes by itself."""
+"""The commands that the leader proposes automatically."""
 
 from typing import Any
 
@@ -27,7 +27,7 @@ LEASE_TTL_MS = 1000
 
 
 class Leader:
-    """A leader whose entries are applied when the test says so."""
+    """A leader whose entries are applied on demand."""
 
     def __init__(self, history_keep_ms: int = 0, quota_bytes: int = 2 << 30) -> None:
         settings = NodeSettings(
@@ -45,26 +45,26 @@ class Leader:
         self.turn()
 
     def turn(self, seconds: float = 0.0, *, has_batch: bool = False) -> Chores:
-        """A turn with a tick, after so much time."""
+        """Advance the time and run a turn with a tick."""
         self.now += seconds
         self.upkeep.tick()
         raft: Any = self
         return self.upkeep.chores(raft, self.store, self.now, has_batch=has_batch)
 
     def commands(self, seconds: float = 0.0, *, has_batch: bool = False) -> list[Command]:
-        """What it wants to propose."""
+        """Return the commands that are due."""
         chores = self.turn(seconds, has_batch=has_batch)
         return [decode_command(command) for command in chores.commands]
 
     def apply(self, *commands: Command) -> None:
-        """An entry of these."""
+        """Apply these commands as one entry."""
         data = join_batch([encode_command(command) for command in commands])
         index = self.store.applied_index + 1
         self.store.apply([Entry(self.term, index, EntryType.NORMAL, data)])
         self.upkeep.applied(self.store)
 
     def pass_time(self, seconds: float) -> None:
-        """Let it propose and apply what it wants, tick by tick."""
+        """Propose and apply the due commands, tick by tick."""
         for _ in range(round(seconds / TICK)):
             chores = self.turn(TICK)
             if not chores.is_empty:
@@ -116,7 +116,7 @@ def test_a_new_leader_counts_from_its_election() -> None:
     assert leader.store.log_time_ms <= 900
 
 
-def test_what_is_under_way_is_not_proposed_again_until_it_is_applied() -> None:
+def test_command_in_flight_is_not_proposed_again_until_it_is_applied() -> None:
     leader = Leader()
     for _ in range(UNDER_WAY_MAX + 10):
         leader.apply(GrantLease(1, 10))
@@ -134,7 +134,7 @@ def test_what_is_under_way_is_not_proposed_again_until_it_is_applied() -> None:
     assert len(leader.commands()) == 10
 
 
-def test_history_is_forgotten_when_it_was_kept_for_its_time() -> None:
+def test_history_is_compacted_after_its_retention_period() -> None:
     leader = Leader(history_keep_ms=32_000)
     for number in range(100):
         leader.apply(Stamp(1000), Put(b"k", b"%d" % number))
@@ -146,7 +146,7 @@ def test_history_is_forgotten_when_it_was_kept_for_its_time() -> None:
     assert 60 < leader.store.compacted_revision <= 68
 
 
-def test_what_is_compacted_is_swept_bit_by_bit() -> None:
+def test_compacted_history_is_swept_incrementally() -> None:
     leader = Leader()
     for number in range(500):
         leader.apply(Put(b"k", b"%d" % number))
@@ -171,7 +171,7 @@ def test_zero_keeps_history_for_ever() -> None:
         assert leader.commands() == []
 
 
-def test_a_write_that_waits_for_room_has_history_forgotten_however_full_the_store_is() -> None:
+def test_write_that_waits_for_space_triggers_compaction() -> None:
     leader = Leader(quota_bytes=100_000)
     for _ in range(3):
         leader.apply(Put(b"k", bytes(20_000)))
@@ -186,8 +186,8 @@ def test_a_write_that_waits_for_room_has_history_forgotten_however_full_the_stor
     assert leader.commands() == [], "there is nothing to forget"
 
 
-def test_live_data_that_nearly_fill_the_store_leave_some_room_to_the_past() -> None:
-    """A watcher that lags by a few revisions goes on, as long as there is room for them."""
+def test_nearly_full_store_keeps_some_history() -> None:
+    """A watcher that lags by a few revisions can continue, as long as they fit."""
     leader = Leader(quota_bytes=100_000)
     leader.apply(Put(b"live", bytes(85_000)))
     kept = []

@@ -1,4 +1,4 @@
-"""Requests between nodes: what a leader refuses, and what a follower makes of its answers."""
+"""Forwarded writes: what a leader refuses, and how a follower handles its responses."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -29,7 +29,7 @@ COMMAND = encode_command(Put(b"k", b"v"))
 
 
 class FakeRaft:
-    """A core as `Writes` sees it: follows, or leads and takes nothing."""
+    """A fake core that either follows, or leads and drops every proposal."""
 
     role = SimpleNamespace(kind=Role.FOLLOWER)
     leader_id: NodeId | None = LEADER
@@ -72,7 +72,7 @@ class Harness:
         return [[number for number, _ in message.writes] for message in messages]
 
     def reply(self, number: RequestId, reply: bytes | int | None, sender: NodeId = LEADER) -> None:
-        """The leader, or who takes itself for it, answers."""
+        """Deliver a response from a node that believes it is the leader."""
         self.writes.on_forward_replies(sender, ForwardReplies(99, ((number, reply),)))
 
     def code(self, number: RequestId) -> FailureCode:
@@ -88,15 +88,15 @@ def _replies(harness: Harness) -> list[bytes | int | None]:
     return [reply for message in messages for _, reply in message.replies]
 
 
-def test_a_full_leader_refuses_forwarded_writes_for_good() -> None:
-    """Given back, they would be sent again at once, and keep both nodes busy."""
+def test_full_leader_refuses_forwarded_writes_with_a_final_error() -> None:
+    """If returned instead, they would be resent immediately and keep both nodes busy."""
     leader = Harness(pending_requests_max=1)
     frame = ForwardWrites(5, ((1, COMMAND), (2, COMMAND)))
     leader.writes.on_forward(FOLLOWER, frame, 0.0, is_leader=True)
     assert _replies(leader) == [FailureCode.OVERLOADED]
 
 
-def test_what_is_no_command_never_reaches_the_log() -> None:
+def test_invalid_command_never_reaches_the_log() -> None:
     leader = Harness()
     frame = ForwardWrites(5, ((1, b"\xc1"), (2, b""), (3, encode_command(Stamp(1000)))))
     leader.writes.on_forward(FOLLOWER, frame, 0.0, is_leader=True)
@@ -104,7 +104,7 @@ def test_what_is_no_command_never_reaches_the_log() -> None:
     assert len(leader.writes) == 0
 
 
-def test_a_write_that_was_given_back_goes_to_the_same_leader_only_after_a_tick() -> None:
+def test_returned_write_goes_to_the_same_leader_only_after_a_tick() -> None:
     node = Harness()
     node.write(1)
     node.reply(1, None)
@@ -116,7 +116,7 @@ def test_a_write_that_was_given_back_goes_to_the_same_leader_only_after_a_tick()
     assert node.answers == {}
 
 
-def test_a_write_that_was_given_back_goes_to_another_leader_at_once() -> None:
+def test_returned_write_goes_to_another_leader_immediately() -> None:
     node = Harness()
     node.write(1)
     node.reply(1, None)
@@ -126,7 +126,7 @@ def test_a_write_that_was_given_back_goes_to_another_leader_at_once() -> None:
     assert [peer for peer, _ in node.sent] == [LEADER, FOLLOWER]
 
 
-def test_an_answer_that_makes_no_sense_leaves_the_outcome_unknown() -> None:
+def test_undecodable_response_leaves_the_outcome_unknown() -> None:
     node = Harness()
     for number, reply in ((1, 999), (2, b"\xc1"), (3, FailureCode.QUOTA)):
         node.write(number)
@@ -136,7 +136,7 @@ def test_an_answer_that_makes_no_sense_leaves_the_outcome_unknown() -> None:
     assert node.code(3) is FailureCode.QUOTA
 
 
-def test_only_who_was_asked_can_answer() -> None:
+def test_only_the_node_that_was_asked_can_respond() -> None:
     node = Harness()
     node.write(1)
     node.reply(1, encode_outcome(Written(1, 1)), sender=FOLLOWER)
@@ -190,8 +190,8 @@ def test_a_full_store_refuses_writes_here_and_for_peers_and_takes_deletes() -> N
     assert leader.raft.commands() == [Delete(b"k")]
 
 
-def test_a_write_waits_while_what_is_proposed_may_still_make_room_for_it() -> None:
-    """It may replace values, which are history then, and can be forgotten."""
+def test_write_waits_while_proposals_may_still_free_space() -> None:
+    """They may overwrite values, which then become history and can be compacted."""
     leader = Harness(quota_bytes=3 * len(COMMAND) - 1)
     leader.raft = Taking()
     for number in (1, 2, 3):
@@ -204,7 +204,7 @@ def test_a_write_waits_while_what_is_proposed_may_still_make_room_for_it() -> No
     assert leader.writes.pending.proposed_bytes == len(COMMAND)
 
 
-def test_answers_reach_their_clients_behind_commands_of_the_leader() -> None:
+def test_outcomes_are_matched_to_writes_after_leader_commands() -> None:
     leader = Harness()
     leader.raft = Taking()
     leader.offer()
@@ -220,7 +220,7 @@ def test_answers_reach_their_clients_behind_commands_of_the_leader() -> None:
     assert leader.store.log_time_ms == 30
 
 
-def test_an_answer_told_again_is_counted() -> None:
+def test_replayed_outcome_is_counted() -> None:
     leader = Harness()
     leader.raft = Taking()
     once = encode_command(Once(b"id", bytes(16), 1000, Put(b"a", b"v")))

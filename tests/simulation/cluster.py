@@ -121,7 +121,7 @@ class Machine:
     @property
     def is_started(self) -> bool:
         """Whether a process runs here and has recovered."""
-        return self.process is not None and self.process.node.is_started
+        return self.process is not None and self.process.node.core is not None
 
 
 class Cluster:

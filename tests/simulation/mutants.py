@@ -30,7 +30,7 @@ from raftkv.node.events import DiskDone, ReadRequest
 from raftkv.node.messages import ConfigChanged
 from raftkv.node.node import Node
 from raftkv.node.opening import Core
-from raftkv.node.orders import Orders, _Change
+from raftkv.node.admin import Orders, _Change
 from raftkv.node.pending import Origin
 from raftkv.node.reads import Reads
 from raftkv.node.reports import Reports

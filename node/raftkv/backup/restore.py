@@ -32,7 +32,7 @@ from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
-from raftkv.node.founding import founding_configuration
+from raftkv.node.bootstrap import founding_configuration
 from raftkv.node.opening import open_store
 from raftkv.node.settings import NodeSettings
 from raftkv.raft.messages import EntryId, HardState, Member, NodeId

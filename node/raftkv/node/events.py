@@ -1,8 +1,8 @@
-"""What goes into the node class and what comes out: values only.
+"""The inputs (events) and outputs (effects) of `raftkv.node.node.Node`, as plain values.
 
-`Node.handle(events, now)` takes all inputs of one loop turn and yields effects. The asyncio
-shell (`raftkv.server.driver`) turns sockets, timers and disk lanes into events and performs the
-effects; the simulation does the same in virtual time with the same class.
+`Node.handle(events, now)` takes all inputs of one event-loop turn and yields effects. The asyncio
+driver (`raftkv.server.driver`) turns sockets, timers and disk completions into events, and performs
+the effects. The simulation does the same in virtual time.
 """
 
 from enum import IntEnum
@@ -21,24 +21,22 @@ from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Index, Member, NodeId
 from raftkv.storage.disk import DiskError, DiskOps, DiskResult, Lane
 
-# ---- answers -------------------------------------------------------------------------------
+# ---- results -------------------------------------------------------------------------------
 
 
 class ReadResult(msgspec.Struct, frozen=True):
-    """``item`` is None when the key does not exist; ``revision`` is the store's, as served."""
+    """The result of `Get`: the item (None if missing) and the store's revision."""
 
     item: Item | None
     revision: int
 
 
 class LeaseInfo(msgspec.Struct, frozen=True):
-    """A lease as it is now."""
-
     lease: int
     ttl_ms: int
-    remaining_ms: int  # of log time: it lives at least so long
+    remaining_ms: int  # in log time, so a lower bound
     keys: tuple[bytes, ...]
-    lock: bytes = b""  # the name of the lock that is held by it, if any
+    lock: bytes = b""  # the name of the lock that it holds, if any
 
     @property
     def names(self) -> tuple[bytes, ...]:
@@ -47,14 +45,14 @@ class LeaseInfo(msgspec.Struct, frozen=True):
 
 
 class LeaseFound(msgspec.Struct, frozen=True):
-    """Of `GetLease`; None: there is no such lease."""
+    """The result of `GetLease`. ``lease`` is None if it does not exist."""
 
     lease: LeaseInfo | None
     revision: int
 
 
 class LeasesFound(msgspec.Struct, frozen=True):
-    """Of `ListLeases`, without their keys; ``next_after`` is None at the end."""
+    """The result of `ListLeases`, without keys. ``next_after`` is None on the last page."""
 
     leases: tuple[LeaseInfo, ...]
     revision: int
@@ -62,25 +60,23 @@ class LeasesFound(msgspec.Struct, frozen=True):
 
 
 class LockInfo(msgspec.Struct, frozen=True):
-    """A lock that is held."""
-
     name: bytes
     owner: bytes
     token: int  # also the id of its lease
     ttl_ms: int
     remaining_ms: int
-    waiters: tuple[bytes, ...]  # their owners, the next one first
+    waiters: tuple[bytes, ...]  # their owners, in queue order
 
 
 class LockFound(msgspec.Struct, frozen=True):
-    """Of `GetLock`; None: nobody holds it."""
+    """The result of `GetLock`. ``lock`` is None if it is not held."""
 
     lock: LockInfo | None
     revision: int
 
 
 class LocksFound(msgspec.Struct, frozen=True):
-    """Of `ListLocks`; ``next_after`` is None at the end."""
+    """The result of `ListLocks`. ``next_after`` is None on the last page."""
 
     locks: tuple[LockInfo, ...]
     revision: int
@@ -88,7 +84,7 @@ class LocksFound(msgspec.Struct, frozen=True):
 
 
 class TxnFound(msgspec.Struct, frozen=True):
-    """Of `LookTxn`."""
+    """The result of `ReadTxn`."""
 
     outcome: Branched | EtcdRefused
     revision: int
@@ -108,9 +104,10 @@ Found = (
 
 
 class Stale(msgspec.Struct, frozen=True):
-    """What a LOCAL or BOUNDED read found without asking anybody.
+    """The result of a LOCAL or BOUNDED read that was served without contacting the leader.
 
-    ``age_seconds``: it shows at least all that was committed so long ago; None: nothing is known.
+    It includes everything committed at least ``age_seconds`` ago. None means that the age is
+    unknown.
     """
 
     found: Found
@@ -127,28 +124,24 @@ class SnapshotTaken(msgspec.Struct, frozen=True):
 
 
 class BackupOpened(msgspec.Struct, frozen=True):
-    """A snapshot whose file is open: it can be read to its end, whatever happens to its name."""
+    """An open snapshot file, which stays readable even if it is removed."""
 
     snapshot: SnapshotTaken
-    handle: int  # to ask for its pieces by; the node never gives it again
+    handle: int  # identifies it in later requests; never reused
 
 
 class BackupPiece(msgspec.Struct, frozen=True):
-    """Bytes of the file."""
-
     data: bytes
 
 
 class Bootstrapped(msgspec.Struct, frozen=True):
-    """The node belongs to ``cluster_id``; ``repeated`` when it did before this call."""
+    """The node belongs to ``cluster_id``. ``repeated`` means that it already did."""
 
     cluster_id: str
     repeated: bool
 
 
 class Drained(msgspec.Struct, frozen=True):
-    """The drain state is as requested."""
-
     draining: bool
 
 
@@ -167,52 +160,48 @@ Answer = (
 )
 
 
-# ---- requests, already parsed: meaning, not bytes ------------------------------------------
+# ---- requests ------------------------------------------------------------------------------
 
 
 class Consistency(IntEnum):
-    """What a read promises."""
-
     LINEARIZABLE = 0
     LOCAL = 1
     BOUNDED = 2  # at most `ReadRequest.max_stale_seconds` old, else linearizable
 
 
 class Get(msgspec.Struct, frozen=True):
-    """Query: the item under ``key`` as of ``revision`` (0: now), or None."""
+    """A query for the item under ``key`` at ``revision``, or currently if that is 0."""
 
     key: bytes
     revision: int = 0
 
 
 class GetLease(msgspec.Struct, frozen=True):
-    """Query: a lease with its keys, or None. Answered with `LeaseFound`."""
+    """A query for a lease and its keys."""
 
     lease: int
 
 
 class ListLeases(msgspec.Struct, frozen=True):
-    """Query: the leases with ids after ``after``, in order. Answered with `LeasesFound`."""
+    """A query for the leases with ids greater than ``after``."""
 
     after: int = 0
     limit: int = 1000
 
 
 class GetLock(msgspec.Struct, frozen=True):
-    """Query: a lock that is held, or None. Answered with `LockFound`."""
-
     name: bytes
 
 
 class ListLocks(msgspec.Struct, frozen=True):
-    """Query: the held locks with names after ``after`` (b"": from the first), in order."""
+    """A query for the held locks whose names sort after ``after``."""
 
     after: bytes = b""
     limit: int = 1000
 
 
 class LookTxn(msgspec.Struct, frozen=True):
-    """Query: what a transaction finds that changes nothing. Answered with `TxnFound`."""
+    """A query that evaluates a read-only transaction."""
 
     txn: EtcdTxn
 
@@ -222,53 +211,53 @@ Query = (
 )
 
 
-Wanted_co = TypeVar("Wanted_co", covariant=True)
+Result_co = TypeVar("Result_co", covariant=True)
 
 
-class Request(msgspec.Struct, Generic[Wanted_co], frozen=True):
-    """Asks the node for what the type says. Answered by a `Reply` with that, or with a Failure."""
+class Request(msgspec.Struct, Generic[Result_co], frozen=True):
+    """A request whose `Reply` carries either the type parameter or a `Failure`."""
 
-    id: RequestId  # of this node's requests, never used again
+    id: RequestId  # unique within this process
 
 
 class WriteRequest(Request[Outcome], frozen=True):
-    """Apply an encoded command through the log. Answered by `Reply` with an Outcome or Failure."""
+    """Apply an encoded command through the log."""
 
     command: bytes
     deadline: float  # seconds of the node's monotonic clock
-    authorize: Authorize | None = None  # None: the request does not depend on the users
+    authorize: Authorize | None = None  # None if the request does not depend on the users
 
 
 class ReadRequest(Request[Found | Stale], frozen=True):
-    """Answer ``query``. Answered by `Reply` with ReadResult or Page, or Failure."""
+    """Run ``query`` against the store."""
 
     query: Query
     consistency: Consistency
-    min_revision: int  # wait until the store has this revision; 0: do not
+    min_revision: int  # wait until the store has reached this revision
     deadline: float
     max_stale_seconds: float = 0.0  # for Consistency.BOUNDED
     authorize: Authorize | None = None
 
 
 class CancelRequest(msgspec.Struct, frozen=True):
-    """The client went away: forget the request, as far as it can be forgotten. No `Reply`."""
+    """Abandon a request whose client has disconnected. It gets no `Reply`."""
 
     id: RequestId
 
 
 class BootstrapRequest(Request[Bootstrapped], frozen=True):
-    """Found a cluster of ``members``. Answered by `Reply` with Bootstrapped or Failure."""
+    """Bootstrap a cluster of ``members``."""
 
     cluster_id: str
     members: tuple[Member, ...]
 
 
 class LockRequest(Request[Outcome], frozen=True):
-    """Take a lock, waiting in its queue (`POST /v1/locks/{name}`).
+    """Acquire a lock, waiting in its queue if necessary (`POST /v1/locks/{name}`).
 
-    ``command`` is an encoded `AcquireLock`, perhaps inside `Once`. Answered like a write, but a
-    `LockQueued` only when ``wait_deadline`` has passed: the node has left the queue by then. A
-    `CancelRequest` leaves the queue too, and gives back a lock that came too late.
+    ``command`` is an encoded `AcquireLock`, possibly inside `Once`. The result is `LockQueued` only
+    once ``wait_deadline`` has passed and the node has left the queue. A `CancelRequest` also leaves
+    the queue, and releases a lock that is granted too late.
     """
 
     command: bytes
@@ -279,21 +268,21 @@ class LockRequest(Request[Outcome], frozen=True):
 
 
 class ConfigChangeRequest(Request[ConfigChanged], frozen=True):
-    """Change the membership, here or on the leader. Answered by ConfigChanged or Failure.
+    """Change the membership, forwarding the request to the leader if necessary.
 
-    The answer comes when the change is committed; a joint one when it was left.
+    The reply comes once the change is committed and, for a joint change, completed.
     """
 
     change: ConfigChange
-    config_index: int | None  # refuse with PRECONDITION unless this is the present one
+    config_index: int | None  # fail with PRECONDITION unless this is the current one
     deadline: float
     authorize: Authorize | None = None
 
 
 class TransferRequest(Request[Transferred], frozen=True):
-    """Hand leadership to ``target`` (None: the most caught-up voter), here or on the leader.
+    """Transfer leadership to ``target``, or to the most up-to-date voter if it is None.
 
-    Answered by Transferred once the new leader has committed, or Failure.
+    The reply comes once the new leader has committed an entry.
     """
 
     target: NodeId | None
@@ -302,15 +291,15 @@ class TransferRequest(Request[Transferred], frozen=True):
 
 
 class SnapshotRequest(Request[SnapshotTaken], frozen=True):
-    """Take a snapshot of this node now. Answered by SnapshotTaken or Failure."""
+    """Take a snapshot of this node now."""
 
 
 class BackupRequest(Request[BackupOpened], frozen=True):
-    """Take a snapshot of this node now and open its file. Answered by BackupOpened or Failure."""
+    """Take a snapshot of this node now, and open its file."""
 
 
 class BackupReadRequest(Request[BackupPiece], frozen=True):
-    """Read bytes of an opened file. Answered by BackupPiece."""
+    """Read a chunk of an open backup."""
 
     handle: int  # `BackupOpened.handle`
     offset: int
@@ -318,16 +307,16 @@ class BackupReadRequest(Request[BackupPiece], frozen=True):
 
 
 class BackupEndRequest(msgspec.Struct, frozen=True):
-    """Close an opened file. No `Reply`."""
+    """Close an open backup. This gets no `Reply`."""
 
     handle: int  # `BackupOpened.handle`
 
 
 class DrainRequest(Request[Drained], frozen=True):
-    """Start (or undo) the drain.
+    """Start or cancel a drain. The reply comes as soon as the state is set.
 
-    The node is not ready, and leadership goes to another voter. ``avoid`` names members that
-    should not be chosen if it can be helped. Answered by `Drained` as soon as the state is set.
+    A draining node is not ready, and transfers leadership to another voter, preferably not one of
+    those in ``avoid``.
     """
 
     draining: bool
@@ -335,45 +324,43 @@ class DrainRequest(Request[Drained], frozen=True):
 
 
 class Look(msgspec.Struct, frozen=True):
-    """Somebody looks at the cluster: ask the members how they are. No `Reply`."""
+    """Ask the members for their reports (`raftkv.node.reports`). This gets no `Reply`."""
 
-    wants_etcd: bool = False  # a client of etcd's API: see `raftkv.node.reports`
+    wants_etcd: bool = False  # also ask the leader to enable etcd's API
 
 
 # ---- events --------------------------------------------------------------------------------
 
 
 class TellCommit(msgspec.Struct, frozen=True):
-    """The time of the last `TellCommitSoon` is over."""
+    """The timer set by the last `SetCommitTimer` has expired."""
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """One tick interval passed. A late tick is still one tick."""
+    """A tick interval has passed. A late tick still counts as one."""
 
-    #: Somebody is told of changes here, and wants each at once.
+    #: Whether this node has watchers, which need each change without delay.
     is_watched: bool = False
 
 
 class FrameReceived(msgspec.Struct, frozen=True):
-    """A peer's frame, decoded."""
-
     frame: PeerFrame
 
 
 class PeerUp(msgspec.Struct, frozen=True):
-    """The outgoing connections to this peer are established: it may be sent to."""
+    """The outgoing connections to this peer are established."""
 
     peer: NodeId
 
 
 class PeerDown(msgspec.Struct, frozen=True):
-    """The outgoing connection to this peer broke: what was sent and unanswered is unknown."""
+    """The connection to this peer broke, so the outcome of forwarded requests is unknown."""
 
     peer: NodeId
 
 
 class DiskDone(msgspec.Struct, frozen=True):
-    """A submission finished: all results, or the first error."""
+    """A submission has finished, with all its results or its first error."""
 
     submission: int
     results: list[DiskResult] | DiskError
@@ -397,21 +384,21 @@ Event = (
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """Answer a request. Exactly one for every request that was not cancelled."""
+    """Respond to a request. Each request that is not cancelled gets exactly one."""
 
     id: RequestId
     answer: Answer
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send a frame; dropped silently when the peer is not connected or its queue is full."""
+    """Send a frame. It is dropped if the peer is not connected or its queue is full."""
 
     channel: Channel
     frame: PeerFrame
 
 
 class SubmitDisk(msgspec.Struct, frozen=True):
-    """Perform operations in order off the loop and answer with `DiskDone`."""
+    """Run disk operations in order, off the event loop, and report back with `DiskDone`."""
 
     submission: int
     ops: DiskOps
@@ -419,14 +406,14 @@ class SubmitDisk(msgspec.Struct, frozen=True):
 
 
 class PeersChanged(msgspec.Struct, frozen=True):
-    """Keep connections to exactly these members (this node is not among them)."""
+    """Stay connected to exactly these members, which exclude this node."""
 
     cluster_id: str
     members: tuple[Member, ...]
 
 
 class RoleChanged(msgspec.Struct, frozen=True):
-    """For the log, metrics and the console: this node's role, term or leader changed."""
+    """This node's role, term or leader has changed. Used for logs, metrics and the console."""
 
     role: str
     term: int
@@ -434,38 +421,38 @@ class RoleChanged(msgspec.Struct, frozen=True):
 
 
 class Advanced(msgspec.Struct, frozen=True):
-    """The store's revision grew to this: watches have something to read."""
+    """The store has reached ``revision``, so watches have changes to read."""
 
     revision: int
 
 
 class UsersKnown(msgspec.Struct, frozen=True):
-    """Who may use the cluster by etcd's rules: told after the start, and whenever it changes."""
+    """The users of etcd's API, reported at startup and after every change."""
 
     users: Users
 
 
 class Diverged(msgspec.Struct, frozen=True):
-    """For the log: this node and ``peer`` hold different states after the same ``index``."""
+    """This node and ``peer`` have different states at the same ``index``."""
 
     peer: NodeId
     index: Index
 
 
 class Stop(msgspec.Struct, frozen=True):
-    """End the process now with a non-zero exit: going on would break a promise."""
+    """Exit the process with an error, because continuing would be unsafe."""
 
     reason: str
 
 
 class TellCommitSoon(msgspec.Struct, frozen=True):
-    """Hand in a `TellCommit` after ``seconds``, counted from the last effect of this kind."""
+    """Deliver `CommitTimerExpired` after ``seconds``, replacing any earlier timer."""
 
     seconds: float
 
 
 class Continue(msgspec.Struct, frozen=True):
-    """Call `handle` again on the next loop turn, also without an event: work was sliced."""
+    """Call `handle` again on the next loop turn, even without an event: more work is pending."""
 
 
 Effect = (

@@ -1,7 +1,7 @@
-"""What nodes say to each other beside the consensus messages, and the frames that carry it all.
+"""The messages that nodes exchange besides Raft's own, and the frames that carry both.
 
-Values only; `raftkv.node.outbox` gathers them, `raftkv.server.peers.connection` makes bytes of
-them. The tags are part of the protocol (docs/peer-protocol.md).
+`raftkv.node.outbox` batches them and `raftkv.server.peers.connection` encodes them. The tags are
+part of the protocol (docs/peer-protocol.md).
 """
 
 from enum import IntEnum
@@ -11,41 +11,41 @@ import msgspec
 from raftkv.raft.messages import Index, Message, NodeId, Term
 from raftkv.storage.snapshots import SnapshotInfo
 
-RequestId = int  # chosen by the shell, unique within the process
+RequestId = int  # chosen by the driver, unique within the process
 
 
-# ---- answers that travel between nodes too -------------------------------------------------
+# ---- results that also travel between nodes ------------------------------------------------
 
 
 class FailureCode(IntEnum):
-    """Why a request was not answered as asked. As HTTP: `raftkv.server.api.problems`."""
+    """Why a request failed. `raftkv.server.api.problems` maps these to HTTP errors."""
 
-    NO_LEADER = 1  # not committed; the deadline passed without a leader to ask
+    NO_LEADER = 1  # not committed; no leader was reachable before the deadline
     UNKNOWN = 2  # the write may have reached the log and may or may not take effect
-    DEADLINE = 3  # a read that could not be answered in time: nothing was changed
+    DEADLINE = 3  # a read timed out; nothing was changed
     OVERLOADED = 4  # not committed; too much is in flight
     UNINITIALISED = 5  # not committed; this node belongs to no cluster yet
-    CONFLICT = 6  # a bootstrap that contradicts what the node already is
-    INVALID = 7  # a bootstrap list without this node, or otherwise wrong
+    CONFLICT = 6  # a bootstrap request that contradicts the node's cluster
+    INVALID = 7  # a malformed request, such as a bootstrap list without this node
     STOPPED = 8  # not committed; the node is stopping
     FUTURE_REVISION = 9  # a read at a revision that the store has not reached
-    QUOTA = 10  # not committed; the store holds as much as it may (only what frees room is taken)
-    COMPACTED = 11  # a read at a revision that is gone; `Failure.revision` is the oldest left
-    IDEMPOTENCY_FULL = 12  # not committed; as many idempotency records as there may be
+    QUOTA = 10  # not committed; the store is full and accepts only writes that free space
+    COMPACTED = 11  # a read at a compacted revision; see `Failure.revision`
+    IDEMPOTENCY_FULL = 12  # not committed; the limit on idempotency records is reached
     REFUSED = 13  # a membership change that is not allowed now; `Failure.reason` says why
-    PRECONDITION = 14  # the configuration is another one than the caller meant
+    PRECONDITION = 14  # the configuration is not the one that the caller expected
     # Results of an `Authorize` callback. Never sent to a peer.
     UNAUTHENTICATED = 15
     FORBIDDEN = 16
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The answer to a request that could not be fulfilled; ``detail`` is for a person."""
+    """The result of a failed request. ``detail`` is a human-readable explanation."""
 
     code: FailureCode
     detail: str
-    reason: str = ""  # of REFUSED: `raftkv.raft.errors.RefusalReason`, a stable word
-    revision: int = 0  # of COMPACTED: the oldest revision that can be read
+    reason: str = ""  # for REFUSED: a stable code, such as `raftkv.raft.errors.RefusalReason`
+    revision: int = 0  # for COMPACTED: the oldest revision that can be read
 
 
 class ConfigChanged(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -55,20 +55,20 @@ class ConfigChanged(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Transferred(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """``leader`` leads and has committed an entry of its own term."""
+    """``leader`` has taken over and committed an entry of its own term."""
 
     leader: NodeId
     term: int
 
 
-# ---- node to node, beside the consensus messages -------------------------------------------
+# ---- node-to-node messages -----------------------------------------------------------------
 
 
 class ForwardWrites(msgspec.Struct, frozen=True, array_like=True, tag=101):
-    """A follower hands its clients' encoded commands to the leader, each under its own id.
+    """Encoded commands of a follower's clients, forwarded to the leader with their request ids.
 
-    ``incarnation`` is drawn anew by every process, so that an answer meant for the sender's
-    earlier life is not taken for one of its present requests.
+    ``incarnation`` is random for each process, so that a response meant for a previous process is
+    not mistaken for a response to this one.
     """
 
     incarnation: int
@@ -77,10 +77,11 @@ class ForwardWrites(msgspec.Struct, frozen=True, array_like=True, tag=101):
 
 
 class ForwardOrder(msgspec.Struct, frozen=True, array_like=True, tag=103):
-    """A follower hands an order of a client to the leader (`raftkv.node.orders`).
+    """An admin request forwarded to the leader (`raftkv.node.admin`).
 
-    ``change`` is an encoded `ConfigChange`, only to be begun on the configuration of
-    ``config_index``, if that is given; empty: hand leadership to ``target``, or whom you like.
+    ``change`` is an encoded `ConfigChange`, which applies only to the configuration at
+    ``config_index`` if that is set. An empty ``change`` requests a leadership transfer to
+    ``target``, or to any voter if that is None.
     """
 
     incarnation: int
@@ -92,10 +93,10 @@ class ForwardOrder(msgspec.Struct, frozen=True, array_like=True, tag=103):
 
 
 class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, tag=102):
-    """The leader's answers.
+    """The leader's responses to forwarded writes.
 
-    Bytes are an encoded outcome. None: refused before it reached the log, by who no longer leads;
-    the sender asks the next leader. A number: refused for good with this `FailureCode`.
+    Bytes are an encoded outcome. None means that the write never reached the log, so the sender
+    should retry it with the current leader. A number is the `FailureCode` of a final refusal.
     """
 
     incarnation: int
@@ -103,7 +104,7 @@ class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, tag=102):
 
 
 class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=105):
-    """The sender's chain hash after ``index``, for comparing (`raftkv.node.reports`)."""
+    """The sender's chain hash after ``index``, for comparison (`raftkv.node.reports`)."""
 
     index: Index
     chain_hash: bytes
@@ -111,14 +112,14 @@ class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=105):
 
 
 class ReportRequest(msgspec.Struct, frozen=True, array_like=True, tag=106):
-    """Somebody looks at the cluster: the receiver is to say how it is (`raftkv.node.reports`)."""
+    """A request for the receiver's `Report` (`raftkv.node.reports`)."""
 
-    wants_etcd: bool = False  # to a leader: a client of etcd's API is there
-    question: int = 0  # for the answer to name
+    wants_etcd: bool = False  # instead, ask the leader to enable etcd's API
+    question: int = 0  # echoed in the report
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
-    """How the sender is, for showing. ``matches``: its followers' log positions, if it leads."""
+    """The sender's role and log position. A leader adds each member's match index."""
 
     role: str  # as `raftkv.node.status.Status.role`
     term: Term
@@ -128,15 +129,15 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     applied_index: Index
     revision: int
     matches: tuple[tuple[NodeId, Index], ...] = ()
-    # The question that this answers; 0: the sender does not know the commands of etcd's API.
+    # The request's `poll_id`, or 0 if the sender does not support etcd's API.
     question: int = 0
     command_level: int = 0  # see `raftkv.kv.commands.COMMAND_LEVEL`
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=111):
-    """The leader of ``term`` has a snapshot for a follower whose log it cannot continue."""
+    """The leader's offer of a snapshot to a follower that needs compacted entries."""
 
-    transfer: int  # random: names this attempt
+    transfer: int  # a random id of this attempt
     term: Term
     session: Index
     info: SnapshotInfo
@@ -151,9 +152,9 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=112):
 
 
 class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag=113):
-    """So many bytes from the start of the file are written; all of it: verified and durable.
+    """The number of bytes written so far, or None if the follower refuses the snapshot.
 
-    None: the follower cannot take it now.
+    The file's full size is acknowledged only once it is verified and durable.
     """
 
     transfer: int
@@ -164,9 +165,9 @@ SnapshotMessage = SnapshotOffer | SnapshotChunk | SnapshotAck
 
 
 class OrderReply(msgspec.Struct, frozen=True, array_like=True, tag=104):
-    """The leader's answer to a `ForwardOrder`.
+    """The leader's response to a `ForwardAdmin`.
 
-    ``is_given_back``: it was not begun, and may be sent again; a `Failure` says why.
+    If ``is_returned``, the request was not started and may be retried; a `Failure` says why.
     """
 
     incarnation: int
@@ -189,7 +190,7 @@ PeerMessage = (
 
 
 class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
-    """One unit of peer traffic: names the cluster and both ends."""
+    """One unit of peer traffic, labelled with the cluster, sender and receiver."""
 
     cluster_id: str
     sender: NodeId
@@ -198,8 +199,8 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Channel(IntEnum):
-    """Which socket a frame takes, so that heartbeats never wait behind data."""
+    """The socket that a frame uses. Separate sockets keep heartbeats from queuing behind data."""
 
-    BULK = 0  # appends, forwarded writes and their answers
+    BULK = 0  # appends, forwarded writes and their responses
     CONTROL = 1  # heartbeats, votes, reads, transfer
     SNAPSHOT = 2  # chunks of snapshots and their acknowledgements

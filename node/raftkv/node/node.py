@@ -1,19 +1,16 @@
-"""The whole node without asyncio: events in, effects out.
+"""A complete node without asyncio or I/O: it consumes events and produces effects.
 
-Owns the order in which things happen between consensus core, write-ahead log and state machine;
-decides nothing that one of these can decide, and performs nothing. Called by the asyncio shell
-(`raftkv.server.driver`) and by the simulation, once per loop turn with all inputs of that turn.
+This class sequences the consensus core, the write-ahead log and the state machine, and leaves all
+other decisions to them. The asyncio driver (`raftkv.server.driver`) or the simulation calls
+`handle` once per event-loop turn, with all inputs of that turn:
 
-One turn (`handle`):
+    1. Process every event: step messages, queue requests, resume disk tasks.
+    2. Propose (leader) or forward (follower) the held writes, and request a read index.
+    3. Carry out the core's `Ready`: send messages, start at most one WAL write, apply one slice
+       of committed entries, and serve the confirmed reads.
 
-    1. every event is taken: messages are stepped, requests are queued, disk results noted
-    2. held writes are proposed (leader) or forwarded (follower); waiting reads ask for an index
-    3. the core's `Ready` is carried out: messages go out, at most one WAL write is started,
-       committed entries are applied in one slice, confirmed reads are served
-
-Only what asserts durability waits for the WAL write: the core hands it out as messages
-of that write, and they leave when the write is done. Anything that can break a promise ends in
-a `Stop` effect; the process exits and recovery starts from what is on disk.
+Only messages that promise durability wait for the WAL write. Any failure that could violate safety
+produces a `Stop` effect: the process exits, and the next one recovers from the disk.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -57,7 +54,7 @@ from raftkv.node.events import (
     UsersKnown,
     WriteRequest,
 )
-from raftkv.node.founding import Joining
+from raftkv.node.bootstrap import Joining
 from raftkv.node.messages import (
     Failure,
     FailureCode,
@@ -75,7 +72,7 @@ from raftkv.node.messages import (
     StateHash,
 )
 from raftkv.node.opening import Core, open_store
-from raftkv.node.orders import HandOver, Orders
+from raftkv.node.admin import HandOver, Orders
 from raftkv.node.outbox import CommitNews, Outbox, RoundTrips
 from raftkv.node.pending import NO_CLUSTER, NO_LEADER
 from raftkv.node.reads import Reads
@@ -105,11 +102,11 @@ from raftkv.storage.recovery import Recovered, open_storage
 
 
 class Node:
-    """One node. All methods are to be called from one thread, ``now`` never goes back."""
+    """One node. Call all methods from one thread, with a monotonic ``now``."""
 
     def __init__(self, settings: NodeSettings, engine_factory: EngineFactory, rng: Rng) -> None:
         self.settings = settings
-        self.frames_dropped = 0  # addressed to another cluster, node or life
+        self.frames_dropped = 0  # addressed to another cluster or member id
         self._engine_factory = engine_factory
         self._rng = rng
         self._now = 0.0
@@ -128,7 +125,7 @@ class Node:
             answer=self._reply,
             send=self._send,
         )
-        # What has no underscore is for `raftkv.node.status` to read; nobody else writes it.
+        # Public attributes are read by `raftkv.node.status`, and written only by this class.
         self.core: Core | None = None
         incarnation = rng.getrandbits(48)
         self.reads = Reads(
@@ -151,16 +148,16 @@ class Node:
         self._joining = Joining(self._disk, self._reply)
         self.hand_over = HandOver()
         self.round_trips = RoundTrips()
-        self._commit_news = CommitNews(settings.commit_news_seconds, self._emit)
+        self._commit_notices = CommitNews(settings.commit_news_seconds, self._emit)
         self.applying = Applying(settings.slice_commands_max, self.reads, self.writes)
-        self._told_revision = 0  # by `Advanced`
-        self._told_users: Users | None = None
+        self._reported_revision = 0  # by `Advanced`
+        self._reported_users: Users | None = None
         self._is_tick_taken = False  # in this turn
         self.leader_seen_at: float | None = None
         self.is_stopped = False
         self._handlers: dict[type, Callable[..., None]] = {
             Tick: self._on_tick,
-            TellCommit: self._on_tell_commit,
+            TellCommit: self._on_commit_timer,
             FrameReceived: self._on_frame,
             PeerUp: self._on_peer_up,
             PeerDown: self._on_peer_down,
@@ -177,29 +174,23 @@ class Node:
             BackupRequest: self._on_snapshot_request,
             BackupReadRequest: self.snapshots.backups.on_read,
             BackupEndRequest: self.snapshots.backups.on_end,
-            Look: self._on_look,
+            Look: self._on_poll_members,
         }
 
     # ---- the host's interface ---------------------------------------------------------------
 
     @property
-    def is_started(self) -> bool:
-        """Whether recovery is done: before, requests are only gathered."""
-        return self.core is not None
-
-    @property
     def identity(self) -> Identity | None:
-        """Who this node is; None until recovery is done."""
+        """This node's identity, or None until recovery has finished."""
         return None if self.core is None else self.core.identity
 
     @property
     def term(self) -> int:
-        """The newest one that this node has heard of."""
         return 0 if self.core is None else self.core.raft.term
 
     @property
     def etcd_enabled(self) -> bool:
-        """Whether this node may be given commands of etcd's API."""
+        """Whether this node accepts commands of etcd's API."""
         return self.core is not None and self.core.store.etcd_enabled
 
     def knows_users(self) -> bool:
@@ -216,7 +207,7 @@ class Node:
         return core.store.users
 
     def start(self, now: float) -> list[Effect]:
-        """Begin recovery. To be called once, before anything else."""
+        """Start recovery. Call this once, before anything else."""
         self._now = now
         self._disk.start(
             open_storage(
@@ -229,11 +220,11 @@ class Node:
         return self._take_effects()
 
     def handle(self, events: Sequence[Event], now: float) -> Iterator[Effect]:
-        """Take all inputs of one loop turn; the caller performs each effect as it comes, and all.
+        """Process the events of one loop turn, and yield the resulting effects.
 
-        What the other nodes and the disk can begin with comes before committed entries are
-        applied here: their work is done beside each other. After a `Stop` nothing is done any
-        more.
+        The caller must perform every effect as it is yielded. Messages and disk writes come before
+        committed entries are applied, so that peers and the disk work in parallel with this node.
+        After a `Stop`, further calls do nothing.
         """
         if self.is_stopped:
             return
@@ -253,43 +244,43 @@ class Node:
                     if not self.applying.puts_off(
                         self.core.raft, is_ticking=is_ticking, is_writing=is_writing
                     ):
-                        self._apply_and_answer(self.core, ready)
+                        self._apply_and_respond(self.core, ready)
         except (DiskError, StorageError, StoreError) as error:
-            # A directory that is refused stays as it is.
+            # A data directory that recovery has refused must stay unchanged.
             is_refused = self.core is None and isinstance(error, StorageError)
             self._stop(str(error), is_refused=is_refused)
         except Exception:
-            # A bug, or an engine that is damaged and does not know.
+            # A bug, or undetected damage in the engine.
             self._engine_factory.distrust()
             raise
         yield from self._take_effects()
 
     def may_wait(self, event: Event) -> bool:
-        """Whether ``event``, if no other waits, may be handed in with the next one.
+        """Return whether ``event`` causes no work, and so can be delivered with the next one.
 
-        Nothing follows from it then: a follower's answer, or the end of the leader's own write,
-        while no majority holds the entry or when it is committed already. A turn of the loop costs
-        as much as a write, and the next tick is never far.
+        This applies to a follower's acknowledgement and to the completion of the leader's own
+        write, if the entry is either still short of a quorum or already committed. Deferring them
+        saves a loop turn, which costs as much as a write, and the next tick is never far away.
         """
         if self.core is None:
             return False
         if type(event) is DiskDone:
             return (
                 not isinstance(event.results, DiskError)
-                and len(self._disk) == 1  # the write to the log
+                and len(self._disk) == 1  # only the WAL write is running
                 and not self._wal_writes.has_waiting
                 and self.core.raft.can_defer_write_completion()
             )
-        return type(event) is FrameReceived and _is_idle_answer(self.core, event.frame)
+        return type(event) is FrameReceived and _is_idle_ack(self.core, event.frame)
 
     def positions(self) -> Positions | None:
-        """How far the log is, for measuring; cheap, to be called every turn."""
+        """Return the log's indexes for metrics. This is cheap enough to call on every turn."""
         return None if self.core is None else self.core.raft.positions()
 
     def close(self) -> None:
-        """Close the state machine so that the next start finds it clean. Last call.
+        """Close the state machine cleanly, so that the next start can reuse it.
 
-        Raises nothing the caller could act on: what fails here is rebuilt at the next start.
+        Failures are not raised: the next start rebuilds the store instead.
         """
         if self.core is not None and not self.is_stopped:
             self.is_stopped = True
@@ -298,17 +289,17 @@ class Node:
             except StoreError:
                 self._engine_factory.distrust()
 
-    # ---- recovery and founding --------------------------------------------------------------
+    # ---- recovery and bootstrap -------------------------------------------------------------
 
     def _on_recovered(self, recovered: Recovered) -> None:
         self._disk.start(
             open_store(recovered, self._engine_factory, recovered.base.index),
-            lambda store: self._begin(recovered, store),
+            lambda store: self._start_core(recovered, store),
             lane=Lane.BULK,
         )
 
-    def _begin(self, recovered: Recovered, store: Store) -> None:
-        """Log and state machine are there and fit together."""
+    def _start_core(self, recovered: Recovered, store: Store) -> None:
+        """Start the consensus core, now that the log and the state machine are consistent."""
         raft = RawNode(
             self.settings.raft_config(recovered.identity.member_id),
             hard_state=recovered.hard_state,
@@ -320,12 +311,13 @@ class Node:
             rng=self._rng,
         )
         self.core = Core(recovered.identity, recovered.wal, raft, store)
-        self._told_revision = store.revision
+        self._reported_revision = store.revision
         self.writes.user_tracker.is_joining = raft.last_index == 0
         self.snapshots.newest = recovered.snapshot
         founding = recovered.identity.founding
         if founding is not None and raft.last_index == 0:
-            # Killed between the identity and the founding entry: go on with the same list.
+            # Crashed between writing the identity and the first entry: resume with the same
+            # members.
             raft.bootstrap(founding)
         if raft.contacts:
             self._peers_changed(self.core)
@@ -356,8 +348,8 @@ class Node:
         if self.hand_over.is_draining:
             self._hand_over(core)
 
-    def _on_tell_commit(self, _: TellCommit) -> None:
-        for message in self._commit_news.take_all():
+    def _on_commit_timer(self, _: TellCommit) -> None:
+        for message in self._commit_notices.take_all():
             self._send(message.receiver, message)
 
     def _on_frame(self, event: FrameReceived) -> None:
@@ -379,7 +371,7 @@ class Node:
             self.frames_dropped += 1
 
     def _step_all(self, core: Core, frame: PeerFrame) -> None:
-        """Hand each message of a frame, which is for this node, to whom it concerns."""
+        """Dispatch each message of a frame that is addressed to this node."""
         for message in frame.messages:
             if isinstance(message, Message):
                 if message.sender == frame.sender:
@@ -408,7 +400,7 @@ class Node:
 
     def _step(self, core: Core, message: Message) -> None:
         if isinstance(message, TimeoutNow) and not self.hand_over.takes_leadership:
-            return  # the sender asks another one, or stays
+            return  # the sender will try another voter, or remain leader
         self.round_trips.received(message, self._now)
         core.raft.step(message)
 
@@ -436,7 +428,7 @@ class Node:
     def _on_disk_done(self, event: DiskDone) -> None:
         self._disk.complete(event)
 
-    def _on_look(self, event: Look) -> None:
+    def _on_poll_members(self, event: Look) -> None:
         if self.core is not None:
             if event.wants_etcd:
                 self.reports.want_etcd(self.core.raft, self._now)
@@ -452,37 +444,37 @@ class Node:
     # ---- one turn ---------------------------------------------------------------------------
 
     def _offer(self, core: Core) -> Ready | None:
-        """Give the core what came, and begin what follows from it, which is returned."""
+        """Pass pending requests to the core, then carry out and return its `Ready`, if any."""
         orders, writes, raft = self.orders, self.writes, core.raft
         if orders.pending.held_count or orders.begun:
             orders.turn(raft)
         if writes.pending.held_count or writes.upkeep.is_look_due:
             writes.offer(raft, core.store, self._now)
         self._offer_reads(core)
-        # In most turns nothing happens: then the core is asked once.
+        # Most turns have no work, and cost only this one check.
         if not raft.has_ready():
             return None
         ready = raft.ready()
         self._carry_out(core, ready)
         return ready
 
-    def _apply_and_answer(self, core: Core, ready: Ready | None) -> None:
-        """Apply what is committed, and answer waiting requests. ``ready`` is this turn's."""
+    def _apply_and_respond(self, core: Core, ready: Ready | None) -> None:
+        """Apply committed entries and respond to waiting requests. ``ready`` is this turn's."""
         reads, writes = self.reads, self.writes
-        # An input since the last `Ready` may have caused another one.
+        # Applying entries or starting a snapshot calls the core, which may produce another `Ready`.
         core_has_input = self.applying.has_any or bool(ready and ready.snapshots_needed)
         self.applying.slice(core)
-        if core.store.revision > self._told_revision:
-            self._told_revision = core.store.revision
-            self._effects.append(Advanced(self._told_revision))
-        if core.store.users is not self._told_users:
-            self._told_users = core.store.users
-            self._effects.append(UsersKnown(self._told_users))
+        if core.store.revision > self._reported_revision:
+            self._reported_revision = core.store.revision
+            self._effects.append(Advanced(self._reported_revision))
+        if core.store.users is not self._reported_users:
+            self._reported_users = core.store.users
+            self._effects.append(UsersKnown(self._reported_users))
         has_reads = reads.count > 0 or not reads.is_caught_up
         are_reads_left = has_reads and reads.serve(core.store, self._now)
         if writes.replies.waiting:
             writes.replies.flush(self._send)
-        # The next round begins in the next turn, so that the clients answered now can share it.
+        # Delay the next read round by a turn, so that the clients served now can join it.
         has_next = ready is not None and bool(ready.read_states and reads.waiting)
         if not has_next:
             core_has_input = self._offer_reads(core) or core_has_input
@@ -493,9 +485,9 @@ class Node:
             self._effects.append(Continue())
 
     def _offer_reads(self, core: Core) -> bool:
-        """Ask the core for a read index if reads wait for one; whether it was asked."""
-        is_wanted = self.reads.waiting or self.reads.barrier_wanted
-        return bool(is_wanted) and self.reads.offer(core.raft, self._now)
+        """Request a read index if any read needs one. Return whether the core was called."""
+        is_needed = self.reads.waiting or self.reads.barrier_wanted
+        return bool(is_needed) and self.reads.offer(core.raft, self._now)
 
     def _carry_out(self, core: Core, ready: Ready) -> None:
         if ready.soft_state is not None:
@@ -503,12 +495,12 @@ class Node:
         if ready.contacts is not None:
             self._peers_changed(core)
         for message in ready.messages:
-            if not (type(message) is Append and self._commit_news.hold(message, self._now)):
+            if not (type(message) is Append and self._commit_notices.hold(message, self._now)):
                 self._send(message.receiver, message)
         if ready.write is not None:
             self._start_write(core, ready.write)
-        for wanted in ready.snapshots_needed:
-            self.snapshots.on_needed(core, wanted)
+        for need in ready.snapshots_needed:
+            self.snapshots.on_needed(core, need)
         self.applying.add(ready.committed_entries)
         for read_state in ready.read_states:
             self.reads.confirm(read_state.context, read_state.index)
@@ -524,7 +516,7 @@ class Node:
                 self._joining.durable(core)
 
         if write.snapshot is not None:
-            # What it replaces is not applied any more: the state comes whole.
+            # The snapshot replaces the whole state, so unapplied entries are obsolete.
             self.applying.clear()
             self.writes.skip_to(write.snapshot.last.index)
 
@@ -542,7 +534,7 @@ class Node:
         core = self.core
         if not (self.reads.count or self.writes.pending.has_any or len(self.orders)):
             return
-        # Before recovery it is not known whether there is a cluster; nor is a leader.
+        # Before recovery it is unknown whether there is a cluster, so report a missing leader.
         has_cluster = core is None or core.identity.cluster_id is not None
         no_leader = NO_LEADER if has_cluster else NO_CLUSTER
         knows_leader = core is not None and core.raft.leader_id is not None
@@ -551,11 +543,10 @@ class Node:
         self.orders.expire(self._now, no_leader)
 
     def _watch_disk(self, core: Core) -> None:
-        """Let a leader whose disk stalls hand over, and later any node end.
+        """Transfer leadership if the disk is stalled, and stop the node if the stall persists.
 
-        To be called once all inputs of a turn with a tick were taken.
-
-        Not before: after a pause of the whole process, the tick may come ahead of the completion.
+        Call this only after all events of a ticking turn: after a pause of the whole process, the
+        tick may arrive before the write's completion.
         """
         self._engine_factory.check_written()
         if self._wal_writes.started_at is None:
@@ -569,7 +560,7 @@ class Node:
     def _hand_over(self, core: Core) -> None:
         self.hand_over.run(core.raft, self._now, self.settings.election_ticks)
 
-    # ---- small things -----------------------------------------------------------------------
+    # ---- helpers ----------------------------------------------------------------------------
 
     def _clock(self) -> float:
         return self._now
@@ -584,10 +575,10 @@ class Node:
         self._effects.append(effect)
 
     def _send(self, receiver: NodeId, message: PeerMessage) -> None:
-        news = self._commit_news.take(receiver)
-        # An Append with entries tells of the same commit.
-        if news is not None and type(message) is not Append:
-            self._put(receiver, news)
+        notice = self._commit_notices.take(receiver)
+        # Another Append carries the same commit index, which makes the notice redundant.
+        if notice is not None and type(message) is not Append:
+            self._put(receiver, notice)
         self._put(receiver, message)
 
     def _put(self, receiver: NodeId, message: PeerMessage) -> None:
@@ -610,7 +601,7 @@ class Node:
         if not self.is_stopped:
             self.is_stopped = True
             if not is_refused:
-                # Where a write failed, others may have that nobody heard of.
+                # If one write has failed, others may have failed unnoticed.
                 self._engine_factory.distrust()
             self._effects.append(Stop(reason))
 
@@ -618,16 +609,16 @@ class Node:
         core = self.core
         if core is not None:
             self._effects += self._outbox.take(core.identity.cluster_id, core.identity.member_id)
-        # Followers write beside this node (thesis 10.2.1): they are told before the disk is, as
-        # whoever performs the effects may write to the page cache then and there.
+        # Followers write in parallel with the leader (thesis 10.2.1). Send to them before
+        # submitting to the disk, because the driver may write to the page cache synchronously.
         self._effects += self._submissions
         self._submissions.clear()
         effects, self._effects = self._effects, []
         return effects
 
 
-def _is_idle_answer(core: Core, frame: PeerFrame) -> bool:
-    """Whether ``frame`` is an acknowledgement from which nothing follows on this leader."""
+def _is_idle_ack(core: Core, frame: PeerFrame) -> bool:
+    """Return whether ``frame`` is a lone acknowledgement that causes no work on this leader."""
     messages = frame.messages
     return (
         len(messages) == 1
@@ -637,14 +628,14 @@ def _is_idle_answer(core: Core, frame: PeerFrame) -> bool:
     )
 
 
-# As many at once delay a follower's next answer to the leader by a millisecond or two.
+# Applying this many together delays a follower's next acknowledgement by one or two milliseconds.
 _GATHERED_ENTRIES_MAX: Final = 16
 
 
 class Applying:
-    """Committed entries on their way into the state machine, slice by slice.
+    """Applies committed entries to the state machine, one slice per turn.
 
-    A slice is short, as it runs on the event loop; what is left over waits for the next turn.
+    Slices are short because they run on the event loop. The remainder waits for the next turn.
     """
 
     def __init__(self, slice_commands_max: int, reads: Reads, writes: Writes) -> None:
@@ -652,29 +643,27 @@ class Applying:
         self._reads = reads
         self._writes = writes
         self._waiting: list[Entry] = []  # handed out by the core
-        self._goal = 0  # an index: up to there one slice follows the other
-        #: Whether somebody is told of changes here.
+        self._goal = 0  # apply without deferring until this index is reached
+        #: Whether this node has watchers.
         self.is_watched = False
 
     @property
     def has_any(self) -> bool:
-        """Whether entries wait to be applied."""
         return bool(self._waiting)
 
     def add(self, entries: list[Entry]) -> None:
-        """The core handed these out."""
         self._waiting += entries
 
     def clear(self) -> None:
-        """A snapshot takes the place of what is not applied."""
+        """Drop the unapplied entries, which a snapshot replaces."""
         self._waiting.clear()
 
     def puts_off(self, raft: RawNode, *, is_ticking: bool, is_writing: bool) -> bool:
-        """Whether to leave what is committed for a later turn.
+        """Return whether to defer applying the committed entries to a later turn.
 
-        Nobody waits for a follower to apply, unless somebody reads or watches there. Entries cost
-        less together, so they gather until a tick, or until there are many. Then the write to the
-        log that is under way comes first, as the leader waits for the answer that its end brings.
+        No client waits for a follower to apply, unless it reads, watches or waits for a lock there.
+        Entries are cheaper in bulk, so they accumulate until a tick or until there are many. Even
+        then a running WAL write goes first, because the leader is waiting for its acknowledgement.
         """
         if (
             not self._waiting
@@ -691,7 +680,7 @@ class Applying:
         return is_writing
 
     def slice(self, core: Core) -> None:
-        """Apply the next entries, as many as fit into one slice, and answer who waits for them."""
+        """Apply one slice of entries, and respond to the writes that waited for them."""
         if not self._waiting:
             return
         applied_entries = core.store.apply(self._next_slice())

@@ -1,15 +1,12 @@
-"""What clients want from the leader: how far it is, and what may be said if the way breaks.
+"""The state of each pending write or admin request, which determines its outcome on failure.
 
-A write, and likewise an order to change the membership or to hand leadership on, is in one place:
+    held       not yet sent anywhere: whatever happens, it is *not committed*
+    forwarded  sent to the leader: if the connection breaks, the outcome is *unknown*
+    started    the leader is processing it. A write is in a log entry, and is *unknown* until that
+               index is applied. Then it has either taken effect, or was overwritten and is *not
+               committed*. `raftkv.node.admin` tracks started admin requests.
 
-    held       not yet given to anybody: whatever happens, it is *not committed*
-    forwarded  its bytes left for the leader: if the connection breaks, it is *unknown*
-    begun      the leader works on it. A write is in an entry of its log: *unknown* until that index
-               is applied; then either it took effect, or another entry took its place and it is
-               *not committed*. What becomes of an order is `raftkv.node.orders`' to follow.
-
-`OnTheWay` is the way to the leader, for both. Owned by the node class; holds no clock and sends
-nothing.
+`ForwardingQueue` implements the first two states for both kinds of request.
 """
 
 from collections.abc import Callable, Iterator
@@ -24,20 +21,20 @@ from raftkv.node.events import Answer
 from raftkv.node.messages import Failure, FailureCode, ForwardReplies, RequestId
 from raftkv.raft.messages import EntryId, Index, NodeId, Term
 
-# Of the answers in one message; a single one may be longer. The outbox cuts frames between
-# messages only, and who is sent a frame that is too long cuts the connection.
+# Response bytes per message; a single response may be larger. The outbox splits frames only between
+# messages, and a peer closes the connection on an oversized frame.
 REPLIES_BYTES_MAX: Final = 1 << 20
 
 _Reply = tuple[RequestId, bytes | int | None]
 
 FULL: Final = Failure(FailureCode.OVERLOADED, "too many requests are in flight on this node")
-# Why nobody could be asked by the deadline.
-NO_LEADER: Final = Failure(FailureCode.NO_LEADER, "no leader could be asked before the deadline")
+# Why a request was not sent before its deadline.
+NO_LEADER: Final = Failure(FailureCode.NO_LEADER, "no leader could be reached before the deadline")
 NO_CLUSTER: Final = Failure(FailureCode.UNINITIALISED, "this node belongs to no cluster yet")
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """The peer that forwarded a write, and the number the write has there."""
+    """The peer that forwarded a request, and the request's id there."""
 
     peer: NodeId
     incarnation: int
@@ -50,7 +47,7 @@ class Origin(msgspec.Struct, frozen=True):
 
 
 class Pending(msgspec.Struct, eq=False):
-    """What was not answered yet. ``origin`` is None when the client is our own."""
+    """A request that awaits its response. ``origin`` is None for a local client."""
 
     id: RequestId
     command: bytes  # encoded
@@ -58,14 +55,14 @@ class Pending(msgspec.Struct, eq=False):
     origin: Origin | None = None
     authorize: Authorize | None = None
     cancelled: bool = False
-    is_held: bool = False  # `OnTheWay` keeps it
+    is_held: bool = False  # it is in a `ForwardingQueue`
 
 
 class PendingWrite(Pending, eq=False):
-    """A write.
+    """A pending write.
 
-    ``then`` is for the node's own use: called in the place of an answer, perhaps twice, with what
-    became of a write after it was called unknown.
+    If set, the callback ``then`` receives the result instead of a client. It is called a second
+    time if the real outcome arrives after the write was reported as unknown.
     """
 
     then: Callable[[Answer], None] | None = None
@@ -75,32 +72,32 @@ P = TypeVar("P", bound=Pending)
 
 
 class OnTheWay(Generic[P]):
-    """What is held or forwarded, of one kind."""
+    """The held and forwarded requests of one kind."""
 
     def __init__(self) -> None:
-        # With those that were cancelled since it was last looked through: to take each out by
-        # itself would be a walk for each, and clients that leave do so by the thousand.
+        # Includes cancelled requests until the next scan. Clients can disconnect by the thousand,
+        # and removing each from the list would be quadratic.
         self._held: list[P] = []
-        self.held_count = 0  # without those
+        self.held_count = 0  # excludes cancelled requests
         self.held_bytes = 0
         self.forwarded: dict[RequestId, tuple[NodeId, P]] = {}
         self.forwarded_bytes = 0
-        # What a client of this node wants, by its id, wherever it is: only for cancelling.
+        # Local clients' requests by id, in any state. Used only for cancelling.
         self._local: dict[RequestId, P] = {}
         self._connected: set[NodeId] = set()
-        # Gave something back since the last tick: asking it again at once would only keep both
-        # busy until this node hears who leads.
+        # The peer that returned a request since the last tick. Retrying immediately would only keep
+        # both nodes busy until this one learns who the leader is.
         self._declined_by: NodeId | None = None
 
     @property
     def held(self) -> list[P]:
-        """What is held, oldest first. Once a turn; to count it there is `held_count`."""
+        """The held requests, oldest first. This may scan the list; use `held_count` to count."""
         if self.held_count < len(self._held):
             self._held = [item for item in self._held if item.is_held]
         return self._held
 
     def hold(self, item: P) -> None:
-        """Take something new, or what is known not to have happened."""
+        """Queue a new request, or one that is known not to have happened."""
         item.is_held = True
         self._held.append(item)
         self.held_count += 1
@@ -109,23 +106,21 @@ class OnTheWay(Generic[P]):
             self._local[item.id] = item
 
     def take_held(self) -> list[P]:
-        """Remove all that is held."""
         return self._take_held(lambda _: True)
 
     def leader_to_ask(self, leader: NodeId | None) -> NodeId | None:
-        """The leader, if it can be asked now."""
+        """Return ``leader`` if requests can be forwarded to it now."""
         return leader if leader in self._connected and leader != self._declined_by else None
 
     def tick(self) -> None:
-        """A tick passed: what was given back may be tried again."""
+        """Allow returned requests to be retried."""
         self._declined_by = None
 
     def peer_up(self, peer: NodeId) -> None:
-        """There is a connection to this peer."""
         self._connected.add(peer)
 
     def lose_peer(self, peer: NodeId) -> list[P]:
-        """What was forwarded to ``peer`` and is unknown, now that the connection broke."""
+        """Remove and return the requests forwarded to ``peer``, whose connection broke."""
         self._connected.discard(peer)
         lost = [item for leader, item in self.forwarded.values() if leader == peer]
         for item in lost:
@@ -133,18 +128,18 @@ class OnTheWay(Generic[P]):
         return lost
 
     def sent(self, leader: NodeId, items: list[P]) -> None:
-        """These leave for the leader; from now on their loss is 'unknown'."""
+        """Mark requests as forwarded. From now on, losing them means an unknown outcome."""
         for item in items:
             self.forwarded[item.id] = (leader, item)
             self.forwarded_bytes += len(item.command)
 
     def answered(self, leader: NodeId, reply_id: RequestId, *, gives_back: bool) -> P | None:
-        """What ``leader`` answered of what was forwarded; None if it was given up before.
+        """Remove and return the forwarded request that ``leader`` responded to, if still pending.
 
-        ``gives_back``: it was not begun there.
+        ``is_returned`` means that the leader did not start it.
         """
-        asked, item = self.forwarded.get(reply_id, (None, None))
-        if item is None or asked != leader:
+        forwarded_to, item = self.forwarded.get(reply_id, (None, None))
+        if item is None or forwarded_to != leader:
             return None
         self._not_forwarded(item)
         if gives_back:
@@ -152,14 +147,14 @@ class OnTheWay(Generic[P]):
         return item
 
     def settle(self, item: P) -> bool:
-        """Forget what is about to be answered; False if nobody waits for it."""
+        """Unregister a finished request, and return whether its client is still waiting."""
         self._local.pop(item.id, None)
         return not item.cancelled
 
     def cancel(self, request: RequestId) -> bool:
-        """The client went away: drop what is held, else let it run unanswered.
+        """Cancel a request. Return True if it was held and has been dropped.
 
-        Returns whether it was dropped.
+        A request that has already been sent runs to completion without a response.
         """
         item = self._local.pop(request, None)
         if item is None:
@@ -167,29 +162,29 @@ class OnTheWay(Generic[P]):
         item.cancelled = True
         if not item.is_held:
             return False
-        self._let_go(item)
+        self._release(item)
         return True
 
     def expire_held(self, now: float) -> list[P]:
-        """Remove what is held beyond its deadline: certainly not committed."""
+        """Remove the held requests whose deadline has passed. They are not committed."""
         return self._take_held(lambda item: item.deadline <= now)
 
     def expire_forwarded(self, now: float) -> list[P]:
-        """Give up on what was forwarded and has no answer by its deadline: unknown."""
+        """Remove the forwarded requests whose deadline has passed. Their outcome is unknown."""
         expired = [item for _, item in self.forwarded.values() if item.deadline <= now]
         for item in expired:
             self._not_forwarded(item)
         return expired
 
-    def _take_held(self, is_meant: Callable[[P], bool]) -> list[P]:
-        taken = [item for item in self.held if is_meant(item)]
+    def _take_held(self, predicate: Callable[[P], bool]) -> list[P]:
+        taken = [item for item in self.held if predicate(item)]
         for item in taken:
-            self._let_go(item)
-        if taken:  # at once: some may be held again
+            self._release(item)
+        if taken:  # purge now, because the caller may hold some of them again
             self._held = [item for item in self._held if item.is_held]
         return taken
 
-    def _let_go(self, item: P) -> None:
+    def _release(self, item: P) -> None:
         item.is_held = False
         self.held_count -= 1
         self.held_bytes -= len(item.command)
@@ -200,14 +195,14 @@ class OnTheWay(Generic[P]):
 
 
 class Proposal(msgspec.Struct, eq=False):
-    """The writes of one entry, in the order of their commands in it, behind the leader's own."""
+    """The writes of one entry, in the order of their commands."""
 
     term: Term
     writes: list[PendingWrite]
     own_count: int = 0  # commands of the leader, which come first
     size_bytes: int = 0
-    # What this node proposed at the same index when it led before: cut from its log since, but
-    # another node may hold it and get it committed. Only what is applied there decides.
+    # This node's proposal at the same index in an earlier term. It has been truncated here, but
+    # another node may still get it committed. Only the entry that is applied decides.
     older: "Proposal | None" = None
 
 
@@ -220,13 +215,12 @@ class PendingWrites(OnTheWay[PendingWrite]):
         self.proposed_bytes = 0
 
     def __len__(self) -> int:
-        """How many writes are pending, including those of peers that were proposed here."""
+        """Count the pending writes, including forwarded ones that were proposed here."""
         proposed = sum(len(proposal.writes) for proposal in self._proposals())
         return self.held_count + len(self.forwarded) + proposed
 
     @property
     def has_any(self) -> bool:
-        """Whether any write is pending."""
         return bool(self.held_count or self.forwarded or self.proposed)
 
     def take_batch(self, commands_max: int, bytes_max: int) -> list[PendingWrite]:
@@ -260,16 +254,16 @@ class PendingWrites(OnTheWay[PendingWrite]):
     def propose(
         self, entry: EntryId, batch: list[PendingWrite], own_count: int = 0, size_bytes: int = 0
     ) -> None:
-        """The batch, of ``size_bytes``, became ``entry``, behind ``own_count`` of this leader."""
+        """Record that ``batch`` is in ``entry``, after ``own_count`` leader commands."""
         older = self.proposed.get(entry.index)
         self.proposed_bytes += size_bytes
         self.proposed[entry.index] = Proposal(entry.term, batch, own_count, size_bytes, older)
 
     def applied(self, index: Index, term: Term) -> tuple[Proposal | None, list[PendingWrite]]:
-        """Some entry of ``term`` was applied at ``index``.
+        """Resolve the proposals at ``index``, where an entry of ``term`` has been applied.
 
-        The proposal that it was, if it was one of this node; and the writes that this node
-        proposed there in other terms, which are now known not to have happened.
+        Return that entry's proposal if this node made it, and the writes that this node proposed at
+        that index in other terms, which are now known not to have happened.
         """
         ours: Proposal | None = None
         lost: list[PendingWrite] = []
@@ -284,9 +278,9 @@ class PendingWrites(OnTheWay[PendingWrite]):
         return ours, lost
 
     def skip_to(self, index: Index) -> list[PendingWrite]:
-        """A snapshot of ``index`` takes the place of the log.
+        """Remove and return the writes proposed up to ``index``, which a snapshot replaces.
 
-        Returns the writes that were proposed up to there: what became of them is not told.
+        Their outcome is unknown.
         """
         skipped: list[PendingWrite] = []
         for at in [at for at in self.proposed if at <= index]:
@@ -298,13 +292,14 @@ class PendingWrites(OnTheWay[PendingWrite]):
         return skipped
 
     def drop_foreign_held(self) -> list[PendingWrite]:
-        """Remove the held writes of peers: only a leader may hold those."""
+        """Remove the held writes of peers, which only a leader may hold."""
         return self._take_held(lambda write: write.origin is not None)
 
     def expire_sent(self, now: float) -> list[PendingWrite]:
-        """Give up on forwarded and proposed local writes whose deadline passed: unknown.
+        """Return the forwarded and proposed local writes whose deadline has passed.
 
-        A proposed one stays where it is, cancelled, because positions in its entry count.
+        Their outcome is unknown. A proposed write stays in its proposal, because outcomes are
+        matched to writes by position.
         """
         return self.expire_forwarded(now) + [
             write
@@ -327,17 +322,17 @@ class PendingWrites(OnTheWay[PendingWrite]):
 
 
 class ReplyBook:
-    """Gathers the answers to forwarded writes of one turn, for each asking process."""
+    """Collects one turn's responses to forwarded writes, grouped by the sending process."""
 
     def __init__(self) -> None:
         self.waiting: dict[tuple[NodeId, int], list[_Reply]] = {}
 
     def add(self, origin: Origin, outcome: bytes | int | None) -> None:
-        """Answer one write as `ForwardReplies` says."""
+        """Queue one response, in the format of `ForwardReplies`."""
         self.waiting.setdefault((origin.peer, origin.incarnation), []).append((origin.id, outcome))
 
     def flush(self, send: Callable[[NodeId, ForwardReplies], None]) -> None:
-        """Hand out all messages, one for each asking process unless it is too long; start anew."""
+        """Send one message per process, or several if it would be too long."""
         for (peer, incarnation), replies in self.waiting.items():
             for part in _parts(replies):
                 send(peer, ForwardReplies(incarnation, tuple(part)))
@@ -345,13 +340,13 @@ class ReplyBook:
 
 
 def _parts(replies: list[_Reply]) -> Iterator[list[_Reply]]:
-    begin = 0
+    start = 0
     part_bytes = 0
     for position, (_, outcome) in enumerate(replies):
         if not isinstance(outcome, bytes):
             continue
         part_bytes += len(outcome)
-        if part_bytes > REPLIES_BYTES_MAX and position > begin:
-            yield replies[begin:position]
-            begin, part_bytes = position, len(outcome)
-    yield replies[begin:]
+        if part_bytes > REPLIES_BYTES_MAX and position > start:
+            yield replies[start:position]
+            start, part_bytes = position, len(outcome)
+    yield replies[start:]

@@ -1,14 +1,12 @@
-"""Linearizable reads on their way: waiting for a read index, then for apply to reach it.
+"""Pending reads: they wait for a read index, and then for the store to reach it.
 
-All reads that wait share one ReadIndex round; at most one round is under way, and the reads that
-arrive meanwhile share the next one. So a round always begins after the requests it serves (thesis
-6.4), and under load the rounds get fuller rather than more frequent.
+All waiting reads share one ReadIndex round. At most one round is in flight, and reads that arrive
+during it share the next. A round therefore always starts after the requests it serves (thesis 6.4),
+and under load rounds become larger rather than more frequent.
 
-Reads that may be stale wait for nothing but the revision they name, a bounded one as long as the
-node knows itself to be new enough. It knows from the rounds: once the index of a round is applied,
-the store shows at least all that was committed when the round began.
-
-Owned by the node class; holds no clock and sends nothing.
+Local reads wait only for their minimum revision. So do bounded reads, as long as the node knows
+that its store is fresh enough: once a round's index is applied, the store includes everything that
+was committed when that round started.
 """
 
 from collections.abc import Callable, Sequence
@@ -54,32 +52,32 @@ _LAGGING: Final = Failure(
     FailureCode.DEADLINE, "the deadline passed before this node had applied what the read needs"
 )
 
-# Where reads wait together, in the order in which they came.
-_Place = dict[RequestId, ReadRequest]
+# A queue of reads in arrival order, with removal by id.
+_Queue = dict[RequestId, ReadRequest]
 
 
 class _Round(msgspec.Struct):
     context: int
-    requests: _Place
-    began_at: float  # before the question left
+    requests: _Queue
+    started_at: float  # just before the request was sent
     ticks: int = 0  # since then
-    is_barrier: bool = False  # the node itself waits, to know that it has caught up
+    is_barrier: bool = False  # it also establishes that the node has caught up
 
 
 class _Indexed(msgspec.Struct):
-    """A round that was confirmed: its reads wait for apply to reach ``index``."""
+    """A confirmed round, whose reads wait for the store to reach ``index``."""
 
     index: Index
-    requests: _Place
-    began_at: float
+    requests: _Queue
+    started_at: float
 
 
-class _Returned:
-    """Reads that were put back, all at once; they are taken all at once too."""
+class _Backlog:
+    """Reads carried over to the next turn, which are put back and taken in bulk."""
 
     def __init__(self) -> None:
         self._requests: list[ReadRequest] = []
-        self._by_id: _Place | None = None  # the same, once a client left since they came
+        self._by_id: _Queue | None = None  # the same reads, indexed at the first cancellation
 
     def __len__(self) -> int:
         return len(self._requests if self._by_id is None else self._by_id)
@@ -90,7 +88,7 @@ class _Returned:
 
     def take(self) -> list[ReadRequest]:
         if not self._requests:
-            return []  # as in nearly every turn
+            return []  # the common case
         taken = self._requests if self._by_id is None else list(self._by_id.values())
         self.put([])
         return taken
@@ -104,7 +102,7 @@ class _Returned:
         if self._by_id is None:
             if not self._requests:
                 return False
-            # Once a turn, however many leave: they are put back anew in the next.
+            # Built at most once per turn, however many clients disconnect.
             self._by_id = {request.id: request for request in self._requests}
         return self._by_id.pop(request_id, None) is not None
 
@@ -126,33 +124,32 @@ class Reads:
         self._next_context = first_context
         self._retry_ticks = retry_ticks
         self._count_max = count_max
-        self.count = 0  # of those that are neither answered nor cancelled
-        self.waiting: _Place = {}  # for a round
-        # A round was dropped since the last tick: the next one is not begun before the next
-        # tick, lest this node and one that no longer leads keep each other busy.
-        self._is_put_off = False
+        self.count = 0  # reads that are neither completed nor cancelled
+        self.waiting: _Queue = {}  # for a round
+        # A round was dropped since the last tick. The next one waits for a tick, so that this node
+        # and a former leader do not keep each other busy.
+        self._is_deferred = False
         self._round: _Round | None = None
         self._indexed: list[_Indexed] = []  # in the order of the rounds
-        self._for_revision: _Place = {}  # confirmed, for the store to get so far
-        self._unconfirmed: _Place = {}  # local and bounded ones
-        # Those that were taken and not answered, for a turn that has time for them. Of thousands
-        # one turn answers a few: to move each in and out by itself would take as long.
-        self._ready = _Returned()
-        self._unserved = _Returned()  # of the unconfirmed
-        # Where each read waits: clients leave by the thousand, and to look for the read of each in
-        # all places would be a walk for each.
-        self._places: dict[RequestId, _Place] = {}
-        # The store shows at least what was committed then; None: nothing is known.
+        self._for_revision: _Queue = {}  # confirmed, waiting for their minimum revision
+        self._unconfirmed: _Queue = {}  # local and bounded ones
+        # Servable reads that did not fit in the last turn. A turn serves a few out of thousands,
+        # and requeueing the others individually would cost as much as serving them.
+        self._ready = _Backlog()
+        self._unserved = _Backlog()  # the same for local and bounded reads
+        # The queue that each read is in. Clients can disconnect by the thousand, and searching
+        # every queue for each one would be too slow.
+        self._queue_of: dict[RequestId, _Queue] = {}
+        # The store includes everything committed before this time, if it is known.
         self._fresh_as_of: float | None = None
         self.barrier_wanted = True
         self.barrier_index: Index | None = None
-        # Whether the store has reached what was committed when a leader was first asked.
+        # Whether the store has reached the index of this process's first read round.
         self.is_caught_up = False
 
-    # ---- the way of a read --------------------------------------------------------------------
+    # ---- the life of a read -------------------------------------------------------------------
 
     def on_read(self, request: ReadRequest) -> None:
-        """A client wants to read."""
         if self.count >= self._count_max:
             self._answer(request.id, FULL)
             return
@@ -161,7 +158,7 @@ class Reads:
         self._put(request, self.waiting if is_linearizable else self._unconfirmed)
 
     def offer(self, raft: RawNode, now: float) -> bool:
-        """Ask for a read index on behalf of all reads that wait; whether the core was asked."""
+        """Request a read index for all waiting reads. Return whether the core was called."""
         if not self.wants_round() or raft.leader_id is None:
             return False
         context = self.begin_round(now)
@@ -172,10 +169,7 @@ class Reads:
         return True
 
     def serve(self, store: Store, now: float) -> bool:
-        """Answer reads for which the store is new enough, as many as a turn has time for.
-
-        Whether there are more.
-        """
+        """Serve as many ready reads as fit in one turn. Return whether any remain."""
         if not self.is_caught_up and self.barrier_index is not None:
             self.is_caught_up = store.applied_index >= self.barrier_index
         users = store.users
@@ -199,14 +193,14 @@ class Reads:
             found = answer_some(store, [request.query for request in ready])
             age = self.age_seconds(now)
             for request, answer in zip(ready, found, strict=False):
-                result = answer if isinstance(answer, Failure) else Stale(answer, age)
-                self._settle(request, refusal_of(request.authorize, users) or result)
+                stale = answer if isinstance(answer, Failure) else Stale(answer, age)
+                self._settle(request, refusal_of(request.authorize, users) or stale)
             self._unserved.put(ready[len(found) :])
         return bool(len(self._ready) or len(self._unserved))
 
     def expire(self, now: float, no_leader: Failure | None) -> None:
-        """Answer what waited until its deadline; ``no_leader`` says why nobody could be asked."""
-        for request in self._expire_unasked(now):
+        """Fail the reads whose deadline has passed, with ``no_leader`` if none is known."""
+        for request in self._expire_unconfirmed(now):
             self._settle(request, no_leader or _LATE)
         for request in self._expire_lagging(now):
             self._settle(request, _LAGGING)
@@ -215,19 +209,19 @@ class Reads:
         self.count -= 1
         self._answer(request.id, answer)
 
-    # ---- where it waits -----------------------------------------------------------------------
+    # ---- queues -------------------------------------------------------------------------------
 
     def age_seconds(self, now: float) -> float | None:
-        """The store shows at least all that was committed so long ago; None: nothing is known."""
+        """Return an upper bound on the store's staleness, or None if it is unknown."""
         return None if self._fresh_as_of is None else now - self._fresh_as_of
 
     def wants_round(self) -> bool:
-        """Whether a new round should be asked for now."""
-        is_wanted = bool(self.waiting) or self.barrier_wanted
-        return is_wanted and self._round is None and not self._is_put_off
+        """Return whether a new round should start now."""
+        is_needed = bool(self.waiting) or self.barrier_wanted
+        return is_needed and self._round is None and not self._is_deferred
 
     def begin_round(self, now: float) -> int:
-        """Put all waiting reads into a new round; its context, which is never used again."""
+        """Move all waiting reads into a new round, and return its unique context."""
         context = self._next_context
         self._next_context += 1
         self._round = _Round(context, self.waiting, now, is_barrier=self.barrier_wanted)
@@ -235,7 +229,7 @@ class Reads:
         return context
 
     def abandon_round(self, context: int | None = None) -> None:
-        """The round cannot be answered: its reads wait for the next one, with a new context."""
+        """Give up the current round. Its reads wait for the next one, with a new context."""
         if self._round is None or context not in (None, self._round.context):
             return
         arrived, self.waiting = self.waiting, self._round.requests
@@ -244,41 +238,41 @@ class Reads:
             self._put(request, self.waiting)
 
     def drop_round(self, context: int) -> None:
-        """The core gave the round up: its reads wait for one that begins after the next tick."""
+        """Handle a round that the core has dropped. Its reads are retried after the next tick."""
         if self._round is not None and context == self._round.context:
             self.abandon_round()
-            self._is_put_off = True
+            self._is_deferred = True
 
     def tick(self) -> None:
-        """Ask again when an answer is overdue: the question or the answer may be lost."""
-        self._is_put_off = False
+        """Retry an overdue round, since its request or response may have been lost."""
+        self._is_deferred = False
         if self._round is not None:
             self._round.ticks += 1
             if self._round.ticks >= self._retry_ticks:
                 self.abandon_round()
 
     def confirm(self, context: int, index: Index) -> None:
-        """The round's leadership was confirmed: its reads may be served once ``index`` is applied.
+        """Record a round's read index. Its reads can be served once ``index`` is applied.
 
-        An answer to an abandoned round is ignored: its reads are in another one.
+        A response for an abandoned round is ignored, because its reads have moved to another.
         """
         if self._round is None or self._round.context != context:
             return
         if self._round.is_barrier:
             self.barrier_wanted = False
             self.barrier_index = index
-        self._indexed.append(_Indexed(index, self._round.requests, self._round.began_at))
+        self._indexed.append(_Indexed(index, self._round.requests, self._round.started_at))
         self._round = None
 
     def take_ready(self, applied: Index, revision: int) -> list[ReadRequest]:
-        """Remove the linearizable reads that a store at ``applied`` and ``revision`` can answer."""
+        """Remove and return the linearizable reads that the store can serve now."""
         ready = self._ready.take()
         while self._indexed and self._indexed[0].index <= applied:
             entry = self._indexed.pop(0)
-            self._fresh_as_of = entry.began_at
+            self._fresh_as_of = entry.started_at
             for request in entry.requests.values():
                 if request.min_revision <= revision:
-                    del self._places[request.id]
+                    del self._queue_of[request.id]
                     ready.append(request)
                 else:
                     self._put(request, self._for_revision)
@@ -289,9 +283,9 @@ class Reads:
         return ready
 
     def take_unconfirmed(self, revision: int, now: float) -> list[ReadRequest]:
-        """Remove the reads that a store at ``revision`` can answer without asking anybody.
+        """Remove and return the local and bounded reads that the store can serve now.
 
-        A bounded one for which the store is too old becomes linearizable. To be called after
+        A bounded read for which the store is too stale becomes linearizable. Call this after
         `take_ready`, with the same store.
         """
         returned = self._unserved.take()
@@ -301,11 +295,11 @@ class Reads:
         ready: list[ReadRequest] = []
         too_old_for: list[ReadRequest] = []
         for request in returned:
-            (too_old_for if _is_beyond(request, age) else ready).append(request)
+            (too_old_for if _is_too_stale(request, age) else ready).append(request)
         reached: list[ReadRequest] = []
         outdated: list[ReadRequest] = []
         for request in self._unconfirmed.values():
-            if _is_beyond(request, age):
+            if _is_too_stale(request, age):
                 outdated.append(request)
             elif request.min_revision <= revision:
                 reached.append(request)
@@ -315,7 +309,7 @@ class Reads:
             self._put(request, self.waiting)
         return ready + reached
 
-    def _expire_unasked(self, now: float) -> list[ReadRequest]:
+    def _expire_unconfirmed(self, now: float) -> list[ReadRequest]:
         """Remove the reads whose deadline passed before a leader confirmed their round."""
         expired = self._expire(self.waiting, now)
         if self._round is not None:
@@ -323,7 +317,7 @@ class Reads:
         return expired
 
     def _expire_lagging(self, now: float) -> list[ReadRequest]:
-        """Remove the reads for which the store was not new enough by their deadline."""
+        """Remove the reads whose deadline passed before the store had caught up."""
         expired = self._expire(self._for_revision, now)
         expired += self._unserved.expire(now)
         expired += self._expire(self._unconfirmed, now)
@@ -332,7 +326,6 @@ class Reads:
         return expired
 
     def cancel(self, request_id: RequestId) -> None:
-        """The client went away."""
         if (
             self._leave(request_id)
             or self._ready.cancel(request_id)
@@ -341,51 +334,51 @@ class Reads:
             self.count -= 1
 
     def _leave(self, request_id: RequestId) -> bool:
-        """Take a read out of where it waits; False: it waits nowhere."""
-        place = self._places.pop(request_id, None)
-        if place is None:
+        """Remove a read from its queue. Return False if it is in none."""
+        queue = self._queue_of.pop(request_id, None)
+        if queue is None:
             return False
-        del place[request_id]
-        if not place:
-            # Else every look into it walks over what it once held.
-            place.clear()
+        del queue[request_id]
+        if not queue:
+            # Shrink the dict, or every iteration would still walk its deleted slots.
+            queue.clear()
         return True
 
-    def _put(self, request: ReadRequest, place: _Place) -> None:
-        """Let a read wait there: a new one, or one that leaves where it waited."""
-        place[request.id] = request
-        self._places[request.id] = place
+    def _put(self, request: ReadRequest, queue: _Queue) -> None:
+        """Add a read to ``queue``. The caller discards any queue that it was in before."""
+        queue[request.id] = request
+        self._queue_of[request.id] = queue
 
     def _remove(self, requests: list[ReadRequest]) -> None:
         for request in requests:
             self._leave(request.id)
 
-    def _expire(self, place: _Place, now: float) -> list[ReadRequest]:
-        """Remove the reads there whose deadline passed."""
-        expired = [request for request in place.values() if request.deadline <= now]
+    def _expire(self, queue: _Queue, now: float) -> list[ReadRequest]:
+        """Remove and return the reads in ``queue`` whose deadline has passed."""
+        expired = [request for request in queue.values() if request.deadline <= now]
         self._remove(expired)
         return expired
 
 
-def _is_beyond(request: ReadRequest, age: float | None) -> bool:
-    """Whether a store of this age is too old for a bounded read."""
+def _is_too_stale(request: ReadRequest, age: float | None) -> bool:
+    """Return whether a store of this age is too stale for a bounded read."""
     is_bounded = request.consistency is Consistency.BOUNDED
     return is_bounded and (age is None or age > request.max_stale_seconds)
 
 
-# Answers of one turn end with the one that goes beyond: what is found is in memory until
-# its client takes it, and 512 keys are a millisecond or two.
+# A turn stops after the query that exceeds these limits. Results stay in memory until their clients
+# have received them, and 512 keys take one or two milliseconds.
 TURN_BYTES_MAX: Final = 1 << 20
 TURN_QUERIES_MAX: Final = 512
-# What finding an item costs, in bytes that are copied.
+# The cost of a lookup, expressed in bytes copied.
 _ITEM_BYTES: Final = 1024
 _COUNTED_KEY_BYTES: Final = 128
 
 
 def answer_some(store: Store, queries: Sequence[Query]) -> list[Found | Failure]:
-    """What the first of ``queries`` find: one at least, and no more than a turn has time for.
+    """Run as many of ``queries`` as fit in one turn, but at least one.
 
-    Present values share one read of the engine.
+    Plain reads of current values share one read of the engine.
     """
     keys = [query.key for query in queries if type(query) is Get and not query.revision]
     if len(keys) == len(queries):
@@ -395,7 +388,7 @@ def answer_some(store: Store, queries: Sequence[Query]) -> list[Found | Failure]
     found: list[Found | Failure] = []
     cost_bytes = 0
     for query in queries:
-        found.append(answer(store, query))
+        found.append(run_query(store, query))
         cost_bytes += _cost_bytes(found[-1])
         if cost_bytes > TURN_BYTES_MAX:
             break
@@ -418,11 +411,11 @@ def _cost_bytes(found: Found | Failure) -> int:
             return _ITEM_BYTES
 
 
-def answer(store: Store, query: Query) -> Found | Failure:
-    """What ``query`` finds; a failure if it asks for a revision that is gone or yet to come."""
+def run_query(store: Store, query: Query) -> Found | Failure:
+    """Run ``query``. Return a failure if its revision is compacted or in the future."""
     match query:
         case Get() | Range() | ChangesAfter():
-            return _answer_at_revision(store, query)
+            return _read_at_revision(store, query)
         case LastChange():
             return last_change(store.engine, store.revision, store.compacted_revision, query)
         case GetLease():
@@ -446,7 +439,7 @@ def answer(store: Store, query: Query) -> Found | Failure:
             return LocksFound(held, store.revision, next_name)
 
 
-def _answer_at_revision(store: Store, query: Get | Range | ChangesAfter) -> Found | Failure:
+def _read_at_revision(store: Store, query: Get | Range | ChangesAfter) -> Found | Failure:
     at = query.revision
     if at > store.revision:
         detail = f"revision {at} is in the future: the store is at {store.revision}"
@@ -463,13 +456,13 @@ def _answer_at_revision(store: Store, query: Get | Range | ChangesAfter) -> Foun
         return Failure(FailureCode.COMPACTED, detail, revision=gone.oldest)
 
 
-def _lease_info(store: Store, lease: int, known: Lease, keys: tuple[bytes, ...] = ()) -> LeaseInfo:
-    return LeaseInfo(lease, known.ttl_ms, _remaining_ms(store, known), keys, known.lock)
+def _lease_info(store: Store, lease: int, record: Lease, keys: tuple[bytes, ...] = ()) -> LeaseInfo:
+    return LeaseInfo(lease, record.ttl_ms, _remaining_ms(store, record), keys, record.lock)
 
 
 def _lock_info(store: Store, held: HeldLock) -> LockInfo:
     lock = held.lock
-    # Those whose time is over have left, though the record may name them until it changes.
+    # Waiters that have timed out stay in the record until it next changes.
     waiters = tuple(w.owner for w in lock.waiters if store.log_time_ms < w.until_ms)
     remaining_ms = _remaining_ms(store, held.lease)
     return LockInfo(held.name, lock.owner, lock.token, lock.ttl_ms, remaining_ms, waiters)

@@ -135,7 +135,7 @@ def status_of(node: Node, now: float) -> Status:
         revision=store.revision,
         db_bytes=store.engine.size_bytes(),
         keys=store.key_count,
-        pending_requests=node.reads.count + len(node.writes) + len(node.orders),
+        pending_requests=node.reads.count + len(node.writes) + len(node.admin),
         is_voter=raft.is_voter,
         caught_up=node.reads.is_caught_up,
         seconds_since_leader=None if seen_at is None else now - seen_at,

@@ -1,10 +1,9 @@
-"""The writes of clients, from their arrival to the answer: admission, batches, deadlines.
+"""Client writes from arrival to response: admission, batching, forwarding and deadlines.
 
-Owned by the node class, which tells it the time and shows it core and store once a turn. What may
-be said of a write is decided by where it is (`raftkv.node.pending`). Every request that was not
-cancelled is answered exactly once.
+A write's state determines what its client may be promised after a failure (`raftkv.node.pending`).
+Every request that is not cancelled gets exactly one response.
 
-On the leader all that is held becomes one entry, up to its limits; elsewhere it is forwarded.
+The leader batches all held writes into one entry, up to the batch limits. Other nodes forward them.
 """
 
 from collections.abc import Callable
@@ -58,10 +57,10 @@ from raftkv.node.upkeep import NO_CHORES, Chores, Upkeep
 from raftkv.raft import NodeId, ProposalDropped, RawNode, Role
 from raftkv.raft.messages import Index
 
-# A forwarded write that the leader still holds is given back to its sender after this time.
+# The leader returns a forwarded write to its sender after holding it this long.
 _FOREIGN_DEADLINE_SECONDS = 5.0
 
-# What this node proposes by itself, to leave the queue of a lock.
+# The deadline of commands that this node proposes itself, to leave a lock's queue.
 _OWN_DEADLINE_SECONDS = 5.0
 
 # A restarted node that hears from no leader for this many election timeouts assumes there is none.
@@ -74,21 +73,19 @@ _REFUSALS = {
         "delete keys, raise the quota, or run `etcdctl alarm disarm`"
     ),
     FailureCode.IDEMPOTENCY_FULL: (
-        "there are as many idempotency records as there may be: retry when some have expired"
+        "the limit on idempotency records is reached: retry when some have expired"
     ),
 }
 _LINK_BROKE = Failure(
     FailureCode.UNKNOWN, "the connection to the leader broke after the write was sent to it"
 )
-_SKIPPED = Failure(FailureCode.UNKNOWN, "a snapshot took the place of the log that held the write")
-_LATE = Failure(
-    FailureCode.UNKNOWN, "the deadline passed while the write was on its way through the log"
-)
-_GARBLED = Failure(FailureCode.UNKNOWN, "the leader's answer cannot be understood by this node")
+_SKIPPED = Failure(FailureCode.UNKNOWN, "a snapshot replaced the log entry that held the write")
+_LATE = Failure(FailureCode.UNKNOWN, "the deadline passed while the write was being replicated")
+_GARBLED = Failure(FailureCode.UNKNOWN, "this node cannot decode the leader's response")
 
 
 class Writes:
-    """See the module docstring."""
+    """All pending writes and lock requests of one node."""
 
     def __init__(
         self,
@@ -105,7 +102,7 @@ class Writes:
         self.awaits_users = False
         self.locks = LockWaits(answer, self._write_own)
         self.replies = ReplyBook()
-        self.replayed_count = 0  # answers to requests that had been done before
+        self.replayed_count = 0  # responses replayed from an idempotency record
         self._settings = settings
         self._incarnation = incarnation
         self._answer = answer
@@ -115,13 +112,11 @@ class Writes:
         self._now = 0.0  # of the turn
 
     def __len__(self) -> int:
-        """How many writes and waits for a lock are pending."""
         return len(self.pending) + len(self.locks)
 
     # ---- events -----------------------------------------------------------------------------
 
     def on_write(self, request: WriteRequest) -> None:
-        """A client wants to write."""
         if self._is_full():
             self._answer(request.id, FULL)
         else:
@@ -130,7 +125,6 @@ class Writes:
             )
 
     def on_lock(self, request: LockRequest) -> None:
-        """A client wants a lock, and to wait for it."""
         if self._is_full() or len(self.locks) >= self._settings.pending_requests_max:
             self._answer(request.id, FULL)
             return
@@ -142,19 +136,18 @@ class Writes:
         )
 
     def on_cancel(self, request: RequestId) -> None:
-        """A client went away."""
         is_dropped = self.pending.cancel(request)
         self.locks.cancel(request, is_dropped=is_dropped)
 
     def on_peer_down(self, peer: NodeId) -> None:
-        """What was forwarded to this peer and not answered is unknown."""
+        """Fail the writes forwarded to this peer, whose outcome is now unknown."""
         for write in self.pending.lose_peer(peer):
             self._settle(write, _LINK_BROKE)
 
     def on_forward(
         self, sender: NodeId, message: ForwardWrites, now: float, *, is_leader: bool
     ) -> None:
-        """A peer takes this node for the leader and hands it the writes of its clients."""
+        """Accept the writes that a follower has forwarded, or return them if not the leader."""
         for request_id, command in message.writes:
             origin = Origin(sender, message.incarnation, request_id, message.users_revision)
             if not is_leader:
@@ -162,14 +155,14 @@ class Writes:
             elif not _is_command(command):
                 self.replies.add(origin, FailureCode.INVALID)
             elif self._is_full():
-                # A number and not None, which would make the sender ask again at once.
+                # A failure code rather than None, which would make the sender retry immediately.
                 self.replies.add(origin, FailureCode.OVERLOADED)
             else:
                 deadline = now + _FOREIGN_DEADLINE_SECONDS
                 self.pending.hold(PendingWrite(request_id, command, deadline, origin))
 
     def on_forward_replies(self, sender: NodeId, message: ForwardReplies) -> None:
-        """The leader answers writes that were forwarded to it."""
+        """Handle the leader's responses to forwarded writes."""
         if message.incarnation != self._incarnation:
             return
         for request_id, reply in message.replies:
@@ -182,10 +175,10 @@ class Writes:
                 self._settle(write, _decode_reply(reply))
 
     def tick(self, now: float, *, is_draining: bool = False) -> None:
-        """A tick passed: what was put off may be tried again.
+        """Allow returned writes to be retried, and time out lock waiters.
 
-        While the node drains nobody waits here for a lock: the wait would outlast the node, and
-        leave a place in the queue for which nobody asks.
+        A draining node ends all lock waits, because they would outlive it and leave orphaned places
+        in the queue.
         """
         self.pending.tick()
         self._now = now
@@ -194,7 +187,7 @@ class Writes:
         self.user_tracker.tick()
 
     def expire(self, now: float, no_leader: Failure) -> None:
-        """Answer what waited until its deadline; ``no_leader`` says why nobody was asked."""
+        """Fail the writes whose deadline has passed, with ``no_leader`` if they were never sent."""
         for write in self.pending.expire_held(now):
             if write.origin is None:
                 self._settle(write, no_leader)
@@ -204,10 +197,10 @@ class Writes:
             self._settle(write, _LATE)
             write.cancelled = True
 
-    # ---- once a turn ------------------------------------------------------------------------
+    # ---- once per turn ----------------------------------------------------------------------
 
     def offer(self, raft: RawNode, store: Store, now: float) -> None:
-        """Give held writes to the log: this leader's own, or by the link to the leader."""
+        """Propose the held writes if this node is the leader, and forward them otherwise."""
         self._now = now
         self.awaits_users = False
         if raft.role.kind is Role.LEADER:
@@ -225,7 +218,7 @@ class Writes:
         leader = self.pending.leader_to_ask(raft.leader_id)
         if leader is None:
             return
-        # What is beyond the bound stays held, which is to say: certainly not committed.
+        # Writes beyond the limit stay held, so they are known not to be committed.
         bytes_max = self._settings.forwarded_bytes_max
         while self.pending.held and self.pending.forwarded_bytes < bytes_max:
             batch = self._take_authorized(store)
@@ -236,7 +229,7 @@ class Writes:
             self._send(leader, ForwardWrites(self._incarnation, commands, store.users.revision))
 
     def settle_entry(self, entry: AppliedEntry) -> None:
-        """Answer the writes that were proposed at this index, whichever entry came to be there."""
+        """Resolve the writes that were proposed at this entry's index, in whichever term."""
         if entry.grants:
             self.locks.granted(entry.grants)
         proposal, lost = self.pending.applied(entry.index, entry.term)
@@ -244,7 +237,7 @@ class Writes:
             self._hold_again(write)
         if proposal is None:
             return
-        assert entry.outcomes is not None, "an entry of this name was proposed with commands"
+        assert entry.outcomes is not None, "this entry was proposed with commands"
         outcomes = entry.outcomes[proposal.own_count :] if proposal.own_count else entry.outcomes
         for write, outcome in zip(proposal.writes, outcomes, strict=True):
             if write.origin is None:
@@ -253,7 +246,7 @@ class Writes:
                 self.replies.add(write.origin, encode_outcome(outcome))
 
     def skip_to(self, index: Index) -> None:
-        """A snapshot of ``index`` takes the place of what is not applied."""
+        """Fail the writes up to ``index`` as unknown, because a snapshot replaces their entries."""
         for write in self.pending.skip_to(index):
             if write.origin is None:
                 self._settle(write, _SKIPPED)
@@ -261,7 +254,7 @@ class Writes:
                 self.replies.add(write.origin, FailureCode.UNKNOWN)
 
     def installed(self, store: Store) -> None:
-        """The store is another, made from a snapshot: see what it did for those who wait."""
+        """Reconcile the lock waiters with a store that was restored from a snapshot."""
 
         def find(name: bytes) -> Lock | None:
             held = find_lock(store.engine, name)
@@ -269,10 +262,10 @@ class Writes:
 
         self.locks.look_again(store.revision, find)
 
-    # ---- parts ------------------------------------------------------------------------------
+    # ---- helpers ----------------------------------------------------------------------------
 
     def _propose_batch(self, raft: RawNode, store: Store, chores: Chores) -> bool:
-        """Propose one entry: the chores, then held writes; False when no more can be taken now."""
+        """Propose one entry of chores and held writes. Return whether another may follow now."""
         batch: list[PendingWrite] = []
         if self.pending.held:
             self.awaits_users = self.user_tracker.has_pending(raft, store)
@@ -289,7 +282,7 @@ class Writes:
         try:
             entry = raft.propose(join_batch(commands))
         except ProposalDropped:
-            # Transferring, founding or full: they stay held, and their deadlines run.
+            # Transferring, bootstrapping or overloaded: the writes stay held until their deadline.
             self.pending.put_back(batch)
             self.upkeep.dropped(chores)
             return False
@@ -303,11 +296,8 @@ class Writes:
     def _admit(
         self, store: Store, batch: list[PendingWrite]
     ) -> tuple[list[PendingWrite], list[PendingWrite]]:
-        """Those of the batch that there is room for, and those that room is being made for.
-
-        The others are refused.
-        """
-        # No batch is longer, but one of a single command.
+        """Split a batch into admitted writes and those waiting for space, and refuse the others."""
+        # An upper bound on the batch's size: only a single command can exceed the limit.
         most_bytes = max(self._settings.batch_bytes_max, len(batch[0].command))
         if self._admission.is_open(store, self.pending.proposed_bytes + most_bytes):
             return batch, []
@@ -325,7 +315,7 @@ class Writes:
                 and not store.alarms
                 and (store.has_history or self.pending.proposed_bytes)
             ):
-                # What is proposed may replace values, which are history then.
+                # Compaction may free space, including values that proposed writes will overwrite.
                 waiting.append(write)
             elif write.origin is None:
                 self._settle(write, _refusal(code))
@@ -336,8 +326,8 @@ class Writes:
         return admitted, waiting
 
     def _write_own(self, command: bytes, then: Callable[[Answer], None]) -> None:
-        """Propose a command of this node's own, wherever the leader is."""
-        self._last_own_id -= 1  # clients' are above 0
+        """Submit a command on this node's own behalf."""
+        self._last_own_id -= 1  # client ids are positive
         deadline = self._now + _OWN_DEADLINE_SECONDS
         self.pending.hold(PendingWrite(self._last_own_id, command, deadline, then=then))
 
@@ -365,7 +355,7 @@ class Writes:
         )
 
     def _hold_again(self, write: PendingWrite) -> None:
-        """The write is known not to have happened: try again, or tell its sender so."""
+        """Retry a write that is known not to have happened, or return it to its sender."""
         if write.origin is not None:
             self.replies.add(write.origin, None)
         elif not write.cancelled:
@@ -384,7 +374,7 @@ class Writes:
 
 
 def _decode_reply(reply: bytes | int) -> Answer:
-    """What the leader's reply says. One that makes no sense here leaves the outcome unknown."""
+    """Decode the leader's response. If that fails, the outcome is unknown."""
     try:
         if isinstance(reply, int):
             return _refusal(FailureCode(reply))
@@ -398,9 +388,9 @@ def _refusal(code: FailureCode) -> Failure:
 
 
 def _is_command(data: bytes) -> bool:
-    """Whether a peer's client may ask for this, and apply could decode it.
+    """Return whether ``data`` is a valid client command.
 
-    In the log, what cannot be decoded would stop every replica.
+    An undecodable command in the log would stop every replica.
     """
     try:
         return not isinstance(decode_command(data), LeaderCommand)
@@ -409,13 +399,13 @@ def _is_command(data: bytes) -> bool:
 
 
 class Admission:
-    """What a leader takes into its log while room is short.
+    """Decides which writes the leader accepts when the store is nearly full.
 
-    Apply has no limits but those in its entries, so that replicas agree; room is kept by not
-    letting in what would use it up. The measure is the store's replicated byte count, and what is
-    proposed and not applied yet: never the size of a file. What frees room is always let in:
-    deletes, revocations, compaction; and so is what a holder needs to hold on: keepalives and
-    releases. Commands stay encoded: as long as there is room, nothing is looked at.
+    Apply enforces only the limits inside its entries, so that replicas agree. The quota is
+    therefore enforced here, before proposing. It is measured by the store's replicated byte count
+    plus unapplied proposals, never by a file size. Commands that free space (deletes, revocations,
+    compaction) are always admitted, and so are keepalives and releases. Commands are not decoded
+    while there is space.
     """
 
     def __init__(self, settings: NodeSettings) -> None:
@@ -424,7 +414,7 @@ class Admission:
         self._once_bytes_max = settings.once_bytes_max
 
     def is_open(self, store: Store, proposed_bytes: int) -> bool:
-        """Whether any command may be let in when so much is to be applied, itself included."""
+        """Return whether any command fits, given ``proposed_bytes`` that include its own."""
         return (
             store.logical_bytes + proposed_bytes <= self._quota_bytes
             and not store.alarms
@@ -433,26 +423,24 @@ class Admission:
         )
 
     def refuse(self, store: Store, proposed_bytes: int, data: bytes) -> FailureCode | None:
-        """Why this command is not let in, if it is not; asked only when not `is_open`."""
-        is_room_left = (
-            not store.alarms and store.logical_bytes + proposed_bytes <= self._quota_bytes
-        )
-        if is_room_left and not is_once(data):
+        """Return why a command is refused, or None. This is needed only if not `is_open`."""
+        has_space = not store.alarms and store.logical_bytes + proposed_bytes <= self._quota_bytes
+        if has_space and not is_once(data):
             return None
         command = decode_command(data)
         if isinstance(command, Once) and self._is_once_refused(store, command):
             return FailureCode.IDEMPOTENCY_FULL
-        return FailureCode.QUOTA if not is_room_left and _needs_room(command) else None
+        return FailureCode.QUOTA if not has_space and _needs_space(command) else None
 
     def _is_once_refused(self, store: Store, once: Once) -> bool:
-        """A new record is refused; the retry of a request that has one is not."""
+        """Return whether a new record would exceed the limits. Retries are always admitted."""
         if store.once_count < self._once_count_max and store.once_bytes < self._once_bytes_max:
             return False
         with store.engine.read() as reader:
             return reader.get(Table.ONCE, once.key) is None
 
 
-def _needs_room(command: Command) -> bool:
+def _needs_space(command: Command) -> bool:
     match command:
         case Put() | Append() | Increment() | GrantLease() | AcquireLock():
             return True
@@ -461,7 +449,7 @@ def _needs_room(command: Command) -> bool:
         case EtcdTxn():
             return _puts_any(command.branch)
         case Once() | Fenced() | ReturnPrevious():
-            return _needs_room(command.command)
+            return _needs_space(command.command)
         case Txn():
             ops = (*command.success, *command.failure)
             return any(isinstance(op, Put | Append | Increment) for op in ops)

@@ -1,9 +1,9 @@
-"""Who may found a cluster, and how a repeated call is recognised."""
+"""Validation of bootstrap requests, including repeated ones."""
 
 import pytest
 
 from raftkv.node.events import Bootstrapped
-from raftkv.node.founding import check_founding, founding_configuration
+from raftkv.node.bootstrap import check_founding, founding_configuration
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.raft.messages import Member
 from raftkv.storage.identity import Identity
@@ -14,19 +14,19 @@ FOUNDER = Identity(1, "c1", founding_configuration(MEMBERS))
 JOINED = Identity(2, "c1")
 
 
-def test_the_configuration_lists_everybody_as_voter_sorted() -> None:
+def test_initial_configuration_lists_all_members_as_sorted_voters() -> None:
     conf = founding_configuration(MEMBERS)
     assert conf.voters == (1, 2, 3)
     assert [member.id for member in conf.members] == [1, 2, 3]
     assert conf.sessions == ((1, 1), (2, 1), (3, 1))
 
 
-def test_an_empty_node_in_the_list_may_found() -> None:
+def test_empty_node_in_the_list_may_bootstrap() -> None:
     assert check_founding(EMPTY, "c1", MEMBERS) is None
 
 
 @pytest.mark.parametrize("identity", [FOUNDER, JOINED])
-def test_the_same_call_again_is_answered_as_the_first(identity: Identity) -> None:
+def test_repeated_request_succeeds_again(identity: Identity) -> None:
     assert check_founding(identity, "c1", MEMBERS) == Bootstrapped("c1", repeated=True)
 
 

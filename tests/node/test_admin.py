@@ -1,20 +1,20 @@
-"""Orders to the leader: asked anywhere, carried out there, answered when their fate is known."""
+"""Admin requests: accepted on any node, run on the leader, completed once the outcome is known."""
 
 from raftkv.node.events import ConfigChangeRequest, TransferRequest
 from raftkv.node.messages import ConfigChanged, Failure, FailureCode, Transferred
-from raftkv.node.orders import Orders
+from raftkv.node.admin import Orders
 from raftkv.node.status import status_of
 from raftkv.raft.configuration import AddLearner, PromoteLearner, RemoveMember, ReplaceMember
 from raftkv.raft.messages import Index
 from tests.simulation.cluster import Machine, member_of
 from tests.simulation.scenarios import Script, member_id
 
-# 1@1 is the founding configuration.
+# 1@1 is the initial configuration.
 FOUNDING_INDEX = 1
 
 
 def _script(spare: int = 1) -> tuple[Script, Machine, list[Machine]]:
-    """A calm cluster of three, its leader and its followers."""
+    """Return a fault-free cluster of three, its leader and its followers."""
     script = Script(seed=3, size=3, spare=spare)
     leader = script.elected(script.voters)
     return script, leader, [machine for machine in script.voters if machine is not leader]
@@ -31,7 +31,7 @@ def _status_removed(machine: Machine, script: Script) -> bool:
     return status_of(machine.process.node, script.world.now).removed
 
 
-def test_a_change_asked_of_a_follower_is_answered_when_it_is_committed() -> None:
+def test_change_sent_to_a_follower_completes_when_it_is_committed() -> None:
     script, leader, (follower, _) = _script()
     answer = script.change(follower, AddLearner(member_of(script.spares[0])))
     assert isinstance(answer, ConfigChanged)
@@ -40,14 +40,15 @@ def test_a_change_asked_of_a_follower_is_answered_when_it_is_committed() -> None
     assert learner == member_id(script.spares[0])
 
 
-def test_a_change_is_not_answered_before_it_is_committed() -> None:
+def test_change_does_not_complete_before_it_is_committed() -> None:
     script, leader, followers = _script()
     script.only_links([leader], followers)
     change = AddLearner(member_of(script.spares[0]))
     answers = script.ask(leader, lambda rid, until: ConfigChangeRequest(rid, change, None, until))
     script.until(lambda: script.raft(leader).config_index > FOUNDING_INDEX, "the change to begin")
     assert answers == []
-    # Cut off, it never is: another leader's entry takes its place, and that is certain.
+    # A partitioned leader never commits it: another leader overwrites it, which is a definite
+    # failure.
     new = script.elected(followers)
     script.only_links(script.cluster.machines)
     script.until(lambda: bool(answers), "an answer")
@@ -57,7 +58,7 @@ def test_a_change_is_not_answered_before_it_is_committed() -> None:
     assert script.raft(new).conf_state.learners == ()
 
 
-def test_one_change_at_a_time_and_only_on_the_configuration_that_was_meant() -> None:
+def test_one_change_at_a_time_and_only_on_the_expected_configuration() -> None:
     script, leader, (follower, _) = _script(spare=2)
     first, second = (AddLearner(member_of(machine)) for machine in script.spares)
     stale = script.change(follower, first, config_index=FOUNDING_INDEX + 7)
@@ -75,7 +76,7 @@ def test_one_change_at_a_time_and_only_on_the_configuration_that_was_meant() -> 
     assert (refused.code, refused.reason) == (FailureCode.REFUSED, "change_in_progress")
 
 
-def test_a_replacement_is_answered_when_its_joint_configuration_was_left() -> None:
+def test_replacement_completes_when_its_joint_configuration_is_left() -> None:
     script, leader, (lost, follower) = _script()
     spare = script.spares[0]
     script.cluster.kill(lost)
@@ -114,7 +115,7 @@ def test_a_promotion_is_refused_while_the_learner_lags() -> None:
     assert (refused.code, refused.reason) == (FailureCode.REFUSED, "learner_lags")
 
 
-def test_a_node_that_was_removed_says_so() -> None:
+def test_removed_node_reports_its_removal() -> None:
     script, leader, (follower, other) = _script()
     assert not _status_removed(follower, script)
     assert isinstance(script.change(follower, RemoveMember(member_id(follower))), ConfigChanged)
@@ -126,7 +127,7 @@ def test_a_node_that_was_removed_says_so() -> None:
     assert script.raft(other).term == term
 
 
-def test_an_order_whose_way_broke_is_unknown() -> None:
+def test_forwarded_request_is_unknown_when_the_link_breaks() -> None:
     script, leader, (follower, _) = _script()
     change = AddLearner(member_of(script.spares[0]))
     answers = script.ask(follower, lambda rid, until: ConfigChangeRequest(rid, change, None, until))
@@ -143,10 +144,10 @@ def test_an_order_whose_way_broke_is_unknown() -> None:
 
 def _orders(machine: Machine) -> Orders:
     assert machine.process is not None
-    return machine.process.node.orders
+    return machine.process.node.admin
 
 
-def test_an_order_without_a_leader_is_not_carried_out() -> None:
+def test_request_without_a_leader_is_not_carried_out() -> None:
     script, leader, (follower, _) = _script()
     script.only_links([leader], [follower])
     script.until(lambda: script.raft(follower).leader_id is None, "it to miss its leader")
@@ -155,7 +156,7 @@ def test_an_order_without_a_leader_is_not_carried_out() -> None:
     assert failure.code is FailureCode.NO_LEADER
 
 
-def test_orders_are_bounded() -> None:
+def test_admin_requests_are_bounded() -> None:
     script, leader, followers = _script()
     script.only_links([leader], followers)
     script.until(lambda: script.raft(followers[0]).leader_id is None, "it to miss its leader")
@@ -169,18 +170,18 @@ def test_orders_are_bounded() -> None:
     assert refused.code is FailureCode.OVERLOADED
 
 
-def test_a_transfer_is_answered_when_the_new_leader_has_committed() -> None:
+def test_transfer_completes_when_the_new_leader_has_committed() -> None:
     script, leader, (target, other) = _script()
     term = script.raft(leader).term
     answer = script.transfer(other, member_id(target))
     assert answer == Transferred(member_id(target), term + 1)
     raft = script.raft(target)
     assert raft.term_of(raft.commit_index) == term + 1
-    # To who leads already: nothing happens.
+    # A transfer to the current leader does nothing.
     assert script.transfer(other, member_id(target)) == answer
 
 
-def test_a_transfer_to_whom_you_like_finds_a_voter_that_answers() -> None:
+def test_transfer_without_a_target_picks_a_responsive_voter() -> None:
     script, leader, (dead, alive) = _script()
     script.cluster.kill(dead)
     later = script.world.now + 1.0
@@ -190,7 +191,7 @@ def test_a_transfer_to_whom_you_like_finds_a_voter_that_answers() -> None:
     assert answer.leader == member_id(alive)
 
 
-def test_a_transfer_to_who_cannot_lead_is_refused_with_the_reason() -> None:
+def test_transfer_to_an_ineligible_target_is_refused_with_the_reason() -> None:
     script, leader, (dead, _) = _script()
     spare = script.spares[0]
     script.change(leader, AddLearner(member_of(spare)))
@@ -208,7 +209,7 @@ def test_a_transfer_to_who_cannot_lead_is_refused_with_the_reason() -> None:
     assert script.raft(leader).transferee is None
 
 
-def test_a_transfer_that_its_target_does_not_take_is_given_up() -> None:
+def test_transfer_that_its_target_declines_is_aborted() -> None:
     script, leader, (target, _) = _script()
     assert target.process is not None
     target.process.is_paused = True

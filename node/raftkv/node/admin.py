@@ -1,14 +1,11 @@
-"""Orders to the leader: to change the membership, or to hand leadership on.
+"""Admin requests to the leader: membership changes and leadership transfers.
 
-Taken by any node, carried out by the leader; the way of an order there is that of a write
-(`raftkv.node.pending`). What the leader has begun is answered when its fate is known: a change when
-the entry that holds it is committed (a replacement, when its joint configuration was left), or
-another took its place; a transfer when the new leader has committed an entry of its own term, which
-the old leader learns as a follower. So the promise of the answer does not depend on who leads
-meanwhile. What may be done and when is the core's to say (`raftkv.raft.membership`); it does one
-change at a time.
-
-Owned by the node class, which shows it the core once a turn.
+Any node accepts them, and forwards them like writes (`raftkv.node.pending`). The leader responds
+once the outcome is known. For a change, that is when its entry is committed (for a replacement,
+when the joint configuration has been left) or overwritten. For a transfer, it is when the new
+leader has committed an entry of its own term, which the old leader learns as a follower. The
+response is therefore valid even if leadership changes in between. The core decides which changes
+are allowed, and runs one at a time (`raftkv.raft.membership`).
 """
 
 from collections.abc import Callable
@@ -41,48 +38,48 @@ from raftkv.raft.configuration import (
 from raftkv.raft.errors import ConfigChangeRefused, RefusalReason
 from raftkv.raft.messages import EntryId, Term
 
-# Reasons to refuse a transfer, beside those that the core knows.
+# Reasons to refuse a transfer, in addition to the core's.
 NOT_TRANSFERRED: Final = "not_transferred"
 SILENT: Final = "silent"
 
-# The leader may begin such a one a little later.
+# Temporary refusals: the request is retried until its deadline.
 _RETRIED: Final = (RefusalReason.NOT_LEADER, RefusalReason.NOT_READY)
 
-# Orders that one node has not answered: people and operators give them, one after the other.
+# Pending admin requests per node. Administrators and operators send them one at a time.
 _PENDING_MAX: Final = 64
 
-_FULL = Failure(FailureCode.OVERLOADED, "too many orders are in flight on this node")
-_UNKNOWN = Failure(FailureCode.UNKNOWN, "whether the order was carried out is not known")
+_FULL = Failure(FailureCode.OVERLOADED, "too many admin requests are in flight on this node")
+_UNKNOWN = Failure(FailureCode.UNKNOWN, "the outcome of the request is unknown")
 _LINK_BROKE = Failure(
-    FailureCode.UNKNOWN, "the connection to the leader broke after the order was sent to it"
+    FailureCode.UNKNOWN, "the connection to the leader broke after the request was sent to it"
 )
 _OVERWRITTEN = Failure(
     FailureCode.NO_LEADER, "the leader was deposed before the change was committed"
 )
 
 
-class _Order(Pending, eq=False):
-    """One order. Its ``command`` is an encoded change; empty: a transfer."""
+class _AdminRequest(Pending, eq=False):
+    """An admin request. ``command`` is an encoded change, or empty for a transfer."""
 
-    config_index: int | None = None  # the change is meant for this configuration
-    target: NodeId | None = None  # of a transfer; None: whoever fits best
-    # Why it is still held, if a leader said so.
+    config_index: int | None = None  # the change applies only to this configuration
+    target: NodeId | None = None  # of a transfer; None picks the best voter
+    # The leader's latest temporary refusal, reported if the deadline passes.
     refusal: Failure | None = None
 
 
-class _Change(msgspec.Struct, eq=False):
-    order: _Order
+class _RunningChange(msgspec.Struct, eq=False):
+    admin: _AdminRequest
     entry: EntryId
 
 
-class _Transfer(msgspec.Struct, eq=False):
-    order: _Order
+class _RunningTransfer(msgspec.Struct, eq=False):
+    admin: _AdminRequest
     target: NodeId
     term: Term  # of the leader that hands over
 
 
 class Orders:
-    """See the module docstring."""
+    """Forwards admin requests, and on the leader tracks them to completion."""
 
     def __init__(
         self,
@@ -99,62 +96,61 @@ class Orders:
         self._settings = settings
         self._answer = answer
         self._send = send
-        self.pending: OnTheWay[_Order] = OnTheWay()
-        self.begun: list[_Change | _Transfer] = []  # on this leader
+        self.pending: OnTheWay[_AdminRequest] = OnTheWay()
+        self.begun: list[_RunningChange | _RunningTransfer] = []  # on this leader
 
     def __len__(self) -> int:
-        """How many orders are not answered yet."""
         return self.pending.held_count + len(self.pending.forwarded) + len(self.begun)
 
     # ---- events -----------------------------------------------------------------------------
 
     def on_change(self, request: ConfigChangeRequest) -> None:
-        """A client wants to change the membership."""
         change = encode_config_change(request.change)
-        order = _Order(request.id, change, request.deadline, authorize=request.authorize)
-        order.config_index = request.config_index
-        self._hold(order)
+        admin = _AdminRequest(request.id, change, request.deadline, authorize=request.authorize)
+        admin.config_index = request.config_index
+        self._hold(admin)
 
     def on_transfer(self, request: TransferRequest) -> None:
-        """A client wants leadership to move."""
-        order = _Order(request.id, b"", request.deadline, authorize=request.authorize)
-        order.target = request.target
-        self._hold(order)
+        admin = _AdminRequest(request.id, b"", request.deadline, authorize=request.authorize)
+        admin.target = request.target
+        self._hold(admin)
 
-    def _hold(self, order: _Order) -> None:
+    def _hold(self, admin: _AdminRequest) -> None:
         if len(self) >= _PENDING_MAX:
-            self._answer(order.id, _FULL)
+            self._answer(admin.id, _FULL)
         else:
-            self.pending.hold(order)
+            self.pending.hold(admin)
 
     def on_peer_down(self, peer: NodeId) -> None:
-        """What was forwarded to this peer and not answered is unknown."""
-        for order in self.pending.lose_peer(peer):
-            self._settle(order, _LINK_BROKE)
+        """Fail the requests forwarded to this peer, whose outcome is now unknown."""
+        for admin in self.pending.lose_peer(peer):
+            self._settle(admin, _LINK_BROKE)
 
     def on_forward(self, sender: NodeId, message: ForwardOrder, raft: RawNode, now: float) -> None:
-        """A peer takes this node for the leader: begin its order now, or give it back."""
+        """Start a forwarded request now, or return it to its sender."""
         origin = Origin(sender, message.incarnation, message.id, message.users_revision)
-        order = _Order(message.id, message.change, now, origin, config_index=message.config_index)
-        order.target = message.target
-        if raft.role.kind is not Role.LEADER or not self._begin(order, raft):
-            self._send(sender, OrderReply(message.incarnation, message.id, order.refusal, True))
+        admin = _AdminRequest(
+            message.id, message.change, now, origin, config_index=message.config_index
+        )
+        admin.target = message.target
+        if raft.role.kind is not Role.LEADER or not self._start(admin, raft):
+            self._send(sender, OrderReply(message.incarnation, message.id, admin.refusal, True))
 
     def on_reply(self, sender: NodeId, message: OrderReply) -> None:
-        """The leader answers an order that was forwarded to it."""
+        """Handle the leader's response to a forwarded request."""
         if message.incarnation != self._incarnation:
             return
-        order = self.pending.answered(sender, message.id, gives_back=message.is_given_back)
-        if order is None:
+        admin = self.pending.answered(sender, message.id, gives_back=message.is_given_back)
+        if admin is None:
             return
         if not message.is_given_back:
-            self._settle(order, message.answer or _UNKNOWN)
-        elif not order.cancelled:
-            order.refusal = message.answer if isinstance(message.answer, Failure) else None
-            self.pending.hold(order)
+            self._settle(admin, message.answer or _UNKNOWN)
+        elif not admin.cancelled:
+            admin.refusal = message.answer if isinstance(message.answer, Failure) else None
+            self.pending.hold(admin)
 
     def tick(self, raft: RawNode) -> None:
-        """A tick passed: try again what was held again, and promote who asked for it."""
+        """Allow returned requests to be retried, and promote learners that have caught up."""
         self.pending.tick()
         for learner in raft.learners_to_promote():
             try:
@@ -163,114 +159,114 @@ class Orders:
                 break
 
     def expire(self, now: float, no_leader: Failure) -> None:
-        """Answer what waited until its deadline."""
-        for order in self.pending.expire_held(now):
-            self._settle(order, order.refusal or no_leader)
-        for order in self.pending.expire_forwarded(now):
-            self._settle(order, _UNKNOWN)
+        """Fail the requests whose deadline has passed."""
+        for admin in self.pending.expire_held(now):
+            self._settle(admin, admin.refusal or no_leader)
+        for admin in self.pending.expire_forwarded(now):
+            self._settle(admin, _UNKNOWN)
         for running in self.begun.copy():
-            # An order of a peer has its deadline there.
-            if running.order.origin is None and running.order.deadline <= now:
+            # The deadline of a forwarded request is enforced by its sender.
+            if running.admin.origin is None and running.admin.deadline <= now:
                 self._end(running, _UNKNOWN)
 
-    # ---- once a turn ------------------------------------------------------------------------
+    # ---- once per turn ----------------------------------------------------------------------
 
     def turn(self, raft: RawNode) -> None:
-        """Begin or forward what is held, and answer what is done."""
+        """Start or forward the held requests, and respond to the completed ones."""
         if self.pending.held_count:
             self._offer(raft)
         for running in self.begun.copy():
-            if isinstance(running, _Change):
+            if isinstance(running, _RunningChange):
                 self._follow_change(running, raft)
             else:
                 self._follow_transfer(running, raft)
 
     def _offer(self, raft: RawNode) -> None:
         if raft.role.kind is Role.LEADER:
-            for order in self.pending.take_held():
-                if not self._begin(order, raft):
-                    self.pending.hold(order)
+            for admin in self.pending.take_held():
+                if not self._start(admin, raft):
+                    self.pending.hold(admin)
             return
         leader = self.pending.leader_to_ask(raft.leader_id)
         users = self._users_in_force()
         if leader is None or users is None:
             return
-        orders = [order for order in self.pending.take_held() if self._authorize(order, users)]
-        self.pending.sent(leader, orders)
-        for order in orders:
+        requests = [admin for admin in self.pending.take_held() if self._authorize(admin, users)]
+        self.pending.sent(leader, requests)
+        for admin in requests:
             message = ForwardOrder(
                 self._incarnation,
-                order.id,
-                order.command,
-                order.config_index,
-                order.target,
+                admin.id,
+                admin.command,
+                admin.config_index,
+                admin.target,
                 users.revision,
             )
             self._send(leader, message)
 
-    def _authorize(self, order: _Order, users: Users) -> bool:
-        """Return whether ``users`` allow the order; refuse it otherwise."""
-        refusal = refusal_of(order.authorize, users)
+    def _authorize(self, admin: _AdminRequest, users: Users) -> bool:
+        """Return whether ``users`` allow the request; refuse it otherwise."""
+        refusal = refusal_of(admin.authorize, users)
         if refusal is not None:
-            self._settle(order, refusal)
+            self._settle(admin, refusal)
         return refusal is None
 
-    def _begin(self, order: _Order, raft: RawNode) -> bool:
-        """Begin or refuse an order on the leader; False if it may be tried again."""
+    def _start(self, admin: _AdminRequest, raft: RawNode) -> bool:
+        """Start or refuse a request on the leader. Return False if it should be retried."""
         users = self._users_in_force()
-        if users is None or (order.origin is not None and order.origin.is_outdated(users)):
+        if users is None or (admin.origin is not None and admin.origin.is_outdated(users)):
             return False
-        if not self._authorize(order, users):
+        if not self._authorize(admin, users):
             return True
         return (
-            self._begin_change(order, raft) if order.command else self._begin_transfer(order, raft)
+            self._start_change(admin, raft) if admin.command else self._start_transfer(admin, raft)
         )
 
-    def _begin_change(self, order: _Order, raft: RawNode) -> bool:
+    def _start_change(self, admin: _AdminRequest, raft: RawNode) -> bool:
         try:
-            change = decode_config_change(order.command)
+            change = decode_config_change(admin.command)
         except ValueError:
-            self._settle(order, Failure(FailureCode.INVALID, "this is no known change"))
+            self._settle(admin, Failure(FailureCode.INVALID, "unknown configuration change"))
             return True
-        if order.config_index not in (None, raft.config_index):
-            detail = f"the present configuration is that of index {raft.config_index}"
-            self._settle(order, Failure(FailureCode.PRECONDITION, detail))
+        if admin.config_index not in (None, raft.config_index):
+            detail = f"the current configuration has index {raft.config_index}"
+            self._settle(admin, Failure(FailureCode.PRECONDITION, detail))
             return True
         if isinstance(change, AddLearner) and raft.conf_state.ids == (raft.id,):
             change = msgspec.structs.replace(change, only_member=self._settings.member(raft.id))
         try:
             entry = raft.propose_config(change)
         except ConfigChangeRefused as refused:
-            order.refusal = Failure(FailureCode.REFUSED, refused.detail, str(refused.reason))
+            admin.refusal = Failure(FailureCode.REFUSED, refused.detail, str(refused.reason))
             if refused.reason in _RETRIED:
                 return False
-            self._settle(order, order.refusal)
+            self._settle(admin, admin.refusal)
             return True
-        self.begun.append(_Change(order, entry))
+        self.begun.append(_RunningChange(admin, entry))
         return True
 
-    def _begin_transfer(self, order: _Order, raft: RawNode) -> bool:
+    def _start_transfer(self, admin: _AdminRequest, raft: RawNode) -> bool:
         if raft.is_bootstrapping or not _has_committed_in_term(raft):
-            order.refusal = _refusal(RefusalReason.NOT_READY, "the leader has just been elected")
+            admin.refusal = _refusal(RefusalReason.NOT_READY, "the leader has just been elected")
             return False
         target = (
-            best_successor(raft, self._settings.election_ticks) if order.target is None else None
+            best_successor(raft, self._settings.election_ticks) if admin.target is None else None
         )
-        target = order.target if order.target is not None else target
+        target = admin.target if admin.target is not None else target
         refusal = self._check_target(target, raft)
         if refusal is not None:
-            self._settle(order, refusal)
+            self._settle(admin, refusal)
         elif target == raft.id:
-            self._settle(order, Transferred(raft.id, raft.term))
+            self._settle(admin, Transferred(raft.id, raft.term))
         else:
             assert target is not None
             raft.transfer_leader(target)
-            self.begun.append(_Transfer(order, target, raft.term))
+            self.begun.append(_RunningTransfer(admin, target, raft.term))
         return True
 
     def _check_target(self, target: NodeId | None, raft: RawNode) -> Failure | None:
         if target is None:
-            return _refusal(SILENT, "no other voter answers that could lead")
+            return _refusal(SILENT, "no other responsive voter could take over")
         if target == raft.id:
             return None
         if target not in raft.conf_state.ids:
@@ -278,32 +274,32 @@ class Orders:
         if target not in raft.conf_state.voters:
             return _refusal(RefusalReason.NOT_A_VOTER, "only a voter can lead")
         if raft.progress[target].silent_ticks > self._settings.election_ticks:
-            return _refusal(SILENT, "the target does not answer")
+            return _refusal(SILENT, "the target is unresponsive")
         if raft.transferee not in (None, target):
-            detail = "leadership is being handed to another member"
+            detail = "leadership is being transferred to another member"
             return _refusal(RefusalReason.CHANGE_IN_PROGRESS, detail)
         return None
 
-    # ---- what was begun ---------------------------------------------------------------------
+    # ---- requests in progress ---------------------------------------------------------------
 
-    def _follow_change(self, change: _Change, raft: RawNode) -> None:
+    def _follow_change(self, change: _RunningChange, raft: RawNode) -> None:
         index = change.entry.index
         if raft.commit_index < index:
             return
         term = raft.term_of(index)
         if term is None:
-            answer: Answer = _UNKNOWN  # a snapshot took the place of the log
+            answer: Answer = _UNKNOWN  # a snapshot has replaced that part of the log
         elif term != change.entry.term:
             answer = _OVERWRITTEN
         elif raft.conf_state.is_joint and raft.config_index == index:
             return
         elif raft.config_index > raft.commit_index:
-            return  # the second half of this change, or already another
+            return  # the second half of this change, or a later change, is uncommitted
         else:
             answer = ConfigChanged(raft.config_index)
         self._end(change, answer)
 
-    def _follow_transfer(self, transfer: _Transfer, raft: RawNode) -> None:
+    def _follow_transfer(self, transfer: _RunningTransfer, raft: RawNode) -> None:
         answer: Answer
         if raft.term == transfer.term:
             if raft.role.kind is not Role.LEADER or raft.transferee == transfer.target:
@@ -315,20 +311,20 @@ class Orders:
         elif raft.leader_id == transfer.target:
             answer = Transferred(transfer.target, raft.term)
         else:
-            answer = _refusal(NOT_TRANSFERRED, f"member {raft.leader_id:016x} leads now")
+            answer = _refusal(NOT_TRANSFERRED, f"member {raft.leader_id:016x} became the leader")
         self._end(transfer, answer)
 
-    def _end(self, running: _Change | _Transfer, answer: Answer) -> None:
+    def _end(self, running: _RunningChange | _RunningTransfer, answer: Answer) -> None:
         self.begun.remove(running)
-        self._settle(running.order, answer)
+        self._settle(running.admin, answer)
 
-    def _settle(self, order: _Order, answer: Answer) -> None:
-        if order.origin is None:
-            if self.pending.settle(order):
-                self._answer(order.id, answer)
+    def _settle(self, admin: _AdminRequest, answer: Answer) -> None:
+        if admin.origin is None:
+            if self.pending.settle(admin):
+                self._answer(admin.id, answer)
             return
         assert isinstance(answer, ConfigChanged | Transferred | Failure)
-        origin = order.origin
+        origin = admin.origin
         self._send(origin.peer, OrderReply(origin.incarnation, origin.id, answer, False))
 
 
@@ -339,9 +335,10 @@ def best_successor(
     *,
     may_be_silent: bool = False,
 ) -> NodeId | None:
-    """The voter that this leader should hand over to: one that answers and lacks least.
+    """Return the best voter to transfer leadership to: responsive and most up to date.
 
-    Rather one that is not to be avoided; a silent one only if ``may_be_silent`` and all are.
+    Voters in ``avoid`` are a last resort. A silent one is chosen only if all are and
+    ``may_be_silent``.
     """
     candidates = [
         (progress.silent_ticks > election_ticks, peer in avoid, -progress.match, peer)
@@ -363,16 +360,16 @@ def _refusal(reason: str, detail: str) -> Failure:
 
 
 PAUSE_SECONDS = 1.0
-# A node that drains takes no leadership (`takes_leadership`): when all drain at once, as those of a
-# deleted cluster, each would hand it straight on. Whom this leader asked without success is one of
-# them, or cannot be reached.
+# A draining node declines leadership (`takes_leadership`). Otherwise, when all nodes drain
+# together, as in a deleted cluster, they would pass it around. So a target that did not take over
+# is draining or unreachable, and is not asked again for this long.
 ASK_AGAIN_SECONDS = 3.0
 
 
 class HandOver:
-    """When and to whom a node hands leadership on: while it drains, and when its disk stalls.
+    """Decides when and to whom a node transfers leadership, while draining or on a disk stall.
 
-    Holds the wish to drain and the pace; the core does the transfer (thesis 3.10).
+    The core performs the transfer itself (thesis 3.10).
     """
 
     def __init__(self) -> None:
@@ -383,20 +380,19 @@ class HandOver:
 
     @property
     def takes_leadership(self) -> bool:
-        """Whether to campaign when a leader asks for it: it would have to be handed on at once."""
+        """Whether to accept a leadership transfer. A draining node would only pass it on."""
         return not self.is_draining
 
     def drain(self, avoid: tuple[NodeId, ...], *, draining: bool) -> None:
-        """Start or undo the drain; ``avoid`` are members that will restart next."""
+        """Start or cancel the drain. ``avoid`` lists the members that will restart next."""
         self.is_draining = draining
         self._avoid = avoid
 
     def run(self, raft: RawNode, now: float, election_ticks: int) -> None:
-        """Start a transfer to the most caught-up voter, if this node leads and it is time.
+        """Start a transfer to the best voter, if this node is the leader and one is due.
 
-        Rather to one that was heard of within an election timeout, and among those rather to
-        one that is not to be avoided, but to another if there is no such. Nobody is asked twice
-        in a while: each transfer that fails stops the writes for an election timeout.
+        No voter is asked twice in quick succession, because each failed transfer blocks writes for
+        an election timeout.
         """
         if (
             raft.role.kind is not Role.LEADER
