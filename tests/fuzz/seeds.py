@@ -135,7 +135,7 @@ def _messages() -> list[PeerFrame]:
     others = (
         ForwardWrites(7, ((1, b"\x92\x01\xa1k"), (2, b""))),
         ForwardReplies(7, ()),
-        StateHash(1024, bytes(32), is_answer=True),
+        StateHash(1024, bytes(32), is_response=True),
         SnapshotOffer(5, 3, 1, info),
         SnapshotChunk(5, 0, bytes(100)),
         SnapshotAck(5, None),

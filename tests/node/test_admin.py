@@ -1,8 +1,8 @@
 """Admin requests: accepted on any node, run on the leader, completed once the outcome is known."""
 
+from raftkv.node.admin import AdminRequests
 from raftkv.node.events import ConfigChangeRequest, TransferRequest
 from raftkv.node.messages import ConfigChanged, Failure, FailureCode, Transferred
-from raftkv.node.admin import Orders
 from raftkv.node.status import status_of
 from raftkv.raft.configuration import AddLearner, PromoteLearner, RemoveMember, ReplaceMember
 from raftkv.raft.messages import Index
@@ -142,7 +142,7 @@ def test_forwarded_request_is_unknown_when_the_link_breaks() -> None:
     assert failure.code is FailureCode.UNKNOWN
 
 
-def _orders(machine: Machine) -> Orders:
+def _orders(machine: Machine) -> AdminRequests:
     assert machine.process is not None
     return machine.process.node.admin
 

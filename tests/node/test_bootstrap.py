@@ -2,32 +2,32 @@
 
 import pytest
 
+from raftkv.node.bootstrap import check_bootstrap, initial_configuration
 from raftkv.node.events import Bootstrapped
-from raftkv.node.bootstrap import check_founding, founding_configuration
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.raft.messages import Member
 from raftkv.storage.identity import Identity
 
 MEMBERS = tuple(Member(n, f"n{n}", f"n{n}:1", f"http://n{n}") for n in (3, 1, 2))
 EMPTY = Identity(member_id=1)
-FOUNDER = Identity(1, "c1", founding_configuration(MEMBERS))
+FOUNDER = Identity(1, "c1", initial_configuration(MEMBERS))
 JOINED = Identity(2, "c1")
 
 
 def test_initial_configuration_lists_all_members_as_sorted_voters() -> None:
-    conf = founding_configuration(MEMBERS)
+    conf = initial_configuration(MEMBERS)
     assert conf.voters == (1, 2, 3)
     assert [member.id for member in conf.members] == [1, 2, 3]
     assert conf.sessions == ((1, 1), (2, 1), (3, 1))
 
 
 def test_empty_node_in_the_list_may_bootstrap() -> None:
-    assert check_founding(EMPTY, "c1", MEMBERS) is None
+    assert check_bootstrap(EMPTY, "c1", MEMBERS) is None
 
 
 @pytest.mark.parametrize("identity", [FOUNDER, JOINED])
 def test_repeated_request_succeeds_again(identity: Identity) -> None:
-    assert check_founding(identity, "c1", MEMBERS) == Bootstrapped("c1", repeated=True)
+    assert check_bootstrap(identity, "c1", MEMBERS) == Bootstrapped("c1", repeated=True)
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_repeated_request_succeeds_again(identity: Identity) -> None:
 def test_a_contradicting_call_is_a_conflict(
     identity: Identity, cluster_id: str, members: tuple[Member, ...]
 ) -> None:
-    verdict = check_founding(identity, cluster_id, members)
+    verdict = check_bootstrap(identity, cluster_id, members)
     assert isinstance(verdict, Failure)
     assert verdict.code is FailureCode.CONFLICT
 
@@ -54,6 +54,6 @@ def test_a_contradicting_call_is_a_conflict(
     ],
 )
 def test_a_bad_list_is_refused(cluster_id: str, members: tuple[Member, ...]) -> None:
-    verdict = check_founding(EMPTY, cluster_id, members)
+    verdict = check_bootstrap(EMPTY, cluster_id, members)
     assert isinstance(verdict, Failure)
     assert verdict.code is FailureCode.INVALID

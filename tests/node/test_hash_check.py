@@ -70,7 +70,7 @@ def test_only_equal_indexes_are_compared() -> None:
     replicas = Replicas(FakeStore((2048, b"a")), FakeStore((1024, b"x")))
     replicas.pass_time(2)
     assert replicas.reports == {LEADER: [], FOLLOWER: []}
-    assert not any(message.is_answer for _, message in replicas.sent)
+    assert not any(message.is_response for _, message in replicas.sent)
 
 
 def test_a_difference_is_shown() -> None:
@@ -79,7 +79,7 @@ def test_a_difference_is_shown() -> None:
     assert not any(member.diverged for member in cluster_of(alone.node, 0.0).members)
     check = alone.node.hash_check
     store: Any = FakeStore((1024, b"a"))
-    check.received(store, own_id, StateHash(1024, b"x", is_answer=True))
+    check.received(store, own_id, StateHash(1024, b"x", is_response=True))
     assert status_of(alone.node, 0.0).hash_mismatches == 1
     assert cluster_of(alone.node, 0.0).members[0].diverged
     alone.handle()

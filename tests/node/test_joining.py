@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from raftkv.kv.memory_engine import MemoryEngineFactory
+from raftkv.node.bootstrap import initial_configuration
 from raftkv.node.events import (
     Bootstrapped,
     BootstrapRequest,
@@ -15,7 +16,6 @@ from raftkv.node.events import (
     SubmitDisk,
     Tick,
 )
-from raftkv.node.bootstrap import founding_configuration
 from raftkv.node.messages import Failure, FailureCode, PeerFrame, PeerMessage
 from raftkv.node.node import Node
 from raftkv.raft import Append, AppendResp, Entry, EntryType, Heartbeat, Vote, VoteResp
@@ -67,7 +67,7 @@ class Empty:
     def append(self) -> Append:
         """Return the first entry of a cluster that lists this node."""
         members = (self.member(), *(Member(n, f"n{n}", f"n{n}:1", "") for n in (LEADER, THIRD)))
-        data = encode_conf_state(founding_configuration(members))
+        data = encode_conf_state(initial_configuration(members))
         entry = Entry(1, 1, EntryType.CONFIG, data)
         return Append(LEADER, self.id, 1, 1, 0, 0, 0, (entry,))
 
@@ -141,7 +141,7 @@ def test_joining_node_refuses_to_bootstrap() -> None:
     node.settle()
     node.handle(BootstrapRequest(2, "c9", (node.member(),)))
     node.settle()
-    codes = [reply.answer.code for reply in node.replies if isinstance(reply.answer, Failure)]
+    codes = [reply.result.code for reply in node.replies if isinstance(reply.result, Failure)]
     assert codes == [FailureCode.UNINITIALISED, FailureCode.CONFLICT]
     assert node.cluster_id == "c1"
 

@@ -25,7 +25,7 @@ from raftkv.kv.outcomes import (
     Replayed,
 )
 from raftkv.kv.records import Lock, Waiter
-from raftkv.node.events import Answer, CancelRequest, DrainRequest, LockRequest, WriteRequest
+from raftkv.node.events import CancelRequest, DrainRequest, LockRequest, Result, WriteRequest
 from raftkv.node.lock_waits import LockWaits
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from tests.simulation.cluster import Climate, Machine
@@ -40,18 +40,18 @@ GRANT = LockGrant(NAME, TICKET, TOKEN, 30_000)
 GRANTED = LockHeld(TOKEN, TOKEN, 30_000)
 UNKNOWN = Failure(FailureCode.UNKNOWN, "")
 
-Then = Callable[[Answer], None]
+Then = Callable[[Result], None]
 
 
 class Harness:
     """A `LockWaits` that records its responses and writes."""
 
     def __init__(self) -> None:
-        self.answers: dict[RequestId, Answer] = {}
+        self.answers: dict[RequestId, Result] = {}
         self.written: list[tuple[Command, Then]] = []
         self.waits = LockWaits(self._answer, self._write)
 
-    def _answer(self, request: RequestId, answer: Answer) -> None:
+    def _answer(self, request: RequestId, answer: Result) -> None:
         assert request not in self.answers, "a second answer"
         self.answers[request] = answer
 
@@ -71,13 +71,13 @@ class Harness:
     def is_clean(self) -> bool:
         """Return whether no state is left."""
         waits = self.waits
-        return not (waits._requests or waits._places or waits._asking or waits._early)
+        return not (waits._requests or waits._by_ticket or waits._acquiring or waits._early)
 
 
 @pytest.mark.parametrize(
     "answer", [GRANTED, LockBusy(3, b"other"), UNKNOWN, Replayed(3, GRANTED)], ids=repr
 )
-def test_outcome_other_than_queued_completes_the_request(answer: Answer) -> None:
+def test_outcome_other_than_queued_completes_the_request(answer: Result) -> None:
     node = Harness()
     node.ask(1)(answer)
     assert node.answers == {1: answer}
@@ -174,7 +174,7 @@ def test_client_that_disconnects_while_waiting_leaves_and_releases() -> None:
     ids=repr,
 )
 def test_client_that_disconnects_while_acquiring_leaves_no_trace(
-    answer: Answer, undone: Command | None
+    answer: Result, undone: Command | None
 ) -> None:
     node = Harness()
     then = node.ask(1)
@@ -244,7 +244,7 @@ def test_waiter_granted_the_lock_in_a_snapshot_is_notified(is_asking: bool) -> N
     then = node.ask(1)
     if not is_asking:
         then(QUEUED)
-    node.waits.look_again(TOKEN, _lock_now(TICKET))
+    node.waits.reconcile(TOKEN, _lock_now(TICKET))
     if is_asking:
         then(QUEUED)
     assert node.answers == {1: GRANTED}
@@ -256,7 +256,7 @@ def test_waiter_queued_in_or_after_a_snapshot_keeps_waiting(revision: int) -> No
     node = Harness()
     node.ask(1)(QUEUED)
     find = _lock_now(0, TICKET) if revision == TOKEN else _lock_now(TICKET - 2)
-    node.waits.look_again(revision, find)
+    node.waits.reconcile(revision, find)
     assert (node.answers, node.written) == ({}, [])
     node.waits.granted((GRANT,))
     assert node.answers == {1: GRANTED}
@@ -265,7 +265,7 @@ def test_waiter_queued_in_or_after_a_snapshot_keeps_waiting(revision: int) -> No
 def test_waiter_that_had_and_lost_the_lock_in_a_snapshot_stops_waiting() -> None:
     node = Harness()
     node.ask(1)(QUEUED)
-    node.waits.look_again(TOKEN, lambda _: None)
+    node.waits.reconcile(TOKEN, lambda _: None)
     ((command, left),) = node.written
     assert command == LeaveLock(NAME, TICKET, releases=False)
     left(LockReleased(20))
@@ -276,13 +276,13 @@ def test_waiter_that_had_and_lost_the_lock_in_a_snapshot_stops_waiting() -> None
 # ---- in a cluster ---------------------------------------------------------------------------
 
 
-def _lock(script: Script, machine: Machine, owner: bytes, wait_seconds: float) -> list[Answer]:
+def _lock(script: Script, machine: Machine, owner: bytes, wait_seconds: float) -> list[Result]:
     command = AcquireLock(NAME, owner, 600_000, round(wait_seconds * 1000), 100)
     data, until = encode_command(command), script.world.now + wait_seconds
     return script.ask(machine, lambda rid, deadline: LockRequest(rid, data, NAME, until, deadline))
 
 
-def _token(script: Script, answers: list[Answer]) -> int:
+def _token(script: Script, answers: list[Result]) -> int:
     script.until(lambda: bool(answers), "the lock")
     assert isinstance(answers[0], LockHeld)
     return answers[0].token

@@ -76,9 +76,11 @@ def test_a_forwarded_write_is_lost_with_the_link_to_its_leader_only() -> None:
     writes.sent(LEADER, writes.take_batch(1, 1000))
     writes.sent(LEADER + 1, writes.take_batch(1, 1000))
     assert [w.id for w in writes.lose_peer(LEADER)] == [1]
-    assert writes.answered(LEADER, 1, gives_back=False) is None
-    assert writes.answered(LEADER, 2, gives_back=False) is None  # it was forwarded to another
-    answered = writes.answered(LEADER + 1, 2, gives_back=False)
+    assert writes.take_forwarded(LEADER, 1, is_returned=False) is None
+    assert (
+        writes.take_forwarded(LEADER, 2, is_returned=False) is None
+    )  # it was forwarded to another
+    answered = writes.take_forwarded(LEADER + 1, 2, is_returned=False)
     assert answered is not None
     assert answered.id == 2
     assert writes.forwarded_bytes == 0

@@ -21,7 +21,7 @@ from raftkv.node.events import (
     ReadResult,
 )
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.reads import TURN_BYTES_MAX, TURN_QUERIES_MAX, answer, answer_some
+from raftkv.node.reads import TURN_BYTES_MAX, TURN_QUERIES_MAX, run_queries, run_query
 from tests.kv.support import run
 
 
@@ -31,15 +31,15 @@ def test_leases_are_found_with_their_keys_and_listed_without() -> None:
     run(store, Stamp(400), GrantLease(50, 9), Put(b"c", b"", None, 0, 70), Stamp(60))
     first, second = LeaseInfo(1, 1000, 540, ()), LeaseInfo(4, 50, 0, ())
     private = LeaseInfo(5, 70, 10, ())
-    assert answer(store, GetLease(1)) == LeaseFound(LeaseInfo(1, 1000, 540, (b"b", b"a")), 5)
-    assert answer(store, GetLease(5)) == LeaseFound(LeaseInfo(5, 70, 10, (b"c",)), 5)
+    assert run_query(store, GetLease(1)) == LeaseFound(LeaseInfo(1, 1000, 540, (b"b", b"a")), 5)
+    assert run_query(store, GetLease(5)) == LeaseFound(LeaseInfo(5, 70, 10, (b"c",)), 5)
     for missing in (0, -1, 2, 2**64 - 1, 2**64, 2**80):
-        assert answer(store, GetLease(missing)) == LeaseFound(None, 5)
-    assert answer(store, ListLeases()) == LeasesFound((first, second, private), 5, None)
-    assert answer(store, ListLeases(0, 2)) == LeasesFound((first, second), 5, 4)
-    assert answer(store, ListLeases(4, 1)) == LeasesFound((private,), 5, None)
+        assert run_query(store, GetLease(missing)) == LeaseFound(None, 5)
+    assert run_query(store, ListLeases()) == LeasesFound((first, second, private), 5, None)
+    assert run_query(store, ListLeases(0, 2)) == LeasesFound((first, second), 5, 4)
+    assert run_query(store, ListLeases(4, 1)) == LeasesFound((private,), 5, None)
     for beyond in (5, 2**64 - 1, 2**80):
-        assert answer(store, ListLeases(beyond)) == LeasesFound((), 5, None)
+        assert run_query(store, ListLeases(beyond)) == LeasesFound((), 5, None)
 
 
 def test_locks_are_found_and_listed_with_their_live_waiters() -> None:
@@ -54,14 +54,14 @@ def test_locks_are_found_and_listed_with_their_live_waiters() -> None:
     )
     one = LockInfo(b"l1", b"alice", 1, 1000, 970, (b"carol",))
     two = LockInfo(b"l2", b"dave", 4, 500, 470, ())
-    assert answer(store, GetLock(b"l1")) == LockFound(one, 4)
+    assert run_query(store, GetLock(b"l1")) == LockFound(one, 4)
     for missing in (b"", b"l", b"l" * 511, b"l" * 512):
-        assert answer(store, GetLock(missing)) == LockFound(None, 4)
-    assert answer(store, ListLocks()) == LocksFound((one, two), 4, None)
-    assert answer(store, ListLocks(limit=1)) == LocksFound((one,), 4, b"l1")
-    assert answer(store, ListLocks(b"l1")) == LocksFound((two,), 4, None)
+        assert run_query(store, GetLock(missing)) == LockFound(None, 4)
+    assert run_query(store, ListLocks()) == LocksFound((one, two), 4, None)
+    assert run_query(store, ListLocks(limit=1)) == LocksFound((one,), 4, b"l1")
+    assert run_query(store, ListLocks(b"l1")) == LocksFound((two,), 4, None)
     for beyond in (b"l2", b"\xff" * 600):
-        assert answer(store, ListLocks(beyond)) == LocksFound((), 4, None)
+        assert run_query(store, ListLocks(beyond)) == LocksFound((), 4, None)
 
 
 def test_a_compacted_revision_is_refused_with_the_oldest_that_is_left() -> None:
@@ -69,13 +69,13 @@ def test_a_compacted_revision_is_refused_with_the_oldest_that_is_left() -> None:
     run(store, Put(b"k", b"1"), Put(b"k", b"2"), Put(b"k", b"3"), Compact(2))
     detail = "revision 1 is compacted: the oldest that can be read is 2"
     refused = Failure(FailureCode.COMPACTED, detail, revision=2)
-    assert answer(store, Get(b"k", 1)) == refused
-    assert answer(store, Range(revision=1)) == refused
-    at_oldest = answer(store, Range(revision=2))
+    assert run_query(store, Get(b"k", 1)) == refused
+    assert run_query(store, Range(revision=1)) == refused
+    at_oldest = run_query(store, Range(revision=2))
     assert isinstance(at_oldest, Page)
     assert [item.value for item in at_oldest.items] == [b"2"]
-    assert answer(store, Get(b"k", 2)) == ReadResult(at_oldest.items[0], 3)
-    future = answer(store, Get(b"k", 4))
+    assert run_query(store, Get(b"k", 2)) == ReadResult(at_oldest.items[0], 3)
+    future = run_query(store, Get(b"k", 4))
     assert isinstance(future, Failure)
     assert future.code is FailureCode.FUTURE_REVISION
 
@@ -97,5 +97,5 @@ def test_one_turn_runs_a_bounded_number_of_queries() -> None:
         ([ChangesAfter(0, b"", None)] * 9, 2),
     ]
     for queries, count in cases:
-        found = answer_some(store, queries)
-        assert found == [answer(store, query) for query in queries[:count]]
+        found = run_queries(store, queries)
+        assert found == [run_query(store, query) for query in queries[:count]]

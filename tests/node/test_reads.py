@@ -17,7 +17,7 @@ def _no_answer(*_):
 
 
 def _count(reads):
-    return len(reads._places) + len(reads._ready) + len(reads._unserved)
+    return len(reads._queue_of) + len(reads._ready) + len(reads._unserved)
 
 
 def _has_unserved(reads):
@@ -30,7 +30,7 @@ def _is_empty(reads):
 
 def _reads() -> Reads:
     reads = Reads(_no_answer, first_context=100, retry_ticks=3, count_max=1 << 20)
-    reads.barrier_wanted = False  # the startup barrier is tested separately
+    reads.needs_barrier = False  # the startup barrier is tested separately
     return reads
 
 
@@ -52,7 +52,7 @@ def _ids(requests: list[ReadRequest]) -> list[int]:
 def test_a_read_that_arrives_during_a_round_waits_for_the_next() -> None:
     reads = _reads()
     reads.on_read(_read(1))
-    context = reads.begin_round(0.0)
+    context = reads.start_round(0.0)
     reads.on_read(_read(2))
     assert not reads.wants_round()
     reads.confirm(context, index=10)
@@ -63,7 +63,7 @@ def test_a_read_that_arrives_during_a_round_waits_for_the_next() -> None:
 def test_a_confirmed_read_waits_until_its_index_is_applied() -> None:
     reads = _reads()
     reads.on_read(_read(1))
-    reads.confirm(reads.begin_round(0.0), index=10)
+    reads.confirm(reads.start_round(0.0), index=10)
     assert reads.take_ready(applied=9, revision=1) == []
     assert _ids(reads.take_ready(applied=10, revision=1)) == [1]
 
@@ -71,11 +71,11 @@ def test_a_confirmed_read_waits_until_its_index_is_applied() -> None:
 def test_retry_has_a_new_context_and_the_old_response_is_ignored() -> None:
     reads = _reads()
     reads.on_read(_read(1))
-    first = reads.begin_round(0.0)
+    first = reads.start_round(0.0)
     for _ in range(3):
         reads.tick()
     assert reads.wants_round()
-    second = reads.begin_round(0.0)
+    second = reads.start_round(0.0)
     assert second != first
     reads.confirm(first, index=10)
     assert reads.take_ready(applied=10, revision=1) == []
@@ -86,7 +86,7 @@ def test_retry_has_a_new_context_and_the_old_response_is_ignored() -> None:
 def test_a_round_that_is_abandoned_gives_its_reads_back_in_order() -> None:
     reads = _reads()
     reads.on_read(_read(1))
-    context = reads.begin_round(0.0)
+    context = reads.start_round(0.0)
     reads.on_read(_read(2))
     reads.abandon_round(context + 50)  # another one: no effect
     assert not reads.wants_round()
@@ -98,7 +98,7 @@ def test_min_revision_holds_a_local_and_a_linearizable_read() -> None:
     reads = _reads()
     reads.on_read(_read(1, Consistency.LOCAL, min_revision=5))
     reads.on_read(_read(2, min_revision=5))
-    reads.confirm(reads.begin_round(0.0), index=1)
+    reads.confirm(reads.start_round(0.0), index=1)
     assert reads.take_ready(applied=1, revision=4) == []
     assert reads.take_unconfirmed(revision=4, now=0.0) == []
     assert _ids(reads.take_ready(applied=2, revision=5)) == [2]
@@ -109,9 +109,9 @@ def test_expired_and_cancelled_reads_leave_wherever_they_wait() -> None:
     reads = _reads()
     for number, deadline in ((1, 1.0), (2, 9.0), (3, 9.0)):
         reads.on_read(_read(number, deadline=deadline))
-    context = reads.begin_round(0.0)
+    context = reads.start_round(0.0)
     reads.on_read(_read(4, deadline=1.0))
-    assert sorted(_ids(reads._expire_unasked(2.0))) == [1, 4]
+    assert sorted(_ids(reads._expire_unconfirmed(2.0))) == [1, 4]
     reads.cancel(3)
     reads.confirm(context, index=1)
     assert _ids(reads.take_ready(applied=1, revision=1)) == [2]
@@ -140,19 +140,19 @@ def test_thousands_of_clients_that_leave_cost_a_few_steps_each() -> None:
         consistency = Consistency.LOCAL if place < 2 else Consistency.LINEARIZABLE
         reads.on_read(_read(Watched(number), consistency, min_revision=9))
         if place == 4 and reads.wants_round():
-            reads.confirm(reads.begin_round(0.0), index=1)
+            reads.confirm(reads.start_round(0.0), index=1)
             reads.take_ready(applied=1, revision=1)
         elif place == 5 and reads.wants_round():
             # One round each, as when apply is far behind.
-            reads.confirm(reads.begin_round(0.0), index=10)
+            reads.confirm(reads.start_round(0.0), index=10)
         elif place == 6 and reads.wants_round():
-            reads.begin_round(0.0)
+            reads.start_round(0.0)
     # Half of the unconfirmed reads could be served, but did not fit in the turn.
     reads._unserved.put(reads.take_unconfirmed(revision=9, now=0.0))
     for number in range(count, 2 * count):
         reads.on_read(_read(Watched(number)))
     reads.abandon_round()
-    reads.confirm(reads.begin_round(0.0), index=1)
+    reads.confirm(reads.start_round(0.0), index=1)
     reads._ready.put(reads.take_ready(applied=1, revision=1))
     for number in reversed(range(1, 2 * count)):
         reads.cancel(Watched(number))
@@ -166,14 +166,14 @@ def test_cancelled_read_is_found_in_any_queue() -> None:
     reads = _reads()
     for number in range(1, 9):
         reads.on_read(_read(number, min_revision=9 if number > 4 else 0))
-    reads.abandon_round(reads.begin_round(0.0))
+    reads.abandon_round(reads.start_round(0.0))
     reads.cancel(1)
-    context = reads.begin_round(0.0)
+    context = reads.start_round(0.0)
     reads.on_read(_read(9))
     reads.cancel(2)
     reads.abandon_round(context)  # reads that arrived during the round join the others
     reads.cancel(9)
-    reads.confirm(reads.begin_round(0.0), index=1)
+    reads.confirm(reads.start_round(0.0), index=1)
     reads.cancel(5)
     assert _ids(reads.take_ready(applied=1, revision=1)) == [3, 4]
     reads.cancel(6)
@@ -187,7 +187,7 @@ def test_reads_left_over_from_one_turn_come_first_in_the_next() -> None:
     for number in range(1, 6):
         reads.on_read(_read(number))
         reads.on_read(_read(10 + number, Consistency.LOCAL, deadline=number))
-    reads.confirm(reads.begin_round(0.0), index=1)
+    reads.confirm(reads.start_round(0.0), index=1)
     reads._ready.put(reads.take_ready(applied=1, revision=1)[1:])
     reads._unserved.put(reads.take_unconfirmed(revision=1, now=0.0)[1:])
     assert _count(reads) == 8
@@ -196,7 +196,7 @@ def test_reads_left_over_from_one_turn_come_first_in_the_next() -> None:
     assert _ids(reads._expire_lagging(2.0)) == [12]
     reads.on_read(_read(6))
     reads.on_read(_read(16, Consistency.LOCAL))
-    reads.confirm(reads.begin_round(0.0), index=1)
+    reads.confirm(reads.start_round(0.0), index=1)
     had_unserved = _has_unserved(reads)
     assert had_unserved
     assert _count(reads) == 7
@@ -221,9 +221,9 @@ def test_round_is_not_started_if_all_its_clients_left() -> None:
 def test_the_barrier_asks_for_a_round_of_its_own_until_it_is_confirmed() -> None:
     reads = Reads(_no_answer, first_context=1, retry_ticks=3, count_max=10)
     assert reads.wants_round()
-    reads.abandon_round(reads.begin_round(0.0))
+    reads.abandon_round(reads.start_round(0.0))
     assert reads.wants_round()
-    reads.confirm(reads.begin_round(0.0), index=33)
+    reads.confirm(reads.start_round(0.0), index=33)
     assert reads.barrier_index == 33
     assert not reads.wants_round()
 
@@ -232,7 +232,7 @@ def test_a_round_that_the_core_drops_is_asked_again_after_a_tick() -> None:
     """An immediate retry would keep this node and a former leader busy."""
     reads = _reads()
     reads.on_read(_read(1))
-    context = reads.begin_round(0.0)
+    context = reads.start_round(0.0)
     reads.drop_round(context + 50)  # another one: no effect
     reads.drop_round(context)
     assert list(reads.waiting) == [1]
@@ -245,7 +245,7 @@ def test_age_counts_from_the_start_of_an_applied_round() -> None:
     reads = _reads()
     assert reads.age_seconds(1.0) is None
     reads.on_read(_read(1))
-    context = reads.begin_round(2.0)
+    context = reads.start_round(2.0)
     reads.confirm(context, index=10)
     reads.take_ready(applied=9, revision=1)
     assert reads.age_seconds(3.0) is None
@@ -257,7 +257,7 @@ def test_a_bounded_read_beyond_its_bound_becomes_linearizable() -> None:
     reads = _reads()
     reads.on_read(_read(1, Consistency.BOUNDED, max_stale_seconds=5.0))
     assert reads.take_unconfirmed(revision=1, now=0.0) == []  # nothing is known yet
-    reads.confirm(reads.begin_round(1.0), index=10)
+    reads.confirm(reads.start_round(1.0), index=10)
     assert _ids(reads.take_ready(applied=10, revision=1)) == [1]
 
     reads.on_read(_read(2, Consistency.BOUNDED, max_stale_seconds=5.0))
@@ -269,7 +269,7 @@ def test_a_bounded_read_beyond_its_bound_becomes_linearizable() -> None:
 
 def test_a_bounded_read_waits_for_its_revision_as_long_as_its_bound_holds() -> None:
     reads = _reads()
-    reads.confirm(reads.begin_round(0.0), index=1)
+    reads.confirm(reads.start_round(0.0), index=1)
     reads.take_ready(applied=1, revision=1)
     reads.on_read(_read(1, Consistency.BOUNDED, min_revision=7, max_stale_seconds=5.0))
     assert reads.take_unconfirmed(revision=6, now=4.0) == []
@@ -281,10 +281,10 @@ def test_a_bounded_read_waits_for_its_revision_as_long_as_its_bound_holds() -> N
 def test_expiry_distinguishes_a_lagging_store_from_a_missing_leader() -> None:
     reads = _reads()
     reads.on_read(_read(1, deadline=1.0))
-    reads.confirm(reads.begin_round(0.0), index=10)
+    reads.confirm(reads.start_round(0.0), index=10)
     reads.on_read(_read(2, Consistency.LOCAL, min_revision=9, deadline=1.0))
     reads.on_read(_read(3, deadline=1.0))
-    assert _ids(reads._expire_unasked(2.0)) == [3]
+    assert _ids(reads._expire_unconfirmed(2.0)) == [3]
     assert sorted(_ids(reads._expire_lagging(2.0))) == [1, 2]
     assert _count(reads) == 0
 
@@ -325,7 +325,7 @@ def test_local_read_reports_its_maximum_age():
     client.reads.on_read(_read(1, Consistency.LOCAL))
     client.reads.serve(client.store, now=1.0)
     assert client.answers == {1: Stale(ReadResult(None, 0), None)}
-    client.reads.confirm(client.reads.begin_round(2.0), index=0)
+    client.reads.confirm(client.reads.start_round(2.0), index=0)
     client.reads.on_read(_read(2, Consistency.LOCAL))
     client.reads.serve(client.store, now=2.25)
     assert client.answers[2] == Stale(ReadResult(None, 0), 0.25)

@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from raftkv.node.events import Look, Tick
+from raftkv.node.events import PollMembers, Tick
 from raftkv.node.messages import PeerMessage, Report, ReportRequest
-from raftkv.node.reports import ASK_SECONDS_MIN, ROLE_CHANGES_MAX, Reports
+from raftkv.node.reports import POLL_SECONDS_MIN, ROLE_CHANGES_MAX, Reports
 from raftkv.node.status import cluster_of
 from raftkv.raft import Role
 from tests.node.test_stalls_and_slices import Alone
@@ -65,7 +65,7 @@ class Members:
         return None if found is None else msgspec.structs.asdict(found)
 
     def look(self, number: int) -> None:
-        self.reports[number].look(self.rafts[number], self.now)
+        self.reports[number].poll(self.rafts[number], self.now)
 
 
 def test_nothing_is_sent_without_a_poll() -> None:
@@ -124,7 +124,7 @@ def test_concurrent_polls_send_one_request() -> None:
     for _ in range(10):
         members.look(SLOW)
     assert len(members.sent) == 4  # two requests, two reports
-    members.now += ASK_SECONDS_MIN
+    members.now += POLL_SECONDS_MIN
     members.look(SLOW)
     assert len(members.sent) == 8
 
@@ -178,7 +178,7 @@ def test_a_node_remembers_its_last_elections() -> None:
     assert [change.role for change in changes][-1] == "leader"
     assert changes[-1].leader_name == "n1"
     assert changes[-1].seconds_ago >= 0
-    alone.handle(Look())
+    alone.handle(PollMembers())
     report = cluster_of(alone.node, alone.now).members[0].report
     assert report is not None
     assert (report.role, report.term) == ("leader", changes[-1].term)
@@ -198,32 +198,32 @@ def test_etcd_api_can_be_enabled_once_all_members_report_support() -> None:
     members = Members()
     leader = members.rafts[LEADER]
     reports = members.reports[LEADER]
-    assert not reports.may_speak_etcd(leader, members.now), "nobody wants them"
+    assert not reports.can_enable_etcd(leader, members.now), "nobody wants them"
     members.silent = SLOW
-    members.reports[FOLLOWER].want_etcd(members.rafts[FOLLOWER], members.now)
-    assert not reports.may_speak_etcd(leader, members.now), "one has not answered"
+    members.reports[FOLLOWER].request_etcd(members.rafts[FOLLOWER], members.now)
+    assert not reports.can_enable_etcd(leader, members.now), "one has not answered"
     members.silent = 0
-    members.now += ASK_SECONDS_MIN
-    members.reports[FOLLOWER].want_etcd(members.rafts[FOLLOWER], members.now)
-    assert reports.may_speak_etcd(leader, members.now)
+    members.now += POLL_SECONDS_MIN
+    members.reports[FOLLOWER].request_etcd(members.rafts[FOLLOWER], members.now)
+    assert reports.can_enable_etcd(leader, members.now)
     # One of them is restarted with an older version.
-    older = msgspec.structs.replace(reports._received[SLOW][1], question=0)
+    older = msgspec.structs.replace(reports._received[SLOW][1], poll_id=0)
     reports.received(SLOW, older, leader, STORE, members.now)
-    assert not reports.may_speak_etcd(leader, members.now)
+    assert not reports.can_enable_etcd(leader, members.now)
 
 
 def test_reported_etcd_support_expires() -> None:
     members = Members()
     leader = members.rafts[LEADER]
-    members.reports[LEADER].want_etcd(leader, members.now)
-    assert members.reports[LEADER].may_speak_etcd(leader, members.now + 1)
-    assert not members.reports[LEADER].may_speak_etcd(leader, members.now + 4)
+    members.reports[LEADER].request_etcd(leader, members.now)
+    assert members.reports[LEADER].can_enable_etcd(leader, members.now + 1)
+    assert not members.reports[LEADER].can_enable_etcd(leader, members.now + 4)
 
 
 def test_single_node_enables_the_etcd_api() -> None:
     alone = Alone()
     assert not alone.node.etcd_enabled
-    alone.handle(Look(wants_etcd=True))
+    alone.handle(PollMembers(wants_etcd=True))
     alone.handle(Tick())
     alone.settle()
     alone.handle()
@@ -234,7 +234,7 @@ def test_new_commands_need_a_recent_report_from_every_member() -> None:
     members = Members()
     raft, reports = members.rafts[FOLLOWER], members.reports[FOLLOWER]
     assert not reports.all_know_commands(raft, members.now)
-    reports.look(raft, members.now)
+    reports.poll(raft, members.now)
     assert reports.all_know_commands(raft, members.now)
     assert not reports.all_know_commands(raft, members.now + 4)
     older = msgspec.structs.replace(reports._received[SLOW][1], command_level=0)

@@ -8,12 +8,12 @@ import pytest
 from raftkv.kv.commands import Put, encode_command
 from raftkv.node import snapshots as snapshots_module
 from raftkv.node.events import (
-    Answer,
+    BackupChunk,
     BackupEndRequest,
     BackupOpened,
-    BackupPiece,
     BackupReadRequest,
     BackupRequest,
+    Result,
     SnapshotRequest,
     SnapshotTaken,
     SubmitDisk,
@@ -51,7 +51,7 @@ def files_in(machine: Machine, directory: str) -> list[str]:
     return [path for path in machine.disk.paths() if path.startswith(directory + "/")]
 
 
-def put(script: Script, machine: Machine, count: int, answers: list[Answer]) -> None:
+def put(script: Script, machine: Machine, count: int, answers: list[Result]) -> None:
     """Write ``count`` values, a few at a time, and wait for all responses."""
     for number in range(count):
         command = encode_command(Put(b"key %d" % (number % 50), VALUE))
@@ -154,7 +154,7 @@ def test_a_snapshot_of_another_format_is_refused_when_it_is_offered(
     machines = script.cluster.machines
     with monkeypatch.context() as newer:
         newer.setattr(snapshots_module, "FORMAT", 99)
-        taken: list[Answer] = []
+        taken: list[Result] = []
         script.cluster.request(leader, SnapshotRequest, taken.append)
         script.until(lambda: bool(taken), "the snapshot of the newer version")
     script.only_links(machines)
@@ -163,7 +163,7 @@ def test_a_snapshot_of_another_format_is_refused_when_it_is_offered(
     assert not files_in(follower, SNAPSHOTS)
     # The old version leads again, or the follower is upgraded: what is offered then is taken.
     put(script, leader, 10, [])
-    again: list[Answer] = []
+    again: list[Result] = []
     script.cluster.request(leader, SnapshotRequest, again.append)
     script.until(lambda: bool(again), "a snapshot of this version")
     script.until(lambda: converged(script, machines), "all to be alike")
@@ -291,7 +291,7 @@ def test_requested_snapshot_completes_when_it_is_durable() -> None:
     (machine,) = script.cluster.machines
     script.elected([machine])
     put(script, machine, 10, [])
-    answers: list[Answer] = []
+    answers: list[Result] = []
     script.cluster.request(machine, SnapshotRequest, answers.append)
     script.until(lambda: bool(answers), "the snapshot")
     (taken,) = answers
@@ -307,7 +307,7 @@ def test_snapshot_that_does_not_fit_is_refused_and_the_node_continues() -> None:
     put(script, machine, 10, [])
     machine.disk.capacity_bytes = sum(len(machine.disk.read(p)) for p in machine.disk.paths())
     machine.disk.capacity_bytes += 1000
-    answers: list[Answer] = []
+    answers: list[Result] = []
     script.cluster.request(machine, SnapshotRequest, answers.append)
     script.until(lambda: bool(answers), "an answer")
     (answer,) = answers
@@ -322,7 +322,7 @@ def test_damaged_snapshot_of_the_leader_is_recreated() -> None:
     script = Script(8, 3, NEVER)
     leader, _ = leave_behind(script)
     machines = script.cluster.machines
-    answers: list[Answer] = []
+    answers: list[Result] = []
     script.cluster.request(leader, SnapshotRequest, answers.append)
     script.until(lambda: bool(answers), "the snapshot")
     (path,) = files_in(leader, SNAPSHOTS)
@@ -369,7 +369,7 @@ def test_snapshot_requested_around_an_install_completes(moment: str) -> None:
     script = Script(11, 3, NEVER)
     leader, follower = leave_behind(script)
     machines = script.cluster.machines
-    answers: list[Answer] = []
+    answers: list[Result] = []
     script.only_links(machines)
     if moment == "before":
         script.until(lambda: script.raft(follower).log.is_installing, "the core to take it")
@@ -387,7 +387,7 @@ def test_concurrent_backups_are_bounded() -> None:
     (machine,) = script.cluster.machines
     script.elected([machine])
     put(script, machine, 10, [])
-    answers: list[Answer] = []
+    answers: list[Result] = []
     for _ in range(BACKUPS_MAX + 2):
         script.cluster.request(machine, BackupRequest, answers.append)
     script.until(lambda: len(answers) == BACKUPS_MAX + 2, "all answers")
@@ -405,8 +405,8 @@ def test_a_snapshot_has_all_that_was_written_before_it_was_asked_for() -> None:
     (machine,) = script.cluster.machines
     script.elected([machine])
     put(script, machine, 10, [])
-    first: list[Answer] = []
-    second: list[Answer] = []
+    first: list[Result] = []
+    second: list[Result] = []
     script.cluster.request(machine, SnapshotRequest, first.append)
     put(script, machine, 1, [])
     assert first == [], "the first is still being made"
@@ -421,7 +421,7 @@ def test_abandoned_backup_is_not_confused_with_the_next_one() -> None:
     (machine,) = script.cluster.machines
     script.elected([machine])
     put(script, machine, 10, [])
-    answers: list[Answer] = []
+    answers: list[Result] = []
     script.cluster.request(machine, BackupRequest, answers.append)
     script.until(lambda: len(answers) == 1, "a backup")
     given_up_at = script.world.now + IDLE_SECONDS
@@ -440,4 +440,4 @@ def test_abandoned_backup_is_not_confused_with_the_next_one() -> None:
     script.until(lambda: len(answers) == 4, "both pieces")
     refused = [answer for answer in answers if isinstance(answer, Failure)]
     assert [failure.code for failure in refused] == [FailureCode.DEADLINE]
-    assert any(isinstance(answer, BackupPiece) for answer in answers)
+    assert any(isinstance(answer, BackupChunk) for answer in answers)

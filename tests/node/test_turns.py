@@ -15,13 +15,13 @@ from raftkv.node.events import (
     Get,
     ReadRequest,
     Reply,
+    SetCommitTimer,
     SubmitDisk,
-    TellCommitSoon,
     Tick,
     WriteRequest,
 )
 from raftkv.node.messages import PeerFrame
-from raftkv.node.outbox import CommitNews
+from raftkv.node.outbox import CommitNotices
 from raftkv.node.status import status_of
 from raftkv.raft import (
     Append,
@@ -217,22 +217,22 @@ def test_backlog_is_deferred_once_and_then_applied_slice_by_slice() -> None:
 
 def test_commit_notice_travels_with_the_next_message() -> None:
     effects: list[Effect] = []
-    notices = CommitNews(0.5, effects.append)
+    notices = CommitNotices(0.5, effects.append)
     first, second = (Append(1, peer, 1, 1, 1, 5, 5, ()) for peer in (2, 3))
     newer = Append(1, 2, 1, 1, 1, 6, 6, ())
     for message in (first, second, newer):
         assert notices.hold(message, 0.0)
-    assert effects == [TellCommitSoon(0.5)]
+    assert effects == [SetCommitTimer(0.5)]
     assert notices.take(3) == second
     assert notices.take(3) is None
     assert notices.take_all() == [newer]
     assert notices.take_all() == []
     assert notices.hold(first, 0.0)
-    assert effects == [TellCommitSoon(0.5)] * 2
+    assert effects == [SetCommitTimer(0.5)] * 2
 
 
 def test_commit_notices_wait_only_while_entries_follow_in_time() -> None:
-    notices = CommitNews(0.5, lambda _: None)
+    notices = CommitNotices(0.5, lambda _: None)
     commit = Append(1, 2, 1, 1, 1, 5, 5, ())
     entry = Append(1, 2, 1, 1, 1, 5, 5, (Entry(1, 6, EntryType.NORMAL, b""),))
     assert notices.hold(commit, 0.0)

@@ -19,7 +19,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.store import Store
 from raftkv.node.settings import NodeSettings
-from raftkv.node.upkeep import REVISIONS_MAX, UNDER_WAY_MAX, Chores, Upkeep
+from raftkv.node.upkeep import IN_FLIGHT_MAX, REVISIONS_MAX, Chores, Upkeep
 from raftkv.raft import Entry, EntryType
 
 TICK = 0.02
@@ -118,12 +118,12 @@ def test_a_new_leader_counts_from_its_election() -> None:
 
 def test_command_in_flight_is_not_proposed_again_until_it_is_applied() -> None:
     leader = Leader()
-    for _ in range(UNDER_WAY_MAX + 10):
+    for _ in range(IN_FLIGHT_MAX + 10):
         leader.apply(GrantLease(1, 10))
     leader.apply(Stamp(10_000))
     chores = leader.turn()
     first = [decode_command(command) for command in chores.commands]
-    assert len(first) == UNDER_WAY_MAX
+    assert len(first) == IN_FLIGHT_MAX
     assert all(isinstance(command, Expire) for command in first)
     leader.upkeep.proposed(chores, leader.store.applied_index + 1)
     assert leader.commands() == []
@@ -176,13 +176,13 @@ def test_write_that_waits_for_space_triggers_compaction() -> None:
     for _ in range(3):
         leader.apply(Put(b"k", bytes(20_000)))
     assert leader.commands() == []
-    leader.upkeep.make_room()
+    leader.upkeep.free_space()
     leader.pass_time(0.1)
     assert leader.store.compacted_revision == 2
-    leader.upkeep.make_room()
+    leader.upkeep.free_space()
     leader.pass_time(0.1)
     assert leader.store.logical_bytes < 21_000
-    leader.upkeep.make_room()
+    leader.upkeep.free_space()
     assert leader.commands() == [], "there is nothing to forget"
 
 

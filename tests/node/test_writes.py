@@ -8,7 +8,7 @@ from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import Replayed, Written, encode_outcome
 from raftkv.kv.store import Store
 from raftkv.node.events import (
-    Answer,
+    Result,
     WriteRequest,
 )
 from raftkv.node.messages import (
@@ -40,7 +40,7 @@ class Harness:
 
     def __init__(self, **changes: Any) -> None:
         settings = NodeSettings("n1", "n1:1", "http://n1", "test", **changes)
-        self.answers: dict[RequestId, Answer] = {}
+        self.answers: dict[RequestId, Result] = {}
         self.sent: list[tuple[NodeId, PeerMessage]] = []
         self.raft: Any = FakeRaft()
         self.store = Store(MemoryEngine())
@@ -48,12 +48,12 @@ class Harness:
         self.writes = Writes(
             settings,
             incarnation=99,
-            answer=self._answer,
+            respond=self._answer,
             send=lambda peer, message: self.sent.append((peer, message)),
         )
         self.writes.pending.peer_up(LEADER)
 
-    def _answer(self, request: RequestId, answer: Answer) -> None:
+    def _answer(self, request: RequestId, answer: Result) -> None:
         assert request not in self.answers, "a second answer"
         self.answers[request] = answer
 

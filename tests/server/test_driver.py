@@ -14,6 +14,7 @@ from raftkv.node.events import (
     Bootstrapped,
     BootstrapRequest,
     CancelRequest,
+    CommitTimerExpired,
     Consistency,
     Continue,
     DiskDone,
@@ -23,15 +24,14 @@ from raftkv.node.events import (
     Event,
     FrameReceived,
     Get,
-    Look,
+    PollMembers,
     ReadRequest,
     ReadResult,
     Reply,
     RoleChanged,
+    SetCommitTimer,
     Stop,
     SubmitDisk,
-    TellCommit,
-    TellCommitSoon,
     Tick,
     WriteRequest,
 )
@@ -158,29 +158,29 @@ async def test_continue_calls_the_node_again_without_an_event(setting: Setting) 
 
 
 async def test_an_event_from_which_nothing_follows_waits_for_the_next_one(setting: Setting) -> None:
-    node = FakeNode(patient=[Look()])
+    node = FakeNode(patient=[PollMembers()])
     driver = setting.driver(node)
-    driver.post(Look())
+    driver.post(PollMembers())
     await asyncio.sleep(0)  # a turn would be due by now
     await asyncio.sleep(0)
     assert node.turns == []
     driver.post(Tick())
     await until("a turn", lambda: node.turns)
-    assert node.turns == [[Look(), Tick()]]
+    assert node.turns == [[PollMembers(), Tick()]]
 
 
 async def test_commit_of_a_commit_are_told_once_after_the_last_that_came_soon(
     setting: Setting,
 ) -> None:
-    effects: dict[type, Sequence[Effect]] = {Tick: [TellCommitSoon(0.01)]}
+    effects: dict[type, Sequence[Effect]] = {Tick: [SetCommitTimer(0.01)]}
     node = FakeNode(react=lambda event: effects.get(type(event), ()))
     driver = setting.driver(node)
     for _ in range(3):
         driver.post(Tick())
         await asyncio.sleep(0)
-    await until("told", lambda: node.events(TellCommit))
+    await until("told", lambda: node.events(CommitTimerExpired))
     await asyncio.sleep(0.03)
-    assert node.events(TellCommit) == [TellCommit()]
+    assert node.events(CommitTimerExpired) == [CommitTimerExpired()]
 
 
 async def test_a_timer_that_is_put_off_does_not_spin(
@@ -195,7 +195,7 @@ async def test_a_timer_that_is_put_off_does_not_spin(
         on_timer(self)
 
     monkeypatch.setattr(Driver, "_on_commit_timer", count)
-    effects: dict[type, Sequence[Effect]] = {Tick: [TellCommitSoon(0.002)]}
+    effects: dict[type, Sequence[Effect]] = {Tick: [SetCommitTimer(0.002)]}
     driver = setting.driver(FakeNode(react=lambda event: effects.get(type(event), ())))
     for _ in range(300):
         driver.post(Tick())

@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from random import Random
 
-from raftkv.node.events import Answer, ConfigChangeRequest, TransferRequest
+from raftkv.node.events import ConfigChangeRequest, Result, TransferRequest
 from raftkv.node.messages import ConfigChanged, Failure, FailureCode, Transferred
 from raftkv.raft.configuration import (
     AddLearner,
@@ -128,7 +128,7 @@ class Administrator:
             lambda answer: self._transferred(target, answer),
         )
 
-    def _transferred(self, target: NodeId | None, answer: Answer | None) -> None:
+    def _transferred(self, target: NodeId | None, answer: Result | None) -> None:
         if isinstance(answer, Transferred):
             assert target in (None, answer.leader), "another leads than was asked for"
             self.reached["leadership transferred"] += 1
@@ -159,7 +159,7 @@ class Administrator:
             changes += [ReplaceMember(self._random.choice(conf.voters), learner)] * 8
         return changes
 
-    def _changed(self, change: ConfigChange, answer: Answer | None) -> None:
+    def _changed(self, change: ConfigChange, answer: Result | None) -> None:
         if isinstance(answer, ConfigChanged):
             is_back = isinstance(change, AddLearner) and change.rejoins
             name = "return of a removed member" if is_back else type(change).__name__
@@ -190,7 +190,7 @@ class Administrator:
         self,
         machine: Machine,
         make: Callable[[int, float], ConfigChangeRequest | TransferRequest],
-        answered: Callable[[Answer | None], None],
+        answered: Callable[[Result | None], None],
     ) -> None:
         process = machine.process
         assert process is not None
@@ -198,7 +198,7 @@ class Administrator:
         deadline = self._cluster.clock(machine) + TIMEOUT_SECONDS
         over = False
 
-        def finish(answer: Answer | None) -> None:
+        def finish(answer: Result | None) -> None:
             nonlocal over
             if not over and (answer is None or machine.process is process):
                 over = True
@@ -213,7 +213,7 @@ class Administrator:
         machine: Machine,
         process: Process,
         until: float,
-        finish: Callable[[Answer | None], None],
+        finish: Callable[[Result | None], None],
     ) -> None:
         """No answer comes from a process that died, or paused for long."""
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from random import Random
 
 from raftkv.kv.ranges import Range
-from raftkv.node.events import Answer, Consistency, ReadRequest
+from raftkv.node.events import Consistency, ReadRequest, Result
 from raftkv.raft.configuration import majority
 from raftkv.raft.messages import ConfState, Index, NodeId, Term
 from raftkv.raft.rawnode import RawNode
@@ -189,7 +189,7 @@ class AimedFaults:
         oracle, query = self._oracle, Range()
         least = oracle.acknowledged
 
-        def answered(answer: Answer) -> None:
+        def answered(answer: Result) -> None:
             if machine.process is process:
                 oracle.read_answered(query, least, answer)
 

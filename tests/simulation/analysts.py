@@ -26,7 +26,7 @@ from raftkv.kv.commands import (
     encode_command,
 )
 from raftkv.kv.ranges import Range
-from raftkv.node.events import Answer, Consistency, Get, ReadRequest, WriteRequest
+from raftkv.node.events import Consistency, Get, ReadRequest, Result, WriteRequest
 from raftkv.node.messages import Failure, FailureCode
 from tests.simulation.cluster import Cluster, Machine, Process
 from tests.simulation.oracle import Oracle
@@ -176,7 +176,7 @@ class _Task:
             )
         self._world.after(TIMEOUT_SECONDS + 0.3, partial(self._give_up, self._try))
 
-    def _answered(self, try_: int, machine: Machine, process: Process, answer: Answer) -> None:
+    def _answered(self, try_: int, machine: Machine, process: Process, answer: Result) -> None:
         if try_ != self._try or machine.process is not process:
             return  # an answer that a dead process never sent, or that nobody waits for
         if self._command is not None:

@@ -13,8 +13,8 @@ from typing_extensions import override
 
 from raftkv.node.events import (
     Advanced,
-    Answer,
     BootstrapRequest,
+    CommitTimerExpired,
     Continue,
     DiskDone,
     Diverged,
@@ -22,12 +22,12 @@ from raftkv.node.events import (
     Event,
     PeersChanged,
     Reply,
+    Result,
     RoleChanged,
     Send,
+    SetCommitTimer,
     Stop,
     SubmitDisk,
-    TellCommit,
-    TellCommitSoon,
     Tick,
     UsersKnown,
 )
@@ -89,7 +89,7 @@ class Process:
 
     node: SimulatedNode
     clock_offset_seconds: float = 0.0  # what its clock showed when the world began
-    requests: dict[RequestId, Callable[[Answer], None]] = field(default_factory=dict)
+    requests: dict[RequestId, Callable[[Result], None]] = field(default_factory=dict)
     inbox: list[Event] = field(default_factory=list)
     is_turn_due: bool = False
     is_paused: bool = False
@@ -97,7 +97,7 @@ class Process:
     pending_disk: dict[int, SubmitDisk] = field(default_factory=dict)
     is_older: bool = False  # a version that writes its files as `old_formats` says
     life: int = 0  # of a copy: as the network knows it
-    news_told: int = 0  # how often it asked for a `TellCommit`; only the last one counts
+    news_told: int = 0  # how often it asked for a `CommitTimerExpired`; only the last one counts
 
 
 class Machine:
@@ -281,7 +281,7 @@ class Cluster:
         self,
         machine: Machine,
         make: Callable[[RequestId], Event],
-        answered: Callable[[Answer], None],
+        answered: Callable[[Result], None],
     ) -> RequestId:
         """Give a client's request to the machine's process, which must be running; its id."""
         process = machine.process
@@ -362,12 +362,12 @@ class Cluster:
                 self.network.send(frame)
             case SubmitDisk():
                 self._submit(machine, process, effect)
-            case Reply(id=request_id, answer=answer):
+            case Reply(id=request_id, result=answer):
                 process.requests.pop(request_id)(answer)
             case RoleChanged(role=role, term=term, leader=leader):
                 self.on_role_changed(machine)
                 self.world.trace(f"{machine.name} {role} @{term} leader={leader}")
-            case TellCommitSoon(seconds=seconds):
+            case SetCommitTimer(seconds=seconds):
                 self._tell_commit_soon(machine, process, seconds)
             case Continue():
                 self._make_turn_due(machine, process)
@@ -390,7 +390,7 @@ class Cluster:
 
         def over() -> None:
             if machine.process is process and process.news_told == number:
-                self.deliver(machine, process, TellCommit())
+                self.deliver(machine, process, CommitTimerExpired())
 
         self.world.after(seconds, over)
 
@@ -452,7 +452,7 @@ class Cluster:
     def found(
         self,
         cluster_id: str,
-        answered: Callable[[Answer], None],
+        answered: Callable[[Result], None],
         founders: list[Machine] | None = None,
     ) -> None:
         """Call bootstrap on the first machine with the list of all, or of ``founders``.

@@ -14,7 +14,7 @@ from random import Random
 from raftkv.kv.changes import Changes, ChangesAfter, KeyChange, read_changes
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
-from raftkv.node.events import Answer, Consistency, ReadRequest, Stale
+from raftkv.node.events import Consistency, ReadRequest, Result, Stale
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from tests.simulation.cluster import Cluster
 from tests.simulation.oracle import Oracle
@@ -122,7 +122,7 @@ class _Follower:
         if try_ == self._try:
             self.pause()
 
-    def _answered(self, try_: int, answer: Answer) -> None:
+    def _answered(self, try_: int, answer: Result) -> None:
         if try_ != self._try:
             return
         found = answer.found if isinstance(answer, Stale) else answer

@@ -24,13 +24,13 @@ from raftkv.kv.records import META_KEY, decode_meta, encode_meta
 from raftkv.kv.slice import Slice
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.node import reads, snapshots
+from raftkv.node.admin import AdminRequests, _RunningChange
 from raftkv.node.authorization import UserTracker
 from raftkv.node.disk_tasks import DiskTasks
 from raftkv.node.events import DiskDone, ReadRequest
 from raftkv.node.messages import ConfigChanged
 from raftkv.node.node import Node
 from raftkv.node.opening import Core
-from raftkv.node.admin import Orders, _Change
 from raftkv.node.pending import Origin
 from raftkv.node.reads import Reads
 from raftkv.node.reports import Reports
@@ -382,10 +382,10 @@ def log_time_runs_ahead() -> Iterator[None]:
 def change_answered_when_appended() -> Iterator[None]:
     """A membership change is confirmed before it is committed."""
 
-    def follow(self: Orders, change: _Change, _raft: RawNode) -> None:
+    def follow(self: AdminRequests, change: _RunningChange, _raft: RawNode) -> None:
         self._end(change, ConfigChanged(change.entry.index))
 
-    with patch.object(Orders, "_follow_change", follow):
+    with patch.object(AdminRequests, "_follow_change", follow):
         yield
 
 
@@ -407,10 +407,10 @@ def copy_is_heard() -> Iterator[None]:
 def etcd_before_all_know_it() -> Iterator[None]:
     """A leader lets commands come that a member of an older version cannot apply."""
 
-    def may_speak_etcd(self: Reports, _raft: RawNode, now: float) -> bool:
-        return now - self._etcd_wanted_at < 1
+    def can_enable_etcd(self: Reports, _raft: RawNode, now: float) -> bool:
+        return now - self._etcd_requested_at < 1
 
-    with patch.object(Reports, "may_speak_etcd", may_speak_etcd):
+    with patch.object(Reports, "can_enable_etcd", can_enable_etcd):
         yield
 
 

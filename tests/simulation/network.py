@@ -18,12 +18,12 @@ from functools import partial
 import msgspec
 
 from raftkv.node.events import Event, FrameReceived, PeerDown, PeerUp
-from raftkv.node.messages import ForwardOrder, ForwardReplies, ForwardWrites, OrderReply, PeerFrame
+from raftkv.node.messages import AdminReply, ForwardAdmin, ForwardReplies, ForwardWrites, PeerFrame
 from raftkv.raft.messages import NodeId
 from raftkv.server.peers.address_book import AddressBook, Caller
 from tests.simulation.world import World
 
-_ONCE = ForwardWrites | ForwardReplies | ForwardOrder | OrderReply
+_ONCE = ForwardWrites | ForwardReplies | ForwardAdmin | AdminReply
 
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODER: msgspec.msgpack.Decoder[PeerFrame] = msgspec.msgpack.Decoder(PeerFrame)

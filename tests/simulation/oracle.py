@@ -23,7 +23,7 @@ from raftkv.kv.outcomes import Item, Outcome, Returned
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
 from raftkv.kv.users import Users
-from raftkv.node.events import Answer, Get, ReadResult
+from raftkv.node.events import Get, ReadResult, Result
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.raft.messages import Entry, EntryType, Index
 from tests.kv.model import Model
@@ -64,7 +64,7 @@ class Oracle:
         assert command not in self._single, "no other request has the same bytes"
         self._single[command] = False
 
-    def write_answered(self, command: bytes, least: int, answer: Answer) -> None:
+    def write_answered(self, command: bytes, least: int, answer: Result) -> None:
         """What a client was told of a write; ``least``: `acknowledged` when it asked."""
         if isinstance(answer, Failure):
             if answer.code is not FailureCode.UNKNOWN and command in self._single:
@@ -74,7 +74,7 @@ class Oracle:
         self._answers.append((command, answer))
         self._acknowledge(answer, least)
 
-    def read_answered(self, query: Get | Range, least: int, answer: Answer) -> None:
+    def read_answered(self, query: Get | Range, least: int, answer: Result) -> None:
         """The same of a linearizable read."""
         if isinstance(answer, Failure):
             is_early = answer.code is FailureCode.FUTURE_REVISION and query.revision <= least

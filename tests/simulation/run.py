@@ -17,7 +17,7 @@ import lmdb
 import msgspec
 
 from raftkv.kv.store import Store, StoreError
-from raftkv.node.events import Answer, Bootstrapped, Effect
+from raftkv.node.events import Bootstrapped, Effect, Result
 from raftkv.node.opening import Core
 from raftkv.raft.roles import Role
 from raftkv.storage.disk import DiskError
@@ -256,12 +256,12 @@ class _Run:
             lambda: all(machine.is_started for machine in self.cluster.machines),
             "all nodes to start",
         )
-        answers: list[Answer] = []
+        answers: list[Result] = []
         while not answers:
             self._call_bootstrap(answers)
         assert isinstance(answers[0], Bootstrapped), answers[0]
 
-    def _call_bootstrap(self, answers: list[Answer]) -> None:
+    def _call_bootstrap(self, answers: list[Result]) -> None:
         """Make the call, and wait until it is answered or the founder dies over it."""
         first = self.cluster.machines[0]
         self._until(lambda: first.is_started, "the founder to start")

@@ -8,15 +8,15 @@ from functools import partial
 
 from raftkv.kv.commands import Put, encode_command
 from raftkv.node.events import (
-    Answer,
     Bootstrapped,
     ConfigChangeRequest,
     Consistency,
     Event,
     Get,
-    Look,
+    PollMembers,
     ReadRequest,
     ReadResult,
+    Result,
     TransferRequest,
     WriteRequest,
 )
@@ -49,7 +49,7 @@ class Script:
         for machine in self.cluster.machines:
             self.cluster.start(machine)
         self.until(lambda: all(m.is_started for m in self.cluster.machines), "all to start")
-        answers: list[Answer] = []
+        answers: list[Result] = []
         self.cluster.found("c0ffee", answers.append, self.voters)
         self.until(lambda: bool(answers), "an answer to bootstrap")
         assert isinstance(answers[0], Bootstrapped)
@@ -100,14 +100,14 @@ class Script:
         """The machine hears all, but is not heard by these."""
         self.cluster.network.cut({(member_id(machine), member_id(other)) for other in towards})
 
-    def ask(self, machine: Machine, make: Callable[[RequestId, float], Event]) -> list[Answer]:
+    def ask(self, machine: Machine, make: Callable[[RequestId, float], Event]) -> list[Result]:
         """Give a request to the machine: its id and deadline; the list gets the answer."""
-        answers: list[Answer] = []
+        answers: list[Result] = []
         deadline = self.world.now + STEP_SECONDS_MAX / 2
         self.cluster.request(machine, lambda rid: make(rid, deadline), answers.append)
         return answers
 
-    def answer(self, machine: Machine, make: Callable[[RequestId, float], Event]) -> Answer:
+    def answer(self, machine: Machine, make: Callable[[RequestId, float], Event]) -> Result:
         """The same, and wait for the answer."""
         answers = self.ask(machine, make)
         self.until(lambda: bool(answers), "an answer")
@@ -115,13 +115,13 @@ class Script:
 
     def change(
         self, machine: Machine, change: ConfigChange, config_index: int | None = None
-    ) -> Answer:
+    ) -> Result:
         """The answer to a change of the membership, asked of the machine."""
         return self.answer(
             machine, lambda rid, until: ConfigChangeRequest(rid, change, config_index, until)
         )
 
-    def transfer(self, machine: Machine, target: NodeId | None) -> Answer:
+    def transfer(self, machine: Machine, target: NodeId | None) -> Result:
         """The answer to a transfer, asked of the machine."""
         return self.answer(machine, lambda rid, until: TransferRequest(rid, target, until))
 
@@ -233,7 +233,7 @@ def _read_after_a_sleep(script: Script, sleepers: list[Machine], asked: Machine)
     script.write(new)
     script.until(lambda: _revision(new) == 1, "the write")
 
-    answers: list[Answer] = []
+    answers: list[Result] = []
     deadline = script.world.now + 1.0
     cluster.request(
         asked,
@@ -339,7 +339,7 @@ def member_of_an_older_version(seed: int) -> None:
         assert leader.process is not None
         deadline = script.world.now + seconds
         while script.world.now < deadline and not leader.process.node.etcd_enabled:
-            script.cluster.deliver(leader, leader.process, Look(wants_etcd=True))
+            script.cluster.deliver(leader, leader.process, PollMembers(wants_etcd=True))
             again = script.world.now + 0.1
             script.until(lambda: script.world.now >= again, "a moment")  # noqa: B023
         return leader.process.node.etcd_enabled

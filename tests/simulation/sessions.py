@@ -47,7 +47,7 @@ from raftkv.kv.outcomes import (
 )
 from raftkv.kv.records import decode_current, decode_lock, encode_number
 from raftkv.kv.store import Store
-from raftkv.node.events import Answer, CancelRequest, LockRequest, WriteRequest
+from raftkv.node.events import CancelRequest, LockRequest, Result, WriteRequest
 from raftkv.node.messages import Failure, RequestId
 from tests.simulation.cluster import Cluster, Machine, Process
 from tests.simulation.oracle import Oracle
@@ -350,7 +350,7 @@ class _Walk:
         self._world.after(self._sessions.random.uniform(0.0, 0.05), self._send)
 
     def _answered(
-        self, try_: int, machine: Machine, process: Process | None, answer: Answer
+        self, try_: int, machine: Machine, process: Process | None, answer: Result
     ) -> None:
         if try_ != self._try or machine.process is not process:
             return

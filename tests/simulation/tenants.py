@@ -11,7 +11,7 @@ from random import Random
 from raftkv.kv.commands import ChangeUsers, Command, Put, encode_command
 from raftkv.kv.outcomes import Swept
 from raftkv.kv.users import NO_USERS, User, Users
-from raftkv.node.events import Answer, Consistency, Get, ReadRequest, WriteRequest
+from raftkv.node.events import Consistency, Get, ReadRequest, Result, WriteRequest
 from raftkv.node.messages import Failure, FailureCode
 from tests.simulation.cluster import Cluster, Machine, Process
 from tests.simulation.oracle import Oracle
@@ -72,7 +72,7 @@ class Tenants:
         toggled = {} if name == "anonymous" else {name: None if name in users.users else User()}
         change = ChangeUsers(users.revision, self._random.random() < 0.8, toggled)
 
-        def done(answer: Answer) -> None:
+        def done(answer: Result) -> None:
             if isinstance(answer, Swept):
                 self._acknowledged = max(self._acknowledged, change.revision + 1)
 
@@ -85,7 +85,7 @@ class Tenants:
         deadline, least = self._deadline(machine), self._oracle.acknowledged
         self._oracle.sent_once(command)
 
-        def done(answer: Answer) -> None:
+        def done(answer: Result) -> None:
             self._oracle.write_answered(command, least, answer)
             if isinstance(answer, Failure) and answer.code is FailureCode.UNAUTHENTICATED:
                 self.reached["write of a deleted user refused"] += 1
@@ -113,7 +113,7 @@ class Tenants:
         consistency = self._random.choice((Consistency.LINEARIZABLE, Consistency.LOCAL))
         process, deadline, since = machine.process, self._deadline(machine), self._acknowledged
 
-        def done(answer: Answer) -> None:
+        def done(answer: Result) -> None:
             if isinstance(answer, Failure):
                 return
             self.reached["read of a user served"] += 1

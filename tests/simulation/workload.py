@@ -32,12 +32,12 @@ from raftkv.kv.outcomes import (
 )
 from raftkv.kv.users import User
 from raftkv.node.events import (
-    Answer,
     Consistency,
     Get,
-    Look,
+    PollMembers,
     ReadRequest,
     ReadResult,
+    Result,
     WriteRequest,
 )
 from raftkv.node.messages import Failure, FailureCode
@@ -106,7 +106,7 @@ class Clients:
                 self._change_users(machine, process)
             return self._etcd.random() < 0.5
         if not process.is_older:
-            self._cluster.deliver(machine, process, Look(wants_etcd=True))
+            self._cluster.deliver(machine, process, PollMembers(wants_etcd=True))
         return False
 
     def _change_users(self, machine: Machine, process: Process) -> None:
@@ -234,7 +234,7 @@ class _Request:
             certainty = Certainty.NOT_COMMITTED if self._kind is Kind.GET else Certainty.UNKNOWN
             self._finish(certainty=certainty)
 
-    def _answered(self, answer: Answer) -> None:
+    def _answered(self, answer: Result) -> None:
         if self._is_over or self._machine.process is not self._process:
             return  # an answer that a dead process never sent
         oracle = self._clients.oracle

@@ -32,7 +32,7 @@ from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
-from raftkv.node.bootstrap import founding_configuration
+from raftkv.node.bootstrap import initial_configuration
 from raftkv.node.opening import open_store
 from raftkv.node.settings import NodeSettings
 from raftkv.raft.messages import EntryId, HardState, Member, NodeId
@@ -323,7 +323,7 @@ def restore(
     engine = building.finish()
     revision = restoring.restore(engine, FOUNDING_ENTRY.index, since)
     store = Store(engine)
-    conf = founding_configuration((member,))
+    conf = initial_configuration((member,))
     meta = SnapshotMeta(
         cluster_id=cluster_id,
         last=FOUNDING_ENTRY,

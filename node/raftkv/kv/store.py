@@ -300,7 +300,7 @@ class Store:
         self._etcd_enabled, self.users = slice_.etcd_enabled, slice_.users
         return applied
 
-    def look(self, txn: EtcdTxn) -> Branched | EtcdRefused:
+    def read_txn(self, txn: EtcdTxn) -> Branched | EtcdRefused:
         """Evaluate a transaction that is read-only in every branch."""
         with self.engine.read() as reader:
             # The cast is safe because a read-only transaction never writes.

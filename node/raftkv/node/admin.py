@@ -15,18 +15,18 @@ import msgspec
 
 from raftkv.kv.users import Users
 from raftkv.node.authorization import refusal_of
-from raftkv.node.events import Answer, ConfigChangeRequest, TransferRequest
+from raftkv.node.events import ConfigChangeRequest, Result, TransferRequest
 from raftkv.node.messages import (
+    AdminReply,
     ConfigChanged,
     Failure,
     FailureCode,
-    ForwardOrder,
-    OrderReply,
+    ForwardAdmin,
     PeerMessage,
     RequestId,
     Transferred,
 )
-from raftkv.node.pending import OnTheWay, Origin, Pending
+from raftkv.node.pending import ForwardingQueue, Origin, Pending
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import NodeId, RawNode, Role
 from raftkv.raft.configuration import (
@@ -78,7 +78,7 @@ class _RunningTransfer(msgspec.Struct, eq=False):
     term: Term  # of the leader that hands over
 
 
-class Orders:
+class AdminRequests:
     """Forwards admin requests, and on the leader tracks them to completion."""
 
     def __init__(
@@ -86,7 +86,7 @@ class Orders:
         settings: NodeSettings,
         *,
         incarnation: int,
-        answer: Callable[[RequestId, Answer], None],
+        respond: Callable[[RequestId, Result], None],
         send: Callable[[NodeId, PeerMessage], None],
         users_in_force: Callable[[], Users | None],
     ) -> None:
@@ -94,13 +94,13 @@ class Orders:
         self._users_in_force = users_in_force
         self._incarnation = incarnation
         self._settings = settings
-        self._answer = answer
+        self._respond = respond
         self._send = send
-        self.pending: OnTheWay[_AdminRequest] = OnTheWay()
-        self.begun: list[_RunningChange | _RunningTransfer] = []  # on this leader
+        self.pending: ForwardingQueue[_AdminRequest] = ForwardingQueue()
+        self.running_requests: list[_RunningChange | _RunningTransfer] = []  # on this leader
 
     def __len__(self) -> int:
-        return self.pending.held_count + len(self.pending.forwarded) + len(self.begun)
+        return self.pending.held_count + len(self.pending.forwarded) + len(self.running_requests)
 
     # ---- events -----------------------------------------------------------------------------
 
@@ -117,7 +117,7 @@ class Orders:
 
     def _hold(self, admin: _AdminRequest) -> None:
         if len(self) >= _PENDING_MAX:
-            self._answer(admin.id, _FULL)
+            self._respond(admin.id, _FULL)
         else:
             self.pending.hold(admin)
 
@@ -126,7 +126,7 @@ class Orders:
         for admin in self.pending.lose_peer(peer):
             self._settle(admin, _LINK_BROKE)
 
-    def on_forward(self, sender: NodeId, message: ForwardOrder, raft: RawNode, now: float) -> None:
+    def on_forward(self, sender: NodeId, message: ForwardAdmin, raft: RawNode, now: float) -> None:
         """Start a forwarded request now, or return it to its sender."""
         origin = Origin(sender, message.incarnation, message.id, message.users_revision)
         admin = _AdminRequest(
@@ -134,19 +134,19 @@ class Orders:
         )
         admin.target = message.target
         if raft.role.kind is not Role.LEADER or not self._start(admin, raft):
-            self._send(sender, OrderReply(message.incarnation, message.id, admin.refusal, True))
+            self._send(sender, AdminReply(message.incarnation, message.id, admin.refusal, True))
 
-    def on_reply(self, sender: NodeId, message: OrderReply) -> None:
+    def on_reply(self, sender: NodeId, message: AdminReply) -> None:
         """Handle the leader's response to a forwarded request."""
         if message.incarnation != self._incarnation:
             return
-        admin = self.pending.answered(sender, message.id, gives_back=message.is_given_back)
+        admin = self.pending.take_forwarded(sender, message.id, is_returned=message.is_returned)
         if admin is None:
             return
-        if not message.is_given_back:
-            self._settle(admin, message.answer or _UNKNOWN)
+        if not message.is_returned:
+            self._settle(admin, message.result or _UNKNOWN)
         elif not admin.cancelled:
-            admin.refusal = message.answer if isinstance(message.answer, Failure) else None
+            admin.refusal = message.result if isinstance(message.result, Failure) else None
             self.pending.hold(admin)
 
     def tick(self, raft: RawNode) -> None:
@@ -164,7 +164,7 @@ class Orders:
             self._settle(admin, admin.refusal or no_leader)
         for admin in self.pending.expire_forwarded(now):
             self._settle(admin, _UNKNOWN)
-        for running in self.begun.copy():
+        for running in self.running_requests.copy():
             # The deadline of a forwarded request is enforced by its sender.
             if running.admin.origin is None and running.admin.deadline <= now:
                 self._end(running, _UNKNOWN)
@@ -175,7 +175,7 @@ class Orders:
         """Start or forward the held requests, and respond to the completed ones."""
         if self.pending.held_count:
             self._offer(raft)
-        for running in self.begun.copy():
+        for running in self.running_requests.copy():
             if isinstance(running, _RunningChange):
                 self._follow_change(running, raft)
             else:
@@ -187,14 +187,14 @@ class Orders:
                 if not self._start(admin, raft):
                     self.pending.hold(admin)
             return
-        leader = self.pending.leader_to_ask(raft.leader_id)
+        leader = self.pending.forward_target(raft.leader_id)
         users = self._users_in_force()
         if leader is None or users is None:
             return
         requests = [admin for admin in self.pending.take_held() if self._authorize(admin, users)]
         self.pending.sent(leader, requests)
         for admin in requests:
-            message = ForwardOrder(
+            message = ForwardAdmin(
                 self._incarnation,
                 admin.id,
                 admin.command,
@@ -242,7 +242,7 @@ class Orders:
                 return False
             self._settle(admin, admin.refusal)
             return True
-        self.begun.append(_RunningChange(admin, entry))
+        self.running_requests.append(_RunningChange(admin, entry))
         return True
 
     def _start_transfer(self, admin: _AdminRequest, raft: RawNode) -> bool:
@@ -261,7 +261,7 @@ class Orders:
         else:
             assert target is not None
             raft.transfer_leader(target)
-            self.begun.append(_RunningTransfer(admin, target, raft.term))
+            self.running_requests.append(_RunningTransfer(admin, target, raft.term))
         return True
 
     def _check_target(self, target: NodeId | None, raft: RawNode) -> Failure | None:
@@ -288,44 +288,44 @@ class Orders:
             return
         term = raft.term_of(index)
         if term is None:
-            answer: Answer = _UNKNOWN  # a snapshot has replaced that part of the log
+            result: Result = _UNKNOWN  # a snapshot has replaced that part of the log
         elif term != change.entry.term:
-            answer = _OVERWRITTEN
+            result = _OVERWRITTEN
         elif raft.conf_state.is_joint and raft.config_index == index:
             return
         elif raft.config_index > raft.commit_index:
             return  # the second half of this change, or a later change, is uncommitted
         else:
-            answer = ConfigChanged(raft.config_index)
-        self._end(change, answer)
+            result = ConfigChanged(raft.config_index)
+        self._end(change, result)
 
     def _follow_transfer(self, transfer: _RunningTransfer, raft: RawNode) -> None:
-        answer: Answer
+        result: Result
         if raft.term == transfer.term:
             if raft.role.kind is not Role.LEADER or raft.transferee == transfer.target:
                 return
             detail = "the target did not take over in time"
-            answer = _refusal(NOT_TRANSFERRED, detail)
+            result = _refusal(NOT_TRANSFERRED, detail)
         elif raft.leader_id is None or not _has_committed_in_term(raft):
             return
         elif raft.leader_id == transfer.target:
-            answer = Transferred(transfer.target, raft.term)
+            result = Transferred(transfer.target, raft.term)
         else:
-            answer = _refusal(NOT_TRANSFERRED, f"member {raft.leader_id:016x} became the leader")
-        self._end(transfer, answer)
+            result = _refusal(NOT_TRANSFERRED, f"member {raft.leader_id:016x} became the leader")
+        self._end(transfer, result)
 
-    def _end(self, running: _RunningChange | _RunningTransfer, answer: Answer) -> None:
-        self.begun.remove(running)
-        self._settle(running.admin, answer)
+    def _end(self, running: _RunningChange | _RunningTransfer, result: Result) -> None:
+        self.running_requests.remove(running)
+        self._settle(running.admin, result)
 
-    def _settle(self, admin: _AdminRequest, answer: Answer) -> None:
+    def _settle(self, admin: _AdminRequest, result: Result) -> None:
         if admin.origin is None:
             if self.pending.settle(admin):
-                self._answer(admin.id, answer)
+                self._respond(admin.id, result)
             return
-        assert isinstance(answer, ConfigChanged | Transferred | Failure)
+        assert isinstance(result, ConfigChanged | Transferred | Failure)
         origin = admin.origin
-        self._send(origin.peer, OrderReply(origin.incarnation, origin.id, answer, False))
+        self._send(origin.peer, AdminReply(origin.incarnation, origin.id, result, False))
 
 
 def best_successor(
@@ -367,7 +367,7 @@ ASK_AGAIN_SECONDS = 3.0
 
 
 class HandOver:
-    """Decides when and to whom a node transfers leadership, while draining or on a disk stall.
+    """Picks the time and target of a leadership transfer, while draining or on a disk stall.
 
     The core performs the transfer itself (thesis 3.10).
     """

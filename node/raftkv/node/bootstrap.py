@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from raftkv.node.disk_tasks import DiskTasks
-from raftkv.node.events import Answer, Bootstrapped, BootstrapRequest
+from raftkv.node.events import Bootstrapped, BootstrapRequest, Result
 from raftkv.node.messages import Failure, FailureCode, PeerFrame, RequestId
 from raftkv.node.opening import Core
 from raftkv.raft.messages import ConfState, Member
@@ -13,7 +13,7 @@ from raftkv.storage.identity import Identity, adopt_cluster
 _BOOTSTRAP_INDEX = 1
 
 
-def founding_configuration(members: tuple[Member, ...]) -> ConfState:
+def initial_configuration(members: tuple[Member, ...]) -> ConfState:
     """Return a cluster's initial configuration, in which all ``members`` are voters."""
     voters = tuple(sorted(member.id for member in members))
     return ConfState(
@@ -23,7 +23,7 @@ def founding_configuration(members: tuple[Member, ...]) -> ConfState:
     )
 
 
-def check_founding(
+def check_bootstrap(
     identity: Identity, cluster_id: str, members: tuple[Member, ...]
 ) -> Bootstrapped | Failure | None:
     """Return the response to a bootstrap request, or None if it should be carried out.
@@ -45,7 +45,7 @@ def check_founding(
     if identity.cluster_id != cluster_id:
         detail = f"this node already belongs to cluster {identity.cluster_id}"
         return Failure(FailureCode.CONFLICT, detail)
-    if identity.founding not in (None, founding_configuration(members)):
+    if identity.founding not in (None, initial_configuration(members)):
         detail = "this node bootstrapped the cluster with a different member list"
         return Failure(FailureCode.CONFLICT, detail)
     return Bootstrapped(cluster_id, repeated=True)
@@ -58,11 +58,11 @@ class Joining:
     in a crash might bootstrap or join a second cluster.
     """
 
-    def __init__(self, disk: DiskTasks, answer: Callable[[RequestId, Answer], None]) -> None:
+    def __init__(self, disk: DiskTasks, respond: Callable[[RequestId, Result], None]) -> None:
         self._disk = disk
-        self._answer = answer
+        self._respond = respond
         # True while the identity file is being rewritten. Until then the node is in no cluster.
-        self.is_under_way = False
+        self.is_in_progress = False
         self.bootstraps: list[BootstrapRequest] = []  # waiting for the first entry's fsync
 
     def bootstrap(
@@ -72,19 +72,19 @@ class Joining:
         on_bootstrapped: Callable[[Core], None],
     ) -> None:
         """Handle a bootstrap request, and call ``on_bootstrapped`` once the core has started."""
-        if core is None or self.is_under_way:
-            self._answer(request.id, Failure(FailureCode.UNINITIALISED, "the node is starting"))
+        if core is None or self.is_in_progress:
+            self._respond(request.id, Failure(FailureCode.UNINITIALISED, "the node is starting"))
             return
-        response = check_founding(core.identity, request.cluster_id, request.members)
+        response = check_bootstrap(core.identity, request.cluster_id, request.members)
         if response is not None:
-            self._answer(request.id, response)
+            self._respond(request.id, response)
             return
-        conf = founding_configuration(request.members)
-        self.is_under_way = True
+        conf = initial_configuration(request.members)
+        self.is_in_progress = True
         self.bootstraps.append(request)
 
         def adopted(identity: Identity) -> None:
-            self.is_under_way = False
+            self.is_in_progress = False
             core.identity = identity
             core.raft.bootstrap(conf)
             on_bootstrapped(core)
@@ -95,17 +95,17 @@ class Joining:
         """Respond to the bootstrap requests once the first entry is on disk."""
         if self.bootstraps and core.raft.durable_index >= 1:
             for request in self.bootstraps:
-                self._answer(request.id, Bootstrapped(request.cluster_id, repeated=False))
+                self._respond(request.id, Bootstrapped(request.cluster_id, repeated=False))
             self.bootstraps.clear()
 
     def adopt(
         self, core: Core, frame: PeerFrame, on_joined: Callable[[Core, PeerFrame], None]
     ) -> None:
         """Join the cluster whose frame is addressed to this node's own random id."""
-        self.is_under_way = True
+        self.is_in_progress = True
 
         def adopted(identity: Identity) -> None:
-            self.is_under_way = False
+            self.is_in_progress = False
             core.identity = identity
             on_joined(core, frame)
 

@@ -130,7 +130,7 @@ class BackupOpened(msgspec.Struct, frozen=True):
     handle: int  # identifies it in later requests; never reused
 
 
-class BackupPiece(msgspec.Struct, frozen=True):
+class BackupChunk(msgspec.Struct, frozen=True):
     data: bytes
 
 
@@ -145,7 +145,7 @@ class Drained(msgspec.Struct, frozen=True):
     draining: bool
 
 
-Answer = (
+Result = (
     Outcome
     | Found
     | Stale
@@ -155,7 +155,7 @@ Answer = (
     | Transferred
     | SnapshotTaken
     | BackupOpened
-    | BackupPiece
+    | BackupChunk
     | Failure
 )
 
@@ -200,14 +200,14 @@ class ListLocks(msgspec.Struct, frozen=True):
     limit: int = 1000
 
 
-class LookTxn(msgspec.Struct, frozen=True):
+class ReadTxn(msgspec.Struct, frozen=True):
     """A query that evaluates a read-only transaction."""
 
     txn: EtcdTxn
 
 
 Query = (
-    Get | Range | ChangesAfter | LastChange | GetLease | ListLeases | GetLock | ListLocks | LookTxn
+    Get | Range | ChangesAfter | LastChange | GetLease | ListLeases | GetLock | ListLocks | ReadTxn
 )
 
 
@@ -298,7 +298,7 @@ class BackupRequest(Request[BackupOpened], frozen=True):
     """Take a snapshot of this node now, and open its file."""
 
 
-class BackupReadRequest(Request[BackupPiece], frozen=True):
+class BackupReadRequest(Request[BackupChunk], frozen=True):
     """Read a chunk of an open backup."""
 
     handle: int  # `BackupOpened.handle`
@@ -323,7 +323,7 @@ class DrainRequest(Request[Drained], frozen=True):
     avoid: tuple[NodeId, ...] = ()
 
 
-class Look(msgspec.Struct, frozen=True):
+class PollMembers(msgspec.Struct, frozen=True):
     """Ask the members for their reports (`raftkv.node.reports`). This gets no `Reply`."""
 
     wants_etcd: bool = False  # also ask the leader to enable etcd's API
@@ -332,7 +332,7 @@ class Look(msgspec.Struct, frozen=True):
 # ---- events --------------------------------------------------------------------------------
 
 
-class TellCommit(msgspec.Struct, frozen=True):
+class CommitTimerExpired(msgspec.Struct, frozen=True):
     """The timer set by the last `SetCommitTimer` has expired."""
 
 
@@ -368,7 +368,7 @@ class DiskDone(msgspec.Struct, frozen=True):
 
 Event = (
     Tick
-    | TellCommit
+    | CommitTimerExpired
     | FrameReceived
     | PeerUp
     | PeerDown
@@ -376,7 +376,7 @@ Event = (
     | Request[Any]
     | CancelRequest
     | BackupEndRequest
-    | Look
+    | PollMembers
 )
 
 
@@ -387,7 +387,7 @@ class Reply(msgspec.Struct, frozen=True):
     """Respond to a request. Each request that is not cancelled gets exactly one."""
 
     id: RequestId
-    answer: Answer
+    result: Result
 
 
 class Send(msgspec.Struct, frozen=True):
@@ -445,7 +445,7 @@ class Stop(msgspec.Struct, frozen=True):
     reason: str
 
 
-class TellCommitSoon(msgspec.Struct, frozen=True):
+class SetCommitTimer(msgspec.Struct, frozen=True):
     """Deliver `CommitTimerExpired` after ``seconds``, replacing any earlier timer."""
 
     seconds: float
@@ -465,6 +465,6 @@ Effect = (
     | UsersKnown
     | Diverged
     | Stop
-    | TellCommitSoon
+    | SetCommitTimer
     | Continue
 )

@@ -21,7 +21,7 @@ import msgspec
 from raftkv.kv.commands import LeaveLock, encode_command, is_once
 from raftkv.kv.outcomes import LockGrant, LockHeld, LockQueued, LockReleased
 from raftkv.kv.records import Lock
-from raftkv.node.events import Answer, LockRequest
+from raftkv.node.events import LockRequest, Result
 from raftkv.node.messages import Failure, FailureCode, RequestId
 
 _NOT_LEFT = Failure(
@@ -49,11 +49,11 @@ class LockWaits:
 
     def __init__(
         self,
-        answer: Callable[[RequestId, Answer], None],
-        write: Callable[[bytes, Callable[[Answer], None]], None],
+        respond: Callable[[RequestId, Result], None],
+        write: Callable[[bytes, Callable[[Result], None]], None],
     ) -> None:
         """``write`` proposes an encoded command and passes its result to a callback."""
-        self._answer = answer
+        self._respond = respond
         self._write = write
         self._requests: dict[RequestId, _Wait] = {}
         self._by_ticket: dict[Ticket, list[_Wait]] = {}
@@ -64,12 +64,12 @@ class LockWaits:
     def __len__(self) -> int:
         return len(self._requests)
 
-    def ask(self, request: LockRequest) -> Callable[[Answer], None]:
+    def ask(self, request: LockRequest) -> Callable[[Result], None]:
         """Register a request, and return the callback for the outcome of its command."""
         wait = _Wait(request.id, request.name, request.wait_deadline, is_once(request.command))
         self._requests[request.id] = wait
         self._acquiring[request.name] = self._acquiring.get(request.name, 0) + 1
-        return lambda answer: self._on_acquired(wait, answer)
+        return lambda result: self._on_acquired(wait, result)
 
     def cancel(self, request: RequestId, *, is_dropped: bool) -> None:
         """Handle a disconnected client. ``is_dropped`` means that its command was never sent."""
@@ -93,7 +93,7 @@ class LockWaits:
             elif grant.name in self._acquiring:
                 self._early[ticket] = grant
 
-    def look_again(self, revision: int, find: Callable[[bytes], Lock | None]) -> None:
+    def reconcile(self, revision: int, find: Callable[[bytes], Lock | None]) -> None:
         """Reconcile the waiters with a snapshot at ``revision`` that was just installed.
 
         ``find`` returns a lock from the new state, or None if it is not held.
@@ -123,36 +123,36 @@ class LockWaits:
 
     # ---- steps ------------------------------------------------------------------------------
 
-    def _on_acquired(self, wait: _Wait, answer: Answer) -> None:
+    def _on_acquired(self, wait: _Wait, result: Result) -> None:
         """Handle the outcome of an acquire. This runs again if it was first reported unknown."""
         grant = None
-        if isinstance(answer, LockQueued):
-            grant = self._early.get((wait.name, answer.ticket))
+        if isinstance(result, LockQueued):
+            grant = self._early.get((wait.name, result.ticket))
         self._stop_acquiring(wait)
         if wait.is_cancelled or wait.is_finished:
-            self._undo_acquire(wait, answer)
-        elif not isinstance(answer, LockQueued):
-            self._finish(wait, answer)
+            self._undo_acquire(wait, result)
+        elif not isinstance(result, LockQueued):
+            self._finish(wait, result)
         elif grant is not None:
             self._finish(wait, LockHeld(grant.token, grant.token, grant.ttl_ms))
         else:
-            wait.queued = answer
-            self._by_ticket.setdefault((wait.name, answer.ticket), []).append(wait)
+            wait.queued = result
+            self._by_ticket.setdefault((wait.name, result.ticket), []).append(wait)
 
-    def _undo_acquire(self, wait: _Wait, answer: Answer) -> None:
+    def _undo_acquire(self, wait: _Wait, result: Result) -> None:
         """Undo an acquire whose client is no longer waiting."""
-        if isinstance(answer, LockQueued):
-            wait.queued = answer
+        if isinstance(result, LockQueued):
+            wait.queued = result
             self._abandon(wait)
         elif (
-            isinstance(answer, LockHeld)
+            isinstance(result, LockHeld)
             and wait.is_cancelled
             and not wait.is_once
             # A retry by the same owner may already have been given this lock.
             and not any(other.name == wait.name for other in self._requests.values())
         ):
             # Release by ticket, which has no effect if the owner has retried on another node.
-            leave = LeaveLock(wait.name, answer.token, releases=True)
+            leave = LeaveLock(wait.name, result.token, releases=True)
             self._write(encode_command(leave), _ignore)
 
     def _abandon(self, wait: _Wait) -> None:
@@ -170,25 +170,25 @@ class LockWaits:
             self._finish(wait, wait.queued)
             return
         leave = LeaveLock(wait.name, wait.queued.ticket, releases=False)
-        self._write(encode_command(leave), lambda answer: self._on_left(wait, answer))
+        self._write(encode_command(leave), lambda result: self._on_left(wait, result))
 
-    def _on_left(self, wait: _Wait, answer: Answer) -> None:
+    def _on_left(self, wait: _Wait, result: Result) -> None:
         if wait.is_cancelled or wait.is_finished:
             return
         assert wait.queued is not None
-        match answer:
+        match result:
             case LockReleased(revision=revision):
                 self._finish(wait, LockQueued(revision, wait.queued.ticket))
             case LockHeld():
-                self._finish(wait, answer)
+                self._finish(wait, result)
             case _:
                 self._finish(wait, _NOT_LEFT)
 
-    def _finish(self, wait: _Wait, answer: Answer) -> None:
+    def _finish(self, wait: _Wait, result: Result) -> None:
         self._remove(wait)
         wait.is_finished = True
         del self._requests[wait.id]
-        self._answer(wait.id, answer)
+        self._respond(wait.id, result)
 
     # ---- helpers ----------------------------------------------------------------------------
 
@@ -217,5 +217,5 @@ class LockWaits:
                 del self._early[ticket]
 
 
-def _ignore(_: Answer) -> None:
+def _ignore(_: Result) -> None:
     """Discard the result: no client is waiting for it."""

@@ -76,7 +76,7 @@ class ForwardWrites(msgspec.Struct, frozen=True, array_like=True, tag=101):
     users_revision: int = 0  # of the users that authorized them: see `raftkv.node.authorization`
 
 
-class ForwardOrder(msgspec.Struct, frozen=True, array_like=True, tag=103):
+class ForwardAdmin(msgspec.Struct, frozen=True, array_like=True, tag=103):
     """An admin request forwarded to the leader (`raftkv.node.admin`).
 
     ``change`` is an encoded `ConfigChange`, which applies only to the configuration at
@@ -108,14 +108,14 @@ class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=105):
 
     index: Index
     chain_hash: bytes
-    is_answer: bool
+    is_response: bool
 
 
 class ReportRequest(msgspec.Struct, frozen=True, array_like=True, tag=106):
     """A request for the receiver's `Report` (`raftkv.node.reports`)."""
 
     wants_etcd: bool = False  # instead, ask the leader to enable etcd's API
-    question: int = 0  # echoed in the report
+    poll_id: int = 0  # echoed in the report
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
@@ -130,7 +130,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     revision: int
     matches: tuple[tuple[NodeId, Index], ...] = ()
     # The request's `poll_id`, or 0 if the sender does not support etcd's API.
-    question: int = 0
+    poll_id: int = 0
     command_level: int = 0  # see `raftkv.kv.commands.COMMAND_LEVEL`
 
 
@@ -164,7 +164,7 @@ class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag=113):
 SnapshotMessage = SnapshotOffer | SnapshotChunk | SnapshotAck
 
 
-class OrderReply(msgspec.Struct, frozen=True, array_like=True, tag=104):
+class AdminReply(msgspec.Struct, frozen=True, array_like=True, tag=104):
     """The leader's response to a `ForwardAdmin`.
 
     If ``is_returned``, the request was not started and may be retried; a `Failure` says why.
@@ -172,16 +172,16 @@ class OrderReply(msgspec.Struct, frozen=True, array_like=True, tag=104):
 
     incarnation: int
     id: RequestId
-    answer: ConfigChanged | Transferred | Failure | None
-    is_given_back: bool
+    result: ConfigChanged | Transferred | Failure | None
+    is_returned: bool
 
 
 PeerMessage = (
     Message
     | ForwardWrites
     | ForwardReplies
-    | ForwardOrder
-    | OrderReply
+    | ForwardAdmin
+    | AdminReply
     | StateHash
     | ReportRequest
     | Report

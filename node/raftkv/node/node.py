@@ -20,15 +20,17 @@ from raftkv.kv.commands import count_commands
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.store import Store, StoreError
 from raftkv.kv.users import Users
+from raftkv.node.admin import AdminRequests, HandOver
+from raftkv.node.bootstrap import Joining
 from raftkv.node.disk_tasks import DiskTasks, WalWrites
 from raftkv.node.events import (
     Advanced,
-    Answer,
     BackupEndRequest,
     BackupReadRequest,
     BackupRequest,
     BootstrapRequest,
     CancelRequest,
+    CommitTimerExpired,
     ConfigChangeRequest,
     Continue,
     DiskDone,
@@ -38,30 +40,29 @@ from raftkv.node.events import (
     Event,
     FrameReceived,
     LockRequest,
-    Look,
     PeerDown,
     PeersChanged,
     PeerUp,
+    PollMembers,
     ReadRequest,
     Reply,
+    Result,
     RoleChanged,
     SnapshotRequest,
     Stop,
     SubmitDisk,
-    TellCommit,
     Tick,
     TransferRequest,
     UsersKnown,
     WriteRequest,
 )
-from raftkv.node.bootstrap import Joining
 from raftkv.node.messages import (
+    AdminReply,
     Failure,
     FailureCode,
-    ForwardOrder,
+    ForwardAdmin,
     ForwardReplies,
     ForwardWrites,
-    OrderReply,
     PeerFrame,
     PeerMessage,
     Report,
@@ -72,8 +73,7 @@ from raftkv.node.messages import (
     StateHash,
 )
 from raftkv.node.opening import Core, open_store
-from raftkv.node.admin import HandOver, Orders
-from raftkv.node.outbox import CommitNews, Outbox, RoundTrips
+from raftkv.node.outbox import CommitNotices, Outbox, RoundTrips
 from raftkv.node.pending import NO_CLUSTER, NO_LEADER
 from raftkv.node.reads import Reads
 from raftkv.node.reports import HashCheck, Reports
@@ -122,7 +122,7 @@ class Node:
             engine_factory,
             rng,
             clock=self._clock,
-            answer=self._reply,
+            respond=self._reply,
             send=self._send,
         )
         # Public attributes are read by `raftkv.node.status`, and written only by this class.
@@ -135,20 +135,22 @@ class Node:
             count_max=settings.pending_requests_max,
             knows_users=self.knows_users,
         )
-        self.writes = Writes(settings, incarnation=incarnation, answer=self._reply, send=self._send)
-        self.orders = Orders(
+        self.writes = Writes(
+            settings, incarnation=incarnation, respond=self._reply, send=self._send
+        )
+        self.admin = AdminRequests(
             settings,
             incarnation=incarnation,
-            answer=self._reply,
+            respond=self._reply,
             send=self._send,
             users_in_force=self._users_in_force,
         )
         self.hash_check = HashCheck(self._send, self._emit)
-        self.reports = Reports(self._send, first_question=incarnation)
+        self.reports = Reports(self._send, first_poll_id=incarnation)
         self._joining = Joining(self._disk, self._reply)
         self.hand_over = HandOver()
         self.round_trips = RoundTrips()
-        self._commit_notices = CommitNews(settings.commit_news_seconds, self._emit)
+        self._commit_notices = CommitNotices(settings.commit_notice_seconds, self._emit)
         self.applying = Applying(settings.slice_commands_max, self.reads, self.writes)
         self._reported_revision = 0  # by `Advanced`
         self._reported_users: Users | None = None
@@ -157,7 +159,7 @@ class Node:
         self.is_stopped = False
         self._handlers: dict[type, Callable[..., None]] = {
             Tick: self._on_tick,
-            TellCommit: self._on_commit_timer,
+            CommitTimerExpired: self._on_commit_timer,
             FrameReceived: self._on_frame,
             PeerUp: self._on_peer_up,
             PeerDown: self._on_peer_down,
@@ -166,15 +168,15 @@ class Node:
             LockRequest: self.writes.on_lock,
             ReadRequest: self.reads.on_read,
             CancelRequest: self._on_cancel,
-            ConfigChangeRequest: self.orders.on_change,
-            TransferRequest: self.orders.on_transfer,
+            ConfigChangeRequest: self.admin.on_change,
+            TransferRequest: self.admin.on_transfer,
             BootstrapRequest: self._on_bootstrap,
             DrainRequest: self._on_drain,
             SnapshotRequest: self._on_snapshot_request,
             BackupRequest: self._on_snapshot_request,
             BackupReadRequest: self.snapshots.backups.on_read,
             BackupEndRequest: self.snapshots.backups.on_end,
-            Look: self._on_poll_members,
+            PollMembers: self._on_poll_members,
         }
 
     # ---- the host's interface ---------------------------------------------------------------
@@ -241,7 +243,7 @@ class Node:
                     if self.applying.has_any and (self._submissions or self._outbox):
                         yield from self._take_effects()
                     is_writing = self._wal_writes.started_at is not None
-                    if not self.applying.puts_off(
+                    if not self.applying.should_defer(
                         self.core.raft, is_ticking=is_ticking, is_writing=is_writing
                     ):
                         self._apply_and_respond(self.core, ready)
@@ -336,8 +338,8 @@ class Node:
         core.raft.tick()
         self.reads.tick()
         self.writes.tick(self._now, is_draining=self.hand_over.is_draining)
-        self.writes.upkeep.may_speak_etcd = self.reports.may_speak_etcd(core.raft, self._now)
-        self.orders.tick(core.raft)
+        self.writes.upkeep.can_enable_etcd = self.reports.can_enable_etcd(core.raft, self._now)
+        self.admin.tick(core.raft)
         self.hash_check.tick(core.store, core.raft.leader_id, core.raft.id)
         if core.raft.leader_id is not None:
             self.leader_seen_at = self._now
@@ -348,7 +350,7 @@ class Node:
         if self.hand_over.is_draining:
             self._hand_over(core)
 
-    def _on_commit_timer(self, _: TellCommit) -> None:
+    def _on_commit_timer(self, _: CommitTimerExpired) -> None:
         for message in self._commit_notices.take_all():
             self._send(message.receiver, message)
 
@@ -363,7 +365,7 @@ class Node:
             self._step_all(core, frame)
         elif (
             identity.cluster_id is None
-            and not self._joining.is_under_way
+            and not self._joining.is_in_progress
             and any(isinstance(message, Append | SnapshotOffer) for message in frame.messages)
         ):
             self._joining.adopt(core, frame, self._step_all)
@@ -387,10 +389,10 @@ class Node:
                 self.hash_check.received(core.store, frame.sender, message)
             elif isinstance(message, ReportRequest | Report):
                 self.reports.received(frame.sender, message, core.raft, core.store, self._now)
-            elif isinstance(message, ForwardOrder):
-                self.orders.on_forward(frame.sender, message, core.raft, self._now)
-            elif isinstance(message, OrderReply):
-                self.orders.on_reply(frame.sender, message)
+            elif isinstance(message, ForwardAdmin):
+                self.admin.on_forward(frame.sender, message, core.raft, self._now)
+            elif isinstance(message, AdminReply):
+                self.admin.on_reply(frame.sender, message)
             elif isinstance(message, SnapshotOffer):
                 self.snapshots.on_offer(core, frame.sender, message)
             elif isinstance(message, SnapshotChunk):
@@ -406,18 +408,18 @@ class Node:
 
     def _on_peer_up(self, event: PeerUp) -> None:
         self.writes.pending.peer_up(event.peer)
-        self.orders.pending.peer_up(event.peer)
+        self.admin.pending.peer_up(event.peer)
 
     def _on_peer_down(self, event: PeerDown) -> None:
         self.writes.on_peer_down(event.peer)
-        self.orders.on_peer_down(event.peer)
+        self.admin.on_peer_down(event.peer)
         if self.core is not None:
             self.snapshots.on_peer_down(self.core, event.peer)
 
     def _on_cancel(self, request: CancelRequest) -> None:
         self.reads.cancel(request.id)
         self.writes.on_cancel(request.id)
-        self.orders.pending.cancel(request.id)
+        self.admin.pending.cancel(request.id)
 
     def _on_snapshot_request(self, request: SnapshotRequest | BackupRequest) -> None:
         if self.core is None:
@@ -428,12 +430,12 @@ class Node:
     def _on_disk_done(self, event: DiskDone) -> None:
         self._disk.complete(event)
 
-    def _on_poll_members(self, event: Look) -> None:
+    def _on_poll_members(self, event: PollMembers) -> None:
         if self.core is not None:
             if event.wants_etcd:
-                self.reports.want_etcd(self.core.raft, self._now)
+                self.reports.request_etcd(self.core.raft, self._now)
             else:
-                self.reports.look(self.core.raft, self._now)
+                self.reports.poll(self.core.raft, self._now)
 
     def _on_drain(self, request: DrainRequest) -> None:
         self.hand_over.drain(request.avoid, draining=request.draining)
@@ -445,10 +447,10 @@ class Node:
 
     def _offer(self, core: Core) -> Ready | None:
         """Pass pending requests to the core, then carry out and return its `Ready`, if any."""
-        orders, writes, raft = self.orders, self.writes, core.raft
-        if orders.pending.held_count or orders.begun:
-            orders.turn(raft)
-        if writes.pending.held_count or writes.upkeep.is_look_due:
+        admin, writes, raft = self.admin, self.writes, core.raft
+        if admin.pending.held_count or admin.running_requests:
+            admin.turn(raft)
+        if writes.pending.held_count or writes.upkeep.is_check_due:
             writes.offer(raft, core.store, self._now)
         self._offer_reads(core)
         # Most turns have no work, and cost only this one check.
@@ -486,7 +488,7 @@ class Node:
 
     def _offer_reads(self, core: Core) -> bool:
         """Request a read index if any read needs one. Return whether the core was called."""
-        is_needed = self.reads.waiting or self.reads.barrier_wanted
+        is_needed = self.reads.waiting or self.reads.needs_barrier
         return bool(is_needed) and self.reads.offer(core.raft, self._now)
 
     def _carry_out(self, core: Core, ready: Ready) -> None:
@@ -532,7 +534,7 @@ class Node:
 
     def _expire_requests(self) -> None:
         core = self.core
-        if not (self.reads.count or self.writes.pending.has_any or len(self.orders)):
+        if not (self.reads.count or self.writes.pending.has_any or len(self.admin)):
             return
         # Before recovery it is unknown whether there is a cluster, so report a missing leader.
         has_cluster = core is None or core.identity.cluster_id is not None
@@ -540,7 +542,7 @@ class Node:
         knows_leader = core is not None and core.raft.leader_id is not None
         self.reads.expire(self._now, None if knows_leader else no_leader)
         self.writes.expire(self._now, no_leader)
-        self.orders.expire(self._now, no_leader)
+        self.admin.expire(self._now, no_leader)
 
     def _watch_disk(self, core: Core) -> None:
         """Transfer leadership if the disk is stalled, and stop the node if the stall persists.
@@ -568,8 +570,8 @@ class Node:
     def _submit(self, submission: SubmitDisk) -> None:
         self._submissions.append(submission)
 
-    def _reply(self, request_id: RequestId, answer: Answer) -> None:
-        self._effects.append(Reply(request_id, answer))
+    def _reply(self, request_id: RequestId, result: Result) -> None:
+        self._effects.append(Reply(request_id, result))
 
     def _emit(self, effect: Effect) -> None:
         self._effects.append(effect)
@@ -658,7 +660,7 @@ class Applying:
         """Drop the unapplied entries, which a snapshot replaces."""
         self._waiting.clear()
 
-    def puts_off(self, raft: RawNode, *, is_ticking: bool, is_writing: bool) -> bool:
+    def should_defer(self, raft: RawNode, *, is_ticking: bool, is_writing: bool) -> bool:
         """Return whether to defer applying the committed entries to a later turn.
 
         No client waits for a follower to apply, unless it reads, watches or waits for a lock there.

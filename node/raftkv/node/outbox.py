@@ -7,13 +7,13 @@ everything else in flight on it.
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from raftkv.node.events import Effect, Send, TellCommitSoon
+from raftkv.node.events import Effect, Send, SetCommitTimer
 from raftkv.node.messages import (
+    AdminReply,
     Channel,
-    ForwardOrder,
+    ForwardAdmin,
     ForwardReplies,
     ForwardWrites,
-    OrderReply,
     PeerFrame,
     PeerMessage,
     SnapshotAck,
@@ -27,8 +27,8 @@ _BULK_MESSAGES: Final = (
     AppendResp,
     ForwardWrites,
     ForwardReplies,
-    ForwardOrder,
-    OrderReply,
+    ForwardAdmin,
+    AdminReply,
 )
 _SNAPSHOT_MESSAGES: Final = (SnapshotOffer, SnapshotChunk, SnapshotAck)
 
@@ -99,7 +99,7 @@ def _data_bytes(message: PeerMessage) -> int:
             return 0
 
 
-class CommitNews:
+class CommitNotices:
     """Briefly delays commit notifications, so that the next entry can carry them instead.
 
     Once a leader has committed an entry it has responded to its client, and the followers only need
@@ -114,7 +114,7 @@ class CommitNews:
     """
 
     def __init__(self, seconds: float, emit: Callable[[Effect], None]) -> None:
-        self._soon = TellCommitSoon(seconds)
+        self._soon = SetCommitTimer(seconds)
         self._emit = emit
         self._held: dict[NodeId, Append] = {}
         self._notice_at: float | None = None  # of the last notification, until an entry follows it

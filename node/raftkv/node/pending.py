@@ -17,7 +17,7 @@ import msgspec
 from raftkv.kv.commands import EFFORT_MAX, effort_of
 from raftkv.kv.users import Users
 from raftkv.node.authorization import UNKNOWN_REVISION, Authorize
-from raftkv.node.events import Answer
+from raftkv.node.events import Result
 from raftkv.node.messages import Failure, FailureCode, ForwardReplies, RequestId
 from raftkv.raft.messages import EntryId, Index, NodeId, Term
 
@@ -65,13 +65,13 @@ class PendingWrite(Pending, eq=False):
     time if the real outcome arrives after the write was reported as unknown.
     """
 
-    then: Callable[[Answer], None] | None = None
+    then: Callable[[Result], None] | None = None
 
 
 P = TypeVar("P", bound=Pending)
 
 
-class OnTheWay(Generic[P]):
+class ForwardingQueue(Generic[P]):
     """The held and forwarded requests of one kind."""
 
     def __init__(self) -> None:
@@ -108,7 +108,7 @@ class OnTheWay(Generic[P]):
     def take_held(self) -> list[P]:
         return self._take_held(lambda _: True)
 
-    def leader_to_ask(self, leader: NodeId | None) -> NodeId | None:
+    def forward_target(self, leader: NodeId | None) -> NodeId | None:
         """Return ``leader`` if requests can be forwarded to it now."""
         return leader if leader in self._connected and leader != self._declined_by else None
 
@@ -133,7 +133,7 @@ class OnTheWay(Generic[P]):
             self.forwarded[item.id] = (leader, item)
             self.forwarded_bytes += len(item.command)
 
-    def answered(self, leader: NodeId, reply_id: RequestId, *, gives_back: bool) -> P | None:
+    def take_forwarded(self, leader: NodeId, reply_id: RequestId, *, is_returned: bool) -> P | None:
         """Remove and return the forwarded request that ``leader`` responded to, if still pending.
 
         ``is_returned`` means that the leader did not start it.
@@ -142,7 +142,7 @@ class OnTheWay(Generic[P]):
         if item is None or forwarded_to != leader:
             return None
         self._not_forwarded(item)
-        if gives_back:
+        if is_returned:
             self._declined_by = leader
         return item
 
@@ -206,7 +206,7 @@ class Proposal(msgspec.Struct, eq=False):
     older: "Proposal | None" = None
 
 
-class PendingWrites(OnTheWay[PendingWrite]):
+class PendingWrites(ForwardingQueue[PendingWrite]):
     """All pending writes of one node."""
 
     def __init__(self) -> None:

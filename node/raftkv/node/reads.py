@@ -21,7 +21,6 @@ from raftkv.kv.records import Lease
 from raftkv.kv.store import RevisionCompacted, Store
 from raftkv.node.authorization import refusal_of
 from raftkv.node.events import (
-    Answer,
     Consistency,
     Found,
     Get,
@@ -35,10 +34,11 @@ from raftkv.node.events import (
     LockFound,
     LockInfo,
     LocksFound,
-    LookTxn,
     Query,
     ReadRequest,
     ReadResult,
+    ReadTxn,
+    Result,
     Stale,
     TxnFound,
 )
@@ -112,7 +112,7 @@ class Reads:
 
     def __init__(
         self,
-        answer: Callable[[RequestId, Answer], None],
+        respond: Callable[[RequestId, Result], None],
         *,
         first_context: int,
         retry_ticks: int,
@@ -120,7 +120,7 @@ class Reads:
         knows_users: Callable[[], bool] = lambda: True,
     ) -> None:
         self._knows_users = knows_users
-        self._answer = answer
+        self._respond = respond
         self._next_context = first_context
         self._retry_ticks = retry_ticks
         self._count_max = count_max
@@ -142,7 +142,7 @@ class Reads:
         self._queue_of: dict[RequestId, _Queue] = {}
         # The store includes everything committed before this time, if it is known.
         self._fresh_as_of: float | None = None
-        self.barrier_wanted = True
+        self.needs_barrier = True
         self.barrier_index: Index | None = None
         # Whether the store has reached the index of this process's first read round.
         self.is_caught_up = False
@@ -151,7 +151,7 @@ class Reads:
 
     def on_read(self, request: ReadRequest) -> None:
         if self.count >= self._count_max:
-            self._answer(request.id, FULL)
+            self._respond(request.id, FULL)
             return
         self.count += 1
         is_linearizable = request.consistency is Consistency.LINEARIZABLE
@@ -161,7 +161,7 @@ class Reads:
         """Request a read index for all waiting reads. Return whether the core was called."""
         if not self.wants_round() or raft.leader_id is None:
             return False
-        context = self.begin_round(now)
+        context = self.start_round(now)
         try:
             raft.read_index(context)
         except ReadDropped:
@@ -175,11 +175,11 @@ class Reads:
         users = store.users
         ready = self.take_ready(store.applied_index, store.revision)
         if ready:
-            found = answer_some(store, [request.query for request in ready])
+            found = run_queries(store, [request.query for request in ready])
             has_users = users.were_changed
-            for request, answer in zip(ready, found, strict=False):
+            for request, result in zip(ready, found, strict=False):
                 refusal = refusal_of(request.authorize, users) if has_users else None
-                self._settle(request, refusal or answer)
+                self._settle(request, refusal or result)
             self._ready.put(ready[len(found) :])
         ready = self.take_unconfirmed(store.revision, now)
         has_clients = any(request.authorize is not None for request in ready) if ready else False
@@ -190,10 +190,10 @@ class Reads:
                     self._put(request, self.waiting if users.are_needed else self._unconfirmed)
             ready = [request for request in ready if request.authorize is None]
         if ready:
-            found = answer_some(store, [request.query for request in ready])
+            found = run_queries(store, [request.query for request in ready])
             age = self.age_seconds(now)
-            for request, answer in zip(ready, found, strict=False):
-                stale = answer if isinstance(answer, Failure) else Stale(answer, age)
+            for request, result in zip(ready, found, strict=False):
+                stale = result if isinstance(result, Failure) else Stale(result, age)
                 self._settle(request, refusal_of(request.authorize, users) or stale)
             self._unserved.put(ready[len(found) :])
         return bool(len(self._ready) or len(self._unserved))
@@ -205,9 +205,9 @@ class Reads:
         for request in self._expire_lagging(now):
             self._settle(request, _LAGGING)
 
-    def _settle(self, request: ReadRequest, answer: Answer) -> None:
+    def _settle(self, request: ReadRequest, result: Result) -> None:
         self.count -= 1
-        self._answer(request.id, answer)
+        self._respond(request.id, result)
 
     # ---- queues -------------------------------------------------------------------------------
 
@@ -217,14 +217,14 @@ class Reads:
 
     def wants_round(self) -> bool:
         """Return whether a new round should start now."""
-        is_needed = bool(self.waiting) or self.barrier_wanted
+        is_needed = bool(self.waiting) or self.needs_barrier
         return is_needed and self._round is None and not self._is_deferred
 
-    def begin_round(self, now: float) -> int:
+    def start_round(self, now: float) -> int:
         """Move all waiting reads into a new round, and return its unique context."""
         context = self._next_context
         self._next_context += 1
-        self._round = _Round(context, self.waiting, now, is_barrier=self.barrier_wanted)
+        self._round = _Round(context, self.waiting, now, is_barrier=self.needs_barrier)
         self.waiting = {}
         return context
 
@@ -259,7 +259,7 @@ class Reads:
         if self._round is None or self._round.context != context:
             return
         if self._round.is_barrier:
-            self.barrier_wanted = False
+            self.needs_barrier = False
             self.barrier_index = index
         self._indexed.append(_Indexed(index, self._round.requests, self._round.started_at))
         self._round = None
@@ -375,7 +375,7 @@ _ITEM_BYTES: Final = 1024
 _COUNTED_KEY_BYTES: Final = 128
 
 
-def answer_some(store: Store, queries: Sequence[Query]) -> list[Found | Failure]:
+def run_queries(store: Store, queries: Sequence[Query]) -> list[Found | Failure]:
     """Run as many of ``queries`` as fit in one turn, but at least one.
 
     Plain reads of current values share one read of the engine.
@@ -427,8 +427,8 @@ def run_query(store: Store, query: Query) -> Found | Failure:
             listed = tuple(_lease_info(store, *pair) for pair in leases[: query.limit])
             next_lease = listed[-1].lease if listed and len(leases) > query.limit else None
             return LeasesFound(listed, store.revision, next_lease)
-        case LookTxn():
-            return TxnFound(store.look(query.txn), store.revision)
+        case ReadTxn():
+            return TxnFound(store.read_txn(query.txn), store.revision)
         case GetLock():
             lock = find_lock(store.engine, query.name)
             return LockFound(None if lock is None else _lock_info(store, lock), store.revision)

@@ -24,7 +24,7 @@ from raftkv.raft import NodeId, RawNode, Role
 from raftkv.raft.messages import Index, Term
 
 # The minimum interval between polls, however many clients there are.
-ASK_SECONDS_MIN: Final = 0.2
+POLL_SECONDS_MIN: Final = 0.2
 # Reports are stale after this long without a poll.
 _STALE_SECONDS: Final = 3.0
 # Reports received within this time of each other are shown as one moment.
@@ -60,12 +60,10 @@ class RoleChange(msgspec.Struct, frozen=True):
 class Reports:
     """Polls the members and keeps their reports, along with this node's role changes."""
 
-    def __init__(
-        self, send: Callable[[NodeId, PeerMessage], None], first_question: int = 0
-    ) -> None:
-        """``first_question`` is random, so that responses to a previous process are ignored."""
+    def __init__(self, send: Callable[[NodeId, PeerMessage], None], first_poll_id: int = 0) -> None:
+        """``first_poll_id`` is random, so that responses to a previous process are ignored."""
         self._send = send
-        self._question = first_question
+        self._poll_id = first_poll_id
         self._polled_at = float("-inf")
         self._received: dict[NodeId, tuple[float, Report]] = {}
         # For each member with an outstanding request, when it was first sent.
@@ -75,20 +73,20 @@ class Reports:
             maxlen=ROLE_CHANGES_MAX
         )
         self._change_count = 0
-        self._etcd_wanted_at = float("-inf")
-        self._etcd_question = 0  # the first poll since etcd's API was requested
+        self._etcd_requested_at = float("-inf")
+        self._etcd_poll_id = 0  # the first poll since etcd's API was requested
 
     # ---- reports ----------------------------------------------------------------------------
 
-    def look(self, raft: RawNode, now: float) -> None:
+    def poll(self, raft: RawNode, now: float) -> None:
         """Request a report from every member, unless that was just done."""
-        if now - self._polled_at < ASK_SECONDS_MIN:
+        if now - self._polled_at < POLL_SECONDS_MIN:
             return
         if now - self._polled_at > _STALE_SECONDS:
             self._received.clear()
             self._outstanding.clear()
         self._polled_at = now
-        self._question += 1
+        self._poll_id += 1
         members = {member.id for member in raft.conf_state.members}
         self._received = {
             member: kept for member, kept in self._received.items() if member in members
@@ -97,7 +95,7 @@ class Reports:
             member: self._outstanding.get(member, now) for member in members - {raft.id}
         }
         for member in list(self._outstanding):  # a copy: a response may arrive synchronously
-            self._send(member, ReportRequest(question=self._question))
+            self._send(member, ReportRequest(poll_id=self._poll_id))
 
     def received(
         self,
@@ -111,9 +109,9 @@ class Reports:
         if isinstance(message, ReportRequest):
             if not message.wants_etcd:
                 report = own_report(raft, store)
-                self._send(sender, msgspec.structs.replace(report, question=message.question))
+                self._send(sender, msgspec.structs.replace(report, poll_id=message.poll_id))
             elif raft.role.kind is Role.LEADER:
-                self.want_etcd(raft, now)
+                self.request_etcd(raft, now)
         elif any(member.id == sender for member in raft.conf_state.members):
             self._received[sender] = (now, message)
             self._received[raft.id] = (now, own_report(raft, store))
@@ -167,23 +165,23 @@ class Reports:
 
     # ---- etcd's API -------------------------------------------------------------------------
 
-    def want_etcd(self, raft: RawNode, now: float) -> None:
+    def request_etcd(self, raft: RawNode, now: float) -> None:
         """Ask the leader to enable etcd's API. The caller repeats this until it is enabled."""
         if raft.role.kind is Role.LEADER:
-            if now - self._etcd_wanted_at > _STALE_SECONDS:
-                self._etcd_question = self._question + 1
-            self._etcd_wanted_at = now
-            self.look(raft, now)
+            if now - self._etcd_requested_at > _STALE_SECONDS:
+                self._etcd_poll_id = self._poll_id + 1
+            self._etcd_requested_at = now
+            self.poll(raft, now)
         elif raft.leader_id is not None:
             self._send(raft.leader_id, ReportRequest(wants_etcd=True))
 
-    def may_speak_etcd(self, raft: RawNode, now: float) -> bool:
+    def can_enable_etcd(self, raft: RawNode, now: float) -> bool:
         """Return whether etcd's API was requested, and all members have since reported support."""
-        if now - self._etcd_wanted_at > _STALE_SECONDS:
+        if now - self._etcd_requested_at > _STALE_SECONDS:
             return False
         others = {member.id for member in raft.conf_state.members} - {raft.id}
         return all(
-            member in self._received and self._received[member][1].question >= self._etcd_question
+            member in self._received and self._received[member][1].poll_id >= self._etcd_poll_id
             for member in others
         )
 
@@ -278,7 +276,7 @@ class HashCheck:
         assert leader is not None
         index, chain_hash = store.hashes[-1]
         if self._compared != (leader, index):
-            self._send(leader, StateHash(index, chain_hash, is_answer=False))
+            self._send(leader, StateHash(index, chain_hash, is_response=False))
 
     def received(self, store: Store, sender: NodeId, message: StateHash) -> None:
         """Compare a peer's hash with ours, unless we have none for that index."""
@@ -287,10 +285,10 @@ class HashCheck:
             return
         if own != message.chain_hash:
             self._record_mismatch(sender, message.index)
-        if message.is_answer:
+        if message.is_response:
             self._compared = (sender, message.index)
         else:
-            self._send(sender, StateHash(message.index, own, is_answer=True))
+            self._send(sender, StateHash(message.index, own, is_response=True))
 
     def differs_from(self, peer: NodeId) -> bool:
         """Return whether this process has found a mismatch with ``peer``."""

@@ -45,7 +45,7 @@ class NodeSettings:
     snapshot_bytes_min: int = 64 << 20
 
     # How long a commit notification waits for another message to the same follower.
-    commit_news_seconds: float = 0.002
+    commit_notice_seconds: float = 0.002
     # Limits on one entry or forwarded frame.
     batch_commands_max: int = 256
     batch_bytes_max: int = 1 << 20

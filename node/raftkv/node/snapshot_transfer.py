@@ -40,7 +40,7 @@ SILENCE_SECONDS_MAX: Final = 30.0
 REPEAT_SECONDS: Final = 2.0
 
 
-class Outgoing:
+class OutgoingSnapshot:
     """A snapshot being sent to ``peer``."""
 
     def __init__(
@@ -131,14 +131,14 @@ class Outgoing:
             self._disk.start(close_snapshot(handle), lambda _: None, lane=Lane.BULK)
 
 
-class Incoming:
+class IncomingSnapshot:
     """A snapshot being received from ``leader``, with one disk task at a time."""
 
     def __init__(
         self,
         disk: DiskTasks,
         acknowledge: Callable[[NodeId, SnapshotAck], None],
-        complete: Callable[["Incoming", SnapshotInfo], None],
+        complete: Callable[["IncomingSnapshot", SnapshotInfo], None],
         ended: Callable[[], None],
         *,
         leader: NodeId,
@@ -160,7 +160,7 @@ class Incoming:
         self._receiver = SnapshotReceiver(offer.info, keep_free_bytes=keep_free_bytes)
         self._chunks: deque[SnapshotChunk] = deque()  # received but not yet written, in order
         self._is_busy = False
-        self.is_given_up = False
+        self.is_aborted = False
 
     def start(self) -> None:
         """Allocate the file and acknowledge offset 0."""
@@ -168,7 +168,7 @@ class Incoming:
 
     def renewed(self, leader: NodeId, offer: SnapshotOffer) -> bool:
         """Resume under a new offer of the same file. Return False if it is a different file."""
-        if self.is_given_up or not self._receiver.accepts(offer.info):
+        if self.is_aborted or not self._receiver.accepts(offer.info):
             return False
         self.leader, self.offer = leader, offer
         self._chunks.clear()
@@ -178,16 +178,16 @@ class Incoming:
 
     def take(self, chunk: SnapshotChunk) -> None:
         """Queue a chunk for writing."""
-        if self.is_given_up or chunk.transfer != self.offer.transfer:
+        if self.is_aborted or chunk.transfer != self.offer.transfer:
             return
         if len(self._chunks) >= CHUNKS_MAX:
             return  # beyond the window: the leader will retransmit it
         self._chunks.append(chunk)
         self._next()
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Discard the partial file, and then call ``ended``."""
-        self.is_given_up = True
+        self.is_aborted = True
         self._chunks.clear()
         self._next()
 
@@ -196,7 +196,7 @@ class Incoming:
         if self._is_busy:
             return
         receiver = self._receiver
-        if self.is_given_up:
+        if self.is_aborted:
             self._run(receiver.abandon(), lambda _: self._ended())
         elif receiver.received_bytes == self.offer.info.size_bytes:
             self._run(receiver.finish(), self._finished)
@@ -219,12 +219,12 @@ class Incoming:
         self._disk.start(task, ended, lane=Lane.BULK, refused=self._refused)
 
     def _written(self, received_bytes: int) -> None:
-        if received_bytes < self.offer.info.size_bytes and not self.is_given_up:
+        if received_bytes < self.offer.info.size_bytes and not self.is_aborted:
             self._send_ack(received_bytes)
         self._next()
 
     def _finished(self, info: SnapshotInfo) -> None:
-        if not self.is_given_up:
+        if not self.is_aborted:
             self._send_ack(info.size_bytes)
         self._complete(self, info)
         self._ended()

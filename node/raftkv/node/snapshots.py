@@ -23,12 +23,12 @@ from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
 from raftkv.node.disk_tasks import DiskTasks, Refusal, WalWrites
 from raftkv.node.events import (
-    Answer,
+    BackupChunk,
     BackupEndRequest,
     BackupOpened,
-    BackupPiece,
     BackupReadRequest,
     BackupRequest,
+    Result,
     SnapshotRequest,
     SnapshotTaken,
 )
@@ -43,7 +43,7 @@ from raftkv.node.messages import (
 )
 from raftkv.node.opening import Core
 from raftkv.node.settings import NodeSettings
-from raftkv.node.snapshot_transfer import Incoming, Outgoing
+from raftkv.node.snapshot_transfer import IncomingSnapshot, OutgoingSnapshot
 from raftkv.raft import EntryId, InstallSnapshot, NodeId, RawNode, Rng, Role, SnapshotNeeded, Write
 from raftkv.storage.disk import Handle, Lane
 from raftkv.storage.errors import CorruptionError
@@ -89,7 +89,7 @@ class Snapshots:
         rng: Rng,
         *,
         clock: Callable[[], float],
-        answer: Callable[[RequestId, Answer], None],
+        respond: Callable[[RequestId, Result], None],
         send: Callable[[NodeId, SnapshotMessage], None],
     ) -> None:
         self.newest: SnapshotInfo | None = None
@@ -106,7 +106,7 @@ class Snapshots:
         self._engines = engines
         self._rng = rng
         self._clock = clock
-        self._answer = answer
+        self._respond = respond
         self._send = send
         self._is_creating = False
         self._is_dropping = False  # log segments are being removed
@@ -114,8 +114,8 @@ class Snapshots:
         # Served by the next snapshot to start, which includes everything applied before them.
         self._requests: list[SnapshotRequest | BackupRequest] = []
         self._waiting: dict[NodeId, SnapshotNeeded] = {}  # followers waiting for the next one
-        self.sending: dict[NodeId, Outgoing] = {}
-        self._incoming: Incoming | None = None
+        self.sending: dict[NodeId, OutgoingSnapshot] = {}
+        self._incoming: IncomingSnapshot | None = None
         # starts once `_incoming` has ended
         self._next_offer: tuple[NodeId, SnapshotOffer] | None = None
         # When to repeat the offer to followers that refused it.
@@ -123,7 +123,7 @@ class Snapshots:
         self._is_verifying = False
         # Verified, durable snapshots that the core may install, keyed by their last entry.
         self._received: dict[EntryId, SnapshotInfo] = {}
-        self.backups = Backups(disk, clock, answer)
+        self.backups = Backups(disk, clock, respond)
 
     # ---- triggers ------------------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ class Snapshots:
         """Create a snapshot now, regardless of the log's size."""
         if not core.store.applied_index:
             detail = "the node has no state to snapshot: it belongs to no cluster yet"
-            self._answer(request.id, Failure(FailureCode.UNINITIALISED, detail))
+            self._respond(request.id, Failure(FailureCode.UNINITIALISED, detail))
             return
         if isinstance(request, BackupRequest) and not self.backups.admit(request):
             return
@@ -222,7 +222,7 @@ class Snapshots:
                 if isinstance(request, BackupRequest):
                     self.backups.refuse(request, failure)
                 else:
-                    self._answer(request.id, failure)
+                    self._respond(request.id, failure)
 
         keep_free_bytes = self._settings.snapshot_keep_free_bytes
         self._disk.start(
@@ -251,7 +251,7 @@ class Snapshots:
         self.last_refusal = ""
         for request in requests:
             if isinstance(request, SnapshotRequest):
-                self._answer(request.id, _taken(info))
+                self._respond(request.id, _taken(info))
             else:
                 self.backups.open(request, _taken(info))
         waiting, self._waiting = self._waiting, {}
@@ -281,7 +281,7 @@ class Snapshots:
             self._create(core)
             return
         offer = SnapshotOffer(self._rng.getrandbits(48), core.raft.term, need.session, newest)
-        transfer = Outgoing(
+        transfer = OutgoingSnapshot(
             self._disk,
             lambda message: self._send(need.peer, message),
             peer=need.peer,
@@ -332,7 +332,7 @@ class Snapshots:
 
         self._disk.start(verify_snapshot(info.name), verified, lane=Lane.BULK, refused=refused)
 
-    def _end_outgoing(self, core: Core, transfer: Outgoing) -> None:
+    def _end_outgoing(self, core: Core, transfer: OutgoingSnapshot) -> None:
         if self.sending.get(transfer.peer) is transfer:
             del self.sending[transfer.peer]
         transfer.end()
@@ -364,14 +364,14 @@ class Snapshots:
             self._start_incoming(core, sender, offer)
         elif not incoming.renewed(sender, offer):
             self._next_offer = (sender, offer)
-            incoming.give_up()
+            incoming.abort()
 
     def on_chunk(self, chunk: SnapshotChunk) -> None:
         if self._incoming is not None:
             self._incoming.take(chunk)
 
     def _start_incoming(self, core: Core, sender: NodeId, offer: SnapshotOffer) -> None:
-        self._incoming = Incoming(
+        self._incoming = IncomingSnapshot(
             self._disk,
             self._send,
             lambda incoming, info: self._complete(core, incoming, info),
@@ -388,10 +388,10 @@ class Snapshots:
             (sender, offer), self._next_offer = self._next_offer, None
             self.on_offer(core, sender, offer)
 
-    def _complete(self, core: Core, incoming: Incoming, info: SnapshotInfo) -> None:
+    def _complete(self, core: Core, incoming: IncomingSnapshot, info: SnapshotInfo) -> None:
         """Install a received, durable snapshot if it is still useful."""
         self._received[info.meta.last] = info
-        if not incoming.is_given_up:
+        if not incoming.is_aborted:
             self._step(core, incoming.leader, incoming.offer)
         # Remove the files that the core is not installing: earlier ones that this one superseded
         # while the log was busy, and this one if the log has caught up or the leader has changed.
@@ -477,7 +477,7 @@ def _check_installed(store: Store, info: SnapshotInfo) -> None:
 
 BACKUPS_MAX: Final = 4  # open, or about to be
 IDLE_SECONDS: Final = 60.0
-PIECE_BYTES_MAX: Final = 1 << 20
+CHUNK_BYTES_MAX: Final = 1 << 20
 
 
 class Backups:
@@ -491,11 +491,11 @@ class Backups:
         self,
         disk: DiskTasks,
         clock: Callable[[], float],
-        answer: Callable[[RequestId, Answer], None],
+        respond: Callable[[RequestId, Result], None],
     ) -> None:
         self._disk = disk
         self._clock = clock
-        self._answer = answer
+        self._respond = respond
         self._count = 0  # including those whose snapshot is still being created
         # Backup number -> (file, time of the last read).
         self._open: dict[int, tuple[Handle, float]] = {}
@@ -505,7 +505,7 @@ class Backups:
         """Reserve a slot for a backup, or refuse the request and return False."""
         if self._count >= BACKUPS_MAX:
             detail = f"{BACKUPS_MAX} backups of this node are already being read"
-            self._answer(request.id, Failure(FailureCode.OVERLOADED, detail))
+            self._respond(request.id, Failure(FailureCode.OVERLOADED, detail))
             return False
         self._count += 1
         return True
@@ -513,7 +513,7 @@ class Backups:
     def refuse(self, request: BackupRequest, failure: Failure) -> None:
         """Fail an admitted request, and free its slot."""
         self._count -= 1
-        self._answer(request.id, failure)
+        self._respond(request.id, failure)
 
     def open(self, request: BackupRequest, taken: SnapshotTaken) -> None:
         """Open the snapshot file for an admitted request."""
@@ -521,7 +521,7 @@ class Backups:
         def opened(handle: Handle) -> None:
             self._last_number += 1
             self._open[self._last_number] = (handle, self._clock())
-            self._answer(request.id, BackupOpened(taken, self._last_number))
+            self._respond(request.id, BackupOpened(taken, self._last_number))
 
         def refused(refusal: Refusal) -> None:
             self.refuse(request, Failure(FailureCode.REFUSED, str(refusal), "no_snapshot"))
@@ -531,13 +531,13 @@ class Backups:
     def on_read(self, request: BackupReadRequest) -> None:
         if request.handle not in self._open:
             detail = f"the backup was not read for {IDLE_SECONDS:.0f} s"
-            self._answer(request.id, Failure(FailureCode.DEADLINE, detail))
+            self._respond(request.id, Failure(FailureCode.DEADLINE, detail))
             return
         handle, _ = self._open[request.handle]
         self._open[request.handle] = (handle, self._clock())
         self._disk.start(
-            read_chunk(handle, request.offset, min(request.size, PIECE_BYTES_MAX)),
-            lambda data: self._answer(request.id, BackupPiece(data)),
+            read_chunk(handle, request.offset, min(request.size, CHUNK_BYTES_MAX)),
+            lambda data: self._respond(request.id, BackupChunk(data)),
             lane=Lane.BULK,
         )
 

@@ -24,7 +24,7 @@ from raftkv.raft.messages import Index, Term
 # Interval between stamps when there are no writes, and only while something can expire.
 IDLE_STAMP_SECONDS: Final = 0.5
 # Limit on commands in flight. `Store.due` separately limits the keys that expire in one turn.
-UNDER_WAY_MAX: Final = 64
+IN_FLIGHT_MAX: Final = 64
 # Samples per retention period. History may be kept longer by one sample interval.
 _SAMPLES: Final = 32
 # Above this share of the quota, the older half of the history is compacted early, so that a key's
@@ -70,15 +70,15 @@ class Upkeep:
         # (log time, revision), ascending.
         self._samples: deque[tuple[int, int]] = deque(maxlen=2 * _SAMPLES)
         self._in_flight: dict[bytes, Index] = {}
-        self.is_look_due = False
+        self.is_check_due = False
         #: A client has requested etcd's API, and all members support it.
-        self.may_speak_etcd = False
+        self.can_enable_etcd = False
 
     def tick(self) -> None:
         """Schedule a check for due commands."""
-        self.is_look_due = True
+        self.is_check_due = True
 
-    def make_room(self) -> None:
+    def free_space(self) -> None:
         """Compact history however full the store is, because a write is waiting for space."""
         self._is_space_needed = True
 
@@ -89,7 +89,7 @@ class Upkeep:
             done = [name for name, at in self._in_flight.items() if at <= index]
             for name in done:
                 del self._in_flight[name]
-            self.is_look_due = self.is_look_due or bool(done)
+            self.is_check_due = self.is_check_due or bool(done)
         if self._keep_ms > 0:
             last_ms = self._samples[-1][0] if self._samples else -1
             if last_ms < 0 or store.log_time_ms - last_ms >= self._keep_ms // _SAMPLES:
@@ -103,11 +103,11 @@ class Upkeep:
         """
         if self._clock.lead(raft.term, now):
             self._in_flight.clear()
-            self.is_look_due = True
+            self.is_check_due = True
         commands: list[bytes] = []
         names: tuple[bytes, ...] = ()
-        if self.is_look_due:
-            self.is_look_due = False
+        if self.is_check_due:
+            self.is_check_due = False
             names = tuple(encode_command(command) for command in self._due(store))
             commands += names
         unstamped_seconds = self._clock.unstamped_seconds
@@ -126,17 +126,17 @@ class Upkeep:
 
     def dropped(self, chores: Chores) -> None:
         """Check again after the core has dropped the proposal."""
-        self.is_look_due = self.is_look_due or bool(chores.names)
+        self.is_check_due = self.is_check_due or bool(chores.names)
 
     def _due(self, store: Store) -> list[Compact | LeaderCommand]:
         due: list[Compact | LeaderCommand] = []
-        if self.may_speak_etcd and not store.etcd_enabled:
+        if self.can_enable_etcd and not store.etcd_enabled:
             due.append(EnableEtcd())
         oldest_kept = self._oldest_kept(store)
         if oldest_kept > store.compacted_revision:
             due.append(Compact(oldest_kept))
-        due += store.due(max(0, store.log_time_ms - self._margin_ms), UNDER_WAY_MAX)
-        free_slots = UNDER_WAY_MAX - len(self._in_flight)
+        due += store.due(max(0, store.log_time_ms - self._margin_ms), IN_FLIGHT_MAX)
+        free_slots = IN_FLIGHT_MAX - len(self._in_flight)
         return [c for c in due if encode_command(c) not in self._in_flight][:free_slots]
 
     def _oldest_kept(self, store: Store) -> int:

@@ -38,8 +38,8 @@ from raftkv.kv.records import Lock
 from raftkv.kv.store import AppliedEntry, Store
 from raftkv.node.authorization import UserTracker, refusal_of
 from raftkv.node.events import (
-    Answer,
     LockRequest,
+    Result,
     WriteRequest,
 )
 from raftkv.node.lock_waits import LockWaits
@@ -92,7 +92,7 @@ class Writes:
         settings: NodeSettings,
         *,
         incarnation: int,
-        answer: Callable[[RequestId, Answer], None],
+        respond: Callable[[RequestId, Result], None],
         send: Callable[[NodeId, PeerMessage], None],
     ) -> None:
         self.pending = PendingWrites()
@@ -100,12 +100,12 @@ class Writes:
         self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
         #: Whether this leader holds writes until a change of the users has been applied.
         self.awaits_users = False
-        self.locks = LockWaits(answer, self._write_own)
+        self.locks = LockWaits(respond, self._write_own)
         self.replies = ReplyBook()
         self.replayed_count = 0  # responses replayed from an idempotency record
         self._settings = settings
         self._incarnation = incarnation
-        self._answer = answer
+        self._respond = respond
         self._send = send
         self._admission = Admission(settings)
         self._last_own_id = 0
@@ -118,7 +118,7 @@ class Writes:
 
     def on_write(self, request: WriteRequest) -> None:
         if self._is_full():
-            self._answer(request.id, FULL)
+            self._respond(request.id, FULL)
         else:
             self.pending.hold(
                 PendingWrite(request.id, request.command, request.deadline, None, request.authorize)
@@ -126,7 +126,7 @@ class Writes:
 
     def on_lock(self, request: LockRequest) -> None:
         if self._is_full() or len(self.locks) >= self._settings.pending_requests_max:
-            self._answer(request.id, FULL)
+            self._respond(request.id, FULL)
             return
         then = self.locks.ask(request)
         self.pending.hold(
@@ -166,7 +166,7 @@ class Writes:
         if message.incarnation != self._incarnation:
             return
         for request_id, reply in message.replies:
-            write = self.pending.answered(sender, request_id, gives_back=reply is None)
+            write = self.pending.take_forwarded(sender, request_id, is_returned=reply is None)
             if write is None:
                 continue
             if reply is None:
@@ -215,7 +215,7 @@ class Writes:
             return
         for write in self.pending.drop_foreign_held():
             self._hold_again(write)
-        leader = self.pending.leader_to_ask(raft.leader_id)
+        leader = self.pending.forward_target(raft.leader_id)
         if leader is None:
             return
         # Writes beyond the limit stay held, so they are known not to be committed.
@@ -260,7 +260,7 @@ class Writes:
             held = find_lock(store.engine, name)
             return None if held is None else held.lock
 
-        self.locks.look_again(store.revision, find)
+        self.locks.reconcile(store.revision, find)
 
     # ---- helpers ----------------------------------------------------------------------------
 
@@ -322,10 +322,10 @@ class Writes:
             else:
                 self.replies.add(write.origin, code)
         if waiting:
-            self.upkeep.make_room()
+            self.upkeep.free_space()
         return admitted, waiting
 
-    def _write_own(self, command: bytes, then: Callable[[Answer], None]) -> None:
+    def _write_own(self, command: bytes, then: Callable[[Result], None]) -> None:
         """Submit a command on this node's own behalf."""
         self._last_own_id -= 1  # client ids are positive
         deadline = self._now + _OWN_DEADLINE_SECONDS
@@ -363,17 +363,17 @@ class Writes:
         elif write.then is not None:
             write.then(NO_LEADER)
 
-    def _settle(self, write: PendingWrite, answer: Answer) -> None:
+    def _settle(self, write: PendingWrite, result: Result) -> None:
         is_awaited = self.pending.settle(write)
-        if type(answer) is Replayed:
+        if type(result) is Replayed:
             self.replayed_count += 1
         if write.then is not None:
-            write.then(answer)
+            write.then(result)
         elif is_awaited:
-            self._answer(write.id, answer)
+            self._respond(write.id, result)
 
 
-def _decode_reply(reply: bytes | int) -> Answer:
+def _decode_reply(reply: bytes | int) -> Result:
     """Decode the leader's response. If that fails, the outcome is unknown."""
     try:
         if isinstance(reply, int):

@@ -22,8 +22,8 @@ from typing import Any, Final, TypeVar
 from raftkv.kv.users import Users
 from raftkv.node.events import (
     Advanced,
-    Answer,
     CancelRequest,
+    CommitTimerExpired,
     ConfigChangeRequest,
     Continue,
     DiskDone,
@@ -36,12 +36,12 @@ from raftkv.node.events import (
     ReadRequest,
     Reply,
     Request,
+    Result,
     RoleChanged,
     Send,
+    SetCommitTimer,
     Stop,
     SubmitDisk,
-    TellCommit,
-    TellCommitSoon,
     Tick,
     TransferRequest,
     UsersKnown,
@@ -64,7 +64,7 @@ _LOG: Final = logging.getLogger(__name__)
 ResultT = TypeVar("ResultT")
 
 #: A callback that receives the result of a request, exactly once.
-Done = Callable[[Answer], None]
+Done = Callable[[Result], None]
 Work = Callable[[], None]
 
 # Rejected under overload. Admin requests are always accepted.
@@ -155,7 +155,7 @@ class Driver:
             Diverged: self._on_diverged,
             Stop: self._on_stop,
             Continue: self._on_continue,
-            TellCommitSoon: self._on_tell_commit_soon,
+            SetCommitTimer: self._on_tell_commit_soon,
         }
 
     # ---- lifecycle --------------------------------------------------------------------------
@@ -361,7 +361,7 @@ class Driver:
     def _on_reply(self, reply: Reply) -> None:
         pending = self._pending.pop(reply.id, None)
         if pending is not None:
-            pending[1](reply.answer)
+            pending[1](reply.result)
 
     def _on_send(self, send: Send) -> None:
         self.transport.send(send.channel, send.frame)
@@ -387,7 +387,7 @@ class Driver:
     def _on_continue(self, _: Continue) -> None:
         self.turns.request()
 
-    def _on_tell_commit_soon(self, soon: TellCommitSoon) -> None:
+    def _on_tell_commit_soon(self, soon: SetCommitTimer) -> None:
         # Under load every write requests this, so move the deadline and keep the running timer.
         self._commit_due_at = self._loop.time() + soon.seconds
         if self._commit_timer is None:
@@ -399,7 +399,7 @@ class Driver:
         if self._loop.time() < self._commit_due_at - 0.0005:
             self._commit_timer = self._loop.call_at(self._commit_due_at, self._on_commit_timer)
         else:
-            self.post(TellCommit())
+            self.post(CommitTimerExpired())
 
     def _on_stop(self, stop: Stop) -> None:
         self._stop(stop.reason)
@@ -480,6 +480,6 @@ class Turns:
             write()
 
 
-def _resolve(future: asyncio.Future[Any], answer: Answer) -> None:
+def _resolve(future: asyncio.Future[Any], answer: Result) -> None:
     if not future.done():
         future.set_result(answer)

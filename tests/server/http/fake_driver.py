@@ -24,10 +24,9 @@ from raftkv.kv.store import Store
 from raftkv.node import reads
 from raftkv.node.authorization import refusal_of
 from raftkv.node.events import (
-    Answer,
+    BackupChunk,
     BackupEndRequest,
     BackupOpened,
-    BackupPiece,
     BackupReadRequest,
     BackupRequest,
     Bootstrapped,
@@ -38,10 +37,11 @@ from raftkv.node.events import (
     Event,
     Found,
     LockRequest,
-    Look,
+    PollMembers,
     Query,
     ReadRequest,
     Request,
+    Result,
     SnapshotRequest,
     SnapshotTaken,
     Stale,
@@ -148,7 +148,7 @@ class FakeDriver:
     is_swept: bool = True
     unapplied: Command | None = None  # a change of the users; applied before the next request
     last_id: int = 0
-    begun: dict[RequestId, asyncio.Task[Answer]] = field(default_factory=dict)
+    begun: dict[RequestId, asyncio.Task[Result]] = field(default_factory=dict)
     waiting: int = 0
     cancelled: int = 0
 
@@ -232,10 +232,10 @@ class FakeDriver:
                 return await self.write(request.command, request.deadline)
             case BackupReadRequest(handle=handle, offset=offset, size=size):
                 assert handle == 7
-                return self.piece_failure or BackupPiece(self.backup_bytes[offset : offset + size])
+                return self.piece_failure or BackupChunk(self.backup_bytes[offset : offset + size])
         return self.failure or self._operate(request)
 
-    def _operate(self, request: Request[Any]) -> Answer:
+    def _operate(self, request: Request[Any]) -> Result:
         match request:
             case ConfigChangeRequest(change=change, config_index=config_index):
                 self.changes.append((change, config_index))
@@ -293,7 +293,7 @@ class FakeDriver:
     peer_tls = None
 
     def post(self, event: Event) -> None:
-        if isinstance(event, Look) and event.wants_etcd and self.knows_etcd:
+        if isinstance(event, PollMembers) and event.wants_etcd and self.knows_etcd:
             self.apply(encode_command(EnableEtcd()))
         if isinstance(event, BackupEndRequest):
             assert event.handle == 7
@@ -317,7 +317,7 @@ class FakeDriver:
         await self._wait()
         if self.failure is not None:
             return self.failure
-        found = self.finds.get(type(query)) or reads.answer(self.store, query)
+        found = self.finds.get(type(query)) or reads.run_query(self.store, query)
         is_here = consistency is Consistency.LOCAL or not self.is_asked
         if consistency is Consistency.LINEARIZABLE or not is_here or isinstance(found, Failure):
             return found

@@ -27,7 +27,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.etcd import items_needed, needs_full_scan, select
 from raftkv.kv.outcomes import Compacted, EtcdRefused, Item, Written
 from raftkv.kv.ranges import Page, Range
-from raftkv.node.events import Answer, Consistency, Get, LookTxn, ReadResult, Stale, TxnFound
+from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, Stale, TxnFound
 from raftkv.node.messages import Failure
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import HowToRead, reading
@@ -115,7 +115,7 @@ class Keys:
         call.on_cancel = partial(self._etcd.driver.forget, read.id)
         self._etcd.driver.begin(read, partial(self._found, call, wanted))
 
-    def _found(self, call: Call, wanted: EtcdRange, answer: Answer) -> None:
+    def _found(self, call: Call, wanted: EtcdRange, answer: Result) -> None:
         """For the driver, which is in the middle of a turn: raises nothing."""
         try:
             if not isinstance(answer, ReadResult):
@@ -323,7 +323,7 @@ class Keys:
 
     async def _look(self, call: Call, txn: EtcdTxn, how: HowToRead, caller: Caller) -> None:
         """What changes nothing needs no entry in the log."""
-        found = (await self._service.read(LookTxn(txn), how, TxnFound, caller)).found
+        found = (await self._service.read(ReadTxn(txn), how, TxnFound, caller)).found
         if isinstance(found.outcome, EtcdRefused):
             call.end(*status_of_reason(found.outcome.reason))
             return

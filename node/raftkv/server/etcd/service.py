@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from raftkv.kv.commands import Command, encode_command
 from raftkv.kv.outcomes import EtcdRefused, Outcome, PlainOutcome
 from raftkv.kv.users import Users
-from raftkv.node.events import Answer, Look
+from raftkv.node.events import PollMembers, Result
 from raftkv.node.messages import Failure
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import LINEARIZABLE, Service
@@ -214,7 +214,7 @@ class EtcdService:
             elif loop.time() > deadline:
                 has_leader = driver.status().leader is not None
                 raise EtcdError(errors.NOT_YET if has_leader else errors.NO_LEADER)
-            driver.post(Look(wants_etcd=True))
+            driver.post(PollMembers(wants_etcd=True))
             await asyncio.sleep(_ASK_AGAIN_SECONDS)
 
     async def wait_for_new_commands(self) -> None:
@@ -224,7 +224,7 @@ class EtcdService:
         while not (self._has_new_commands or self.driver.all_know_commands()):
             if loop.time() > deadline:
                 raise EtcdError(errors.NOT_YET)
-            self.driver.post(Look())
+            self.driver.post(PollMembers())
             await asyncio.sleep(_ASK_AGAIN_SECONDS)
         self._has_new_commands = True
 
@@ -241,7 +241,7 @@ class EtcdService:
         call.on_cancel = partial(self.driver.forget, request.id)
         self.driver.begin(request, partial(self._written, call, respond))
 
-    def _written(self, call: Call, respond: Respond, answer: Answer) -> None:
+    def _written(self, call: Call, respond: Respond, answer: Result) -> None:
         """For the driver, which is in the middle of a turn: raises nothing."""
         try:
             # To look whether it is one of so many kinds would take longer than all else here.

@@ -9,7 +9,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from raftkv.node.events import BootstrapRequest, ConfigChangeRequest, Look, TransferRequest
+from raftkv.node.events import BootstrapRequest, ConfigChangeRequest, PollMembers, TransferRequest
 from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.raft.configuration import (
     AddLearner,
@@ -78,7 +78,7 @@ async def cluster(service: Service, request: Request) -> Response:
     """`GET /v1/cluster`."""
     request.must_be_allowed(AnyRole())
     take.parse_query(request.query, ())
-    service.driver.post(Look())
+    service.driver.post(PollMembers())
     found = cluster_for(request, service)
     response = json_response(_cluster_body(found), service.revision)
     # What If-Match of a membership change takes; 0: there is no configuration yet.

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import Final, cast
 
-from raftkv.node.events import Answer, ReadResult, Stale
+from raftkv.node.events import ReadResult, Result, Stale
 from raftkv.server.grpc.frames import PREFACE
 from raftkv.server.http.connection import (
     READ_BUFFER_BYTES,
@@ -297,7 +297,7 @@ class FastConnection(asyncio.Protocol):
 
     # ---- answers ----------------------------------------------------------------------------
 
-    def answered(self, exchange: Exchange, answer: Answer) -> None:
+    def answered(self, exchange: Exchange, answer: Result) -> None:
         """The node has answered. Raises nothing: the caller is in the middle of a turn of it."""
         transport = self._transport
         if transport is None or not self._queue:
@@ -308,7 +308,7 @@ class FastConnection(asyncio.Protocol):
             log_bug(error)
             transport.abort()
 
-    def _answer(self, transport: asyncio.Transport, exchange: Exchange, answer: Answer) -> None:
+    def _answer(self, transport: asyncio.Transport, exchange: Exchange, answer: Result) -> None:
         exchanges, queue = self._server.exchanges, self._queue
         if (self._is_blocked or queue[0] is not exchange) and _is_large(answer):
             # Many large answers that nobody reads would be held at once.
@@ -514,7 +514,7 @@ class FastServer:
             connection.expire_idle(idle_since)
 
 
-def _is_large(answer: Answer) -> bool:
+def _is_large(answer: Result) -> bool:
     found = answer.found if type(answer) is Stale else answer
     if type(found) is not ReadResult or found.item is None:
         return False

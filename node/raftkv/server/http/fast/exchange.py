@@ -20,11 +20,11 @@ from raftkv.kv.commands import Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item, Outcome, Written
 from raftkv.node.events import (
-    Answer,
     Consistency,
     Get,
     ReadRequest,
     ReadResult,
+    Result,
     Stale,
     WriteRequest,
 )
@@ -99,17 +99,17 @@ class Exchange:
         self.request_id = request.id
         service.driver.begin(request, self.on_answer)
 
-    def respond(self, service: Service, answer: Answer) -> Response:
+    def respond(self, service: Service, answer: Result) -> Response:
         """The response to the node's answer. Raises Refused."""
         raise NotImplementedError
 
-    def on_answer(self, answer: Answer) -> None:
+    def on_answer(self, answer: Result) -> None:
         """For the driver."""
         self.answered(self, answer)
 
 
 #: The node has answered.
-Answered = Callable[[Exchange, Answer], None]
+Answered = Callable[[Exchange, Result], None]
 
 
 class PlainRead(Exchange):
@@ -123,7 +123,7 @@ class PlainRead(Exchange):
         self._begin(service, service.read_request(Get(self.key), LINEARIZABLE, self.caller))
 
     @override
-    def respond(self, service: Service, answer: Answer) -> Response:
+    def respond(self, service: Service, answer: Result) -> Response:
         return _read_response(Read(self.key), answer)
 
 
@@ -145,7 +145,7 @@ class AnyRead(Exchange):
         )
 
     @override
-    def respond(self, service: Service, answer: Answer) -> Response:
+    def respond(self, service: Service, answer: Result) -> Response:
         return _read_response(self.asked, answer)
 
 
@@ -164,7 +164,7 @@ class PlainPut(Exchange):
         )
 
     @override
-    def respond(self, service: Service, answer: Answer) -> Response:
+    def respond(self, service: Service, answer: Result) -> Response:
         return written_response(self.key, service.done(_write_answer(answer)))
 
 
@@ -189,16 +189,16 @@ class AnyWrite(Exchange):
         )
 
     @override
-    def respond(self, service: Service, answer: Answer) -> Response:
+    def respond(self, service: Service, answer: Result) -> Response:
         return end_write(service, self.write, _write_answer(answer))
 
 
-def _read_response(asked: Read, answer: Answer) -> Response:
+def _read_response(asked: Read, answer: Result) -> Response:
     assert isinstance(answer, ReadResult | Stale | Failure), "the answer to a read of a key"
     return read_response(asked, reading(answer, asked.how.consistency, ReadResult))
 
 
-def _write_answer(answer: Answer) -> Outcome | Failure:
+def _write_answer(answer: Result) -> Outcome | Failure:
     assert isinstance(answer, Outcome | Failure), "the answer to a write"
     return answer
 
@@ -289,7 +289,7 @@ class Exchanges:
         made.caller = request
         return made
 
-    def render(self, exchange: Exchange, answer: Answer) -> tuple[bytes, bool]:
+    def render(self, exchange: Exchange, answer: Result) -> tuple[bytes, bool]:
         """The answer's bytes, and whether the connection ends with it. Counts it."""
         self.now = now = perf_counter()
         closes = self._driver.draining_since is not None
@@ -315,7 +315,7 @@ class Exchanges:
         self.status = status
         return raw, closes
 
-    def record(self, exchange: Exchange, answer: Answer | None, peer: object) -> None:
+    def record(self, exchange: Exchange, answer: Result | None, peer: object) -> None:
         """Audit the last response. ``answer`` is None if the client left before it."""
         audit = self._api.audit
         status = CLIENT_LEFT if answer is None else self.status
