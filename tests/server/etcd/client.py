@@ -1,4 +1,4 @@
-"""A client of etcd's API over a real socket: `h2`, and the messages as they are."""
+"""A minimal client of etcd's API, built on `h2`, that connects through a real socket."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -19,8 +19,6 @@ class RpcError(Exception):
 
 
 class Stream:
-    """One call."""
-
     def __init__(self, client: "Client", number: int, kind) -> None:
         self.client, self.number, self.kind = client, number, kind
         self.data = self.unsent = b""
@@ -37,7 +35,7 @@ class Stream:
         self.pump()
 
     def pump(self) -> None:
-        """Send what the windows allow."""
+        """Send as much as flow control allows."""
         h2 = self.client.h2
         while self.unsent and (size := min(16384, h2.local_flow_control_window(self.number))) > 0:
             h2.send_data(self.number, self.unsent[:size])
@@ -52,7 +50,7 @@ class Stream:
         self.client.flush()
 
     async def next(self):
-        """The next message; raises what ended the call, if it did."""
+        """Return the next response, or raise RpcError if the call has ended."""
         getting = asyncio.ensure_future(self.answers.get())
         async with asyncio.timeout(SECONDS_MAX):
             await asyncio.wait([getting, self.status], return_when=asyncio.FIRST_COMPLETED)
@@ -72,8 +70,6 @@ class Stream:
 
 
 class Client(asyncio.Protocol):
-    """A connection."""
-
     def __init__(self) -> None:
         self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
         self.streams: dict[int, Stream] = {}
@@ -117,10 +113,10 @@ class Client(asyncio.Protocol):
             stream.status.set_result(None)
         else:
             stream.status.set_exception(RpcError(code, text))
-            stream.status.exception()  # it may be that nobody asks
+            stream.status.exception()  # mark it as retrieved
 
     def open(self, path: str, kind, **metadata: str) -> Stream:
-        """Begin a call; its answers are of ``kind``."""
+        """Open a call whose responses are of type ``kind``."""
         number = self.h2.get_next_available_stream_id()
         self.h2.send_headers(number, headers(path, **metadata))
         stream = self.streams[number] = Stream(self, number, kind)
@@ -128,7 +124,7 @@ class Client(asyncio.Protocol):
         return stream
 
     async def call(self, method: str, request, **metadata: str):
-        """The answer to one request; ``method`` as in ``KV/Range``."""
+        """Make a unary call to a ``method`` such as ``KV/Range``."""
         name = type(request).__name__.removesuffix("Request")
         stream = self.open(f"/etcdserverpb.{method}", getattr(rpc, f"{name}Response"), **metadata)
         stream.send(request)
@@ -137,8 +133,6 @@ class Client(asyncio.Protocol):
         async with asyncio.timeout(SECONDS_MAX):
             await stream.status
         return answer
-
-    # The most frequent ones.
 
     async def put(self, key: bytes, value: bytes = b"", token: str = "", **more):
         request = rpc.PutRequest(key=key, value=value, **more)
@@ -169,7 +163,7 @@ async def connected(port: int):
 
 @asynccontextmanager
 async def etcd(driver=None, **more):
-    """A client of a node; ``client.driver`` is what the node consists of."""
+    """Yield a client of a new listener. ``client.driver`` is the fake node behind it."""
     async with serving(driver, **more) as served, connected(served.port) as client:
         client.driver, client.served = served.driver, served
         yield client

@@ -7,6 +7,6 @@ from tests.server.http.fake_driver import FakeDriver, store_at
 
 @pytest.fixture
 async def client():
-    """Of a node that was never written to."""
+    """A client of a node with an empty store."""
     async with etcd(FakeDriver(store=store_at(0))) as client:
         yield client

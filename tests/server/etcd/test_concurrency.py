@@ -1,4 +1,4 @@
-"""The services Lock and Election."""
+"""The Lock and Election services."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def lock(client, number: int):
     return call(client, "lock", "Lock", rpc.LockRequest(name=b"l", lease=number))
 
 
-async def test_a_lock_passes_to_who_waited_longest(client):
+async def test_lock_is_granted_in_order(client):
     one, two, three = [await lease(client, number) for number in (0x1F, 2, 3)]
     held = await lock(client, one).next()
     assert held.key == b"l/1f"
@@ -40,10 +40,10 @@ async def test_a_lock_passes_to_who_waited_longest(client):
     assert third.answers.empty()
     await client.call("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=two))
     assert (await third.next()).key == b"l/3"
-    assert (await lock(client, three).next()).key == b"l/3", "who holds it gets it again"
+    assert (await lock(client, three).next()).key == b"l/3", "the holder can lock again"
 
 
-async def test_who_gives_up_leaves_the_queue(client):
+async def test_cancelled_waiter_leaves_the_queue(client):
     for number in (1, 2):
         await lease(client, number)
     await lock(client, 1).next()
@@ -53,7 +53,7 @@ async def test_who_gives_up_leaves_the_queue(client):
     await until(lambda: b"l/2" not in client.driver.items)
 
 
-async def test_a_place_ends_with_its_lease(client):
+async def test_waiter_fails_when_its_lease_is_revoked(client):
     for number in (1, 2):
         await lease(client, number)
     await lock(client, 1).next()

@@ -1,4 +1,4 @@
-"""etcd's API as JSON, as Patroni and APISIX use it."""
+"""The JSON gateway, which Patroni and APISIX use."""
 
 import base64
 import json
@@ -37,7 +37,7 @@ async def test_keys_and_transactions():
                 "value": b64(b"v"),
             }
         ]
-        # As Patroni does it.
+        # The compare-and-swap that Patroni sends.
         txn = {
             "compare": [{"key": b64(b"k"), "target": "MOD", "mod_revision": "2"}],
             "success": [{"request_put": {"key": b64(b"k"), "value": b64(b"w")}}],
@@ -46,7 +46,7 @@ async def test_keys_and_transactions():
         assert "succeeded" not in (await post(served, "kv/txn", txn)).json()
 
 
-async def test_probes_hear_whether_there_is_a_leader():
+async def test_health_depends_on_a_leader():
     async with serving(tokens=two_tokens()) as served:
         found = await served.ask("GET", "/health?serializable=true")
         assert (found.status, found.json()) == (200, {"health": "true", "reason": ""})
@@ -80,7 +80,7 @@ async def test_a_lease_is_kept_alive():
         assert told["result"]["TTL"] == "30"
 
 
-async def test_a_watch_is_a_line_for_each_answer():
+async def test_watch_sends_one_line_per_response():
     async with serving() as served, served.connect() as raw:
         body = json.dumps({"create_request": {"key": b64(b"k")}}).encode()
         head = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
@@ -90,7 +90,7 @@ async def test_a_watch_is_a_line_for_each_answer():
         assert b64(b"k").encode() in await raw.reader.readuntil(b"}\n")
 
 
-async def test_a_user_is_known_by_a_token():
+async def test_token_authentication():
     async with serving(tokens=two_tokens()) as served:
         assert (await post(served, "kv/range", {"key": b64(b"k")})).status == 401
         wrong = await post(served, "auth/authenticate", {"name": "x", "password": "no"})

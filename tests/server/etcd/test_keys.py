@@ -1,4 +1,4 @@
-"""Range, Put, DeleteRange, Txn and Compact as clients of etcd expect them."""
+"""The KV service: Range, Put, DeleteRange, Txn and Compact."""
 
 import asyncio
 import hashlib
@@ -30,8 +30,8 @@ from tests.server.http.harness import until
 SORTED = {"sort_order": RangeRequest.ASCEND, "sort_target": RangeRequest.CREATE}
 
 
-def keys(answer) -> list[bytes]:
-    return [kv.key for kv in answer.kvs]
+def keys(response) -> list[bytes]:
+    return [kv.key for kv in response.kvs]
 
 
 async def test_the_first_put_is_at_revision_two(client):
@@ -49,7 +49,7 @@ async def test_the_first_put_is_at_revision_two(client):
     assert (found.count, found.header.revision) == (1, 2)
 
 
-async def test_a_key_that_is_read_again_is_told_as_it_is_and_as_it_is_asked_for(client):
+async def test_cached_encoding_follows_the_item_and_the_options(client):
     await client.put(b"k", b"1")
     for keys_only, value in ((False, b"1"), (False, b"1"), (True, b""), (False, b"1")):
         assert (await client.get(b"k", keys_only=keys_only)).kvs[0].value == value
@@ -62,14 +62,14 @@ async def test_a_key_that_is_read_again_is_told_as_it_is_and_as_it_is_asked_for(
 
 async def test_http_and_etcd_see_the_same_data(client):
     await client.put(b"a/b", b"v")
-    answer = await client.served.ask("GET", "/v1/kv/a/b")
-    assert (answer.body, answer.headers["ETag"]) == (b"v", '"2"')
+    response = await client.served.ask("GET", "/v1/kv/a/b")
+    assert (response.body, response.headers["ETag"]) == (b"v", '"2"')
     await client.served.ask("PUT", "/v1/kv/a/b", body=b"w")
     (item,) = (await client.get(b"a/b")).kvs
     assert (item.value, item.create_revision, item.mod_revision, item.version) == (b"w", 2, 3, 2)
 
 
-async def test_a_put_may_return_and_keep_what_was_there(client):
+async def test_put_with_prev_kv_and_ignore_options(client):
     await client.put(b"k", b"1")
     again = await client.put(b"k", b"2", prev_kv=True)
     assert (again.header.revision, again.prev_kv.value) == (3, b"1")
@@ -91,7 +91,7 @@ async def test_a_put_may_return_and_keep_what_was_there(client):
         (PutRequest(key=b"k", lease=7), 5, "requested lease not found"),
         (PutRequest(key=b"k", lease=7, prev_kv=True), 5, "requested lease not found"),
         (PutRequest(key=b"k", value=bytes((3 << 19) + 1)), 3, "request is too large"),
-        (PutRequest(key=b"k" * 512), 3, "a key has at most 511 bytes here"),
+        (PutRequest(key=b"k" * 512), 3, "key is longer than 511 bytes"),
         (RangeRequest(), 3, "key is not provided"),
         (RangeRequest(key=b"k", revision=9), 11, "mvcc: required revision is a future revision"),
         (
@@ -106,7 +106,7 @@ async def test_a_put_may_return_and_keep_what_was_there(client):
         (TxnRequest(success=[RequestOp()]), 3, "key not found"),
     ],
 )
-async def test_errors_to_the_letter(client, request_, code, text):
+async def test_errors_have_etcds_codes_and_texts(client, request_, code, text):
     kind = type(request_).__name__.removesuffix("Request")
     with pytest.raises(RpcError) as refused:
         await client.call(f"KV/{'Compact' if kind == 'Compaction' else kind}", request_)
@@ -134,7 +134,7 @@ async def test_failures_of_the_node(client, failure, code, text):
         assert (refused.value.code, refused.value.text) == (code, f"etcdserver: {text}")
 
 
-async def test_a_page_knows_how_many_follow(client):
+async def test_page_reports_the_remaining_count(client):
     for number in range(1200):
         client.driver.apply_put(b"k%04d" % number)
     client.driver.apply_put(b"other")
@@ -146,7 +146,7 @@ async def test_a_page_knows_how_many_follow(client):
     while True:
         page = await client.get(start, b"l", limit=500, revision=at)
         assert page.count == 1200 - len(found)
-        assert page.header.revision == at + 1, "that of the store"
+        assert page.header.revision == at + 1, "the store's current revision"
         found += keys(page)
         if not page.more:
             break
@@ -158,7 +158,7 @@ async def test_a_page_knows_how_many_follow(client):
     assert (len(counted.kvs), counted.count) == (0, 1201)
 
 
-async def test_the_rest_of_a_list_is_counted_once(client):
+async def test_remaining_keys_are_counted_once(client):
     for number in range(40):
         client.driver.apply_put(b"k%04d" % number)
     page = await client.get(b"k", b"l", limit=10)
@@ -179,7 +179,7 @@ async def test_orders_and_filters(client):
     assert (keys(newer), newer.count) == ([b"a", b"m"], 3)
     names = await client.get(b"a", b"\0", keys_only=True)
     assert [kv.value for kv in names.kvs] == [b"", b"", b""]
-    # Without an order, the first keys are taken, and then sorted by default.
+    # Without a sort order, the limit applies first and the result is then sorted ascending.
     first = await client.get(b"a", b"\0", sort_target=RangeRequest.VERSION, limit=2)
     assert (keys(first), first.count, first.more) == ([b"m", b"z"], 3, True)
     assert keys(await client.get(b"z", b"a")) == []
@@ -196,7 +196,7 @@ async def test_deletes(client):
 
 
 def update(revision: int) -> TxnRequest:
-    """As Kubernetes does it."""
+    """The conditional update that Kubernetes sends."""
     return TxnRequest(
         compare=[Compare(key=b"k", target=Compare.MOD, mod_revision=revision)],
         success=[RequestOp(request_put=PutRequest(key=b"k", value=b"new"))],
@@ -215,7 +215,7 @@ async def test_a_transaction(client):
     assert kept.header.revision == 2
 
 
-async def test_a_transaction_that_is_one_put_is_answered_as_any_other(client):
+async def test_single_put_transaction_has_the_usual_response(client):
     await client.put(b"k")
     put = RequestOp(request_put=PutRequest(key=b"k", value=b"new"))
     never = Compare(key=b"k", target=Compare.VERSION, version=9, result=Compare.GREATER)
@@ -231,7 +231,7 @@ async def test_a_transaction_that_is_one_put_is_answered_as_any_other(client):
         await client.call("KV/Txn", TxnRequest(success=[put]))
 
 
-async def test_a_transaction_within_has_an_empty_header(client):
+async def test_nested_transaction_has_an_empty_header(client):
     inner = RequestOp(request_txn=TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"k"))]))
     done = (await client.call("KV/Txn", TxnRequest(success=[inner]))).responses[0].response_txn
     assert done.HasField("header")
@@ -239,7 +239,7 @@ async def test_a_transaction_within_has_an_empty_header(client):
     assert done.responses[0].response_put.header.revision == 2
 
 
-async def test_a_revision_below_zero_is_the_present(client):
+async def test_negative_revision_reads_the_current_state(client):
     await client.put(b"k")
     assert (await client.get(b"k", revision=-1)).count == 1
     assert (await client.get(b"k", b"\0", revision=-1)).count == 1
@@ -253,7 +253,7 @@ async def test_a_plain_put_is_the_cheapest_command(client):
     assert isinstance(second, EtcdTxn)
 
 
-async def test_who_goes_away_is_forgotten(client):
+async def test_disconnect_cancels_the_request(client):
     await client.get(b"k")
     client.driver.gate = asyncio.Event()
     for request in (RangeRequest(key=b"k"), RangeRequest(key=b"k", range_end=b"\0")):
@@ -266,11 +266,11 @@ async def test_who_goes_away_is_forgotten(client):
     assert client.driver.cancelled == 2
 
 
-async def test_an_older_member_keeps_the_api_away(monkeypatch):
+async def test_api_stays_disabled_while_a_member_is_older(monkeypatch):
     monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0.3)
     driver = FakeDriver(store=store_at(0), knows_etcd=False)
     async with etcd(driver) as client:
-        with pytest.raises(RpcError, match="not all members know this API yet"):
+        with pytest.raises(RpcError, match="older version"):
             await client.put(b"k")
         assert driver.revision == 0
         monkeypatch.setattr(service, "TIMEOUT_SECONDS", 30.0)
@@ -330,7 +330,7 @@ async def test_transaction_limit_is_a_setting_of_both_protocols():
             assert (await client.served.ask("POST", "/v1/txn", body=body)).status == status
 
 
-async def test_a_transaction_that_only_reads_needs_no_entry(client):
+async def test_read_only_transaction_writes_no_log_entry(client):
     await client.put(b"k", b"v")
     client.driver.commands.clear()
     within = TxnRequest(success=[RequestOp(request_range=RangeRequest(key=b"k", revision=1))])

@@ -1,4 +1,4 @@
-"""Leases by etcd's API."""
+"""The Lease service."""
 
 import asyncio
 
@@ -33,7 +33,7 @@ async def time_to_live(client, number: int, **more):
     return await client.call("Lease/LeaseTimeToLive", request)
 
 
-def test_ids_come_back_as_they_went() -> None:
+def test_id_conversion_round_trips() -> None:
     for number in (0, 1, 5, GREATEST, -1, -5, -GREATEST - 1):
         assert lease_to_wire(lease_from_wire(number)) == number
         assert 0 <= lease_from_wire(number) < 1 << 64
@@ -50,14 +50,14 @@ async def test_clients_may_choose_the_id(client, number):
     await client.put(b"b", lease=number)
     await client.put(b"a", lease=number)
     assert [kv.lease for kv in (await client.get(b"a", b"\0")).kvs] == [number, number]
-    told = await time_to_live(client, number, keys=True)
-    assert (told.TTL, told.grantedTTL, list(told.keys)) == (60, 60, [b"a", b"b"])
+    response = await time_to_live(client, number, keys=True)
+    assert (response.TTL, response.grantedTTL, list(response.keys)) == (60, 60, [b"a", b"b"])
     gone = await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(ID=number))
     assert gone.header.revision == 4
     assert (await client.get(b"a", b"\0")).count == 0
 
 
-async def test_ids_are_drawn_and_short_lives_prolonged(client):
+async def test_random_ids_and_the_minimum_ttl(client):
     first, second = await grant(client, 1), await grant(client, -5)
     assert first.TTL == second.TTL == 2
     assert first.ID != second.ID
@@ -71,13 +71,17 @@ async def test_ids_are_drawn_and_short_lives_prolonged(client):
         await grant(client, 60, -GREATEST)
 
 
-async def test_keepalives_are_answered_in_order(client):
+async def test_keepalive_responses_are_in_order(client):
     number = (await grant(client, 60)).ID
     stream = client.open("/etcdserverpb.Lease/LeaseKeepAlive", LeaseKeepAliveResponse)
     for each in (number, 77, number):
         stream.send(LeaseKeepAliveRequest(ID=each))
     answers = [await stream.next() for _ in range(3)]
-    assert [(answer.ID, answer.TTL) for answer in answers] == [(number, 60), (77, 0), (number, 60)]
+    assert [(response.ID, response.TTL) for response in answers] == [
+        (number, 60),
+        (77, 0),
+        (number, 60),
+    ]
     client.driver.apply(encode_command(Stamp(59_000)))
     stream.send(LeaseKeepAliveRequest(ID=number))
     await stream.next()
@@ -94,7 +98,7 @@ async def test_an_unknown_lease(client):
     assert (refused.value.code, refused.value.text) == (5, "etcdserver: requested lease not found")
 
 
-async def test_a_lease_made_by_http_has_an_id_of_its_own(client):
+async def test_http_lease_has_a_negative_id(client):
     await client.served.ask("PUT", "/v1/kv/k?ttl=60", body=b"v")
     (item,) = (await client.get(b"k")).kvs
     assert item.lease < 0

@@ -1,4 +1,4 @@
-"""How a node and its cluster are, as etcd's tools ask."""
+"""The Maintenance and Health services."""
 
 import asyncio
 import hashlib
@@ -14,24 +14,24 @@ from tests.server.http.harness import until
 
 
 async def test_status_and_alarm(client):
-    told = await client.call("Maintenance/Status", rpc.StatusRequest())
-    assert (told.version, told.leader, told.raftTerm, told.isLearner) == (
+    response = await client.call("Maintenance/Status", rpc.StatusRequest())
+    assert (response.version, response.leader, response.raftTerm, response.isLearner) == (
         "3.7.0",
         NODE_ID,
         7,
         False,
     )
-    assert list(told.errors) == []
-    assert 0 < told.dbSizeInUse <= told.dbSize
-    assert client.driver.revision == 0, "nobody needs the cluster for this"
+    assert list(response.errors) == []
+    assert 0 < response.dbSizeInUse <= response.dbSize
+    assert client.driver.revision == 0, "Status does not enable the API"
     client.driver.change(logical_bytes=5, quota_bytes=5, leader=None)
-    told = await client.call("Maintenance/Status", rpc.StatusRequest())
-    assert len(told.errors) == 2
+    response = await client.call("Maintenance/Status", rpc.StatusRequest())
+    assert len(response.errors) == 2
     (alarm,) = (await client.call("Maintenance/Alarm", rpc.AlarmRequest())).alarms
     assert (alarm.memberID, alarm.alarm) == (NODE_ID, rpc.NOSPACE)
 
 
-async def test_leadership_moves_to_a_voter_and_from_the_leader(client):
+async def test_move_leader_needs_the_leader_and_a_voter(client):
     await client.call("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=LEADER_ID))
     assert client.driver.transfers == [LEADER_ID]
     with pytest.raises(RpcError, match="bad leader transferee"):
@@ -59,7 +59,7 @@ async def test_health(client):
     assert (await stream.next()).status == rpc.HealthCheckResponse.SERVING
 
 
-async def test_the_password_of_a_user_is_a_token(client):
+async def test_file_token_works_as_a_password(client):
     request = rpc.AuthenticateRequest(name="root", password="all")
     with pytest.raises(RpcError, match="authentication is not enabled"):
         await client.call("Auth/Authenticate", request)
@@ -70,7 +70,7 @@ async def test_the_password_of_a_user_is_a_token(client):
             await guarded.call("Auth/Authenticate", request)
 
 
-async def test_a_snapshot_is_a_backup_as_etcdctl_takes_it(client):
+async def test_snapshot_is_a_backup_with_etcds_checksum(client):
     stream = client.open("/etcdserverpb.Maintenance/Snapshot", rpc.SnapshotResponse)
     stream.send(rpc.SnapshotRequest())
     stream.end()

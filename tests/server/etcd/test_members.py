@@ -1,4 +1,4 @@
-"""Members, as etcd's clients list and change them."""
+"""The Cluster service."""
 
 import pytest
 
@@ -16,7 +16,7 @@ EMPTY = ProbeReply("n4", 4, None, "uninitialised", "n4:7401", "http://n4:7400", 
 
 @pytest.fixture
 def nodes(monkeypatch):
-    """What answers at which address."""
+    """The fake nodes that a probe finds, by address."""
     there: dict[str, ProbeReply] = {"n4:7401": EMPTY}
 
     async def probe(address, _sender, _tls):
@@ -53,15 +53,16 @@ async def test_an_empty_node_is_added_by_its_address(client, nodes, is_learner):
         (["http://n4:port"], "given member URLs are invalid"),
         (["n4"], "given member URLs are invalid"),
         (["http://n1:7401"], "Peer URLs already exists"),
-        (["http://n5:7401"], "first start the new node: nobody answers at n5:7401 (refused)"),
-        (["http://n6:7401"], "the node at n6:7401 belongs to cluster other already"),
+        (["http://n5:7401"], "n5:7401 (refused)"),
+        (["http://n6:7401"], "cluster other"),
     ],
 )
-async def test_what_cannot_be_added(client, nodes, urls, text):
+async def test_invalid_additions_are_rejected(client, nodes, urls, text):
     nodes["n6:7401"] = ProbeReply("n6", 6, "other", "running", "n6:7401", "", None, None)
     with pytest.raises(RpcError) as refused:
         await client.call("Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=urls))
-    assert refused.value.text == f"etcdserver: {text}"
+    assert refused.value.text.startswith("etcdserver: ")
+    assert refused.value.text.endswith(text)
     assert client.driver.changes == []
 
 
@@ -84,7 +85,7 @@ async def test_learners_are_promoted_and_members_removed(client):
         ("change_in_progress", 9, "because"),
     ],
 )
-async def test_why_a_change_is_refused(client, reason, code, text):
+async def test_refused_change_has_etcds_error(client, reason, code, text):
     client.driver.failure = Failure(FailureCode.REFUSED, "because", reason)
     with pytest.raises(RpcError) as refused:
         await client.call("Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=7))

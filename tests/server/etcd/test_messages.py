@@ -1,4 +1,4 @@
-"""What of a transaction is refused before any key is looked at, and the short encodings."""
+"""Validation of transactions, and the fast paths of encoding and decoding."""
 
 import pytest
 
@@ -10,8 +10,8 @@ from raftkv.server.etcd.messages import (
     branch_of,
     field,
     parse_range,
-    put_alone,
     range_of,
+    single_put_response,
     txn_response,
 )
 from raftkv.server.etcd.rpc_pb2 import (
@@ -56,7 +56,7 @@ READ = RequestOp(request_range=RangeRequest(key=b"k"))
         [txn([txn([put(b"a")])]), put(b"a")],
     ],
 )
-def test_a_key_is_put_once_and_not_deleted_too(ops) -> None:
+def test_duplicate_keys_are_rejected(ops) -> None:
     for request in (TxnRequest(success=ops), TxnRequest(failure=ops)):
         with pytest.raises(EtcdError) as refused:
             branch_of(request)
@@ -72,12 +72,12 @@ def test_a_key_is_put_once_and_not_deleted_too(ops) -> None:
         [put(b"a"), READ, put(b"b")],
     ],
 )
-def test_what_cannot_clash_is_taken(ops) -> None:
+def test_operations_without_a_conflict_are_accepted(ops) -> None:
     assert branch_of(TxnRequest(success=ops)).success
     assert branch_of(TxnRequest(success=[put(b"x")], failure=[put(b"x")])).failure
 
 
-def test_a_transaction_within_has_the_operations_that_are_left() -> None:
+def test_nested_transaction_shares_the_operation_limit() -> None:
     branch_of(TxnRequest(success=[READ] * 128))
     branch_of(TxnRequest(success=[txn([READ] * 127)]))
     for request in (
@@ -96,7 +96,7 @@ def test_compares() -> None:
         compare=[
             Compare(key=b"k", target=Compare.VALUE, result=Compare.NOT_EQUAL, value=b"v"),
             Compare(key=b"k", range_end=b"\0", target=Compare.LEASE, lease=5),
-            Compare(key=b"k", target=Compare.CREATE),  # nothing given is 0
+            Compare(key=b"k", target=Compare.CREATE),  # a missing operand is 0
         ],
         success=[put(b"k")],
     )
@@ -111,13 +111,13 @@ def test_compares() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 127, 128, 300, 511])
-def test_a_range_of_a_key_alone_is_read_as_any_other(size) -> None:
+def test_fast_path_for_a_single_key_range(size) -> None:
     request = RangeRequest(key=b"k" * size)
     asked = parse_range(request.SerializeToString())
     assert asked == (range_of(request), False)
 
 
-def test_a_range_that_says_more_is_read_whole() -> None:
+def test_range_with_options_is_fully_decoded() -> None:
     request = RangeRequest(key=b"k", limit=3, serializable=True)
     assert parse_range(request.SerializeToString()) == (range_of(request), True)
     with pytest.raises(EtcdError):
@@ -131,7 +131,7 @@ def test_a_message_is_encoded_as_a_field(size) -> None:
     assert encoded == RangeResponse(kvs=[item]).SerializeToString()
 
 
-def test_a_put_alone_is_answered_as_any_transaction() -> None:
+def test_single_put_response_equals_the_general_encoding() -> None:
     done = Written(300, 1)
     branched = Branched(300, succeeded=True, results=(done,))
-    assert put_alone(done) == txn_response(branched).SerializeToString()
+    assert single_put_response(done) == txn_response(branched).SerializeToString()

@@ -1,4 +1,4 @@
-"""Watches as clients of etcd expect them."""
+"""The Watch service."""
 
 import pytest
 
@@ -28,7 +28,7 @@ END = b"\0"
 
 
 class Watching:
-    """One stream."""
+    """A watch stream."""
 
     def __init__(self, client, **metadata):
         self.stream = client.open("/etcdserverpb.Watch/Watch", WatchResponse, **metadata)
@@ -38,9 +38,9 @@ class Watching:
 
     async def create(self, **create) -> WatchResponse:
         self.ask(**create)
-        answer = await self.next()
-        assert answer.created
-        return answer
+        response = await self.next()
+        assert response.created
+        return response
 
     def cancel(self, number: int) -> None:
         self.stream.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=number)))
@@ -52,29 +52,31 @@ class Watching:
         return await self.stream.next()
 
     async def events(self, count: int) -> list[tuple[int, int, bytes, int]]:
-        """The next ones: id, type, key, revision."""
+        """Return the next events as (watch ID, type, key, revision)."""
         found = []
         while len(found) < count:
-            answer = await self.next()
-            assert answer.events
-            assert answer.header.revision >= answer.events[-1].kv.mod_revision
-            found += [(answer.watch_id, e.type, e.kv.key, e.kv.mod_revision) for e in answer.events]
+            response = await self.next()
+            assert response.events
+            assert response.header.revision >= response.events[-1].kv.mod_revision
+            found += [
+                (response.watch_id, e.type, e.kv.key, e.kv.mod_revision) for e in response.events
+            ]
         assert len(found) == count
         return found
 
 
-async def test_a_watch_tells_what_happens_from_now_on(client):
+async def test_watch_starts_at_the_current_revision(client):
     await client.put(b"k/a", b"1")
     watching = Watching(client)
     created = await watching.create(key=b"k/", range_end=b"k0", prev_kv=True)
     assert (created.watch_id, created.header.revision, len(created.events)) == (0, 2, 0)
     await client.put(b"other")
     await client.put(b"k/a", b"2")
-    answer = await watching.next()
+    response = await watching.next()
     now = KeyValue(key=b"k/a", create_revision=2, mod_revision=4, version=2, value=b"2")
     before = KeyValue(key=b"k/a", create_revision=2, mod_revision=2, version=1, value=b"1")
-    assert list(answer.events) == [Event(kv=now, prev_kv=before)]
-    assert answer.header.revision == 4
+    assert list(response.events) == [Event(kv=now, prev_kv=before)]
+    assert response.header.revision == 4
     await client.delete(b"k/a")
     (gone,) = (await watching.next()).events
     assert gone == Event(type=Event.DELETE, kv=KeyValue(key=b"k/a", mod_revision=5), prev_kv=now)
@@ -83,7 +85,7 @@ async def test_a_watch_tells_what_happens_from_now_on(client):
     assert not made.HasField("prev_kv")
 
 
-async def test_the_past_comes_first_in_whole_revisions(client):
+async def test_history_comes_first_in_whole_revisions(client):
     for number in range(700):
         await client.put(b"%04d" % number) if number < 3 else client.driver.apply_put(
             b"%04d" % number
@@ -92,10 +94,10 @@ async def test_the_past_comes_first_in_whole_revisions(client):
     watching = Watching(client)
     await watching.create(key=END, range_end=END, start_revision=3)
     client.driver.apply_put(b"new")
-    told = await watching.events(699 + 600 + 1)
-    assert [revision for *_, revision in told[:699]] == list(range(3, 702))
-    assert {revision for *_, revision in told[699:-1]} == {702}
-    assert told[-1] == (0, Event.PUT, b"new", 703)
+    response = await watching.events(699 + 600 + 1)
+    assert [revision for *_, revision in response[:699]] == list(range(3, 702))
+    assert {revision for *_, revision in response[699:-1]} == {702}
+    assert response[-1] == (0, Event.PUT, b"new", 703)
 
 
 async def test_one_revision_comes_in_one_message(client):
@@ -135,7 +137,7 @@ async def test_filters(client):
     assert await watching.events(2) == [(1, 0, b"k", 2), (0, 1, b"k", 3)]
 
 
-async def test_a_watch_of_the_future_tells_nothing_before(client):
+async def test_watch_from_a_future_revision(client):
     watching = Watching(client)
     await watching.create(key=b"k", start_revision=4)
     for _ in range(4):
@@ -143,7 +145,7 @@ async def test_a_watch_of_the_future_tells_nothing_before(client):
     assert await watching.events(2) == [(0, 0, b"k", 4), (0, 0, b"k", 5)]
 
 
-async def test_a_watch_begins_at_the_compacted_revision_but_not_before(client):
+async def test_watch_can_start_at_the_compacted_revision_but_not_before(client):
     await client.put(b"k")
     await client.delete(b"k")
     await client.put(b"other")
@@ -152,7 +154,7 @@ async def test_a_watch_begins_at_the_compacted_revision_but_not_before(client):
     await watching.create(key=b"k", start_revision=3, prev_kv=True)
     (gone,) = (await watching.next()).events
     assert (gone.type, gone.kv.mod_revision) == (Event.DELETE, 3)
-    # Kubernetes lists again when it is not told what was there.
+    # Kubernetes lists again if the previous value is missing.
     assert not gone.HasField("prev_kv")
     late = await watching.create(key=b"k", start_revision=2)
     refused = await watching.next()
@@ -161,16 +163,16 @@ async def test_a_watch_begins_at_the_compacted_revision_but_not_before(client):
     )  # fmt: skip
 
 
-async def test_progress_on_request_is_for_all_and_overtakes_nothing(client):
+async def test_requested_progress_covers_all_watches_and_follows_their_events(client):
     watching = Watching(client)
     await watching.create(key=b"a")
     await watching.create(key=b"b")
     await client.put(b"a")
     assert await watching.events(1) == [(0, 0, b"a", 2)]
     watching.ask_progress()
-    answer = await watching.next()
-    assert (answer.watch_id, answer.header.revision, len(answer.events)) == (-1, 2, 0)
-    # While one of them waits for the future, nothing can be said of all.
+    response = await watching.next()
+    assert (response.watch_id, response.header.revision, len(response.events)) == (-1, 2, 0)
+    # No progress is reported while a watch starts in the future.
     await watching.create(key=b"c", start_revision=9)
     watching.ask_progress()
     await client.put(b"a")
@@ -185,22 +187,22 @@ async def test_revisions_without_changes_are_progress_too(client):
     assert revision == 2
     while True:
         watching.ask_progress()
-        answer = await watching.next()
-        if answer.header.revision == revision:
+        response = await watching.next()
+        if response.header.revision == revision:
             break
 
 
-async def test_silent_watches_hear_of_progress_if_they_want(client, monkeypatch):
+async def test_idle_watch_gets_progress_notifications(client, monkeypatch):
     monkeypatch.setattr(module, "PROGRESS_SECONDS", 0.0)
-    monkeypatch.setattr(module, "_LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(module, "_CHECK_SECONDS", 0.02)
     watching = Watching(client)
     await watching.create(key=b"k")
     await watching.create(key=b"k", progress_notify=True)
-    answer = await watching.next()
-    assert (answer.watch_id, answer.header.revision, len(answer.events)) == (1, 1, 0)
+    response = await watching.next()
+    assert (response.watch_id, response.header.revision, len(response.events)) == (1, 1, 0)
 
 
-async def test_the_end_of_a_lease_is_told_in_the_order_of_its_keys(client):
+async def test_revocation_deletes_keys_in_order(client):
     await client.call("Lease/LeaseGrant", LeaseGrantRequest(TTL=60, ID=5))
     for key in (b"b", b"a", b"c"):
         await client.put(key, lease=5)
@@ -210,8 +212,8 @@ async def test_the_end_of_a_lease_is_told_in_the_order_of_its_keys(client):
     assert [key for _, _, key, _ in await watching.events(3)] == [b"a", b"b", b"c"]
 
 
-async def test_parts_for_who_asks_for_them(client, monkeypatch):
-    monkeypatch.setattr(module, "_PART_BYTES_MAX", 30)
+async def test_fragments(client, monkeypatch):
+    monkeypatch.setattr(module, "_FRAGMENT_BYTES_MAX", 30)
     for number in range(10):
         await client.put(b"%d" % number)
     watching = Watching(client)
@@ -224,7 +226,7 @@ async def test_parts_for_who_asks_for_them(client, monkeypatch):
     assert sum(len(part.events) for part in parts) == 10
 
 
-async def test_who_goes_away_is_forgotten(client):
+async def test_cancelled_stream_is_removed(client):
     watching = Watching(client)
     await watching.create(key=b"k")
     method = client.served.server._grpc.methods["/etcdserverpb.Watch/Watch"]
@@ -234,7 +236,7 @@ async def test_who_goes_away_is_forgotten(client):
     await until(lambda: not watches._streams and not watches._live)
 
 
-async def test_who_does_not_read_is_cut(client, monkeypatch):
+async def test_slow_reader_is_reset(client, monkeypatch):
     monkeypatch.setattr(module, "_UNREAD_BYTES_MAX", 100_000)
     await client.get(b"k")
     client.h2.acknowledge_received_data = lambda *_: None
@@ -246,7 +248,7 @@ async def test_who_does_not_read_is_cut(client, monkeypatch):
     await until(lambda: not watches._streams)
 
 
-async def test_a_client_that_wants_a_leader_hears_of_its_absence(client, monkeypatch):
+async def test_stream_that_requires_a_leader_ends_without_one(client, monkeypatch):
     monkeypatch.setattr(service, "_LEADER_POLL_SECONDS", 0.02)
     await client.get(b"k")
     calm, strict = Watching(client), Watching(client, hasleader="true")
@@ -290,8 +292,8 @@ async def test_watches_of_both_apis_count_towards_one_limit():
         assert (refused.created, refused.canceled) == (True, True)
         assert "too many requests" in refused.cancel_reason
         assert client.served.watches.count == 2
-        answer = await client.served.ask("GET", "/v1/watch?prefix=")
-        assert (answer.status, answer.code()) == (429, "overloaded")
+        response = await client.served.ask("GET", "/v1/watch?prefix=")
+        assert (response.status, response.code()) == (429, "overloaded")
 
 
 @pytest.mark.parametrize("is_first_client", [False, True])
@@ -319,7 +321,7 @@ async def test_watch_skips_a_write_that_was_acknowledged_before_it_was_applied(c
 
 async def test_watch_waits_at_a_starting_node(client, monkeypatch):
     monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0.0)
-    monkeypatch.setattr(service, "_ASK_AGAIN_SECONDS", 0.001)
+    monkeypatch.setattr(service, "_POLL_SECONDS", 0.001)
     driver, polls = client.driver, []
     driver.change(leader=None, seconds_since_leader=None, caught_up=False)
     driver.failure = Failure(FailureCode.NO_LEADER, "starting")

@@ -1,10 +1,6 @@
-"""etcd's v3 API over gRPC, on the port for clients, on the same data as the HTTP API.
+"""etcd's v3 API, over gRPC and JSON, on the same data as the HTTP API.
 
-- `rpc.proto`, `rpc_pb2`: the messages, and what is generated of them.
-- `messages`: from messages to commands and back. Pure.
-- `errors`: codes and texts, which clients compare. Pure.
-- `service`: what all methods have in common.
-- `keys`, `leases`, `watch`, `queues`, `users`, `members`, `maintenance`: the methods, by service.
-
-What the commands do is in `raftkv.kv.etcd`.
+`methods` declares every method and names its handler. `service` has what the handlers share,
+including `wait_until_enabled`, which explains when a cluster enables this API. The commands that
+they propose are executed by `raftkv.kv.etcd`.
 """

@@ -1,8 +1,7 @@
-"""Locks and elections: queues of keys, as clients of etcd make them, too.
+"""The Lock and Election services, compatible with the recipes of etcd's clients.
 
-Whoever wants a lock, or to be elected, puts a key of its own under the name, attached to its lease.
-It has its turn when no key under the name was created before. So these queues are ordinary keys,
-and have nothing to do with the locks of the HTTP API, which have fencing tokens.
+Each contender creates the key NAME/LEASE, attached to its lease, and the oldest key under NAME
+holds the lock or leads. These are ordinary keys, unrelated to the locks of the HTTP API.
 """
 
 import asyncio
@@ -55,20 +54,18 @@ from raftkv.server.grpc.call import Call, Code
 EXPIRED: Final = RpcStatus(Code.UNKNOWN, "mutex: session is expired")
 NOT_ELECTED: Final = RpcStatus(Code.UNKNOWN, "election: not leader")
 NO_LEADER_KEY: Final = RpcStatus(Code.UNKNOWN, '"leader" field must be provided')
-NOBODY: Final = RpcStatus(Code.UNKNOWN, "election: no leader")
+NO_LEADER: Final = RpcStatus(Code.UNKNOWN, "election: no leader")
 
 
-# A look at a queue holds its waiters in memory.
-_PLACES_MAX: Final = 10_000
+# A queue is read into memory as a whole.
+_QUEUE_KEYS_MAX: Final = 10_000
 # The TTL of the lease that a caller without one gets, as in etcd. Nothing renews it.
 _SESSION_SECONDS: Final = 60
-# An observer of an election hears of the next leader within this time.
-_LOOK_SECONDS: Final = 0.1
+# How often an observer checks the election for changes.
+_POLL_SECONDS: Final = 0.1
 
 
 class Concurrency:
-    """The services Lock and Election."""
-
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._leaving: set[asyncio.Task[None]] = set()
@@ -82,8 +79,8 @@ class Concurrency:
     async def unlock(self, caller: Caller, request: UnlockRequest) -> UnlockResponse:
         bounds(request.key, b"")
         caller.must_be_allowed(WriteKey(request.key))
-        done = await self._do(EtcdBranch(success=(EtcdDelete(request.key),)), caller)
-        return UnlockResponse(header=self._etcd.header(done.revision))
+        outcome = await self._transact(EtcdBranch(success=(EtcdDelete(request.key),)), caller)
+        return UnlockResponse(header=self._etcd.header(outcome.revision))
 
     # ---- elections --------------------------------------------------------------------------
 
@@ -104,28 +101,32 @@ class Concurrency:
         if lease:
             await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
         put = EtcdPut(leader.key, request.value, lease or None)
-        done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (put,)), caller)
-        if not done.succeeded:
+        outcome = await self._transact(
+            EtcdBranch((_created_at(leader.key, leader.rev),), (put,)), caller
+        )
+        if not outcome.succeeded:
             raise EtcdError(NOT_ELECTED)
-        return ProclaimResponse(header=self._etcd.header(done.revision))
+        return ProclaimResponse(header=self._etcd.header(outcome.revision))
 
     async def resign(self, caller: Caller, request: ResignRequest) -> ResignResponse:
         leader = _leader_of(request)
         caller.must_be_allowed(WriteKey(leader.key), ReadKey(leader.key))
         delete = EtcdDelete(leader.key)
-        done = await self._do(EtcdBranch((_created_at(leader.key, leader.rev),), (delete,)), caller)
-        return ResignResponse(header=self._etcd.header(done.revision))
+        outcome = await self._transact(
+            EtcdBranch((_created_at(leader.key, leader.rev),), (delete,)), caller
+        )
+        return ResignResponse(header=self._etcd.header(outcome.revision))
 
     async def leader(self, caller: Caller, request: LeaderRequest) -> LeaderResponse:
         prefix = _prefix(request.name)
         caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
         items, revision = await self._queue(prefix, caller)
         if not items:
-            raise EtcdError(NOBODY)
+            raise EtcdError(NO_LEADER)
         return LeaderResponse(header=self._etcd.header(revision), kv=key_value(items[0]))
 
     def observe(self, call: Call, message: bytes) -> None:
-        """Tell who leads, again whenever that changes."""
+        """Send the current leader, and then every change of it or of its value."""
         name = LeaderRequest.FromString(message).name
         prefix = _prefix(name)
         if call.state is None:
@@ -177,16 +178,16 @@ class Concurrency:
                     yield next(iter(queue.values()), None), number
                 revision = read.found.revision
                 if revision >= read.found.store_revision:
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
 
     # ---- queues -----------------------------------------------------------------------------
 
     async def _wait_for_turn(
         self, caller: Caller, name: bytes, wire_lease: int, value: bytes | None
     ) -> Item:
-        """Join the queue under ``name``, and wait until all before have left; the own key.
+        """Join the queue ``name``, wait to be first, and return the caller's key.
 
-        ``value``: what the key is to have; None: whatever it has.
+        With ``value`` None, a key that already exists keeps its value.
         """
         prefix = _prefix(name)
         if not wire_lease:
@@ -198,13 +199,17 @@ class Concurrency:
         key, _ = bounds(prefix + b"%x" % wire_lease, b"")
         caller.must_be_allowed(WriteKey(key), ReadRange(prefix, end_of_prefix(prefix)))
         await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
-        put, again = EtcdPut(key, value or b"", lease), EtcdRange(key)
-        joined = await self._do(EtcdBranch((_created_at(key, 0),), (put, again), (again,)), caller)
+        put, read_back = EtcdPut(key, value or b"", lease), EtcdRange(key)
+        joined = await self._transact(
+            EtcdBranch((_created_at(key, 0),), (put, read_back), (read_back,)), caller
+        )
         found = joined.results[-1]
-        assert isinstance(found, Selected), "the own key was asked for"
+        assert isinstance(found, Selected), "both branches read the caller's key"
         (own,) = found.items
         if value is not None and own.value != value:
-            await self._do(EtcdBranch((_created_at(key, own.create_revision),), (put,)), caller)
+            await self._transact(
+                EtcdBranch((_created_at(key, own.create_revision),), (put,)), caller
+            )
         try:
             while True:
                 items, _ = await self._queue(prefix, NODE, own.create_revision)
@@ -215,9 +220,9 @@ class Concurrency:
                 if not before:
                     return own
                 async with self._etcd.service.until_revoked(caller):
-                    await self._until_gone(before[-1])
+                    await self._wait_until_deleted(before[-1])
         except (asyncio.CancelledError, Refused, EtcdError):
-            # Nobody waits here any more: others need not wait for this place.
+            # Leave the queue, so that later contenders do not wait for an abandoned key.
             leaving = asyncio.get_running_loop().create_task(self._leave(own))
             self._leaving.add(leaving)
             leaving.add_done_callback(self._leaving.discard)
@@ -226,28 +231,30 @@ class Concurrency:
     async def _leave(self, own: Item) -> None:
         delete = EtcdDelete(own.key)
         with suppress(Refused):  # the key then expires with its lease
-            await self._do(
+            await self._transact(
                 EtcdBranch((_created_at(own.key, own.create_revision),), (delete,)), NODE
             )
 
     async def _queue(
         self, prefix: bytes, caller: Caller, revision: int = 0
     ) -> tuple[list[Item], int]:
-        """The keys under ``prefix``, the one created first in front, and the store's revision.
+        """Return the keys under ``prefix``, oldest first, and the store's revision.
 
-        From this node's own store, once it has reached ``revision``; linearizable without one.
+        The read is local once the node has reached ``revision``, or linearizable if that is 0.
         """
         service = self._etcd.service
         consistency = Consistency.LOCAL if revision else Consistency.LINEARIZABLE
         how = HowToRead(consistency, revision, TIMEOUT_SECONDS)
-        query = Range(prefix, end_of_prefix(prefix), limit=_PLACES_MAX, scan_max=_PLACES_MAX)
+        query = Range(
+            prefix, end_of_prefix(prefix), limit=_QUEUE_KEYS_MAX, scan_max=_QUEUE_KEYS_MAX
+        )
         page = (await service.read(query, how, Page, caller)).found
         if page.resume is not None:
             raise EtcdError(errors.TOO_MANY_KEYS)
         return sorted(page.items, key=lambda item: item.create_revision), page.revision
 
-    async def _until_gone(self, item: Item) -> None:
-        """Wait until a key is removed; also if it was made anew."""
+    async def _wait_until_deleted(self, item: Item) -> None:
+        """Wait until a key has been deleted, even if it was created again."""
         service = self._etcd.service
         while True:
             async with service.watches.poll(item.key) as changed:
@@ -258,7 +265,7 @@ class Concurrency:
                 if await changed == 0:
                     raise EtcdError(errors.STOPPED)
 
-    async def _do(self, branch: EtcdBranch, caller: Caller) -> Branched:
+    async def _transact(self, branch: EtcdBranch, caller: Caller) -> Branched:
         return await self._etcd.write(txn_of(branch), Branched, caller)
 
 

@@ -1,4 +1,4 @@
-"""How etcd says what went wrong: its clients compare codes and texts. Pure."""
+"""etcd's errors. Clients compare both the code and the text, so keep the texts exact. Pure."""
 
 from collections.abc import Mapping
 from typing import Final, NamedTuple
@@ -14,14 +14,14 @@ from raftkv.server.grpc.call import Code
 
 
 class RpcStatus(NamedTuple):
-    """The end of a call that failed."""
+    """The final status of a failed call."""
 
     code: Code
     text: str
 
 
 class EtcdError(Exception):
-    """Leaves the handling of a call that ends with ``status``."""
+    """Raised by a handler to end its call with ``status``."""
 
     def __init__(self, status: RpcStatus) -> None:
         super().__init__(status.text)
@@ -29,7 +29,7 @@ class EtcdError(Exception):
 
 
 EMPTY_KEY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
-LONG_KEY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: a key has at most 511 bytes here")
+LONG_KEY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: key is longer than 511 bytes")
 KEY_NOT_FOUND: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: key not found")
 VALUE_PROVIDED: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: value is provided")
 LEASE_PROVIDED: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: lease is provided")
@@ -43,10 +43,10 @@ BAD_SORT: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: invalid sort opt
 BAD_COMPARE: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: invalid comparison")
 TOO_LARGE: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
 TOO_MANY_KEYS: Final = RpcStatus(
-    Code.RESOURCE_EXHAUSTED, "etcdserver: more keys than one request may touch here"
+    Code.RESOURCE_EXHAUSTED, "etcdserver: request touches too many keys"
 )
-ANSWER_TOO_LARGE: Final = RpcStatus(
-    Code.RESOURCE_EXHAUSTED, "etcdserver: the answer is too large: ask for less at once"
+RESPONSE_TOO_LARGE: Final = RpcStatus(
+    Code.RESOURCE_EXHAUSTED, "etcdserver: response is too large: set a limit or narrow the range"
 )
 COMPACTED: Final = RpcStatus(
     Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
@@ -58,7 +58,7 @@ NO_SPACE: Final = RpcStatus(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database
 LEASE_NOT_FOUND: Final = RpcStatus(Code.NOT_FOUND, "etcdserver: requested lease not found")
 LEASE_EXISTS: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
 LEASE_FULL: Final = RpcStatus(
-    Code.RESOURCE_EXHAUSTED, "etcdserver: as many keys as a lease may have here are attached to it"
+    Code.RESOURCE_EXHAUSTED, "etcdserver: too many keys are attached to the lease"
 )
 LEASE_ID_RESERVED: Final = RpcStatus(
     Code.INVALID_ARGUMENT, "etcdserver: the lowest 2^46 lease IDs are reserved for the HTTP API"
@@ -100,7 +100,7 @@ TIMED_OUT: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: request timed out")
 STOPPED: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: server stopped")
 NOT_YET: Final = RpcStatus(
     Code.UNAVAILABLE,
-    "etcdserver: not all members know this API yet: one is of an older version, or down",
+    "etcdserver: not supported by all members yet: one is down or runs an older version",
 )
 INVALID_TOKEN: Final = RpcStatus(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
 AUTH_NOT_ENABLED: Final = RpcStatus(
@@ -134,11 +134,11 @@ NO_ROOT_ROLE: Final = RpcStatus(
 INVALID_MANAGEMENT: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: invalid auth management")
 OLD_USERS: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
 TOO_MANY_USERS: Final = RpcStatus(
-    Code.RESOURCE_EXHAUSTED, "etcdserver: as many users and roles as there may be here"
+    Code.RESOURCE_EXHAUSTED, "etcdserver: user and role limit reached"
 )
 PERMISSION_DENIED: Final = RpcStatus(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 
-_OF_REASON: Final = {
+_BY_REASON: Final = {
     EtcdReason.KEY_NOT_FOUND: KEY_NOT_FOUND,
     EtcdReason.LEASE_NOT_FOUND: LEASE_NOT_FOUND,
     EtcdReason.LEASE_EXISTS: LEASE_EXISTS,
@@ -146,11 +146,11 @@ _OF_REASON: Final = {
     EtcdReason.FUTURE_REVISION: FUTURE_REVISION,
     EtcdReason.COMPACTED: COMPACTED,
     EtcdReason.TOO_MANY_KEYS: TOO_MANY_KEYS,
-    EtcdReason.TOO_LARGE: ANSWER_TOO_LARGE,
+    EtcdReason.TOO_LARGE: RESPONSE_TOO_LARGE,
     EtcdReason.USERS_CHANGED: OLD_USERS,
 }
 
-_OF_KIND: Final[dict[Kind, RpcStatus]] = {
+_BY_KIND: Final[dict[Kind, RpcStatus]] = {
     problems.COMPACTED: COMPACTED,
     problems.FUTURE_REVISION: FUTURE_REVISION,
     problems.LEASE_NOT_FOUND: LEASE_NOT_FOUND,
@@ -161,7 +161,7 @@ _OF_KIND: Final[dict[Kind, RpcStatus]] = {
     problems.OVERLOADED: TOO_MANY_REQUESTS,
     problems.NO_LEADER: NO_LEADER,
     problems.UNINITIALISED: NO_LEADER,
-    # A client repeats a read on it, and no write.
+    # On this status, clients retry reads but not writes.
     problems.UNKNOWN: TIMED_OUT,
     problems.DEADLINE: TIMED_OUT,
     problems.STOPPING: STOPPED,
@@ -170,7 +170,7 @@ _OF_KIND: Final[dict[Kind, RpcStatus]] = {
 }
 
 
-_OF_REFUSED_CHANGE: Final[dict[int | str, RpcStatus]] = {
+_BY_REFUSED_CHANGE: Final[dict[int | str, RpcStatus]] = {
     RefusalReason.UNKNOWN_MEMBER: MEMBER_NOT_FOUND,
     RefusalReason.ALREADY_MEMBER: MEMBER_EXISTS,
     RefusalReason.NOT_A_LEARNER: NO_LEARNER,
@@ -178,7 +178,7 @@ _OF_REFUSED_CHANGE: Final[dict[int | str, RpcStatus]] = {
     RefusalReason.WOULD_LOSE_QUORUM: WOULD_LOSE_QUORUM,
 }
 
-#: What HTTP says in the place of a code, as etcd's gateway does; of all others 400.
+#: The HTTP status for each code, as in etcd's gateway. All other codes map to 400.
 HTTP_STATUS: Final[Mapping[int, int]] = {
     Code.OK: 200,
     Code.CANCELLED: 499,
@@ -196,31 +196,31 @@ HTTP_STATUS: Final[Mapping[int, int]] = {
 
 
 def status_of_reason(reason: EtcdReason) -> RpcStatus:
-    """Why a command was refused."""
-    return _OF_REASON[reason]
+    """Return the status for a command that the state machine rejected."""
+    return _BY_REASON[reason]
 
 
 def status_of_problem(problem: Problem) -> RpcStatus:
-    """Why a call failed, whatever protocol it came by."""
+    """Translate a protocol-neutral problem into etcd's status."""
     text = f"etcdserver: {problem.detail}"
     if problem.detail == USER_NEEDED:
         return NO_CREDENTIALS
     if problem.kind is problems.CHANGE_REFUSED:
         reason = dict(problem.fields).get("reason", "")
-        return _OF_REFUSED_CHANGE.get(reason) or RpcStatus(Code.FAILED_PRECONDITION, text)
+        return _BY_REFUSED_CHANGE.get(reason) or RpcStatus(Code.FAILED_PRECONDITION, text)
     # Clients reopen a stream after UNAVAILABLE, and treat UNKNOWN as final.
     code = Code.UNAVAILABLE if problem.kind.status == 503 else Code.UNKNOWN
-    return _OF_KIND.get(problem.kind) or RpcStatus(code, text)
+    return _BY_KIND.get(problem.kind) or RpcStatus(code, text)
 
 
 def status_of(error: BaseException) -> RpcStatus | None:
-    """The end of a call whose handler raised ``error``; None: it is a bug."""
+    """Return the status for an exception of a handler, or None if the exception is a bug."""
     match error:
         case EtcdError():
             return error.status
         case Refused():
             return status_of_problem(error.problem)
         case DecodeError():
-            return RpcStatus(Code.INTERNAL, "grpc: the message cannot be read")
+            return RpcStatus(Code.INTERNAL, "grpc: failed to unmarshal the received message")
         case _:
             return None

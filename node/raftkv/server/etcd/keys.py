@@ -1,7 +1,7 @@
-"""Keys: Range, Put, DeleteRange, Txn and Compact.
+"""The KV service: Range, RangeStream, Put, DeleteRange, Txn and Compact.
 
-A read of one key, a put and a transaction take the short way (`callback_method`). A range is read
-in pieces at one revision, as HTTP does, and encoded piece by piece.
+Single-key reads and all writes take a fast path without a task (`callback_method`). A range is read
+and encoded page by page, all at one revision.
 """
 
 import asyncio
@@ -50,9 +50,9 @@ from raftkv.server.etcd.messages import (
     field,
     key_value,
     parse_range,
-    put_alone,
     put_of,
     put_response,
+    single_put_response,
     txn_response,
 )
 from raftkv.server.etcd.rpc_pb2 import (
@@ -66,117 +66,117 @@ from raftkv.server.etcd.rpc_pb2 import (
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService, Respond
 from raftkv.server.grpc.call import Call
 
-# What one command may do, as apply runs on the event loop.
-KEYS_MAX: Final = 0xFFFF  # changed at one revision: as many as its format can count
-_LOOKS_MAX: Final = 10_000
+# Limits of one command. They keep it short, because commands are applied on the event loop.
+KEYS_MAX: Final = 0xFFFF  # changes per revision; the format counts them in 16 bits
+_SCANS_MAX: Final = 10_000
 _RESULT_BYTES_MAX: Final = 8 << 20  # or the largest request, so that any one value fits
 
-_PIECE_KEYS: Final = 500
+_PAGE_KEYS: Final = 500
 _COUNTED_KEYS: Final = 2000
-_ANSWER_BYTES_MAX: Final = 256 << 20
+_RESPONSE_BYTES_MAX: Final = 256 << 20
 _COUNTS_MAX: Final = 1000
 _SWEEP_POLL_SECONDS: Final = 0.02
 
-# The end of an answer.
-_ONE: Final = RangeResponse(count=1).SerializeToString()
+_COUNT_ONE: Final = RangeResponse(count=1).SerializeToString()
 
-_HOW: Final = HowToRead(timeout_seconds=TIMEOUT_SECONDS)
-_HERE: Final = HowToRead(Consistency.LOCAL, timeout_seconds=TIMEOUT_SECONDS)
+_LINEARIZABLE: Final = HowToRead(timeout_seconds=TIMEOUT_SECONDS)
+_LOCAL: Final = HowToRead(Consistency.LOCAL, timeout_seconds=TIMEOUT_SECONDS)
 
 
 class Keys:
-    """The service KV."""
-
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._service = etcd.service
         self._result_bytes_max = max(
             _RESULT_BYTES_MAX, etcd.service.settings.etcd_request_bytes_max
         )
-        # How many keys a range has at a revision from a key on. Clients read a long list page by
-        # page and want to know the rest each time: it is counted once.
-        self._rests: OrderedDict[tuple[int, bytes | None, bytes], int] = OrderedDict()
-        # An item and its part of an answer: a key that many read is encoded once.
-        self._last_found: tuple[Item | None, bytes] = None, b""
+        # Keys remaining, by revision, range end and next key. Every page of a list reports
+        # that count, so without this cache a list would take quadratic time.
+        self._remaining: OrderedDict[tuple[int, bytes | None, bytes], int] = OrderedDict()
+        # The last item read and its encoding, so that a hot key is encoded only once.
+        self._last_read: tuple[Item | None, bytes] = None, b""
 
     # ---- reads ------------------------------------------------------------------------------
 
     def range(self, call: Call, caller: Caller, message: bytes) -> None:
-        wanted, is_serializable = parse_range(message)
-        if wanted.revision < 0 or wanted.is_descending is False:
-            wanted = _simplified(wanted)
+        query, is_serializable = parse_range(message)
+        if query.revision < 0 or query.is_descending is False:
+            query = _simplified(query)
         if caller.identify is not None:
-            caller.must_be_allowed(_reads(wanted.start, wanted.end))
-        how = _HERE if is_serializable else _HOW
-        if wanted.end != b"" or needs_full_scan(wanted):
-            call.run(self._answer_range(call, wanted, how, caller))
+            caller.must_be_allowed(_reads(query.start, query.end))
+        how = _LOCAL if is_serializable else _LINEARIZABLE
+        if query.end != b"" or needs_full_scan(query):
+            call.run(self._respond_with_range(call, query, how, caller))
             return
-        read = self._service.read_request(Get(wanted.start, wanted.revision), how, caller)
+        read = self._service.read_request(Get(query.start, query.revision), how, caller)
         call.on_cancel = partial(self._etcd.driver.forget, read.id)
-        self._etcd.driver.begin(read, partial(self._found, call, wanted))
+        self._etcd.driver.begin(read, partial(self._on_read, call, query))
 
-    def _found(self, call: Call, wanted: EtcdRange, answer: Result) -> None:
-        """For the driver, which is in the middle of a turn: raises nothing."""
+    def _on_read(self, call: Call, query: EtcdRange, result: Result) -> None:
+        """Respond to a single-key read. The driver calls it during a turn, so it must not raise."""
         try:
-            if not isinstance(answer, ReadResult):
-                assert isinstance(answer, Stale | Failure), "the answer to a read"
-                answer = reading(answer, Consistency.LINEARIZABLE, ReadResult).found
-            header, item = self._etcd.header_field(answer.revision), answer.item
+            if not isinstance(result, ReadResult):
+                assert isinstance(result, Stale | Failure), "unexpected result of a read"
+                result = reading(result, Consistency.LINEARIZABLE, ReadResult).found
+            header, item = self._etcd.header_field(result.revision), result.item
             if item is None:
                 call.respond(header)
-            elif wanted.count_only:
-                call.respond(header + _ONE)
+            elif query.count_only:
+                call.respond(header + _COUNT_ONE)
             else:
-                item = item if wanted.with_values else replace(item, value=b"")
-                if item != self._last_found[0]:
-                    self._last_found = item, field(2, key_value(item).SerializeToString()) + _ONE
-                call.respond(header + self._last_found[1])
-        except Exception as error:  # noqa: BLE001 - told to the client
+                item = item if query.with_values else replace(item, value=b"")
+                if item != self._last_read[0]:
+                    self._last_read = (
+                        item,
+                        field(2, key_value(item).SerializeToString()) + _COUNT_ONE,
+                    )
+                call.respond(header + self._last_read[1])
+        except Exception as error:  # noqa: BLE001 - reported to the client
             call.failed(error)
 
-    async def _answer_range(
-        self, call: Call, wanted: EtcdRange, how: HowToRead, caller: Caller
+    async def _respond_with_range(
+        self, call: Call, query: EtcdRange, how: HowToRead, caller: Caller
     ) -> None:
-        call.respond(await self.read(wanted, how, caller))
+        call.respond(await self.read(query, how, caller))
 
-    async def read(self, wanted: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
-        """An encoded RangeResponse."""
-        if wanted.count_only:
-            page, count = await self._count(wanted, how, caller)
-            revision = self._revision(page, wanted)
+    async def read(self, query: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
+        """Return an encoded RangeResponse."""
+        if query.count_only:
+            page, count = await self._count(query, how, caller)
+            revision = self._revision(page, query)
             return RangeResponse(
                 header=self._etcd.header(revision), count=count
             ).SerializeToString()
-        if needs_full_scan(wanted) or wanted.sort_by:
-            return await self._read_sorted(wanted, how, caller)
+        if needs_full_scan(query) or query.sort_by:
+            return await self._read_sorted(query, how, caller)
         # Concatenated protobuf messages parse as one, with their repeated fields merged.
         chunks: list[bytes] = []
         size = 0
-        async for chunk in self._chunks(wanted, how, caller):
+        async for chunk in self._chunks(query, how, caller):
             chunks.append(chunk)
             size += len(chunk)
-            if size > _ANSWER_BYTES_MAX:
-                raise EtcdError(errors.ANSWER_TOO_LARGE)
+            if size > _RESPONSE_BYTES_MAX:
+                raise EtcdError(errors.RESPONSE_TOO_LARGE)
         return b"".join(chunks)
 
     def range_stream(self, call: Call, message: bytes) -> None:
         """Send a range page by page, as fast as the client reads it."""
-        wanted, is_serializable = parse_range(message)
-        wanted = _simplified(wanted)
-        if wanted.is_descending is not None:
+        query, is_serializable = parse_range(message)
+        query = _simplified(query)
+        if query.is_descending is not None:
             raise EtcdError(errors.STREAM_SORT)
-        if needs_full_scan(wanted):
+        if needs_full_scan(query):
             raise EtcdError(errors.STREAM_FILTER)
-        send = partial(self._send_chunks, call, wanted, _HERE if is_serializable else _HOW)
+        send = partial(self._send_chunks, call, query, _LOCAL if is_serializable else _LINEARIZABLE)
         call.run(self._service.retry_if_outdated(send))
 
-    async def _send_chunks(self, call: Call, wanted: EtcdRange, how: HowToRead) -> None:
+    async def _send_chunks(self, call: Call, query: EtcdRange, how: HowToRead) -> None:
         caller = await self._etcd.admit(call, is_gated=True)
-        caller.must_be_allowed(_reads(wanted.start, wanted.end))
-        if wanted.count_only or wanted.sort_by:
-            call.respond(field(1, await self.read(wanted, how, caller)))
+        caller.must_be_allowed(_reads(query.start, query.end))
+        if query.count_only or query.sort_by:
+            call.respond(field(1, await self.read(query, how, caller)))
             return
-        async for chunk in self._chunks(wanted, how, caller):
+        async for chunk in self._chunks(query, how, caller):
             try:
                 caller.recheck()
             except Refused as refused:  # must not reach the retry, which would start over
@@ -187,89 +187,91 @@ class Keys:
         call.end()
 
     async def _chunks(
-        self, wanted: EtcdRange, how: HowToRead, caller: Caller
+        self, query: EtcdRange, how: HowToRead, caller: Caller
     ) -> AsyncIterator[bytes]:
         """Yield a RangeResponse per page, in key order. The last has the header and the count."""
-        limit = wanted.limit
-        query = _query(wanted, limit)
-        page = (await self._service.read(query, how, Page, caller)).found
-        revision = self._revision(page, wanted)
+        limit = query.limit
+        scan = _scan_of(query, limit)
+        page = (await self._service.read(scan, how, Page, caller)).found
+        revision = self._revision(page, query)
         total: int | None = None
         if page.items:
-            total = self._rests.get((page.revision, wanted.end, page.items[0].key))
+            total = self._remaining.get((page.revision, query.end, page.items[0].key))
         count = len(page.items)
         while page.resume is not None and not 0 < limit <= count:
             if page.items:
                 yield RangeResponse(kvs=map(key_value, page.items)).SerializeToString()
-            page = await self._next(query, page, limit - count if limit else 0)
+            page = await self._next(scan, page, limit - count if limit else 0)
             count += len(page.items)
-        rest = 0
+        remaining = 0
         if page.resume is not None:
-            rest = total - count if total is not None else await self._count_rest(query, page)
-            self._remember(page.revision, wanted.end, page.resume, rest)
+            remaining = (
+                total - count if total is not None else await self._count_remaining(scan, page)
+            )
+            self._cache_remaining(page.revision, query.end, page.resume, remaining)
         yield RangeResponse(
             header=self._etcd.header(revision),
             kvs=map(key_value, page.items),
-            more=rest > 0,
-            count=count + rest,
+            more=remaining > 0,
+            count=count + remaining,
         ).SerializeToString()
 
-    async def _read_sorted(self, wanted: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
-        """All items must be there before the first is known."""
+    async def _read_sorted(self, query: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
+        """Read a range that must be filtered or sorted in memory."""
         items: list[Item] = []
         size = 0
-        limit = items_needed(wanted) or 0
-        query = _query(replace(wanted, with_values=True), limit)
-        page = (await self._service.read(query, how, Page, caller)).found
-        revision = self._revision(page, wanted)
+        limit = items_needed(query) or 0
+        scan = _scan_of(replace(query, with_values=True), limit)
+        page = (await self._service.read(scan, how, Page, caller)).found
+        revision = self._revision(page, query)
         while True:
             items += page.items
             size += sum(len(item.value) for item in page.items)
-            if size > _ANSWER_BYTES_MAX:
-                raise EtcdError(errors.ANSWER_TOO_LARGE)
+            if size > _RESPONSE_BYTES_MAX:
+                raise EtcdError(errors.RESPONSE_TOO_LARGE)
             if page.resume is None or (limit and len(items) >= limit):
                 break
-            page = await self._next(query, page, limit - len(items) if limit else 0)
-        rest = 0 if page.resume is None else await self._count_rest(query, page)
-        chosen, is_cut = select(items, wanted)
+            page = await self._next(scan, page, limit - len(items) if limit else 0)
+        remaining = 0 if page.resume is None else await self._count_remaining(scan, page)
+        chosen, is_cut = select(items, query)
         return RangeResponse(
             header=self._etcd.header(revision),
             kvs=map(key_value, chosen),
             more=is_cut,
-            count=len(items) + rest,
+            count=len(items) + remaining,
         ).SerializeToString()
 
-    async def _next(self, query: Range, page: Page, limit: int) -> Page:
-        most = min(limit, _PIECE_KEYS) if limit else _PIECE_KEYS
-        return await self._service.next_page(query, page, most, TIMEOUT_SECONDS)
+    async def _next(self, scan: Range, page: Page, limit: int) -> Page:
+        page_keys = min(limit, _PAGE_KEYS) if limit else _PAGE_KEYS
+        return await self._service.next_page(scan, page, page_keys, TIMEOUT_SECONDS)
 
-    async def _count(self, wanted: EtcdRange, how: HowToRead, caller: Caller) -> tuple[Page, int]:
-        """How many keys a range has; and the first piece, for its revision."""
-        query = replace(_query(wanted, 0), count_only=True, scan_max=_COUNTED_KEYS)
-        first = page = (await self._service.read(query, how, Page, caller)).found
+    async def _count(self, query: EtcdRange, how: HowToRead, caller: Caller) -> tuple[Page, int]:
+        """Return the first page, which has the revision, and the number of keys in the range."""
+        scan = replace(_scan_of(query, 0), count_only=True, scan_max=_COUNTED_KEYS)
+        first = page = (await self._service.read(scan, how, Page, caller)).found
         count = page.count
         while page.resume is not None:
-            page = await self._next(query, page, 0)
+            page = await self._next(scan, page, 0)
             count += page.count
         return first, count
 
-    async def _count_rest(self, query: Range, page: Page) -> int:
-        """How many keys follow ``page``."""
-        counting = replace(query, count_only=True, scan_max=_COUNTED_KEYS)
+    async def _count_remaining(self, scan: Range, page: Page) -> int:
+        """Count the keys after ``page``."""
+        counting = replace(scan, count_only=True, scan_max=_COUNTED_KEYS)
         count = 0
         while page.resume is not None:
             page = await self._next(counting, page, 0)
             count += page.count
         return count
 
-    def _remember(self, revision: int, end: bytes | None, start: bytes, count: int) -> None:
-        self._rests[revision, end, start] = count
-        if len(self._rests) > _COUNTS_MAX:
-            self._rests.popitem(last=False)
+    def _cache_remaining(self, revision: int, end: bytes | None, start: bytes, count: int) -> None:
+        self._remaining[revision, end, start] = count
+        if len(self._remaining) > _COUNTS_MAX:
+            self._remaining.popitem(last=False)
 
-    def _revision(self, page: Page, wanted: EtcdRange) -> int:
-        """The store's revision, which an answer names also when it is about an earlier one."""
-        return self._service.revision if wanted.revision else page.revision
+    def _revision(self, page: Page, query: EtcdRange) -> int:
+        """Return the header's revision: the store's current one, even for a historical read."""
+        return self._service.revision if query.revision else page.revision
 
     # ---- writes -----------------------------------------------------------------------------
 
@@ -278,16 +280,16 @@ class Keys:
         branch = EtcdBranch(success=(put_of(request),))
         put = _plain_put(branch)
         if put is None:
-            self._begin(
+            self._start_write(
                 call, caller, branch, txn_of(branch, self._result_bytes_max), _only(put_response)
             )
         else:
-            self._begin(call, caller, branch, put, _plainly_put)
+            self._start_write(call, caller, branch, put, _empty_put_response)
 
     def delete_range(self, call: Call, caller: Caller, message: bytes) -> None:
         request = DeleteRangeRequest.FromString(message)
         branch = EtcdBranch(success=(delete_of(request),))
-        self._begin(
+        self._start_write(
             call, caller, branch, txn_of(branch, self._result_bytes_max), _only(delete_response)
         )
 
@@ -296,20 +298,20 @@ class Keys:
         branch = branch_of(request, self._service.settings.txn_ops_max)
         put = _plain_put(branch)
         if put is not None:
-            self._begin(call, caller, branch, put, put_alone)
+            self._start_write(call, caller, branch, put, single_put_response)
             return
-        command = EtcdTxn(branch, KEYS_MAX, _LOOKS_MAX, self._result_bytes_max)
+        command = EtcdTxn(branch, KEYS_MAX, _SCANS_MAX, self._result_bytes_max)
         if any(isinstance(op, EtcdPut | EtcdDelete) for op in _each_op(branch)):
-            self._begin(call, caller, branch, command, _encoded(txn_response))
+            self._start_write(call, caller, branch, command, _encoded(txn_response))
         else:
             caller.must_be_allowed(*_accesses(branch))
-            how = _HERE if _is_serializable(request) else _HOW
-            call.run(self._look(call, command, how, caller))
+            how = _LOCAL if _is_serializable(request) else _LINEARIZABLE
+            call.run(self._read_only_txn(call, command, how, caller))
 
-    def _begin(
+    def _start_write(
         self, call: Call, caller: Caller, branch: EtcdBranch, command: Command, respond: Respond
     ) -> None:
-        """Apply ``command``, which does ``branch``, if the caller may."""
+        """Authorize ``branch`` and propose ``command``, which implements it."""
         puts = [op for op in _each_op(branch) if isinstance(op, EtcdPut)]
         for op in puts:
             self._etcd.check_value(op.value)
@@ -319,10 +321,12 @@ class Keys:
             if leases:
                 call.run(self._attach(call, caller, leases, command, respond))
                 return
-        self._etcd.begin_write(call, command, respond, caller)
+        self._etcd.start_write(call, command, respond, caller)
 
-    async def _look(self, call: Call, txn: EtcdTxn, how: HowToRead, caller: Caller) -> None:
-        """What changes nothing needs no entry in the log."""
+    async def _read_only_txn(
+        self, call: Call, txn: EtcdTxn, how: HowToRead, caller: Caller
+    ) -> None:
+        """Serve a read-only transaction without a log entry."""
         found = (await self._service.read(ReadTxn(txn), how, TxnFound, caller)).found
         if isinstance(found.outcome, EtcdRefused):
             call.end(*status_of_reason(found.outcome.reason))
@@ -333,10 +337,10 @@ class Keys:
     async def _attach(
         self, call: Call, caller: Caller, leases: set[int], command: Command, respond: Respond
     ) -> None:
-        """A token that is limited to prefixes may not attach keys to every lease."""
+        """Propose ``command`` after checking that the caller may attach keys to ``leases``."""
         for lease in leases:
             await self._service.must_be_allowed_lease(caller, lease, WriteLease)
-        self._etcd.begin_write(call, command, respond, caller)
+        self._etcd.start_write(call, command, respond, caller)
 
     async def compact(self, caller: Caller, request: CompactionRequest) -> CompactionResponse:
         caller.must_be_allowed(Admin())
@@ -350,11 +354,11 @@ class Keys:
         return driver.status().compacted_revision >= revision and driver.is_swept
 
 
-def _simplified(wanted: EtcdRange) -> EtcdRange:
+def _simplified(query: EtcdRange) -> EtcdRange:
     """Drop options that have no effect: a negative revision, and ascending key order."""
-    if wanted.is_descending is False and not wanted.sort_by:
-        wanted = replace(wanted, is_descending=None)
-    return replace(wanted, revision=max(wanted.revision, 0))
+    if query.is_descending is False and not query.sort_by:
+        query = replace(query, is_descending=None)
+    return replace(query, revision=max(query.revision, 0))
 
 
 def _is_serializable(request: TxnRequest) -> bool:
@@ -362,19 +366,19 @@ def _is_serializable(request: TxnRequest) -> bool:
     return bool(ops) and all(op.request_range.serializable for op in ops)
 
 
-def _query(wanted: EtcdRange, limit: int) -> Range:
-    end = wanted.start + b"\0" if wanted.end == b"" else wanted.end
-    most = min(limit, _PIECE_KEYS) if limit else _PIECE_KEYS
-    return Range(wanted.start, end, wanted.revision, limit=most, with_values=wanted.with_values)
+def _scan_of(query: EtcdRange, limit: int) -> Range:
+    end = query.start + b"\0" if query.end == b"" else query.end
+    page_keys = min(limit, _PAGE_KEYS) if limit else _PAGE_KEYS
+    return Range(query.start, end, query.revision, limit=page_keys, with_values=query.with_values)
 
 
 def txn_of(branch: EtcdBranch, result_bytes_max: int = _RESULT_BYTES_MAX) -> EtcdTxn:
-    """One that may touch as many keys as can be changed at once."""
+    """Wrap ``branch`` in a transaction that may touch as many keys as one revision can hold."""
     return EtcdTxn(branch, KEYS_MAX, KEYS_MAX, result_bytes_max)
 
 
 def _plain_put(branch: EtcdBranch) -> Put | None:
-    """The cheapest command there is, if it does the same as ``branch``."""
+    """Return the cheaper `Put` command if it is equivalent to ``branch``."""
     if branch.compares or len(branch.success) != 1:
         return None
     op = branch.success[0]
@@ -383,8 +387,8 @@ def _plain_put(branch: EtcdBranch) -> Put | None:
     return Put(op.key, op.value, None, op.lease)
 
 
-def _plainly_put(_done: Written) -> bytes:
-    """An answer to a put says no more than its header, unless the previous item was asked for."""
+def _empty_put_response(_done: Written) -> bytes:
+    """Return the body of a PutResponse without prev_kv, which is empty."""
     return b""
 
 
@@ -393,7 +397,7 @@ def _encoded(respond: Callable[[Any], Message]) -> Respond:
 
 
 def _only(respond: Callable[[Any], Message]) -> Respond:
-    """From the outcome of a transaction to the answer for its only operation."""
+    """Adapt ``respond`` to the outcome of a transaction with a single operation."""
     return lambda done: respond(done.results[0]).SerializeToString()
 
 
@@ -409,7 +413,7 @@ def _reads(start: bytes, end: bytes | None) -> Access:
 
 
 def _accesses(branch: EtcdBranch) -> Iterator[Access]:
-    """Everything that a transaction may look at or change, but for leases."""
+    """Yield every access to keys that either branch could make."""
     for compare in branch.compares:
         yield _reads(compare.start, compare.end)
     for op in (*branch.success, *branch.failure):

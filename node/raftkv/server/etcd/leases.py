@@ -1,4 +1,4 @@
-"""Leases: their ids are the clients' own, and what they do to keys is the same as by HTTP."""
+"""The Lease service. Clients may choose a lease's ID; otherwise it works as in the HTTP API."""
 
 import asyncio
 import math
@@ -47,9 +47,9 @@ from raftkv.server.etcd.service import EtcdService
 from raftkv.server.grpc.call import Call
 
 _TTL_SECONDS_MAX: Final = 9_000_000_000
-# With etcd it is one and a half times the time in which a new leader is elected.
+# etcd's minimum with its default settings: 1.5 election timeouts, rounded up.
 _TTL_SECONDS_MIN: Final = 2
-_LISTED_AT_ONCE: Final = 1000
+_LIST_PAGE_SIZE: Final = 1000
 # Keepalives are submitted concurrently, so that the node commits them in a few log entries.
 _BATCH_MAX: Final = 512
 # With this many keepalives queued, flow control stops the stream's client.
@@ -59,14 +59,12 @@ _RETRY_SECONDS: Final = 0.1
 
 
 class Leases:
-    """The service Lease."""
-
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._service = etcd.service
 
     async def grant(self, caller: Caller, request: LeaseGrantRequest) -> LeaseGrantResponse:
-        """Make a lease; without an id of the client's, with one that is drawn."""
+        """Create a lease, with a random ID unless the request has one."""
         caller.must_be_allowed(CreateLease())
         if request.TTL > _TTL_SECONDS_MAX:
             raise EtcdError(errors.LEASE_TTL_TOO_LARGE)
@@ -78,18 +76,18 @@ class Leases:
         if stored < ETCD_LEASE:
             await self._etcd.wait_for_new_commands()
         command = (EtcdGrantNegative if stored < ETCD_LEASE else EtcdGrant)(stored, seconds * 1000)
-        done = await self._etcd.write(command, LeaseGranted, caller)
-        return LeaseGrantResponse(header=self._etcd.header(done.revision), ID=lease, TTL=seconds)
+        outcome = await self._etcd.write(command, LeaseGranted, caller)
+        return LeaseGrantResponse(header=self._etcd.header(outcome.revision), ID=lease, TTL=seconds)
 
     async def revoke(self, caller: Caller, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
         lease = lease_from_wire(request.ID)
         keys = await self._service.must_be_allowed_lease(caller, lease, WriteLease)
         command = RevokeLease(lease, prefix_to_revoke(caller, keys))
-        done = await self._etcd.write(command, LeaseRevoked, caller)
-        return LeaseRevokeResponse(header=self._etcd.header(done.revision))
+        outcome = await self._etcd.write(command, LeaseRevoked, caller)
+        return LeaseRevokeResponse(header=self._etcd.header(outcome.revision))
 
     def keep_alive(self, call: Call, message: bytes) -> None:
-        """One answer to each request, in their order."""
+        """Queue a keepalive. Each request gets one response, in order."""
         if call.state is None:
             call.state = _KeepAlives(self._etcd, call, self._etcd.caller(call))
         call.state.add(LeaseKeepAliveRequest.FromString(message).ID)
@@ -122,7 +120,7 @@ class Leases:
         after: int | None = 0
         revision = 0
         while after is not None:
-            query = ListLeases(after, _LISTED_AT_ONCE)
+            query = ListLeases(after, _LIST_PAGE_SIZE)
             found = (await self._service.read(query, LINEARIZABLE, LeasesFound, caller)).found
             for each in () if has_every_prefix(caller.grants(), ReadLease) else found.leases:
                 await self._service.must_be_allowed_lease(caller.fork(), each.lease, ReadLease)

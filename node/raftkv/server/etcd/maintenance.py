@@ -1,4 +1,4 @@
-"""How the node and its cluster are, for tools: Maintenance and Health."""
+"""The Maintenance service and gRPC's Health service."""
 
 import asyncio
 import hashlib
@@ -39,17 +39,15 @@ from raftkv.server.etcd.rpc_pb2 import (
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call
 
-#: The version of the API: clients use by it what they can expect.
+#: The version of etcd that we report. Clients choose features by it, such as RangeStream (3.7).
 API_VERSION: Final = "3.7.0"
-_HASHED_AT_ONCE: Final = 500
+_HASH_PAGE_KEYS: Final = 500
 _HEALTH_POLL_SECONDS: Final = 0.25
 _PAGE_BYTES: Final = 4096
 _ALARMS_MAX: Final = 64
 
 
 class Maintenance:
-    """See the module docstring."""
-
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._driver = etcd.driver
@@ -109,7 +107,7 @@ class Maintenance:
         return True
 
     async def defragment(self, caller: Caller, _request: DefragmentRequest) -> DefragmentResponse:
-        """There is nothing to do: pages that are free are used again."""
+        """Do nothing: the store reuses its free pages."""
         caller.must_be_allowed(Admin())
         return DefragmentResponse(header=self._etcd.header(self._etcd.service.revision))
 
@@ -130,7 +128,7 @@ class Maintenance:
         return MoveLeaderResponse(header=self._etcd.header(status.revision))
 
     def snapshot(self, call: Call, _message: bytes) -> None:
-        """A backup as `raftkv backup` makes it, in the form that `etcdctl snapshot save` checks."""
+        """Stream a RaftKV backup with the padding and checksum that etcdctl verifies."""
         call.run(self._send_snapshot(call))
 
     async def _send_snapshot(self, call: Call) -> None:
@@ -151,10 +149,10 @@ class Maintenance:
             )
             call.send(response.SerializeToString())
 
-        async for piece in service.pieces(opened, caller.recheck):
-            digest.update(piece)
-            left -= len(piece)
-            send(piece)
+        async for chunk in service.pieces(opened, caller.recheck):
+            digest.update(chunk)
+            left -= len(chunk)
+            send(chunk)
             await call.drain()
         digest.update(padding)
         left = 0
@@ -166,10 +164,10 @@ class Maintenance:
         return HashResponse(header=current.header, hash=current.hash)
 
     async def hash_kv(self, caller: Caller, request: HashKVRequest) -> HashKVResponse:
-        """A checksum of all keys at a revision: members that hold the same answer the same."""
+        """Return a checksum of all keys at a revision. It differs from the one etcd computes."""
         caller.must_be_allowed(Admin())
         service = self._etcd.service
-        query = Range(revision=max(request.revision, 0), limit=_HASHED_AT_ONCE)
+        query = Range(revision=max(request.revision, 0), limit=_HASH_PAGE_KEYS)
         page = (await service.read(query, LINEARIZABLE, Page, caller)).found
         checksum = 0
         while True:
@@ -179,7 +177,7 @@ class Maintenance:
                 checksum = crc32(item.value, checksum)
             if page.resume is None:
                 break
-            page = await service.next_page(query, page, _HASHED_AT_ONCE, TIMEOUT_SECONDS)
+            page = await service.next_page(query, page, _HASH_PAGE_KEYS, TIMEOUT_SECONDS)
         status = self._driver.status()
         return HashKVResponse(
             header=self._etcd.header(status.revision),

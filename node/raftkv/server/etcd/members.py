@@ -1,7 +1,7 @@
-"""The service Cluster: who belongs to it, and changes of that.
+"""The Cluster service: listing and changing members.
 
-With etcd a member is added by its address, and then started. Here an empty node is started first:
-it says itself at that address who it is, and joins when it is added.
+In etcd, a member is added first and started afterwards. Here the empty node must already run:
+MemberAdd contacts its address to learn its ID.
 """
 
 from collections.abc import Sequence
@@ -39,8 +39,6 @@ from raftkv.server.peers.connection import ProbeReply, probe
 
 
 class Members:
-    """See the module docstring."""
-
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._driver = etcd.driver
@@ -66,7 +64,7 @@ class Members:
         return MemberAddResponse(header=self._etcd.header(0), member=added, members=members)
 
     async def _find(self, peer_urls: Sequence[str]) -> ProbeReply:
-        """The empty node at the address of a new member."""
+        """Probe a new member's address and check that the node there is empty."""
         address = _address(peer_urls)
         if any(address == member.peer_url for member in self._driver.cluster().members):
             raise EtcdError(errors.MEMBER_URL_EXISTS)
@@ -74,10 +72,10 @@ class Members:
         try:
             node = await probe(address, 0 if own is None else own.member_id, self._driver.peer_tls)
         except (OSError, ValueError) as error:
-            text = f"etcdserver: first start the new node: nobody answers at {address} ({error})"
+            text = f"etcdserver: first start the new node: cannot reach {address} ({error})"
             raise EtcdError(RpcStatus(Code.FAILED_PRECONDITION, text)) from None
         if node.cluster_id is not None:
-            text = f"etcdserver: the node at {address} belongs to cluster {node.cluster_id} already"
+            text = f"etcdserver: the node at {address} already belongs to cluster {node.cluster_id}"
             raise EtcdError(RpcStatus(Code.FAILED_PRECONDITION, text))
         return node
 
@@ -108,7 +106,7 @@ class Members:
                 ConfigChangeRequest(driver.next_id(), change, None, deadline, caller.authorize)
             )
         )
-        # This node may be a follower, and tells of its own members.
+        # The response lists this node's view of the members, so a follower must catch up first.
         await self._etcd.service.barrier(TIMEOUT_SECONDS)
 
     def _members(self) -> list[Member]:
@@ -125,7 +123,7 @@ class Members:
 
 
 def _address(peer_urls: Sequence[str]) -> str:
-    """HOST:PORT of the only URL."""
+    """Return the HOST:PORT of the only URL."""
     try:
         (url,) = map(urlsplit, peer_urls)
         if url.hostname and url.port:

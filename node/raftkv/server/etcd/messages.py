@@ -1,6 +1,6 @@
-"""From the messages of etcd's API to commands, and from outcomes to messages. Pure.
+"""Conversion of etcd's requests to commands, and of outcomes to responses. Pure.
 
-What etcd refuses before it looks at any key is refused here, in its order and words.
+Requests are validated in the same order as in etcd, so that they fail with the same error.
 """
 
 from bisect import bisect_left
@@ -40,7 +40,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-#: Of a range that goes to the last key.
+#: The range_end that means "through the last key".
 TO_THE_END: Final = b"\0"
 
 _COMPARISONS: Final = {
@@ -56,7 +56,7 @@ _TARGETS: Final = {
     Compare.VALUE: Target.VALUE,
     Compare.LEASE: Target.LEASE,
 }
-_FIRST_FIELD: Final = 1 << 3 | 2  # the tag of field 1, where it has a length
+_FIRST_FIELD: Final = 1 << 3 | 2  # the tag of a length-delimited field 1
 _SUCCEEDED: Final = TxnResponse(succeeded=True).SerializeToString()
 _ORDERS: Final = {RangeRequest.NONE: None, RangeRequest.ASCEND: False, RangeRequest.DESCEND: True}
 
@@ -81,7 +81,7 @@ def lease_to_wire(lease: int) -> int:
 
 
 def bounds(key: bytes, end: bytes) -> tuple[bytes, bytes | None]:
-    """A range as `EtcdRange` has it."""
+    """Validate a key range and return it in the form of `EtcdRange`."""
     if not key:
         raise EtcdError(errors.EMPTY_KEY)
     if len(key) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
@@ -89,22 +89,17 @@ def bounds(key: bytes, end: bytes) -> tuple[bytes, bytes | None]:
     return key, None if end == TO_THE_END else end
 
 
-#: A `RangeRequest`: what is wanted, and whether any node may answer from what it has.
-AskedRange = tuple[EtcdRange, bool]
-
-
-def parse_range(message: bytes) -> AskedRange:
-    """What an encoded `RangeRequest` asks."""
+def parse_range(message: bytes) -> tuple[EtcdRange, bool]:
+    """Decode a RangeRequest into the query and its ``serializable`` flag."""
     size = len(message) - 2
     if 0 < size < 128 and message[0] == _FIRST_FIELD and message[1] == size:
-        # As most: a key, which is field 1, and nothing else.
+        # Fast path: the request has only a key.
         return EtcdRange(message[2:]), False
     request = RangeRequest.FromString(message)
     return range_of(request), request.serializable
 
 
 def range_of(request: RangeRequest) -> EtcdRange:
-    """What a request for a range asks."""
     start, end = bounds(request.key, request.range_end)
     if request.sort_order not in _ORDERS or not 0 <= request.sort_target <= SortBy.VALUE:
         raise EtcdError(errors.BAD_SORT)
@@ -125,7 +120,6 @@ def range_of(request: RangeRequest) -> EtcdRange:
 
 
 def put_of(request: PutRequest) -> EtcdPut:
-    """What a put asks."""
     key, _ = bounds(request.key, b"")
     if request.ignore_value and request.value:
         raise EtcdError(errors.VALUE_PROVIDED)
@@ -140,15 +134,13 @@ def put_of(request: PutRequest) -> EtcdPut:
 
 
 def delete_of(request: DeleteRangeRequest) -> EtcdDelete:
-    """What a delete asks."""
     return EtcdDelete(*bounds(request.key, request.range_end), request.prev_kv)
 
 
 def branch_of(request: TxnRequest, ops_max: int = TXN_OPS_DEFAULT) -> EtcdBranch:
-    """What a transaction asks."""
     branch = _branch(request, ops_max)
     if len(branch.success) == 1 and isinstance(branch.success[0], EtcdPut) and not branch.failure:
-        return branch  # as most: the one operation is in nobody's way
+        return branch  # fast path: a single put cannot conflict
     _check_writes(branch.success)
     _check_writes(branch.failure)
     return branch
@@ -156,14 +148,14 @@ def branch_of(request: TxnRequest, ops_max: int = TXN_OPS_DEFAULT) -> EtcdBranch
 
 def _branch(request: TxnRequest, ops_max: int) -> EtcdBranch:
     compares, success, failure = request.compare, request.success, request.failure
-    most = max(len(compares), len(success), len(failure))
-    if most > ops_max:
+    longest = max(len(compares), len(success), len(failure))
+    if longest > ops_max:
         raise EtcdError(errors.TOO_MANY_OPS)
-    left = ops_max - most
+    nested_max = ops_max - longest
     return EtcdBranch(
         tuple([_compare(compare) for compare in compares]) if compares else (),
-        tuple([_op(op, left) for op in success]),
-        tuple([_op(op, left) for op in failure]) if failure else (),
+        tuple([_op(op, nested_max) for op in success]),
+        tuple([_op(op, nested_max) for op in failure]) if failure else (),
     )
 
 
@@ -173,10 +165,10 @@ def _compare(compare: Compare) -> EtcdCompare:
     comparison = _COMPARISONS.get(compare.result)
     if target is None or comparison is None:
         raise EtcdError(errors.BAD_COMPARE)
-    return EtcdCompare(start, end, target, comparison, _wanted(compare, target))
+    return EtcdCompare(start, end, target, comparison, _operand(compare, target))
 
 
-def _wanted(compare: Compare, target: Target) -> bytes | int:
+def _operand(compare: Compare, target: Target) -> bytes | int:
     match target:
         case Target.VALUE:
             return compare.value
@@ -208,9 +200,10 @@ _Interval = tuple[bytes, bytes | None]
 
 
 def _check_writes(ops: Sequence[EtcdOp]) -> tuple[set[bytes], list[_Interval]]:
-    """Refuse what would put a key twice, or put and delete it, whichever branches are done.
+    """Reject operations that could put a key twice, or both put and delete it.
 
-    What is put and deleted by the operations. The two branches of a transaction exclude each other.
+    Return the keys that are put and the ranges that are deleted. The two branches of a nested
+    transaction are exclusive, so they may put the same key.
     """
     deleted: list[_Interval] = [(op.start, op.end) for op in ops if isinstance(op, EtcdDelete)]
     put: set[bytes] = set()
@@ -242,11 +235,11 @@ def _is_within(key: bytes, interval: _Interval) -> bool:
     return key == start if end == b"" else start <= key and (end is None or key < end)
 
 
-# ---- answers --------------------------------------------------------------------------------
+# ---- responses ------------------------------------------------------------------------------
 
 
 def field(number: int, message: bytes) -> bytes:
-    """An encoded message as a field of another one, which takes a third of protobuf's time."""
+    """Embed an encoded message as a field, three times faster than the protobuf library does."""
     size, length = len(message), b""
     while size > 127:
         length += b"%c" % (size & 127 | 128)
@@ -255,7 +248,6 @@ def field(number: int, message: bytes) -> bytes:
 
 
 def key_value(item: Item) -> KeyValue:
-    """An item as clients see it."""
     return KeyValue(
         key=item.key,
         create_revision=item.create_revision,
@@ -267,36 +259,33 @@ def key_value(item: Item) -> KeyValue:
 
 
 def range_response(found: Selected, header: ResponseHeader) -> RangeResponse:
-    """What a range holds."""
     items = [key_value(item) for item in found.items]
     return RangeResponse(header=header, kvs=items, more=found.is_cut, count=found.count)
 
 
-def put_response(done: Written | Returned, header: ResponseHeader | None = None) -> PutResponse:
-    """What came of a put."""
-    if isinstance(done, Returned) and done.previous is not None:
-        return PutResponse(header=header, prev_kv=key_value(done.previous))
+def put_response(outcome: Written | Returned, header: ResponseHeader | None = None) -> PutResponse:
+    if isinstance(outcome, Returned) and outcome.previous is not None:
+        return PutResponse(header=header, prev_kv=key_value(outcome.previous))
     return PutResponse(header=header)
 
 
-def delete_response(done: Removed, header: ResponseHeader | None = None) -> DeleteRangeResponse:
-    """What came of a delete."""
-    previous = [key_value(item) for item in done.previous]
-    return DeleteRangeResponse(header=header, deleted=done.count, prev_kvs=previous)
+def delete_response(outcome: Removed, header: ResponseHeader | None = None) -> DeleteRangeResponse:
+    previous = [key_value(item) for item in outcome.previous]
+    return DeleteRangeResponse(header=header, deleted=outcome.count, prev_kvs=previous)
 
 
-def txn_response(done: Branched, header: ResponseHeader | None = None) -> TxnResponse:
-    """What came of a transaction; each operation names its revision, but not one within."""
+def txn_response(outcome: Branched, header: ResponseHeader | None = None) -> TxnResponse:
+    """Build a TxnResponse. As in etcd, the header of a nested transaction is empty."""
     return TxnResponse(
         header=header,
-        succeeded=done.succeeded,
-        responses=[_response_op(result) for result in done.results],
+        succeeded=outcome.succeeded,
+        responses=[_response_op(result) for result in outcome.results],
     )
 
 
-def put_alone(done: Written) -> bytes:
-    """`txn_response` for a transaction of one put, encoded: what kube-apiserver sends all day."""
-    put = field(1, ResponseHeader(revision=done.revision).SerializeToString())
+def single_put_response(outcome: Written) -> bytes:
+    """Encode `txn_response` for a single put, a fast path for kube-apiserver's writes."""
+    put = field(1, ResponseHeader(revision=outcome.revision).SerializeToString())
     return _SUCCEEDED + field(3, field(2, put))
 
 

@@ -1,7 +1,7 @@
-"""What the methods of etcd's API have in common: who calls, the way to the node, the answer.
+"""What the handlers of etcd's API share: the caller, response headers, preconditions and writes.
 
-A call for one key, or a transaction, goes to the node and back by callbacks. What takes more than
-one question to the node has a task, which the client's end of the call cancels.
+A call that needs a single request to the node is served by callbacks. Any other call runs in a
+task, which is cancelled when the client cancels the call.
 """
 
 import asyncio
@@ -29,16 +29,16 @@ from raftkv.server.etcd.rpc_pb2 import ResponseHeader
 from raftkv.server.grpc.call import Call, Code
 
 Request = TypeVar("Request", bound=Message)
-Kind = TypeVar("Kind", bound=PlainOutcome)
+Expected = TypeVar("Expected", bound=PlainOutcome)
 
-#: From an outcome to the encoded answer, less its header.
+#: Encodes an outcome as a response, without the header.
 Respond = Callable[[Any], bytes]
 Handler = Callable[[Call, bytes], None]
-#: For one that has a task: returns the answer.
-Work = Callable[[Caller, Request], Awaitable[Message]]
+#: A handler that runs in a task and returns the response.
+AsyncHandler = Callable[[Caller, Request], Awaitable[Message]]
 
 TIMEOUT_SECONDS: Final = LINEARIZABLE.timeout_seconds
-_ASK_AGAIN_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
 #: A stream that requires a leader ends after this long without one: about three elections.
 _LEADERLESS_SECONDS_MAX: Final = 3.0
 _LEADER_POLL_SECONDS: Final = 0.5
@@ -49,13 +49,11 @@ _NOT_AUTHENTICATED: Final = (errors.NO_CREDENTIALS, errors.AUTH_FAILED, errors.N
 
 @lru_cache(maxsize=4)
 def cluster_number(cluster_id: str) -> int:
-    """A cluster's id as 64 bits: the beginning of its SHA-256."""
+    """Return the first 64 bits of the SHA-256 of a cluster ID."""
     return int.from_bytes(hashlib.sha256(cluster_id.encode()).digest()[:8], "big")
 
 
 class EtcdService:
-    """See the module docstring."""
-
     def __init__(self, service: Service, callers: Callers, audit: Audit | None = None) -> None:
         self.service = service
         self.driver = service.driver
@@ -68,7 +66,7 @@ class EtcdService:
         self._has_new_commands = False
 
     def header(self, revision: int) -> ResponseHeader:
-        """Of an answer; ``revision`` is the store's."""
+        """Return a response header with the store's ``revision``."""
         identity = self.driver.identity
         return ResponseHeader(
             cluster_id=cluster_number((identity and identity.cluster_id) or ""),
@@ -78,14 +76,14 @@ class EtcdService:
         )
 
     def header_field(self, revision: int) -> bytes:
-        """`header` as answers begin with it; the rest of an answer may follow as it is encoded."""
+        """Return `header` encoded as field 1, to which the other encoded fields can be appended."""
         driver = self.driver
-        said = revision, driver.term, driver.identity
+        key = revision, driver.term, driver.identity
         last, encoded = self._last_header
-        if said != last:
+        if key != last:
             header = self.header(revision).SerializeToString()
-            encoded = field(1, header)  # in all answers
-            self._last_header = said, encoded
+            encoded = field(1, header)
+            self._last_header = key, encoded
         return encoded
 
     def caller(self, call: Call) -> Caller:
@@ -113,50 +111,52 @@ class EtcdService:
 
     # ---- methods ----------------------------------------------------------------------------
 
-    def callback_method(self, begin: Callable[[Call, Caller, bytes], None]) -> Handler:
+    def callback_method(self, handler: Callable[[Call, Caller, bytes], None]) -> Handler:
         """Wrap a handler that starts a request and responds from the driver's callback."""
 
         def start(call: Call, message: bytes) -> None:
             # Anonymous calls skip all checks here. The node refuses them once users are enabled.
             has_identity = call.headers.authorization or call.certified or self._audits_writes
             caller = self.caller(call) if has_identity or not self.callers.is_open else ANONYMOUS
-            begin(call, caller, message)
-            _must_have_asked(caller)
+            handler(call, caller, message)
+            _assert_authorized(caller)
 
-        def take(call: Call, message: bytes) -> None:
+        def handle(call: Call, message: bytes) -> None:
             if not self.driver.etcd_enabled:
-                call.run(take_when_ready(call, message))
+                call.run(handle_when_enabled(call, message))
                 return
             try:
                 start(call, message)
             except Refused as refused:
                 call.run(retry(call, message, refused, self.driver.users))
 
-        async def take_when_ready(call: Call, message: bytes) -> None:
+        async def handle_when_enabled(call: Call, message: bytes) -> None:
             await self.admit(call, is_gated=True)
-            take(call, message)
+            handle(call, message)
 
         async def retry(call: Call, message: bytes, refused: Refused, users: Users | None) -> None:
             if not await self.service.may_retry(refused, users):
                 raise refused
             start(call, message)
 
-        return take
+        return handle
 
-    def async_method(self, kind: type[Request], work: Work[Request], *, is_gated: bool) -> Handler:
+    def async_method(
+        self, kind: type[Request], handler: AsyncHandler[Request], *, is_gated: bool
+    ) -> Handler:
         """Wrap a handler that runs in a task. ``is_gated``: first wait until the API is enabled."""
 
         async def attempt(call: Call, request: Request) -> None:
             caller = await self.admit(call, is_gated=is_gated)
-            response = await work(caller, request)
-            _must_have_asked(caller)
+            response = await handler(caller, request)
+            _assert_authorized(caller)
             call.respond(response.SerializeToString())
 
-        def take(call: Call, message: bytes) -> None:
+        def handle(call: Call, message: bytes) -> None:
             request = kind.FromString(message)
             call.run(self.service.retry_if_outdated(partial(attempt, call, request)))
 
-        return take
+        return handle
 
     async def admit(self, call: Call, *, is_gated: bool) -> Caller:
         """Authenticate first, so that a stranger cannot make the cluster enable this API."""
@@ -203,7 +203,7 @@ class EtcdService:
         proposes `EnableEtcd`. A starting node also waits here until it has opened its store.
 
         ``waits_for_leader``: never fail with "no leader", after which etcd's Go client closes its
-        watches for good.
+        watches permanently.
         """
         driver = self.driver
         loop = asyncio.get_running_loop()
@@ -215,7 +215,7 @@ class EtcdService:
                 has_leader = driver.status().leader is not None
                 raise EtcdError(errors.NOT_YET if has_leader else errors.NO_LEADER)
             driver.post(PollMembers(wants_etcd=True))
-            await asyncio.sleep(_ASK_AGAIN_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def wait_for_new_commands(self) -> None:
         """Wait until all members have reported our `COMMAND_LEVEL`, before using its commands."""
@@ -225,7 +225,7 @@ class EtcdService:
             if loop.time() > deadline:
                 raise EtcdError(errors.NOT_YET)
             self.driver.post(PollMembers())
-            await asyncio.sleep(_ASK_AGAIN_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
         self._has_new_commands = True
 
     def check_value(self, value: bytes | None) -> None:
@@ -235,26 +235,26 @@ class EtcdService:
 
     # ---- commands ---------------------------------------------------------------------------
 
-    def begin_write(self, call: Call, command: Command, respond: Respond, caller: Caller) -> None:
-        """Apply ``command``; ``respond`` makes the answer of its outcome."""
+    def start_write(self, call: Call, command: Command, respond: Respond, caller: Caller) -> None:
+        """Propose ``command``, and respond with what ``respond`` encodes from its outcome."""
         request = self.service.write_request(encode_command(command), TIMEOUT_SECONDS, caller)
         call.on_cancel = partial(self.driver.forget, request.id)
-        self.driver.begin(request, partial(self._written, call, respond))
+        self.driver.begin(request, partial(self._on_write, call, respond))
 
-    def _written(self, call: Call, respond: Respond, answer: Result) -> None:
-        """For the driver, which is in the middle of a turn: raises nothing."""
+    def _on_write(self, call: Call, respond: Respond, result: Result) -> None:
+        """Respond to a write. The driver calls it during a turn, so it must not raise."""
         try:
-            # To look whether it is one of so many kinds would take longer than all else here.
-            done = self.service.done(cast("Outcome | Failure", answer))
+            # A cast, because isinstance() against this large union would dominate the fast path.
+            done = self.service.done(cast("Outcome | Failure", result))
             if isinstance(done.outcome, EtcdRefused):
                 call.end(*status_of_reason(done.outcome.reason))
                 return
             call.respond(self.header_field(done.revision) + respond(done.outcome))
-        except Exception as error:  # noqa: BLE001 - told to the client
+        except Exception as error:  # noqa: BLE001 - reported to the client
             call.failed(error)
 
-    async def write(self, command: Command, kind: type[Kind], caller: Caller) -> Kind:
-        """Apply ``command``, whose outcome is of ``kind`` if it is done."""
+    async def write(self, command: Command, kind: type[Expected], caller: Caller) -> Expected:
+        """Propose ``command`` and return its outcome, which is of type ``kind`` on success."""
         outcome = (await self.service.write(command, TIMEOUT_SECONDS, caller)).outcome
         if isinstance(outcome, EtcdRefused):
             raise EtcdError(status_of_reason(outcome.reason))
@@ -262,6 +262,6 @@ class EtcdService:
         return outcome
 
 
-def _must_have_asked(caller: Caller) -> None:
-    """Fails closed, as for HTTP: a method that forgot to ask is found by the first token."""
-    assert caller.identify is None or caller.is_allowed, "a method did not ask who may"
+def _assert_authorized(caller: Caller) -> None:
+    """Fail closed if a handler did not authorize its call."""
+    assert caller.identify is None or caller.is_allowed, "a handler did not authorize"

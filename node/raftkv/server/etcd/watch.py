@@ -1,11 +1,11 @@
-"""Watches of etcd's API: many on one stream, and all of a listener fed by one reader.
+"""The Watch service: many watches per stream, all served by one feed of changes.
 
-What changed is read once, and told to every watch that wants it: whole revisions in one message,
-since a client whose connection breaks goes on behind the last event that it has. A watch that
-begins in the past reads for itself until it has caught up with the feed, and then joins it.
+The feed reads each change once and sends it to every matching watch. A message always holds whole
+revisions, because a client that reconnects resumes after the last event it received. A watch that
+starts in the past reads the history on its own until it catches up with the feed.
 
-Everything is sent in the order in which it is decided, without waiting in between. So an answer to
-a request for progress, which promises that all events up to a revision were sent, overtakes none.
+Messages are sent without awaiting in between. A progress response, which promises that all events
+up to its revision were sent, therefore never overtakes an event.
 """
 
 import asyncio
@@ -37,52 +37,46 @@ from raftkv.server.grpc.call import Call
 
 _LOG: Final = logging.getLogger(__name__)
 
-#: The id in answers that are about no watch, or about all.
+#: The watch ID of a response that concerns no watch, or all of them.
 NO_WATCH: Final = -1
-#: A watch that asked for it hears of progress when nothing else was sent for so long.
+#: A watch with progress_notify gets a progress notification after this long without events.
 PROGRESS_SECONDS: Final = 5.0
 
 _RECORDS_MAX: Final = 500
 _BYTES_MAX: Final = 256 << 10
-# What a client may leave unread, beyond one message: then it must go on with another stream.
+# A stream with more unread data than this, not counting the newest message, is reset.
 _UNREAD_BYTES_MAX: Final = 16 << 20
-# Before that, who catches up waits for the client.
-_AHEAD_BYTES_MAX: Final = 1 << 20
-# Messages are cut there for who asked for parts.
-_PART_BYTES_MAX: Final = 1 << 20
+_FRAGMENT_BYTES_MAX: Final = 1 << 20
 _CATCHING_UP_MAX: Final = 4
-_LOOK_SECONDS: Final = 1.0
+_CHECK_SECONDS: Final = 1.0
 _WAITING_MAX: Final = 1000
 _READ_SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.05
 
 
 class Watch:
-    """One watch of a stream."""
-
     __slots__ = (
-        "end", "in_parts", "is_live", "number", "number_field", "position", "start", "stream",
-        "told_at", "wants_deletes", "wants_progress", "wants_puts", "with_previous",
+        "allows_fragments", "end", "id", "id_field", "is_live", "position", "sent_at", "start",
+        "stream", "wants_deletes", "wants_progress", "wants_puts", "with_previous",
     )  # fmt: skip
 
-    def __init__(self, stream: "WatchStream", wanted: WatchCreateRequest) -> None:
+    def __init__(self, stream: "WatchStream", request: WatchCreateRequest) -> None:
         self.stream = stream
-        self.number = NO_WATCH
-        self.number_field = b""  # as answers have it
-        self.start, self.end = _bounds(wanted)
-        self.with_previous = wanted.prev_kv
-        self.wants_progress = wanted.progress_notify
-        self.wants_puts = WatchCreateRequest.NOPUT not in wanted.filters
-        self.wants_deletes = WatchCreateRequest.NODELETE not in wanted.filters
-        self.in_parts = wanted.fragment
-        #: Everything up to here was told, or is not wanted.
+        self.id = NO_WATCH
+        self.id_field = b""  # the encoded watch_id field
+        self.start, self.end = _bounds(request)
+        self.with_previous = request.prev_kv
+        self.wants_progress = request.progress_notify
+        self.wants_puts = WatchCreateRequest.NOPUT not in request.filters
+        self.wants_deletes = WatchCreateRequest.NODELETE not in request.filters
+        self.allows_fragments = request.fragment
+        #: All matching changes up to this revision have been sent.
         self.position = 0
-        #: It is told by the feed; before, it catches up.
+        #: Whether the feed serves it. Until then it is catching up.
         self.is_live = False
-        self.told_at = 0.0
+        self.sent_at = 0.0
 
-    def wants(self, change: KeyChange) -> bool:
-        """Whether a change is to be told."""
+    def matches(self, change: KeyChange) -> bool:
         key, end = change.key, self.end
         if change.revision <= self.position:
             return False
@@ -91,9 +85,9 @@ class Watch:
         return self.wants_deletes if change.item is None else self.wants_puts
 
 
-def _bounds(wanted: WatchCreateRequest) -> tuple[bytes, bytes | None]:
-    """As `raftkv.kv.commands.EtcdRange` has them; no key is the first one there can be."""
-    return wanted.key or b"\0", None if wanted.range_end == b"\0" else wanted.range_end
+def _bounds(request: WatchCreateRequest) -> tuple[bytes, bytes | None]:
+    """Return the range in the form of `EtcdRange`. An empty key means the smallest key."""
+    return request.key or b"\0", None if request.range_end == b"\0" else request.range_end
 
 
 def _access(watch: Watch) -> ReadKey | ReadRange:
@@ -109,120 +103,120 @@ class WatchStream:
         self.watches: dict[int, Watch] = {}
         #: Requests that cannot be served yet, each with the node's revision when it arrived.
         self.waiting: deque[tuple[WatchRequest, int | None]] = deque()
-        self._all = watches
-        self._next_number = 0
+        self._service = watches
+        self._next_id = 0
 
-    def create(self, wanted: WatchCreateRequest, revision: int) -> None:
-        """Begin a watch. Its answer comes before any event of it."""
-        watch = Watch(self, wanted)
-        reason = self._refusal(watch, wanted)
+    def create(self, request: WatchCreateRequest, revision: int) -> None:
+        """Start a watch. ``revision`` is "now" for a request without a start revision."""
+        watch = Watch(self, request)
+        reason = self._rejection(watch, request)
         if reason:
             self.send(revision, NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
-        watch.number = wanted.watch_id or self._free_number()
-        watch.number_field = WatchResponse(watch_id=watch.number).SerializeToString()
-        watch.position = wanted.start_revision - 1 if wanted.start_revision else revision
-        self.send(revision, watch.number, created=True)
-        self.watches[watch.number] = watch
-        self._all.add(watch)
+        watch.id = request.watch_id or self._allocate_id()
+        watch.id_field = WatchResponse(watch_id=watch.id).SerializeToString()
+        watch.position = request.start_revision - 1 if request.start_revision else revision
+        self.send(revision, watch.id, created=True)
+        self.watches[watch.id] = watch
+        self._service.add(watch)
 
-    def _refusal(self, watch: Watch, wanted: WatchCreateRequest) -> str:
-        """Why a watch cannot be; empty: it can."""
-        if wanted.watch_id in self.watches and wanted.watch_id:
+    def _rejection(self, watch: Watch, request: WatchCreateRequest) -> str:
+        """Return the reason to reject a watch, or an empty string."""
+        if request.watch_id in self.watches and request.watch_id:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if watch.end and watch.end <= watch.start:
             return "mvcc: watcher range is empty"
-        if wanted.start_revision < 0:
+        if request.start_revision < 0:
             return errors.COMPACTED.text
-        if self._all.etcd.service.watches.is_full:
+        if self._service.etcd.service.watches.is_full:
             return errors.TOO_MANY_REQUESTS.text
         caller = self.caller.fork()
         try:
             caller.must_be_allowed(_access(watch))
         except Refused as refused:
-            self._all.etcd.record(self.call, caller, refused.problem.kind.status)
+            self._service.etcd.record(self.call, caller, refused.problem.kind.status)
             code, text = status_of_problem(refused.problem)
             # etcd's Go client compares the whole text to decide whether to log in again.
             return f"rpc error: code = {code.name.title().replace('_', '')} desc = {text}"
         return ""
 
-    def _free_number(self) -> int:
-        while self._next_number in self.watches:
-            self._next_number += 1
-        self._next_number += 1
-        return self._next_number - 1
+    def _allocate_id(self) -> int:
+        while self._next_id in self.watches:
+            self._next_id += 1
+        self._next_id += 1
+        return self._next_id - 1
 
     def must_be_allowed(self, watch: Watch) -> None:
-        """Refuse what the token does not allow, or no longer."""
+        """Raise Refused if the caller may no longer read the watch's range."""
         self.caller.fork().must_be_allowed(_access(watch))
 
-    def cancel(self, number: int) -> None:
-        """The client does not want this watch any more."""
-        if self.watches.pop(number, None) is not None:
-            self.send(self._all.now(), number, canceled=True)
+    def cancel(self, watch_id: int) -> None:
+        if self.watches.pop(watch_id, None) is not None:
+            self.send(self._service.revision, watch_id, canceled=True)
 
-    def forget(self, watch: Watch, oldest_revision: int) -> None:
-        """What should come next is compacted: the client must begin anew."""
-        if self.watches.pop(watch.number, None) is not None:
-            more = {"canceled": True, "compact_revision": oldest_revision}
-            self.send(self._all.now(), watch.number, **more)
+    def cancel_compacted(self, watch: Watch, oldest_revision: int) -> None:
+        """Cancel a watch whose next revision has been compacted."""
+        if self.watches.pop(watch.id, None) is not None:
+            fields = {"canceled": True, "compact_revision": oldest_revision}
+            self.send(self._service.revision, watch.id, **fields)
 
-    def tell_progress(self, position: int) -> None:
-        """Say that all events up to ``position`` were sent, if it is so for all watches."""
+    def send_progress(self, position: int) -> None:
+        """Report that all events up to ``position`` were sent, if that holds for every watch."""
         if all(watch.is_live and watch.position <= position for watch in self.watches.values()):
             self.send(position, NO_WATCH)
 
-    def send(self, revision: int, number: int, **more: bool | int | str) -> None:
-        """Send an answer without events."""
-        header = self._all.etcd.header(revision)
-        response = WatchResponse(header=header, watch_id=number, **more)  # type: ignore[arg-type]
+    def send(self, revision: int, watch_id: int, **fields: bool | int | str) -> None:
+        """Send a response without events."""
+        header = self._service.etcd.header(revision)
+        response = WatchResponse(header=header, watch_id=watch_id, **fields)  # type: ignore[arg-type]
         self.call.send(response.SerializeToString())
         self._reset_if_slow()
 
-    def tell(self, watch: Watch, news: "News") -> None:
-        """Send what a watch wants of ``news``."""
-        answers = news.answers(watch)
-        watch.position = max(watch.position, news.revision)
-        if not answers:
+    def send_events(self, watch: Watch, batch: "ChangeBatch") -> None:
+        """Send the changes of ``batch`` that match ``watch``."""
+        responses = batch.responses(watch)
+        watch.position = max(watch.position, batch.revision)
+        if not responses:
             return
-        watch.told_at = self._all.clock()
-        for answer in answers:
-            self.call.send(answer + watch.number_field)
-        self._reset_if_slow(sum(map(len, answers)))
+        watch.sent_at = self._service.clock()
+        for response in responses:
+            self.call.send(response + watch.id_field)
+        self._reset_if_slow(sum(map(len, responses)))
 
     def _reset_if_slow(self, just_sent: int = 0) -> None:
         if self.call.unsent_bytes - just_sent > _UNREAD_BYTES_MAX:
-            # It goes on behind the last event that it reads.
-            self.call.reset()
+            self.call.reset()  # the client resumes after the last event it read
 
 
-class News:
-    """All changes between two revisions. Watches that want the same of them share the work."""
+class ChangeBatch:
+    """The changes between two revisions. Watches that match the same ones share their encoding."""
 
     def __init__(self, changes: Sequence[KeyChange], revision: int, header: ResponseHeader) -> None:
         self.revision = revision
         self._changes = changes
         self._header = header
-        self._made: dict[tuple[tuple[int, ...], bool, bool], list[bytes]] = {}
+        self._encoded: dict[tuple[tuple[int, ...], bool, bool], list[bytes]] = {}
 
-    def answers(self, watch: Watch) -> Sequence[bytes]:
-        """What ``watch`` is to be told, as messages that lack its number."""
-        places = tuple(place for place, c in enumerate(self._changes) if watch.wants(c))
-        if not places:
+    def responses(self, watch: Watch) -> Sequence[bytes]:
+        """Return the encoded responses for ``watch``, without their watch ID."""
+        indexes = tuple(index for index, c in enumerate(self._changes) if watch.matches(c))
+        if not indexes:
             return ()
-        kind = places, watch.with_previous, watch.in_parts
-        if kind not in self._made:
-            self._made[kind] = self._make(*kind)
-        return self._made[kind]
+        kind = indexes, watch.with_previous, watch.allows_fragments
+        if kind not in self._encoded:
+            self._encoded[kind] = self._encode(*kind)
+        return self._encoded[kind]
 
-    def _make(self, places: Sequence[int], with_previous: bool, in_parts: bool) -> list[bytes]:
-        events = [_event(self._changes[each], with_previous=with_previous) for each in places]
-        parts = [*_parts(events)] if in_parts else [events]
+    def _encode(
+        self, indexes: Sequence[int], with_previous: bool, allows_fragments: bool
+    ) -> list[bytes]:
+        events = [_event(self._changes[each], with_previous=with_previous) for each in indexes]
+        fragments = [*_fragments(events)] if allows_fragments else [events]
         return [
             WatchResponse(
-                header=self._header, events=part, fragment=part is not parts[-1]
+                header=self._header, events=fragment, fragment=fragment is not fragments[-1]
             ).SerializeToString()
-            for part in parts
+            for fragment in fragments
         ]
 
 
@@ -231,23 +225,23 @@ def _event(change: KeyChange, *, with_previous: bool) -> Event:
     if with_previous and change.previous is not None:
         previous = key_value(change.previous)
     if change.item is None:
-        gone = KeyValue(key=change.key, mod_revision=change.revision)
-        return Event(type=Event.DELETE, kv=gone, prev_kv=previous)
+        deleted = KeyValue(key=change.key, mod_revision=change.revision)
+        return Event(type=Event.DELETE, kv=deleted, prev_kv=previous)
     return Event(kv=key_value(change.item), prev_kv=previous)
 
 
-def _parts(events: Sequence[Event]) -> Iterator[list[Event]]:
-    """Events in their order, in lists that are not too large."""
-    part: list[Event] = []
+def _fragments(events: Sequence[Event]) -> Iterator[list[Event]]:
+    """Split ``events`` into fragments of bounded size."""
+    fragment: list[Event] = []
     size = 0
     for event in events:
         event_bytes = event.ByteSize()
-        if part and size + event_bytes > _PART_BYTES_MAX:
-            yield part
-            part, size = [], 0
-        part.append(event)
+        if fragment and size + event_bytes > _FRAGMENT_BYTES_MAX:
+            yield fragment
+            fragment, size = [], 0
+        fragment.append(event)
         size += event_bytes
-    yield part
+    yield fragment
 
 
 def _needs_revision(request: WatchRequest, revision: int | None) -> bool:
@@ -257,7 +251,7 @@ def _needs_revision(request: WatchRequest, revision: int | None) -> bool:
 
 
 class Watches:
-    """The service Watch, and the feed of all its streams."""
+    """The streams of one listener, and their feed."""
 
     def __init__(self, etcd: EtcdService) -> None:
         self.etcd = etcd
@@ -265,60 +259,56 @@ class Watches:
         self._driver = etcd.driver
         self._streams: set[WatchStream] = set()
         self._live: set[Watch] = set()
-        # Everything up to here was told to all live watches.
+        # All changes up to this revision have been sent to the live watches.
         self._position = 0
         self._feed: asyncio.Task[None] | None = None
-        self._woken = asyncio.Event()
+        self._has_changes = asyncio.Event()
         self._catching_up = asyncio.Semaphore(_CATCHING_UP_MAX)
-        self._revision = etcd.service.revision  # the store's
+        self.revision = etcd.service.revision
         etcd.service.watches.also_told.append(self._on_revision)
         etcd.service.watches.also_counted.append(self._count)
         # Immediately, so that no change after a revocation is sent.
-        self._driver.on_users.append(lambda _: self._look())
+        self._driver.on_users.append(lambda _: self._check_streams())
 
     def _count(self) -> int:
         return sum(len(stream.watches) for stream in self._streams)
 
-    def now(self) -> int:
-        """The store's revision."""
-        return self._revision
-
     def _on_revision(self, revision: int) -> None:
-        self._revision = revision
-        self._woken.set()
+        self.revision = revision
+        self._has_changes.set()
 
     # ---- streams ----------------------------------------------------------------------------
 
     def watch(self, call: Call, message: bytes) -> None:
         request = WatchRequest.FromString(message)
         if call.state is None:
-            made = WatchStream(self, call, self.etcd.caller(call))
-            call.state = made
-            call.on_cancel = lambda: self._leave(made)
-            self._streams.add(made)
+            opened = WatchStream(self, call, self.etcd.caller(call))
+            call.state = opened
+            call.on_cancel = lambda: self._remove_stream(opened)
+            self._streams.add(opened)
         stream = call.state
         # A watch without a start revision starts where this node is when the request arrives, so
         # that it sees every write sent after it. The revision of a starting node is meaningless.
         revision = self._current_revision() if self._driver.status().caught_up else None
         is_ready = self._driver.etcd_enabled and not self._must_confirm_users(stream, request)
         if is_ready and not stream.waiting and not _needs_revision(request, revision):
-            self._do(stream, request, revision)
+            self._handle(stream, request, revision)
             return
         stream.waiting.append((request, revision))
         if len(stream.waiting) == 1:
-            call.run(self._do_waiting(stream))
+            call.run(self._handle_waiting(stream))
         elif len(stream.waiting) >= _WAITING_MAX:
             call.pause()
 
     def _current_revision(self) -> int:
         """Return the store's revision, or that of a write we acknowledged before applying it."""
-        return max(self._revision, self.etcd.service.acknowledged_revision)
+        return max(self.revision, self.etcd.service.acknowledged_revision)
 
     def _must_confirm_users(self, stream: WatchStream, request: WatchRequest) -> bool:
         is_create = request.HasField("create_request")
         return is_create and self.etcd.service.must_confirm_users(stream.caller)
 
-    async def _do_waiting(self, stream: WatchStream) -> None:
+    async def _handle_waiting(self, stream: WatchStream) -> None:
         service = self.etcd.service
         await self.etcd.wait_until_enabled(waits_for_leader=True)
         while stream.waiting:
@@ -332,34 +322,34 @@ class Watches:
                 # Wait as long as it takes: "no leader" makes etcd's Go client give up the watch.
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
-            self._do(stream, request, revision)
+            self._handle(stream, request, revision)
             stream.waiting.popleft()
         stream.call.resume()
 
-    def _do(self, stream: WatchStream, request: WatchRequest, revision: int | None) -> None:
+    def _handle(self, stream: WatchStream, request: WatchRequest, revision: int | None) -> None:
         match request.WhichOneof("request_union"):
             case "create_request":
                 stream.create(
-                    request.create_request, self.now() if revision is None else max(revision, 1)
+                    request.create_request, self.revision if revision is None else max(revision, 1)
                 )
             case "cancel_request":
                 stream.cancel(request.cancel_request.watch_id)
             case "progress_request":
-                stream.tell_progress(self._position)
+                stream.send_progress(self._position)
             case _:
-                pass  # a kind of request that is yet to be invented
+                pass  # unknown request types are ignored, as in etcd
 
-    def _leave(self, stream: WatchStream) -> None:
+    def _remove_stream(self, stream: WatchStream) -> None:
         self._streams.discard(stream)
         self._live -= set(stream.watches.values())
         stream.watches.clear()
 
     def add(self, watch: Watch) -> None:
-        """Tell a new watch what it wants, from its position on."""
-        watch.told_at = self.clock()
+        """Start sending events to a new watch."""
+        watch.sent_at = self.clock()
         if self._feed is None or self._feed.done():
-            self._position = self.now()
-            self._feed = asyncio.get_running_loop().create_task(self._tell_all())
+            self._position = self.revision
+            self._feed = asyncio.get_running_loop().create_task(self._run_feed())
             self._feed.add_done_callback(self._feed_ended)
         if watch.position >= self._position:
             self._join(watch)
@@ -371,29 +361,28 @@ class Watches:
         self._live.add(watch)
 
     async def _catch_up(self, watch: Watch) -> None:
-        """Tell a watch the past, until it is as far as the feed."""
+        """Send historical events to a watch until it reaches the feed's position."""
         stream = watch.stream
-        while stream.watches.get(watch.number) is watch and not stream.call.is_over:
+        while stream.watches.get(watch.id) is watch and not stream.call.is_over:
             if watch.position >= self._position:
                 self._join(watch)
                 return
-            if stream.call.unsent_bytes > _AHEAD_BYTES_MAX:
-                await asyncio.sleep(_RETRY_SECONDS)
-                continue
+            await stream.call.drain()
             async with self._catching_up:
-                answer = await self._read(watch.position, watch)
-            if isinstance(answer, Changes):
-                stream.tell(watch, self._news(self._as_compacted(answer.changes), answer.revision))
-            elif answer.code is FailureCode.COMPACTED:
-                stream.forget(watch, answer.revision)
+                result = await self._read(watch.position, watch)
+            if isinstance(result, Changes):
+                stream.send_events(
+                    watch, self._batch(self._as_compacted(result.changes), result.revision)
+                )
+            elif result.code is FailureCode.COMPACTED:
+                stream.cancel_compacted(watch, result.revision)
             else:
                 await asyncio.sleep(_RETRY_SECONDS)
 
     def _as_compacted(self, changes: Sequence[KeyChange]) -> Sequence[KeyChange]:
-        """``changes``, less what was there before the compacted revision.
+        """Drop the previous values of changes at the compacted revision.
 
-        It may still be known. But to Kubernetes its lack is the sign that a client which resumes
-        there is too late, and must list again.
+        The store may still have them, but Kubernetes takes their absence as the sign to list again.
         """
         oldest = self._driver.status().compacted_revision
         if not changes or changes[0].revision > oldest:
@@ -403,7 +392,7 @@ class Watches:
     # ---- the feed ---------------------------------------------------------------------------
 
     async def _read(self, after: int, watch: Watch | None = None) -> Changes | Failure:
-        """What changed after a revision, for one watch that catches up or for all."""
+        """Read the changes after a revision, either for one watch or for the feed."""
         driver = self._driver
         start, end = (b"", None) if watch is None else (watch.start, watch.end)
         query = ChangesAfter(
@@ -417,77 +406,77 @@ class Watches:
         )
         deadline = driver.deadline(_READ_SECONDS_MAX)
         request = ReadRequest(driver.next_id(), query, Consistency.LOCAL, 0, deadline)
-        answer = await driver.ask(request)
-        found = answer.found if isinstance(answer, Stale) else answer
+        result = await driver.ask(request)
+        found = result.found if isinstance(result, Stale) else result
         assert isinstance(found, Changes | Failure)
         return found
 
-    async def _tell_all(self) -> None:
-        look_at = self.clock() + _LOOK_SECONDS
+    async def _run_feed(self) -> None:
+        check_at = self.clock() + _CHECK_SECONDS
         while self._streams:
             try:
-                async with asyncio.timeout_at(look_at):
-                    await self._woken.wait()
+                async with asyncio.timeout_at(check_at):
+                    await self._has_changes.wait()
             except TimeoutError:
                 pass
-            self._woken.clear()
-            if self.clock() >= look_at:
-                look_at = self.clock() + _LOOK_SECONDS
-                self._look()
-            if self.now() > self._position:
-                await self._go_on()
+            self._has_changes.clear()
+            if self.clock() >= check_at:
+                check_at = self.clock() + _CHECK_SECONDS
+                self._check_streams()
+            if self.revision > self._position:
+                await self._advance()
 
-    async def _go_on(self) -> None:
-        """Read what follows the feed's position, and tell it."""
-        answer = await self._read(self._position)
-        if isinstance(answer, Changes):
-            if answer.revision < answer.store_revision:
-                self._woken.set()
-            self._position = answer.revision
-            news = self._news(answer.changes, answer.revision)
+    async def _advance(self) -> None:
+        """Read the next changes and send them to the live watches."""
+        result = await self._read(self._position)
+        if isinstance(result, Changes):
+            if result.revision < result.store_revision:
+                self._has_changes.set()
+            self._position = result.revision
+            batch = self._batch(result.changes, result.revision)
             for watch in list(self._live):
-                if watch.stream.watches.get(watch.number) is not watch:
+                if watch.stream.watches.get(watch.id) is not watch:
                     self._live.discard(watch)
                 else:
-                    watch.stream.tell(watch, news)
-        elif answer.code is FailureCode.COMPACTED:
-            # This node took over a snapshot: what was between is not known to it.
-            self._position = self.now()
+                    watch.stream.send_events(watch, batch)
+        elif result.code is FailureCode.COMPACTED:
+            # The node installed a snapshot. Each watch checks whether its history still exists.
+            self._position = self.revision
             for watch in list(self._live):
                 if watch.position < self._position:
                     self._live.discard(watch)
                     watch.is_live = False
                     watch.stream.call.run(self._catch_up(watch))
         else:
-            self._woken.set()
+            self._has_changes.set()
             await asyncio.sleep(_RETRY_SECONDS)
 
-    def _news(self, changes: Sequence[KeyChange], revision: int) -> News:
-        return News(changes, revision, self.etcd.header(revision))
+    def _batch(self, changes: Sequence[KeyChange], revision: int) -> ChangeBatch:
+        return ChangeBatch(changes, revision, self.etcd.header(revision))
 
-    def _look(self) -> None:
+    def _check_streams(self) -> None:
         """End the streams of revoked credentials, and send progress notifications."""
         now = self.clock()
         for stream in list(self._streams):
             call = stream.call
             if call.is_over:
-                self._leave(stream)
+                self._remove_stream(stream)
                 continue
             try:
                 for watch in stream.watches.values():
                     stream.must_be_allowed(watch)
-                    is_silent = watch.is_live and now - watch.told_at >= PROGRESS_SECONDS
+                    is_silent = watch.is_live and now - watch.sent_at >= PROGRESS_SECONDS
                     if watch.wants_progress and is_silent and watch.position <= self._position:
-                        watch.told_at = now
-                        stream.send(self._position, watch.number)
+                        watch.sent_at = now
+                        stream.send(self._position, watch.id)
             except Refused as refused:
                 call.failed(refused)
 
     def _feed_ended(self, feed: asyncio.Task[None]) -> None:
         if feed.cancelled() or (error := feed.exception()) is None:
             return
-        # Silence would look like a store in which nothing happens.
-        _LOG.critical("the feed of changes failed in a way that is a bug", exc_info=error)
+        # End the streams: to a client, a silent watch looks like an idle store.
+        _LOG.critical("internal error in the watch feed", exc_info=error)
         for stream in list(self._streams):
             stream.call.end(*errors.STOPPED)
-            self._leave(stream)
+            self._remove_stream(stream)
