@@ -2,13 +2,9 @@
 
 import json
 import logging
-import sys
 from datetime import UTC, datetime
 
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
+from typing_extensions import override
 
 
 class _JsonFormatter(logging.Formatter):

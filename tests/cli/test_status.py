@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli import common
 from raftkv.cli.main import main
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from tests.cli.conftest import in_a_thread
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
 from tests.server.http.harness import serving
@@ -34,7 +34,7 @@ def test_through_a_pipe_a_line_of_fields_for_each_node(driver: FakeDriver) -> No
 
 def test_warnings_go_to_standard_error() -> None:
     warning = "tls: certificate 'CN=a' expires at 2030-01-01T00:00:00Z"
-    settings = HttpSettings("n1", warnings=(warning,))
+    settings = ApiSettings("n1", warnings=(warning,))
     with in_a_thread(lambda: serving(settings=settings)) as served:
         shown = status("--endpoint", f"http://127.0.0.1:{served.port}")
     assert shown.stderr == f"Warning: n1: {warning}\n"

@@ -7,10 +7,10 @@ from typing import Any, Final, cast
 from multidict import CIMultiDict
 
 from raftkv.server.api.service import Service
-from raftkv.server.api.settings import HttpSettings
-from raftkv.server.http.app import create_server
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.http.calls import Listener, Request
 from raftkv.server.http.routes import ROUTES, Api
+from raftkv.server.listener import create_server
 from raftkv.server.metrics import Metrics
 from tests.fuzz.support import Sink, Taken, must
 from tests.server.http.fake_driver import FakeDriver
@@ -23,7 +23,7 @@ async def _serve(content: bytes, step: int) -> bytes:
     server = create_server(
         Listener.CLIENT | Listener.ADMIN,
         FakeDriver(),
-        HttpSettings(node_name="n1", linger_seconds=0.0),
+        ApiSettings(node_name="n1", linger_seconds=0.0),
         Metrics(),
         host="127.0.0.1",
         tokens=None,
@@ -92,7 +92,7 @@ async def _answer_all(query: str, headers: CIMultiDict[str], body: bytes) -> Non
     async def read_body(_limit: int) -> bytes:
         return body
 
-    service = Service(FakeDriver(), HttpSettings(node_name="n1"), Metrics())
+    service = Service(FakeDriver(), ApiSettings(node_name="n1"), Metrics())
     api = Api(Listener.CLIENT | Listener.ADMIN, service, must_be_local=True)
     for route in ROUTES:
         path = route.path.format(

@@ -1,19 +1,15 @@
 """A cluster whose nodes reach each other through a `FaultProxy`."""
 
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from typing_extensions import override
+
 from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.fault_proxy import FaultProxy
 from tests.process.ports import free_port
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 
 class ProxiedCluster(Cluster):

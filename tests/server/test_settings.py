@@ -25,10 +25,10 @@ def refusal(**flags: Any) -> str:
 
 
 def test_value_limit_defaults_to_that_of_etcd_for_its_api() -> None:
-    default, lowered = settings().http_settings(), settings(max_value_bytes=9).http_settings()
+    default, lowered = settings().api_settings(), settings(max_value_bytes=9).api_settings()
     assert (default.value_bytes_max, default.etcd_value_bytes_max) == (1 << 20, 3 << 19)
     assert (lowered.value_bytes_max, lowered.etcd_value_bytes_max) == (9, 9)
-    assert settings(max_txn_ops=500).http_settings().txn_ops_max == 500
+    assert settings(max_txn_ops=500).api_settings().txn_ops_max == 500
 
 
 def test_defaults() -> None:
@@ -79,7 +79,7 @@ def test_listening_beyond_loopback_without_tls_warns_once() -> None:
     assert "without TLS" in warning
     assert "10.0.0.9:7400" in warning
     assert "7403" not in warning
-    assert settings(addr="10.0.0.9:7400").http_settings().warnings == (warning,)
+    assert settings(addr="10.0.0.9:7400").api_settings().warnings == (warning,)
 
 
 def test_tls_listeners_cause_no_warning() -> None:
@@ -89,7 +89,7 @@ def test_tls_listeners_cause_no_warning() -> None:
     for_peers: dict[str, Any] = {"peer_tls_cert": pem, "peer_tls_key": pem, "peer_tls_ca": pem}
     plain = settings(**open_to_all)
     assert plain.insecure_listeners == ("clients", "peers", "administrators")
-    assert plain.http_settings().insecure_listeners == plain.insecure_listeners
+    assert plain.api_settings().insecure_listeners == plain.insecure_listeners
     assert settings(**open_to_all, **for_clients).insecure_listeners == ("peers",)
     by_peers = settings(**open_to_all, **for_peers, auth_token_file=Path("t"))
     assert by_peers.insecure_listeners == ("clients", "administrators")
@@ -126,7 +126,7 @@ def test_limits_reach_the_node() -> None:
     assert (node.history_keep_ms, node.quota_bytes, node.snapshot_bytes_min) == (
         5_400_000, 1 << 21, 4096,
     )  # fmt: skip
-    assert made.http_settings().watchers_max == 7
+    assert made.api_settings().watchers_max == 7
     plain = settings().node_settings("1")
     assert (plain.history_keep_ms, plain.snapshot_bytes_min) == (600_000, 64 << 20)
 

@@ -2,18 +2,13 @@
 
 import re
 import shlex
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from difflib import get_close_matches
 from typing import Final
 
 import click
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
+from typing_extensions import override
 
 _NEGATIVE: Final = re.compile(r"-[0-9]*\.?[0-9]+")
 

@@ -3,11 +3,11 @@
 import asyncio
 import os
 import signal
-import sys
 from contextlib import suppress
 from typing import Final
 
 import click
+from typing_extensions import override
 
 from raftkv.cli.common import (
     AbsentError,
@@ -27,11 +27,6 @@ from raftkv.cli.printing import (
 )
 from raftkv.cli.quantity_types import duration
 from raftkv.client import Client, Lock, LockInfo
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 # Delay between SIGTERM and SIGKILL when the lock is lost.
 _GRACE_SECONDS: Final = 1.0

@@ -13,12 +13,7 @@ from collections.abc import Callable
 from typing import IO, Any, Final, TextIO, cast
 
 import click
-
-if sys.version_info >= (3, 12):
-    from collections.abc import Buffer
-    from typing import override
-else:
-    from typing_extensions import Buffer, override
+from typing_extensions import Buffer, override
 
 _NO_READER: Final = (errno.EPIPE, errno.EBADF)
 

@@ -1,7 +1,6 @@
 """The Textual application behind `raftkv top`."""
 
 import asyncio
-import sys
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -13,6 +12,7 @@ from textual.binding import BindingType
 from textual.coordinate import Coordinate
 from textual.css.query import NoMatches
 from textual.widgets import DataTable, Footer, RichLog, Static
+from typing_extensions import override
 
 from raftkv.cli.cluster_view import (
     HEADER,
@@ -26,11 +26,6 @@ from raftkv.cli.cluster_view import (
 )
 from raftkv.cli.printing import one_line
 from raftkv.client import ClientError
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 _STYLES: Final = {
     "leader": "bold cyan",

@@ -28,6 +28,7 @@ from raftkv.node.events import RoleChanged
 from raftkv.node.node import Node
 from raftkv.raft.messages import NodeId
 from raftkv.server.addresses import Address
+from raftkv.server.api.plain_clients import PlainClients
 from raftkv.server.api.settings import TlsStatus
 from raftkv.server.auth.audit import Audit
 from raftkv.server.capacity import (
@@ -40,9 +41,8 @@ from raftkv.server.capacity import (
 from raftkv.server.drain import Hurry, drain
 from raftkv.server.driver import Driver
 from raftkv.server.formation import form_cluster
-from raftkv.server.http.app import HttpServer, create_server
 from raftkv.server.http.calls import Listener
-from raftkv.server.http.plain_clients import PlainClients
+from raftkv.server.listener import ApiServer, create_server
 from raftkv.server.listening import ListeningSockets, listen
 from raftkv.server.logs import LogContext, configure_logging
 from raftkv.server.metrics import Metrics, TimedEngineFactory
@@ -141,7 +141,7 @@ class NodeProcess:
         self._stall_exit_seconds = node_settings.disk_stall_exit_seconds
         self._watchdog: Watchdog | None = None
         self._listeners = _Listeners()
-        self._server: HttpServer | None = None  # the client listener
+        self._server: ApiServer | None = None  # the client listener
         self._plain_clients = None if settings.ca_dir is None else PlainClients()
         if self._plain_clients is not None:
             self._metrics.registry.register(self._plain_clients)
@@ -238,10 +238,8 @@ class NodeProcess:
         is_open = listener is Listener.METRICS
         is_for_clients = Listener.CLIENT in listener
         settings = replace(
-            self._settings.http_settings(),
+            self._settings.api_settings(),
             more_warnings=security.warnings,
-            take_backup=self._recovery.receive_backup,
-            begin_anew=self._recovery.force_new_cluster,
             connections_max=connections_max,
             plain_clients=self._plain_clients if is_for_clients else None,
             tls_status=self._tls_status,
@@ -255,6 +253,7 @@ class NodeProcess:
             host=address.host,
             tokens=None if is_open else security.tokens,
             audit=self._audit,
+            recovery=self._recovery,
         )
         tls: LiveContext | None = None
         if security.clients is not None and not is_open:
@@ -433,10 +432,10 @@ class _Listeners:
     """The sockets and servers of all API listeners. Implements `drain.Listeners`."""
 
     def __init__(self) -> None:
-        self._servers: list[HttpServer] = []
+        self._servers: list[ApiServer] = []
         self._sockets: list[ListeningSockets] = []
 
-    async def add(self, server: HttpServer, address: Address, tls: LiveContext | None) -> None:
+    async def add(self, server: ApiServer, address: Address, tls: LiveContext | None) -> None:
         """Serve connections to ``address``. Raises OSError."""
         self._sockets.append(await listen(address, server.admit, tls))
         self._servers.append(server)

@@ -12,7 +12,7 @@ from typing import Final
 from raftkv.node.settings import NodeSettings
 from raftkv.quantities import parse_bytes, parse_seconds
 from raftkv.server.addresses import Address, parse_address
-from raftkv.server.api.settings import ETCD_VALUE_BYTES_DEFAULT, TXN_OPS_DEFAULT, HttpSettings
+from raftkv.server.api.settings import ETCD_VALUE_BYTES_DEFAULT, TXN_OPS_DEFAULT, ApiSettings
 from raftkv.server.capacity import log_bytes_max, memory_bytes
 from raftkv.server.peers.peer_list import PeerList, is_named, parse_bare, parse_named
 from raftkv.server.tls.contexts import TlsFiles
@@ -204,9 +204,9 @@ class ServerSettings:
             log_bytes_max=log_bytes_max(memory_bytes()),
         )
 
-    def http_settings(self) -> HttpSettings:
+    def api_settings(self) -> ApiSettings:
         """Return the settings of the API listeners."""
-        return HttpSettings(
+        return ApiSettings(
             node_name=self.name,
             value_bytes_max=self.value_bytes_max,
             etcd_value_bytes_max=self.etcd_value_bytes_max,
@@ -215,7 +215,7 @@ class ServerSettings:
             token_ttl_seconds=self.token_ttl_seconds,
             warnings=self.warnings,
             insecure_listeners=self.insecure_listeners,
-            takes_both=self.ca_dir is not None,
+            serves_both_schemes=self.ca_dir is not None,
         )
 
 

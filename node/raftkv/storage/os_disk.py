@@ -20,6 +20,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
+from typing_extensions import Buffer, override
+
 from raftkv.storage.disk import (
     NO_DESCRIPTOR,
     Allocate,
@@ -45,12 +47,6 @@ from raftkv.storage.disk import (
 )
 from raftkv.storage.errors import DirectoryLockedError, DirectoryUnusableError
 from raftkv.storage.layout import LOCK, refuse_foreign
-
-if sys.version_info >= (3, 12):
-    from collections.abc import Buffer
-    from typing import override
-else:
-    from typing_extensions import Buffer, override
 
 # Only the node's own user may access the data.
 _FILE_MODE = 0o600

@@ -15,7 +15,7 @@ from raftkv.node.events import Found, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api import watches
 from raftkv.server.api.service import Service
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import Part, Stream, Wanted
 from raftkv.server.http.calls import Listener, Request
 from raftkv.server.http.events import encoder_of
@@ -108,7 +108,7 @@ def target_of(wanted: Wanted, after: int | None) -> str:
 
 def service_of(driver: FakeDriver) -> Service:
     """Its streams say something all the time."""
-    settings = HttpSettings(node_name="n1", watch_progress_seconds=0.0005)
+    settings = ApiSettings(node_name="n1", watch_progress_seconds=0.0005)
     return Service(driver, settings, Metrics())
 
 

@@ -5,7 +5,7 @@ import pytest
 from raftkv.kv.commands import Compact, EnableEtcd, EtcdSweep, Put, encode_command
 from raftkv.kv.outcomes import Written
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import service
 from raftkv.server.etcd import watch as module
 from raftkv.server.etcd.rpc_pb2 import (
@@ -282,7 +282,7 @@ async def test_tokens():
 
 
 async def test_watches_of_both_apis_count_towards_one_limit():
-    settings = HttpSettings(node_name="n1", watchers_max=2)
+    settings = ApiSettings(node_name="n1", watchers_max=2)
     async with etcd(FakeDriver(store=store_at(0)), settings=settings) as client:
         watching = Watching(client)
         await watching.create(key=b"a")

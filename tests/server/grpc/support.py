@@ -6,13 +6,13 @@ import h2.config
 import h2.connection
 import h2.events
 
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import Call, Method
 from raftkv.server.grpc.frames import PREFACE
 from raftkv.server.grpc.server import GrpcServer
 
-SETTINGS = HttpSettings(node_name="n1")
+SETTINGS = ApiSettings(node_name="n1")
 
 
 class FakeTransport:

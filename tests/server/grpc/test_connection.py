@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.grpc import connection
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.connection import CALLS_MAX, GrpcConnection
@@ -190,7 +190,7 @@ async def test_handler_bug_fails_only_its_call(caplog):
 async def test_stream_limit_follows_the_watcher_limit(monkeypatch):
     assert Client(Server()).h2.remote_settings.max_concurrent_streams == 10_000 + CALLS_MAX
     monkeypatch.setattr(connection, "CALLS_MAX", 3)
-    client = Client(Server(settings=HttpSettings(node_name="n1", watchers_max=5)))
+    client = Client(Server(settings=ApiSettings(node_name="n1", watchers_max=5)))
     for _ in range(8):
         client.call(HOLD, message(b""))
     client.h2.remote_settings[3] = 9  # ignore the advertised limit
@@ -212,7 +212,7 @@ async def test_goaway_lets_running_calls_finish(client):
 
 
 async def test_only_stalled_clients_are_cut_off():
-    settings = HttpSettings(node_name="n1", head_seconds_max=10, body_seconds_max=30)
+    settings = ApiSettings(node_name="n1", head_seconds_max=10, body_seconds_max=30)
     client = Client(Server(settings=settings))
     connection = client.server.connection
     stream = client.call(ECHO, message(b"abc")[:-1], is_last=False)
@@ -272,7 +272,7 @@ async def test_too_many_incomplete_messages_are_refused_for_a_retry(client, monk
 
 
 async def test_request_size_follows_the_value_limit():
-    settings = HttpSettings(node_name="n1", etcd_value_bytes_max=3 << 20)
+    settings = ApiSettings(node_name="n1", etcd_value_bytes_max=3 << 20)
     client = Client(Server(settings=settings))
     assert client.status(client.call(ECHO, message(bytes(3 << 20)))) == (0, "")
 
@@ -310,7 +310,7 @@ async def test_idle_connection_is_closed(client):
     assert client.server.is_closed
 
 
-SETTINGS_IDLE = HttpSettings(node_name="n1").keepalive_seconds
+SETTINGS_IDLE = ApiSettings(node_name="n1").keepalive_seconds
 
 
 async def test_reading_pauses_while_writing_is_blocked(client):

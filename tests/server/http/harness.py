@@ -10,12 +10,12 @@ from typing import Any
 from multidict import CIMultiDict
 
 from raftkv.server.addresses import Address
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import Watches
 from raftkv.server.auth.audit import Audit
 from raftkv.server.auth.tokens import Tokens
-from raftkv.server.http.app import HttpServer, create_server
 from raftkv.server.http.calls import Listener
+from raftkv.server.listener import ApiServer, create_server
 from raftkv.server.listening import listen
 from raftkv.server.metrics import Metrics
 from tests.server.http.fake_driver import FakeDriver
@@ -96,14 +96,14 @@ class Served:
     """A running listener."""
 
     driver: FakeDriver
-    server: HttpServer
+    server: ApiServer
     metrics: Metrics
     port: int
 
     @property
     def watches(self) -> Watches:
         """Who watches at this listener."""
-        return self.server._api.service.watches
+        return self.server.api.service.watches
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Raw]:
@@ -139,15 +139,16 @@ async def serving(
     driver: FakeDriver | None = None,
     *,
     listener: Listener = Listener.CLIENT | Listener.ADMIN,
-    settings: HttpSettings | None = None,
+    settings: ApiSettings | None = None,
     host: str = "127.0.0.1",
     tokens: Tokens | None = None,
     audit: Audit | None = None,
+    recovery: object = None,
 ) -> AsyncIterator[Served]:
     """Serve on a free port until the block ends. ``host`` is what the server believes."""
     driver = driver or FakeDriver()
     metrics = Metrics()
-    settings = settings or HttpSettings(node_name="n1")
+    settings = settings or ApiSettings(node_name="n1")
     server = create_server(
         listener,
         driver,
@@ -156,6 +157,7 @@ async def serving(
         host=host,
         tokens=tokens,
         audit=audit,
+        recovery=recovery,
         is_fast=is_fast,
     )
     listening = await listen(Address("127.0.0.1", 0), server.admit)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.http import keys
 from raftkv.server.http.connection import READ_BUFFER_BYTES
 from raftkv.server.http.fast import exchange
@@ -23,9 +23,9 @@ GET = b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"\r\n"
 RECEIVED_BYTES_MAX = 256 << 10
 
 # Short deadlines, so that the tests need not wait for the real ones.
-IMPATIENT = HttpSettings("n1", head_seconds_max=0.2, body_seconds_max=0.2, linger_seconds=0.05)
+IMPATIENT = ApiSettings("n1", head_seconds_max=0.2, body_seconds_max=0.2, linger_seconds=0.05)
 # Shorter still, where all that is awaited is the end of the connection.
-CURT = HttpSettings("n1", body_seconds_max=0.05, linger_seconds=0.05)
+CURT = ApiSettings("n1", body_seconds_max=0.05, linger_seconds=0.05)
 
 
 async def drip(raw: Raw, data: bytes) -> None:
@@ -96,7 +96,7 @@ async def test_a_body_that_drips_is_408() -> None:
 
 
 LIMIT = 100_000
-SMALL_VALUES = HttpSettings("n1", value_bytes_max=LIMIT, linger_seconds=0.05)
+SMALL_VALUES = ApiSettings("n1", value_bytes_max=LIMIT, linger_seconds=0.05)
 
 
 async def test_a_declared_length_over_the_limit_is_413_before_the_body() -> None:
@@ -298,7 +298,7 @@ def buffered_bytes(served: Served) -> int:
 
 
 async def test_a_client_that_never_reads_is_paused_and_then_cut_off() -> None:
-    settings = HttpSettings("n1", unread_seconds_max=0.2)
+    settings = ApiSettings("n1", unread_seconds_max=0.2)
     async with serving(settings=settings) as served:
         await served.ask("PUT", "/v1/kv/a", body=b"x" * (1 << 20))
         async with served.connect() as raw:
@@ -353,5 +353,5 @@ async def test_a_bug_is_a_500_whose_outcome_is_unknown(
     assert (answer.status, answer.code()) == (500, "internal")
     assert answer.json()["outcome"] == "unknown"
     assert answer.headers["Connection"] == "close"
-    assert "is a bug of this server" in caplog.text
+    assert "internal error" in caplog.text
     assert "/v1/kv/a" not in caplog.text

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.http import connection
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Raw, Served, serving, until
@@ -30,7 +30,7 @@ def _idle_soon(monkeypatch: pytest.MonkeyPatch) -> None:
 async def full(driver: FakeDriver | None = None) -> AsyncIterator[tuple[Served, Raw, Raw]]:
     """A listener for two, and both of them, who were answered: the second one first."""
     async with (
-        serving(driver, settings=HttpSettings("n1", connections_max=2)) as served,
+        serving(driver, settings=ApiSettings("n1", connections_max=2)) as served,
         served.connect() as second,
     ):
         assert await ask(second) == 404
@@ -75,7 +75,7 @@ async def test_who_connects_and_asks_nothing_is_in_nobodys_way() -> None:
 
 
 async def test_who_never_asked_goes_before_who_did() -> None:
-    settings = HttpSettings("n1", connections_max=3)
+    settings = ApiSettings("n1", connections_max=3)
     async with serving(settings=settings) as served, served.connect() as heard:
         assert await ask(heard) == 404
         async with served.connect() as silent:

@@ -11,7 +11,7 @@ from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
 from raftkv.server.api import watches
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import Watches
 from tests.server.http.harness import Answer, Served, serving, until
 
@@ -149,7 +149,7 @@ async def test_a_key_whose_end_is_forgotten_may_have_changed(served: Served) -> 
 
 
 async def test_failures_and_the_limit_of_watches() -> None:
-    async with serving(settings=HttpSettings(node_name="n1", watchers_max=1)) as served:
+    async with serving(settings=ApiSettings(node_name="n1", watchers_max=1)) as served:
         async with asking(served, "after=100&wait=30s"):
             answer = await served.ask("GET", "/v1/kv/a?after=100&wait=30s")
             assert (answer.status, answer.code()) == (429, "overloaded")

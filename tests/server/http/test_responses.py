@@ -10,7 +10,7 @@ from raftkv.node.events import Consistency, ReadResult
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.problems import Refused, problem_of
 from raftkv.server.api.service import HowToRead, Reading, Service
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.http.calls import Response, problem_response
 from raftkv.server.http.conditions import parse_tags
 from raftkv.server.http.keys import Read, read_response, written_response
@@ -35,7 +35,7 @@ def read(
 
 
 def write(outcome: Outcome, key: bytes = b"k") -> Response:
-    service = Service(FakeDriver(), HttpSettings("n1"), Metrics())
+    service = Service(FakeDriver(), ApiSettings("n1"), Metrics())
     try:
         return written_response(key, service.done(outcome))
     except Refused as refused:

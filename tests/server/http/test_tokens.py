@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import AsyncMock
 
 import pytest
 from multidict import CIMultiDict
@@ -16,7 +17,7 @@ from raftkv.node.events import GetLease, LeaseFound, LeaseInfo
 from raftkv.server.api import watches
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import Service
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.http import keys
 from raftkv.server.http.calls import Listener, Request, Route
@@ -168,11 +169,7 @@ async def guarded(tokens: Tokens, listener: Listener | None = None) -> AsyncIter
     )
     listener = listener or Listener.CLIENT | Listener.ADMIN
 
-    async def take_backup(*_backup: object) -> None:
-        pass
-
-    settings = HttpSettings("n1", take_backup=take_backup, begin_anew=take_backup)
-    async with serving(driver, listener=listener, settings=settings, tokens=tokens) as served:
+    async with serving(driver, listener=listener, tokens=tokens, recovery=AsyncMock()) as served:
         yield served
 
 
@@ -359,7 +356,7 @@ async def test_a_long_answer_to_a_revoked_token_breaks_off(
     for number in range(4):
         driver.apply(encode_command(Put(b"app/%d" % number, bytes(200_000))))
     headers = CIMultiDict({"Authorization": f"Bearer {name}", "Accept": accept})
-    service = Service(driver, HttpSettings(node_name="n1"), Metrics())
+    service = Service(driver, ApiSettings(node_name="n1"), Metrics())
     listener = Listener.CLIENT | Listener.ADMIN
     api = Api(listener, service, must_be_local=False, tokens=tokens)
     stream = (await api.answer(Request("GET", f"{path}?{query}", headers, no_body))).stream

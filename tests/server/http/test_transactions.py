@@ -33,7 +33,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.server.api.problems import Refused
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.access import ReadKey as ToReadKey
 from raftkv.server.auth.access import WriteKey, WriteRange, accesses_of
 from raftkv.server.http.transactions import parse_txn
@@ -287,7 +287,7 @@ async def test_an_operation_that_cannot_be_done_is_named(
 
 
 async def test_a_body_beyond_the_limit_is_413() -> None:
-    async with serving(settings=HttpSettings("n1", value_bytes_max=4 << 20)) as served:
+    async with serving(settings=ApiSettings("n1", value_bytes_max=4 << 20)) as served:
         answer = await served.ask("POST", "/v1/txn", body=b" " * ((8 << 20) + 1))
         assert (answer.status, answer.code()) == (413, "too_large")
 

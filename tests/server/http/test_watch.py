@@ -13,7 +13,7 @@ from raftkv.kv.commands import Command, Compact, Delete, DeleteRange, Put, Txn, 
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
 from raftkv.server.api import watches
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.http import watch as watch_calls
 from raftkv.server.http.events import epoch_of
 from tests.server.http.fake_driver import FakeDriver
@@ -294,7 +294,7 @@ async def test_a_compacted_start_is_410_and_a_compacted_stream_ends(served: Serv
 
 async def test_more_watches_than_allowed_are_refused() -> None:
     async with (
-        serving(settings=HttpSettings(node_name="n1", watchers_max=2)) as served,
+        serving(settings=ApiSettings(node_name="n1", watchers_max=2)) as served,
         watching(served) as one,
     ):
         await one.next()
@@ -312,7 +312,7 @@ async def test_more_watches_than_allowed_are_refused() -> None:
 
 
 async def test_progress_is_told_while_nothing_happens() -> None:
-    settings = HttpSettings(node_name="n1", watch_progress_seconds=0.05)
+    settings = ApiSettings(node_name="n1", watch_progress_seconds=0.05)
     async with serving(settings=settings) as served, watching(served, "key=a") as events:
         assert [event.revision for event in await events.take(3)] == [100, 100, 100]
         change(served, Put(b"other", b""))
@@ -532,7 +532,7 @@ async def test_an_event_source_comes_back_until_it_can_be_served(
 
 @pytest.mark.usefixtures("_no_pause")
 async def test_an_event_source_waits_for_the_cluster_and_for_room() -> None:
-    async with serving(settings=HttpSettings(node_name="n1", watchers_max=1)) as served:
+    async with serving(settings=ApiSettings(node_name="n1", watchers_max=1)) as served:
         served.driver.change(cluster_id=None)
         source = EventSource(served, "key=a")
         following = asyncio.ensure_future(source.follow("progress"))
@@ -552,7 +552,7 @@ async def test_an_event_source_waits_for_the_cluster_and_for_room() -> None:
 @pytest.mark.usefixtures("_no_pause")
 async def test_an_event_source_waits_for_a_place_among_the_connections() -> None:
     driver = FakeDriver()
-    settings = HttpSettings(node_name="n1", connections_max=1)
+    settings = ApiSettings(node_name="n1", connections_max=1)
     async with serving(driver, settings=settings) as served, served.connect() as busy:
         driver.gate = asyncio.Event()
         busy.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: localhost\r\n\r\n")

@@ -135,7 +135,7 @@ _BY_OUTCOME: Final[dict[type[PlainOutcome], tuple[Kind, str]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class ApiProblem:
     """The error of one request."""
 
     kind: Kind
@@ -152,27 +152,27 @@ class Refused(Exception):  # noqa: N818 a response, not a server fault
 
     def __init__(self, kind: Kind, detail: str) -> None:
         super().__init__(detail)
-        self.problem = Problem(kind, detail)
+        self.problem = ApiProblem(kind, detail)
 
     @classmethod
-    def because(cls, problem: Problem) -> "Refused":
+    def because(cls, problem: ApiProblem) -> "Refused":
         """Wrap an existing ``problem``, keeping all its fields."""
         refused = cls(problem.kind, problem.detail)
         refused.problem = problem
         return refused
 
 
-def problem_of(failure: Failure) -> Problem:
+def problem_of(failure: Failure) -> ApiProblem:
     """Convert a failure of the node."""
     fields: tuple[tuple[str, int | str], ...] = ()
     if failure.code is FailureCode.COMPACTED:
         fields = (("oldest_revision", failure.revision),)
     elif failure.code is FailureCode.REFUSED:
         fields = (("reason", failure.reason),)
-    return Problem(_BY_FAILURE[failure.code], failure.detail, fields=fields)
+    return ApiProblem(_BY_FAILURE[failure.code], failure.detail, fields=fields)
 
 
-def problem_of_outcome(outcome: PlainOutcome) -> Problem | None:
+def problem_of_outcome(outcome: PlainOutcome) -> ApiProblem | None:
     """Return why an applied command changed nothing, or None if it succeeded."""
     if isinstance(outcome, Returned):
         return None
@@ -180,28 +180,28 @@ def problem_of_outcome(outcome: PlainOutcome) -> Problem | None:
     match outcome:
         case ConditionFailed(mod_revision=current):
             detail = f"the key is at revision {current}" if current else "no such key"
-            return Problem(CONDITION_FAILED, detail, revision, mod_revision=current)
+            return ApiProblem(CONDITION_FAILED, detail, revision, mod_revision=current)
         case TooLarge():
             detail = f"the result would have {outcome.value_bytes} bytes"
-            return Problem(TOO_LARGE, detail, revision=revision)
+            return ApiProblem(TOO_LARGE, detail, revision=revision)
         case CounterOverflow():
             detail = f"the sum with {outcome.value} would overflow 64 bits"
-            return Problem(COUNTER_OVERFLOW, detail, revision=revision)
+            return ApiProblem(COUNTER_OVERFLOW, detail, revision=revision)
         case TxnFailed():
             return _problem_of_txn(outcome)
         case NotYetReached():
             detail = f"the store is at revision {revision}"
-            return Problem(FUTURE_REVISION, detail, revision=revision)
+            return ApiProblem(FUTURE_REVISION, detail, revision=revision)
         case _:
             refusal = _BY_OUTCOME.get(type(outcome))
-            return None if refusal is None else Problem(*refusal, revision)
+            return None if refusal is None else ApiProblem(*refusal, revision)
 
 
-def _problem_of_txn(failed: TxnFailed) -> Problem:
+def _problem_of_txn(failed: TxnFailed) -> ApiProblem:
     branch = "success" if failed.succeeded else "failure"
     reason = problem_of_outcome(failed.reason)
     assert reason is not None, "only a failed operation can fail a transaction"
-    return Problem(
+    return ApiProblem(
         reason.kind,
         f"{branch}[{failed.op}]: {reason.detail}",
         revision=failed.revision,

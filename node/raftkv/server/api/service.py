@@ -56,7 +56,7 @@ from raftkv.server.api.problems import (
     problem_of,
     problem_of_outcome,
 )
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import Wanted, Watches, is_cut_off
 from raftkv.server.auth.access import (
     NODE,
@@ -69,6 +69,7 @@ from raftkv.server.auth.access import (
 )
 from raftkv.server.driver import Driver
 from raftkv.server.metrics import Metrics
+from raftkv.server.recovery import Recovery
 
 # Limits that commands carry, since apply depends on nothing else. The end of a lease, and the
 # removal of a range, are one command each: so many keys keep it short.
@@ -130,7 +131,14 @@ class Done(NamedTuple):
 class Service:
     """See the module docstring."""
 
-    def __init__(self, driver: Driver, settings: HttpSettings, metrics: Metrics) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        settings: ApiSettings,
+        metrics: Metrics,
+        recovery: Recovery | None = None,
+    ) -> None:
+        self.recovery = recovery  # None: this node cannot be restored
         self.driver = driver
         self.settings = settings
         self.metrics = metrics

@@ -1,32 +1,26 @@
-"""What the HTTP listeners of a node need to know: limits, and what to say of the node."""
+"""The limits of a node's API, and the parts of its status that come from the process."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import msgspec
 
-from raftkv.server.http.plain_clients import PlainClients
+from raftkv.server.api.plain_clients import PlainClients
 
 # etcd's defaults.
 ETCD_VALUE_BYTES_DEFAULT = 1536 << 10
 TXN_OPS_DEFAULT = 128
 
-#: Takes a backup for a new cluster: its id, the size if that is known, the bytes. Raises Refused.
-TakeBackup = Callable[[str, int | None, AsyncIterator[bytes]], Awaitable[None]]
-
-#: Leaves a cluster without a majority for a new one of this id. Raises Refused.
-BeginAnew = Callable[[str], Awaitable[None]]
-
 
 class TlsStatus(msgspec.Struct, frozen=True):
-    """How far a node is on the way to encrypted connections, for who leads it there."""
+    """The progress of a node's migration to TLS, which the operator follows."""
 
     step: int  # see `raftkv.server.auth.access_file`
     clients: str  # "Optional", "Required" or "Disabled"
-    authorities: tuple[str, ...]  # whom it trusts as peers: SHA-256 of their certificates
-    issued_by: str  # of whom its own certificate is, alike
-    plain_links: int  # connections with peers that are not encrypted
-    plain_clients: int  # clients that came without TLS within the last ten minutes
+    authorities: tuple[str, ...]  # SHA-256 of each CA that is trusted for peers
+    issued_by: str  # SHA-256 of the CA that issued this node's certificate
+    plain_links: int  # unencrypted peer connections
+    plain_clients: int  # clients that used plain text in the last ten minutes
     access_sha256: str | None = None  # SHA-256 of the access file in force
 
 
@@ -40,40 +34,36 @@ class CertificateStatus(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class HttpSettings:
-    """What the listeners of a node need to know. Times in seconds, sizes in bytes."""
+class ApiSettings:
+    """The settings of one listener, for all protocols."""
 
-    node_name: str  # visible ASCII: stands in a header of every answer
+    node_name: str  # printable ASCII, because it is sent in a header of every response
     value_bytes_max: int = 1 << 20
     etcd_value_bytes_max: int = ETCD_VALUE_BYTES_DEFAULT
     txn_ops_max: int = TXN_OPS_DEFAULT  # in each list of a transaction
     watchers_max: int = 10_000
     token_ttl_seconds: float | None = None  # of etcd users' tokens; None: they do not expire
     watch_progress_seconds: float = 8.0  # clients are promised 10
-    # For `/v1/status`, what an administrator should know: always, and since something happened.
+    # For `/v1/status`: permanent warnings, and those that come and go.
     warnings: tuple[str, ...] = ()
     more_warnings: Callable[[], tuple[str, ...]] = tuple
-    insecure_listeners: tuple[str, ...] = ()  # beyond loopback and without TLS: their names
+    insecure_listeners: tuple[str, ...] = ()  # plain-text listeners beyond loopback
 
-    # Clients may come by http or https: members are named to each as it came itself.
-    takes_both: bool = False
-    plain_clients: PlainClients | None = None  # counts those who come by http
+    # The port serves both http and https, so member URLs use the scheme of each caller.
+    serves_both_schemes: bool = False
+    plain_clients: PlainClients | None = None  # counts the clients that use http
     tls_status: Callable[[], TlsStatus | None] = lambda: None
     certificates: Callable[[], tuple[CertificateStatus, ...]] = tuple
 
-    # None: nothing can be restored here.
-    take_backup: TakeBackup | None = None
-    begin_anew: BeginAnew | None = None
-
-    # Limits against slow and greedy clients, who may be hostile or just broken.
-    head_seconds_max: float = 10.0  # from connecting, or a head's first byte, to its last
+    # Limits for slow or greedy clients, whether hostile or just broken.
+    head_seconds_max: float = 10.0  # to complete the headers, from connecting or their first byte
     body_seconds_max: float = 30.0
-    unread_seconds_max: float = 30.0  # an answer that the client does not take
-    # How long the rest of a refused body is discarded, so that the client sees the refusal.
+    unread_seconds_max: float = 30.0  # for a response that the client does not read
+    # How long the rest of a rejected body is discarded, so that the client sees the error.
     linger_seconds: float = 2.0
-    # Above the 600 s that the longest-lived common proxies keep their connections.
+    # Longer than any common proxy keeps an idle connection (600 s).
     keepalive_seconds: float = 620.0
-    connections_max: int = 16384  # a node sets it by `raftkv.server.capacity`
+    connections_max: int = 16384  # a real node derives this in `raftkv.server.capacity`
 
     @property
     def etcd_request_bytes_max(self) -> int:
@@ -82,4 +72,4 @@ class HttpSettings:
 
     def __post_init__(self) -> None:
         if not (self.node_name and self.node_name.isascii() and self.node_name.isprintable()):
-            raise ValueError(f"a node's name is visible ASCII, not {self.node_name!r}")
+            raise ValueError(f"the node name must be printable ASCII, not {self.node_name!r}")

@@ -23,7 +23,7 @@ from raftkv.kv.ranges import end_of_prefix
 from raftkv.kv.users import Users
 from raftkv.node.authorization import Authorize
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, Problem, Refused
+from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused
 
 
 class Role(IntEnum):
@@ -139,7 +139,7 @@ EVERYTHING: Final = (Grant(Role.ADMIN),)
 # Details of 401 responses to a request without credentials. etcd's API has an error for each.
 TOKEN_NEEDED: Final = "a token is needed: Authorization: Bearer TOKEN"  # noqa: S105
 USER_NEEDED: Final = "users are enabled, so a token is needed: Authorization: Bearer TOKEN"
-_DENIED: Final = Problem(FORBIDDEN, "the token does not allow this")
+_DENIED: Final = ApiProblem(FORBIDDEN, "the token does not allow this")
 
 
 class Principal(NamedTuple):
@@ -148,12 +148,12 @@ class Principal(NamedTuple):
     name: str | None  # for the audit log
     grants: Sequence[Grant] = ()
     user: str | None = None  # the etcd user, if it is one
-    problem: Problem | None = None  # why the credentials are rejected
+    problem: ApiProblem | None = None  # why the credentials are rejected
 
 
 def unauthenticated(detail: str, name: str | None = None) -> Principal:
     """Return the result for missing or invalid credentials."""
-    return Principal(name, problem=Problem(UNAUTHENTICATED, detail))
+    return Principal(name, problem=ApiProblem(UNAUTHENTICATED, detail))
 
 
 class Identify(Protocol):

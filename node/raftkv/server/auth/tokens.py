@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, Problem, Refused
+from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused
 from raftkv.server.auth.access import EVERYTHING, Grant, Principal, Role
 from raftkv.server.auth.access_file import AccessRules, Step
 from raftkv.text_files import decode_text
@@ -186,7 +186,7 @@ class Tokens:
             return Principal(name, EVERYTHING)
         if not grants:
             detail = f"{subject} has no grant in this cluster"
-            return Principal(name, problem=Problem(FORBIDDEN, detail))
+            return Principal(name, problem=ApiProblem(FORBIDDEN, detail))
         return Principal(name, grants)
 
     def _verify(self, token: str, digest: bytes) -> None:

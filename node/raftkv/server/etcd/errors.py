@@ -8,7 +8,7 @@ from google.protobuf.message import DecodeError
 from raftkv.kv.outcomes import EtcdReason
 from raftkv.raft.errors import RefusalReason
 from raftkv.server.api import problems
-from raftkv.server.api.problems import Kind, Problem, Refused
+from raftkv.server.api.problems import ApiProblem, Kind, Refused
 from raftkv.server.auth.access import USER_NEEDED
 from raftkv.server.grpc.call import Code
 
@@ -200,7 +200,7 @@ def status_of_reason(reason: EtcdReason) -> RpcStatus:
     return _BY_REASON[reason]
 
 
-def status_of_problem(problem: Problem) -> RpcStatus:
+def status_of_problem(problem: ApiProblem) -> RpcStatus:
     """Translate a protocol-neutral problem into etcd's status."""
     text = f"etcdserver: {problem.detail}"
     if problem.detail == USER_NEEDED:

@@ -18,7 +18,7 @@ from typing import Final, cast
 
 from typing_extensions import override
 
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.frames import (
@@ -40,7 +40,7 @@ from raftkv.server.grpc.frames import (
 )
 from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedError
 from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
-from raftkv.server.http.connection import common_name, is_plain, keep_alive, limit_unread
+from raftkv.server.sockets import common_name, is_plain, keep_alive, limit_unread
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class GrpcConnection(asyncio.Protocol):
     def __init__(
         self,
         methods: Mapping[str, Method],
-        settings: HttpSettings,
+        settings: ApiSettings,
         turns: Turns,
         observe: Callable[[GrpcCall, int], None],
         connections: "set[GrpcConnection]",

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from time import perf_counter
 from typing import Final
 
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Turns
 from raftkv.server.grpc.call import Method
 from raftkv.server.grpc.connection import GrpcConnection
@@ -20,7 +20,7 @@ class GrpcServer:
     def __init__(
         self,
         methods: Mapping[str, Method],
-        settings: HttpSettings,
+        settings: ApiSettings,
         turns: Turns,
         observe: Callable[[GrpcCall, int], None] = lambda _call, _code: None,
     ) -> None:

@@ -63,12 +63,12 @@ async def restore(service: Service, request: Request) -> Response:
     """
     take.parse_query(request.query, ())
     refuse_guards(request.headers)
-    take_backup = service.settings.take_backup
-    if take_backup is None or request.pieces is None:
+    if service.recovery is None or request.read_chunks is None:
         raise Refused(p.CONFLICT, "nothing can be restored here")
     cluster_id = request.headers.get("X-RaftKV-Cluster", "")
     length = request.headers.get("Content-Length")
-    await take_backup(cluster_id, None if length is None else int(length), request.pieces())
+    size = None if length is None else int(length)
+    await service.recovery.receive_backup(cluster_id, size, request.read_chunks())
     return json_response(Restoration(cluster_id))
 
 
@@ -89,10 +89,9 @@ async def recover(service: Service, request: Request) -> Response:
     asked = decode_body(await request.read_body(JSON_BODY_BYTES_MAX), NewClusterBody)
     if "X-RaftKV-Cluster" not in request.headers:
         raise Refused(p.BAD_HEADER, "X-RaftKV-Cluster names the cluster that is lost")
-    begin_anew = service.settings.begin_anew
-    if begin_anew is None:
+    if service.recovery is None:
         raise Refused(p.CONFLICT, "no cluster can be begun here")
-    await begin_anew(asked.cluster_id)
+    await service.recovery.force_new_cluster(asked.cluster_id)
     return json_response(Restoration(asked.cluster_id))
 
 

@@ -17,7 +17,14 @@ from multidict import MultiMapping
 
 from raftkv.node.events import Consistency
 from raftkv.node.status import ClusterStatus
-from raftkv.server.api.problems import BAD_BODY, TOO_LARGE, UNAUTHENTICATED, Kind, Problem, Refused
+from raftkv.server.api.problems import (
+    BAD_BODY,
+    TOO_LARGE,
+    UNAUTHENTICATED,
+    ApiProblem,
+    Kind,
+    Refused,
+)
 from raftkv.server.api.service import Done, Reading, Service
 from raftkv.server.api.watches import LiveConnection
 from raftkv.server.auth.access import Caller
@@ -50,7 +57,7 @@ class Request(Caller):
     # Reads the body, at most so many bytes, else refuses with 413.
     read_body: Callable[[int], Awaitable[bytes]]
     # For a body of any size: its pieces as they come, each within the time that a body has.
-    pieces: Callable[[], AsyncIterator[bytes]] | None = None
+    read_chunks: Callable[[], AsyncIterator[bytes]] | None = None
     # Known once there is a route for it.
     route: "Route | None" = None
     name: str = ""  # what the path has for the braces of the route's; raw
@@ -198,7 +205,7 @@ def not_found(reading: Reading[Any], kind: Kind, detail: str) -> Response:
 def failed_read(headers: dict[str, str], kind: Kind, detail: str) -> Response:
     """As `not_found`, with the ``headers`` of the read."""
     headers["Content-Type"] = PROBLEM
-    return Response(kind.status, headers, _problem_body(Problem(kind, detail)))
+    return Response(kind.status, headers, _problem_body(ApiProblem(kind, detail)))
 
 
 def read_headers(reading: Reading[Any], media_type: str = JSON) -> dict[str, str]:
@@ -221,7 +228,7 @@ _CONSISTENCIES: Final = {each: each.name.lower() for each in Consistency}
 
 
 class ProblemBody(msgspec.Struct):
-    """What every problem says; some say more (`Problem.fields`)."""
+    """What every problem says; some say more (`ApiProblem.fields`)."""
 
     type: str
     title: str
@@ -232,7 +239,7 @@ class ProblemBody(msgspec.Struct):
     outcome: str
 
 
-def problem_response(problem: Problem, revision: int | None) -> Response:
+def problem_response(problem: ApiProblem, revision: int | None) -> Response:
     """A failure, with the store's ``revision`` where the problem names none."""
     headers = {"Content-Type": PROBLEM}
     kind = problem.kind
@@ -252,7 +259,7 @@ def problem_response(problem: Problem, revision: int | None) -> Response:
     return Response(kind.status, headers, _problem_body(problem))
 
 
-def _problem_body(problem: Problem) -> bytes:
+def _problem_body(problem: ApiProblem) -> bytes:
     kind = problem.kind
     body = ProblemBody(
         f"urn:raftkv:problem:{kind.code}",

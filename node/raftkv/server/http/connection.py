@@ -9,19 +9,19 @@ closing idle connections.
 
 import asyncio
 import logging
-import socket
 from collections.abc import Awaitable, Callable
 from heapq import nsmallest
 from time import perf_counter
-from typing import Any, Final, Protocol, cast
+from typing import Final, Protocol, cast
 
 from aiohttp import web
 from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
-from raftkv.server.api.problems import BODY_TIMEOUT, Problem
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.problems import BODY_TIMEOUT, ApiProblem
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.metrics import Metrics
+from raftkv.server.sockets import is_plain, limit_unread
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -91,7 +91,7 @@ class LimitedServer(web.Server):
         self,
         handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
         error_response: Callable[[int, BaseException | None], web.StreamResponse],
-        settings: HttpSettings,
+        settings: ApiSettings,
         metrics: Metrics,
     ) -> None:
         """Serve with ``handler``; ``error_response`` answers what is not HTTP, and bugs."""
@@ -339,38 +339,7 @@ class Connection(RequestHandler):
         self._head_deadline = self._loop.call_later(seconds, self.force_close)
 
 
-def body_timeout(settings: HttpSettings) -> Problem:
+def body_timeout(settings: ApiSettings) -> ApiProblem:
     """What a client is told whose body does not come."""
     detail = f"the body was not complete after {settings.body_seconds_max:g} s"
-    return Problem(BODY_TIMEOUT, detail)
-
-
-def is_plain(transport: asyncio.BaseTransport | None) -> bool:
-    """Whether ``transport`` is open and not encrypted."""
-    return transport is not None and transport.get_extra_info("sslcontext") is None
-
-
-def common_name(transport: asyncio.BaseTransport | None) -> str | None:
-    """The common name in the certificate that the other end has shown, if it had to show one."""
-    certificate = None if transport is None else transport.get_extra_info("peercert")
-    names = [pair for part in (certificate or {}).get("subject", ()) for pair in part]
-    return next((value for name, value in names if name == "commonName"), None)
-
-
-def keep_alive(transport: asyncio.BaseTransport) -> None:
-    """Let the kernel find out that the peer of an idle connection is gone."""
-    sock: Any = transport.get_extra_info("socket")
-    if sock is not None:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-
-
-def limit_unread(transport: asyncio.BaseTransport, seconds: float) -> None:
-    """Let the kernel cut a connection whose peer takes nothing for so long.
-
-    It covers what asyncio's buffer and the kernel hold, also while the connection is closing.
-    Where the option is missing (macOS), flow control still bounds the memory.
-    """
-    sock: Any = transport.get_extra_info("socket")
-    option = getattr(socket, "TCP_USER_TIMEOUT", None)
-    if option is not None and sock is not None:
-        sock.setsockopt(socket.IPPROTO_TCP, option, int(seconds * 1000))
+    return ApiProblem(BODY_TIMEOUT, detail)

@@ -20,7 +20,7 @@ from raftkv.server.api.problems import (
     OVERLOADED,
     UNKNOWN_PATH,
     WRONG_CLUSTER,
-    Problem,
+    ApiProblem,
     Refused,
     quoted,
 )
@@ -183,7 +183,7 @@ class Api:
             )
             audit.record(request.who, request.address, event)
 
-    def failed(self, problem: Problem) -> Response:
+    def failed(self, problem: ApiProblem) -> Response:
         """The answer to a request that cannot be served."""
         return problem_response(problem, self.service.revision)
 
@@ -301,7 +301,7 @@ def match_route(method: str, path: str, listener: Listener) -> tuple[Route, str]
     if route is None:
         allowed = ", ".join([*methods, "HEAD"] if "GET" in methods else methods)
         detail = f"this path serves {allowed}"
-        raise Refused.because(Problem(METHOD_NOT_ALLOWED, detail, allowed_methods=allowed))
+        raise Refused.because(ApiProblem(METHOD_NOT_ALLOWED, detail, allowed_methods=allowed))
     if not route.listener & listener:
         raise Refused(UNKNOWN_PATH, "this path is served on another listener of this node")
     return route, name

@@ -17,7 +17,7 @@ from raftkv.kv.changes import LastChange, LastChanged
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
-from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, Problem, Refused
+from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, ApiProblem, Refused
 from raftkv.server.api.service import HowToRead, Service
 from raftkv.server.api.watches import LiveConnection, Stream, Wanted
 from raftkv.server.auth.access import NODE, ReadKey, ReadRange
@@ -156,7 +156,7 @@ def _headers(revision: int) -> dict[str, str]:
 # ---- for browsers ---------------------------------------------------------------------------
 
 
-async def refused(service: Service, request: Request, problem: Problem) -> Response | None:
+async def refused(service: Service, request: Request, problem: ApiProblem) -> Response | None:
     """The answer to a browser's EventSource whose request failed; None: it is none, or must end.
 
     It comes back by itself after the end of a stream, and never again after another status than
@@ -177,7 +177,7 @@ async def refused(service: Service, request: Request, problem: Problem) -> Respo
     return Response(200, _headers(service.revision), live=live)
 
 
-async def _as_events(service: Service, problem: Problem) -> bytes | None:
+async def _as_events(service: Service, problem: ApiProblem) -> bytes | None:
     """What a stream says in place of ``problem``; None: coming back would not help."""
     kind = problem.kind
     if kind.retryable:

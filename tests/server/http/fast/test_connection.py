@@ -11,7 +11,7 @@ from raftkv.kv.commands import Put
 from raftkv.node.events import ReadRequest
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.status import State
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Done
 from raftkv.server.http.fast.connection import PIPELINED_MAX, FastConnection
 from tests.server.http.fake_driver import FakeDriver
@@ -114,7 +114,7 @@ async def test_a_connection_is_handed_over_behind_its_answers(other: bytes) -> N
 
 
 async def test_a_head_that_began_here_keeps_its_deadline_when_handed_over() -> None:
-    settings = HttpSettings("n1", head_seconds_max=0.5)
+    settings = ApiSettings("n1", head_seconds_max=0.5)
     async with serving(settings=settings) as served, served.connect() as raw:
         loop = asyncio.get_running_loop()
         began_at = loop.time()
@@ -135,7 +135,7 @@ async def test_a_client_that_leaves_is_forgotten_by_the_node() -> None:
 
 
 async def test_an_idle_connection_is_closed_in_the_end() -> None:
-    settings = replace(HttpSettings("n1"), keepalive_seconds=0.2, linger_seconds=0.2)
+    settings = replace(ApiSettings("n1"), keepalive_seconds=0.2, linger_seconds=0.2)
     async with serving(settings=settings) as served, served.connect() as raw:
         raw.send(GET)
         assert (await raw.answer()).status == 404

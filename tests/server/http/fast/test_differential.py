@@ -24,7 +24,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.driver import Work
 from tests.server.http import harness
@@ -32,7 +32,7 @@ from tests.server.http.fake_driver import FakeDriver, store_at
 from tests.server.http.harness import SECONDS_MAX, Served, serving
 
 DATE = re.compile(rb"[a-z]{3}, \d\d [a-z]{3} \d{4} \d\d:\d\d:\d\d gmt")
-LIMITS = HttpSettings("n1", value_bytes_max=1000, linger_seconds=0.05)
+LIMITS = ApiSettings("n1", value_bytes_max=1000, linger_seconds=0.05)
 TOKEN = "abc"
 
 # What is sent, piece by piece, and how many answers are waited for.

@@ -15,11 +15,11 @@ from raftkv.node.events import (
     UsersKnown,
     WriteRequest,
 )
-from raftkv.server.api.settings import HttpSettings
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Driver
-from raftkv.server.http.app import create_server
 from raftkv.server.http.calls import Listener
 from raftkv.server.http.fast.connection import FastConnection
+from raftkv.server.listener import create_server
 from raftkv.server.metrics import Metrics
 from tests.server.fakes import FakeDisk, FakeMetrics, FakeNode
 from tests.server.http.harness import SECONDS_MAX, serving, until
@@ -55,7 +55,7 @@ async def test_ten_times_too_many_requests_are_told_so_at_once_and_then_served_a
     most = PENDING_MAX
     driver = Driver(node, disk, metrics, Random(1), tick_seconds=60, pending_requests_max=most)
     driver._on_users_known(UsersKnown(NO_USERS))
-    server = create_server(Listener.CLIENT, driver, HttpSettings("n1"), Metrics(), host="127.0.0.1")
+    server = create_server(Listener.CLIENT, driver, ApiSettings("n1"), Metrics(), host="127.0.0.1")
     sockets = await asyncio.get_running_loop().create_server(server, "127.0.0.1", 0)
     port = sockets.sockets[0].getsockname()[1]
 

@@ -6,23 +6,16 @@ bound; a write begins when everything before it is answered, and nothing begins 
 """
 
 import asyncio
-import sys
 from collections import deque
 from collections.abc import Callable
 from time import perf_counter
 from typing import Final, cast
 
+from typing_extensions import override
+
 from raftkv.node.events import ReadResult, Result, Stale
-from raftkv.server.grpc.frames import PREFACE
-from raftkv.server.http.connection import (
-    READ_BUFFER_BYTES,
-    LimitedServer,
-    body_timeout,
-    common_name,
-    is_plain,
-    keep_alive,
-    limit_unread,
-)
+from raftkv.server.api.plain_clients import PlainClient
+from raftkv.server.http.connection import READ_BUFFER_BYTES, LimitedServer, body_timeout
 from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.head import (
     END,
@@ -31,14 +24,8 @@ from raftkv.server.http.fast.head import (
     match_line,
     may_become_head,
 )
-from raftkv.server.http.plain_clients import PlainClient
 from raftkv.server.http.routes import Api
-from raftkv.server.metrics import Metrics
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
+from raftkv.server.sockets import common_name, is_plain, keep_alive, limit_unread
 
 # Reads of one connection that are asked side by side, unless the answers are large.
 PIPELINED_MAX = 32
@@ -203,10 +190,10 @@ class FastConnection(asyncio.Protocol):
             line = match_line(data, position)
             after_line = position if line is None else line.end()
             head_end = data.find(END, max(position, after_line - 2))
-            if line is None and not self.has_asked and data.startswith(PREFACE[:size]):
-                if size < len(PREFACE):
+            if line is None and not self.has_asked and data.startswith(self._server.preface[:size]):
+                if size < len(self._server.preface):
                     break
-                self._begin_grpc(data[len(PREFACE) :])
+                self._start_http2(data[len(self._server.preface) :])
                 return
             if line is None or head_end < 0:
                 if head_end < 0 and self._is_patient(data[position:]):
@@ -408,14 +395,14 @@ class FastConnection(asyncio.Protocol):
 
     # ---- handing over -----------------------------------------------------------------------
 
-    def _begin_grpc(self, data: bytes) -> None:
+    def _start_http2(self, data: bytes) -> None:
         """Let the gRPC server have the connection; ``data`` follows the preface of HTTP/2."""
         transport = self._transport
         assert transport is not None
         self._buffer = b""
         self._transport = None
         self._server.remove(self)
-        self._server.begin_grpc(transport, data)
+        self._server.start_http2(transport, data)
 
     def _hand_over(self, rest: bytes) -> None:
         """Let aiohttp have the connection, from ``rest`` on, once all answers have left."""
@@ -442,15 +429,16 @@ class FastServer:
         self,
         server: LimitedServer,
         api: Api,
-        metrics: Metrics,
-        begin_grpc: Callable[[asyncio.Transport, bytes], None],
+        preface: bytes,
+        start_http2: Callable[[asyncio.Transport, bytes], None],
     ) -> None:
-        """``server`` takes over what is not served here, ``begin_grpc`` what speaks HTTP/2."""
-        self.begin_grpc = begin_grpc
+        """``server`` takes over what is not served here, ``start_http2`` what speaks HTTP/2."""
+        self.preface = preface
+        self.start_http2 = start_http2
         self.settings = server.settings
         self.service = api.service
         self.turns = api.service.driver.turns
-        self.exchanges = Exchanges(api, metrics)
+        self.exchanges = Exchanges(api, server.metrics)
         self.connections: set[FastConnection] = set()
         #: Connections of which something is expected within a time.
         self.timed: set[FastConnection] = set()

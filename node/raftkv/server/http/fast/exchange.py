@@ -8,13 +8,14 @@ request goes to aiohttp untouched.
 
 import logging
 import re
-import sys
 import time
 from collections.abc import Callable
 from email.utils import formatdate
 from http import HTTPStatus
 from time import perf_counter
 from typing import Final, NoReturn
+
+from typing_extensions import override
 
 from raftkv.kv.commands import Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
@@ -29,7 +30,7 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, RequestId
-from raftkv.server.api.problems import INTERNAL, Problem, Refused
+from raftkv.server.api.problems import INTERNAL, ApiProblem, Refused
 from raftkv.server.api.service import LINEARIZABLE, Done, Reading, Service, reading
 from raftkv.server.auth.access import ANONYMOUS, Caller, ReadKey, WriteKey
 from raftkv.server.auth.audit import CLIENT_LEFT, AuditEvent
@@ -50,11 +51,6 @@ from raftkv.server.http.keys import (
 )
 from raftkv.server.http.routes import Api
 from raftkv.server.metrics import Metrics
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -307,7 +303,7 @@ class Exchanges:
                 response = self._api.failed(refused.problem)
             except Exception as error:  # noqa: BLE001 - as aiohttp does for its handlers
                 log_bug(error)
-                problem = Problem(INTERNAL, "the server failed; its log says why")
+                problem = ApiProblem(INTERNAL, "the server failed; its log says why")
                 response, closes = self._api.failed(problem), True
             status = response.status
             raw = self._wire.response(response, closes=closes)
@@ -330,7 +326,7 @@ class Exchanges:
             AuditEvent(method, path, exchange.key, status, revision),
         )
 
-    def refuse(self, exchange: Exchange, problem: Problem) -> bytes:
+    def refuse(self, exchange: Exchange, problem: ApiProblem) -> bytes:
         """The answer to a request that never reached the node. The connection ends with it."""
         response = self._api.failed(problem)
         self._observe(*exchange.label, response.status, perf_counter() - exchange.started_at)
