@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 14972c7318996371
+    raftkv.io/schema: 7ca972b634fbd90e
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -431,6 +431,12 @@ spec:
                     nullable: true
                     description: The point in time to restore. Defaults to the latest state.
                     format: date-time
+                  discardNewer:
+                    type: string
+                    pattern: ^[0-9a-f]{8,32}$
+                    nullable: true
+                    description: Confirms a restore that discards newer backups. Set it to the cluster
+                      ID that the RestoreFailed message names. It does not apply to later backups.
                 required:
                 - from
                 nullable: true

@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 884a888fbd3aefeaa46fd37ddd6548388e02a64cf001a8f550e0b2a22b36ed7a
+# Digest of the chart's sources: 76196a4f56ea729a2ede82f839ba471196abf56583f4e52dbd025353b3d1c05e
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 14972c7318996371
+    raftkv.io/schema: 7ca972b634fbd90e
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -451,6 +451,12 @@ spec:
                     nullable: true
                     description: The point in time to restore. Defaults to the latest state.
                     format: date-time
+                  discardNewer:
+                    type: string
+                    pattern: ^[0-9a-f]{8,32}$
+                    nullable: true
+                    description: Confirms a restore that discards newer backups. Set it to the cluster
+                      ID that the RestoreFailed message names. It does not apply to later backups.
                 required:
                 - from
                 nullable: true
@@ -986,6 +992,7 @@ rules:
   - get
   - list
   - watch
+  - patch
   - delete
 - apiGroups:
   - ''

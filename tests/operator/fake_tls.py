@@ -4,9 +4,9 @@ Raises AssertionError whenever two pods could not communicate, because of a skip
 untrusted CA.
 """
 
+import hashlib
 import json
 from itertools import permutations
-from typing import Any
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import CaRecord
@@ -26,6 +26,8 @@ class Process:
         self.uid = pod["metadata"]["uid"]
         self.issuer = issuer  # fingerprint; None without a CA or with an old image
         self.access: JsonObject = {}
+        self.access_sha256: str | None = None
+        self.prompted: str | None = None  # the pod annotation at the last update of the file
 
     @property
     def step(self) -> int:
@@ -53,6 +55,9 @@ class FakeTls:
         self.old_images: set[str] = set()  # images without TLS support
         self.deaf: set[str] = set()  # pods whose access file is not updated
         self.plain_clients = 0
+        self.is_lazy = False  # kubelets update the access file only when a pod changes
+        self.reports_digest = True
+        self.has_users = False  # `auth enable` was run
         self._processes: dict[str, Process] = {}
         self._away: set[str] = set()
         self._links: dict[tuple[str, str], bool] = {}  # by uids: whether it is TLS
@@ -82,8 +87,7 @@ class FakeTls:
                 continue
             if process is None or is_new:
                 process = self._processes[name] = Process(pod, self._issuer(pod))
-            if process.issuer is not None and (is_new or name not in deaf):
-                process.access = self._file()
+            self._update_file(process, pod, is_new=is_new, is_deaf=name in deaf)
         alive = [item for name, item in self._processes.items() if name not in away]
         links: dict[tuple[str, str], bool] = {}
         for one, other in permutations(alive, 2):
@@ -116,10 +120,21 @@ class FakeTls:
         record = CaRecord(secret="", certificate=secret["stringData"]["ca.crt"], at="")
         return fingerprint(record)
 
-    def _file(self) -> Any:
-        config_map = self._kubernetes.get("configmaps", names.access_config_map("demo"))
+    def _update_file(
+        self, process: Process, pod: JsonObject, *, is_new: bool, is_deaf: bool
+    ) -> None:
+        prompted = pod["metadata"].get("annotations", {}).get(names.ANNOTATION_ACCESS_HASH)
+        is_due = not is_deaf and (not self.is_lazy or prompted != process.prompted)
+        volumes = [item for item in pod["spec"].get("volumes", ()) if item["name"] == "access"]
+        is_old = pod["spec"]["containers"][0]["image"] in self.old_images
+        if is_old or not volumes or not (is_new or is_due):
+            return
+        config_map = self._kubernetes.get("configmaps", volumes[0]["configMap"]["name"])
         assert config_map is not None
-        return json.loads(config_map["data"]["access.json"])
+        text = config_map["data"]["access.json"]
+        process.access, process.prompted = json.loads(text), prompted
+        process.access_sha256 = hashlib.sha256(text.encode()).hexdigest()
+        assert process.issuer is not None or process.step == 0, "TLS needs a CA"
 
     # ---- what nodes do ----------------------------------------------------------------------
 
@@ -136,11 +151,16 @@ class FakeTls:
                 not is_tls for pair, is_tls in self._links.items() if process.uid in pair
             ),
             plain_clients=self.plain_clients,
+            access_sha256=process.access_sha256 if self.reports_digest else None,
         )
 
     def accept(self, pod: str, channel: Channel | None) -> None:
         """Accept or reject a request of the operator on the admin port."""
         process = self._processes.get(pod)
+        if self.has_users and process is not None:
+            self._check_token(process.access, channel and channel.token)
+        if channel is not None and channel.context is None:
+            channel = None
         if process is None or process.issuer is None:
             if channel is not None:
                 raise NodeWithoutTlsError("answered without TLS")
@@ -155,7 +175,7 @@ class FakeTls:
 
     @staticmethod
     def _check_token(access: JsonObject, token: str | None) -> None:
-        if token is None:
+        if token is None or "tokens" not in access:
             raise NodeRefusedError("a token is needed", status=401)
         claims, key = claims_of(token), token.rpartition(".")[2]
         keys = [item["kid"] for item in access["tokens"]["jwks"]["keys"]]

@@ -206,6 +206,11 @@ def lose_secret(world: World) -> None:
     world.kubernetes.remove("pods", "demo-1")
 
 
+def require_tokens(world: World) -> None:
+    world.tls.is_lazy = True
+    world.apply_cluster(tls={"mode": "Required"}, access=[{"serviceAccount": "a", "role": "read"}])
+
+
 OPTIONAL = {"tls": {"mode": "Optional"}}
 DISABLED = {"tls": {"mode": "Disabled"}}
 # Longer than any wait in a TLS change.
@@ -288,6 +293,7 @@ SCENARIOS = {
         idle=TEN_MINUTES,
     ),
     "authority-lost": Scenario(OPTIONAL, lose_secret, settled(3), idle=TEN_MINUTES),
+    "access": Scenario({}, require_tokens, settled(3)),
     "growth": Scenario({}, apply(storage={"size": "2Gi"}), settled(3, grown=grown)),
 }
 

@@ -51,6 +51,7 @@ from raftkv_operator.planner.actions import (
     RecordReplacement,
     RecordTls,
     Recover,
+    RefreshPod,
     RemoveMember,
     ReplaceMember,
     ReplacePod,
@@ -162,10 +163,8 @@ class Executor:
                 cache.put(result, applied=item)
             case Delete(kind=kind, name=name, uid=uid):
                 await self._kube.delete(_OWNED[kind], namespace, name, uid=uid)
-            case ReplacePod(name=name, uid=uid) | StopPod(name=name, uid=uid):
-                await self._kube.delete(POD, namespace, name, uid=uid)
-            case DiscardPod(name=name, uid=uid):
-                await self._kube.delete(POD, namespace, name, uid=uid, is_forced=True)
+            case ReplacePod() | StopPod() | DiscardPod() | RefreshPod():
+                await self._change_pod(namespace, action)
             case DeleteClaim() | GrowClaim() | OwnClaim() | OrphanStatefulSet():
                 await self._change_storage(namespace, action)
             case CreateCa() | StartRestore():
@@ -243,6 +242,20 @@ class Executor:
                 await nodes.drain(ip, cluster_id, is_draining=action.is_draining)
             case _:
                 assert_never(action)
+
+    async def _change_pod(
+        self, namespace: str, action: ReplacePod | StopPod | DiscardPod | RefreshPod
+    ) -> None:
+        if isinstance(action, RefreshPod):
+            metadata = {"annotations": {names.ANNOTATION_ACCESS_HASH: action.access_hash}}
+            await self._kube.merge(
+                POD, namespace, action.name, {"metadata": metadata}, uid=action.uid
+            )
+        else:
+            is_forced = isinstance(action, DiscardPod)
+            await self._kube.delete(
+                POD, namespace, action.name, uid=action.uid, is_forced=is_forced
+            )
 
     async def _change_storage(
         self, namespace: str, action: DeleteClaim | GrowClaim | OwnClaim | OrphanStatefulSet
@@ -374,7 +387,7 @@ def _starts_pods(action: Apply) -> bool:
 
 def _is_about_the_object(action: Action, error: Exception) -> bool:
     """Return whether only this object was rejected, so that the other actions can proceed."""
-    is_object = isinstance(action, Apply | Delete | GrowClaim | OwnClaim)
+    is_object = isinstance(action, Apply | Delete | GrowClaim | OwnClaim | RefreshPod)
     return is_object and isinstance(error, RejectedError | ForbiddenError)
 
 

@@ -16,8 +16,13 @@ from raftkv_operator.kube.pod_failures import PodFailures
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names, pod_status
-from raftkv_operator.model.api import Cluster, TlsMode
-from raftkv_operator.model.errors import NodeError, NodeWithoutTlsError, NotFoundError
+from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.errors import (
+    NodeError,
+    NodeRefusedError,
+    NodeWithoutTlsError,
+    NotFoundError,
+)
 from raftkv_operator.model.objects import (
     JsonObject,
     ObjectKey,
@@ -91,8 +96,7 @@ async def observe(
     )
     claims = await _claims(cluster, kube, caches)
     troubles = [await _trouble(pod, claims, pod_failures, now) for pod in pods]
-    is_encrypted = cluster.tls_mode is not TlsMode.DISABLED
-    keys = await identity.keys(cluster, now) if is_encrypted else None
+    keys = await identity.keys(cluster, now)
     return Observed(
         objects=objects,
         pods=tuple(
@@ -103,7 +107,7 @@ async def observe(
                 config=config,
                 routing=routing[pod["metadata"]["uid"]],
                 trouble=trouble,
-                is_plain=isinstance(response, NodeWithoutTlsError),
+                error=response if isinstance(response, NodeError) else None,
                 now=now,
             )
             for pod, response, status, config, trouble in zip(
@@ -260,8 +264,8 @@ async def _refused(
     return await pod_failures.of_missing(stateful_set, missing, now)
 
 
-async def _read_status(nodes: Nodes, pod: JsonObject) -> NodeStatus | NodeWithoutTlsError | None:
-    """Query a node's status. Return None if it fails or another node responds."""
+async def _read_status(nodes: Nodes, pod: JsonObject) -> NodeStatus | NodeError | None:
+    """Query a node's status. Return an error that the user must fix, or None for other failures."""
     ip = pod.get("status", {}).get("podIP")
     if ip is None:
         return None
@@ -272,7 +276,7 @@ async def _read_status(nodes: Nodes, pod: JsonObject) -> NodeStatus | NodeWithou
         return error
     except NodeError as error:
         logger.debug("%s at %s: %s", name, ip, error)
-        return None
+        return error if isinstance(error, NodeRefusedError) and error.status in (401, 403) else None
     if status.name != name:
         logger.warning("expected %s at %s, but %s responded", name, ip, status.name)
         return None
@@ -320,7 +324,7 @@ def _pod_view(
     config: NodeCluster | None,
     routing: Routing,
     trouble: str | None,
-    is_plain: bool,
+    error: NodeError | None,
     now: datetime,
 ) -> PodView:
     metadata = pod["metadata"]
@@ -336,7 +340,9 @@ def _pod_view(
         template_hash=annotations_of(pod).get(names.ANNOTATION_TEMPLATE_HASH),
         restarted_at=annotations_of(pod).get(names.ANNOTATION_RESTARTED_AT),
         trouble=trouble,
-        is_plain=is_plain,
+        is_plain=isinstance(error, NodeWithoutTlsError),
+        rejection=str(error) if isinstance(error, NodeRefusedError) else None,
+        access_hash=annotations_of(pod).get(names.ANNOTATION_ACCESS_HASH),
         is_stuck=is_stuck(pod, now.timestamp()),
         node=status,
         config=config,

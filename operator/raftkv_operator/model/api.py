@@ -315,6 +315,13 @@ class RestoreSpec(StoreAccess, frozen=True, kw_only=True):
             extra_json_schema={"format": "date-time"},
         ),
     ] = None
+    discard_newer: Annotated[
+        Annotated[str, Meta(pattern=r"^[0-9a-f]{8,32}$")] | None,
+        Meta(
+            description="Confirms a restore that discards newer backups. Set it to the cluster ID "
+            "that the RestoreFailed message names. It does not apply to later backups."
+        ),
+    ] = None
 
 
 class MonitoringSpec(_Value, frozen=True, kw_only=True):
@@ -672,6 +679,7 @@ class ConditionType(StrEnum):
     ENCRYPTED = "Encrypted"
     PAUSED = "Paused"
     BACKED_UP = "BackedUp"
+    CERTIFICATE_EXPIRING = "CertificateExpiring"
 
 
 class ConditionStatus(StrEnum):
@@ -801,6 +809,12 @@ class Cluster(Struct, frozen=True, kw_only=True):
         """The TLS state for the pods, or None if they have no CA."""
         recorded = self.status.tls
         return None if recorded is None or recorded.secret is None else recorded
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the pods run without a CA, as opposed to a new cluster that awaits its CA."""
+        is_new = self.status.bootstrap is None and self.tls_mode is not TlsMode.DISABLED
+        return self.tls is None and not is_new
 
     @property
     def uses_tls(self) -> bool:

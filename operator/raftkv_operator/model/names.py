@@ -27,6 +27,10 @@ ARGO_ANNOTATIONS = {
     "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
     "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
 }
+# On the access ConfigMap: when the rules for clients last changed.
+ANNOTATION_CHANGED_AT = f"{GROUP}/changed-at"
+# On node pods: the hash of the access file that the kubelet was last prompted to mount.
+ANNOTATION_ACCESS_HASH = f"{GROUP}/access-hash"
 # On every owned object: a hash of what was applied, which reveals removed fields.
 ANNOTATION_APPLIED_HASH = f"{GROUP}/applied-hash"
 
@@ -110,6 +114,11 @@ def ca_config_map(cluster: str) -> str:
 
 def access_config_map(cluster: str) -> str:
     return f"{cluster}-access"
+
+
+def auth_config_map(cluster: str) -> str:
+    """Return the ConfigMap with the access file of pods that have no CA."""
+    return f"{cluster}-auth"
 
 
 def service_account(cluster: str) -> str:

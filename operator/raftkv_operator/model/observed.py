@@ -22,6 +22,16 @@ class NodeTls(Struct, frozen=True, kw_only=True):
     issued_by: str = ""  # fingerprint of the CA that issued its certificate
     plain_links: int = 0  # open peer connections without TLS
     plain_clients: int = 0  # seen in the last 10 minutes
+    access_sha256: str | None = None  # of the access file in force; older images omit it
+
+
+class NodeCertificate(Struct, frozen=True, kw_only=True):
+    """A certificate that a node serves or trusts."""
+
+    use: str
+    subject: str
+    not_after: str  # RFC 3339
+    expiring: bool
 
 
 class NodeStatus(Struct, frozen=True, kw_only=True):
@@ -44,6 +54,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     known_commit_index: int = 0  # may be beyond the end of its own log
     revision: int = 0
     tls: NodeTls | None = None  # None if it has no CA or its image predates TLS
+    certificates: tuple[NodeCertificate, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def leaderless_seconds(self) -> float:
@@ -96,6 +108,8 @@ class PodView(Struct, frozen=True, kw_only=True):
     restarted_at: str | None = None  # the annotation of `kubectl rollout restart`
     trouble: str | None  # why it is not running, as reported by Kubernetes
     is_plain: bool = False  # it responded to a TLS request in plain text
+    rejection: str | None = None  # why its node rejects the operator's credentials
+    access_hash: str | None = None  # see `names.ANNOTATION_ACCESS_HASH`
     is_stuck: bool = False  # it has been failing to start for a while
     node: NodeStatus | None  # None if it did not respond in this pass
     config: NodeCluster | None  # read from the leader, or from all members if there is none
@@ -166,6 +180,8 @@ class Observed(Struct, frozen=True, kw_only=True):
             return "terminating"
         if pod.is_plain:
             return "responds without TLS: its image is too old for spec.tls"
+        if pod.rejection is not None:
+            return "rejects the operator's credentials"
         if pod.node is None:
             return pod.trouble or f"does not respond on port {names.ADMIN_PORT}"
         return None

@@ -77,6 +77,11 @@ class Reason(StrEnum):
     CHANGING = "Changing"
     IMAGE_TOO_OLD = "ImageTooOld"
 
+    # CertificateExpiring
+    EXPIRES_SOON = "ExpiresSoon"
+    EXPIRED = "Expired"
+    NONE_EXPIRING = "NoneExpiring"
+
     # BackedUp
     VERIFIED = "Verified"
     NOT_CONFIGURED = "NotConfigured"

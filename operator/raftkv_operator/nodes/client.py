@@ -43,7 +43,7 @@ class BootstrapTarget(msgspec.Struct, frozen=True):
 class Channel(msgspec.Struct, frozen=True):
     """The TLS settings and credentials for one cluster's nodes."""
 
-    context: ssl.SSLContext
+    context: ssl.SSLContext | None  # None for plain HTTP
     host: str  # a name in every node's certificate
     token: str | None
 
@@ -195,7 +195,8 @@ class HttpNodes:
     ) -> bytes:
         host = f"[{ip}]" if ":" in ip else ip
         channel = self._channel
-        url = f"{'http' if channel is None else 'https'}://{host}:{self._port}{path}"
+        context = None if channel is None else channel.context
+        url = f"{'http' if context is None else 'https'}://{host}:{self._port}{path}"
         if channel is not None and channel.token is not None:
             headers = {**(headers or {}), "Authorization": f"Bearer {channel.token}"}
         try:
@@ -205,8 +206,8 @@ class HttpNodes:
                 json=body,
                 headers=headers,
                 timeout=aiohttp.ClientTimeout(total=timeout_seconds),
-                ssl=True if channel is None else channel.context,
-                server_hostname=None if channel is None else channel.host,
+                ssl=context or True,
+                server_hostname=channel.host if channel and context else None,
             ) as response:
                 content = await response.read()
         except aiohttp.ClientConnectorError as error:

@@ -20,7 +20,6 @@ from raftkv_operator.model.errors import ForbiddenError, KubeError, NotFoundErro
 from raftkv_operator.model.objects import JsonObject, seconds_of
 from raftkv_operator.model.observed import TokenKeys
 from raftkv_operator.nodes.client import Channel
-from raftkv_operator.planner.encryption import CONNECT_BY_TLS
 
 _TOKEN_SECONDS = 3600
 # Renew a token when this much of its lifetime is left.
@@ -79,19 +78,17 @@ class Identity:
         claims = claims_of(token)
         return TokenKeys(issuer=claims["iss"], operator=claims["sub"], jwks=self._jwks)
 
-    async def channel(self, cluster: Cluster, now: datetime) -> Channel | None:
-        """Return the TLS settings for the nodes, or None until all members accept TLS."""
-        if cluster.tls is None or cluster.tls.step < CONNECT_BY_TLS:
-            return None
-        certificates = "".join(item.certificate for item in cluster.tls.authorities)
+    async def channel(self, cluster: Cluster, now: datetime) -> Channel:
+        """Return the settings for reaching the nodes. TLS is used once all members accept it."""
         try:
             token = None if self._account is None else await self._token(cluster, now.timestamp())
         except KubeError:
-            token = None  # nodes accept anonymous calls before the last TLS step
-        # Every node's certificate includes the Service name. Nodes are identified by their
-        # response.
-        host = names.service_hosts(cluster.name, cluster.namespace, "")[2]
-        return Channel(context=_ssl_context(certificates), host=host, token=token)
+            token = None  # nodes without users need none before the last TLS step
+        context = None
+        if cluster.tls is not None and cluster.uses_tls:
+            context = _ssl_context("".join(item.certificate for item in cluster.tls.authorities))
+        # For localhost, every node serves its own certificate. Its response identifies the node.
+        return Channel(context=context, host="localhost", token=token)
 
     async def _token(self, cluster: Cluster, now: float) -> str:
         audience = names.audience(cluster.name, cluster.namespace)

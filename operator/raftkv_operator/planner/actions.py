@@ -223,6 +223,16 @@ class StopPod(Struct, frozen=True, kw_only=True):
     uid: str
 
 
+class RefreshPod(Struct, frozen=True, kw_only=True):
+    """Annotate a pod, which prompts its kubelet to update the mounted access file."""
+
+    point: ClassVar[str] = "refresh-pod"
+
+    name: str
+    uid: str
+    access_hash: str
+
+
 class DiscardPod(Struct, frozen=True, kw_only=True):
     """Force-delete a pod. Its machine may be down and unable to confirm the deletion."""
 
@@ -310,6 +320,7 @@ Action = (
     | TransferLeader
     | SetDrain
     | StopPod
+    | RefreshPod
     | DiscardPod
     | DeleteClaim
     | GrowClaim
@@ -414,6 +425,7 @@ def _describe_pod(
     action: ReplacePod
     | SetDrain
     | StopPod
+    | RefreshPod
     | DiscardPod
     | DeleteClaim
     | GrowClaim
@@ -427,6 +439,8 @@ def _describe_pod(
             return f"{'drain' if action.is_draining else 'undrain'} {action.pod}"
         case StopPod():
             return f"restart {action.name}"
+        case RefreshPod():
+            return f"refresh the access file of {action.name}"
         case DiscardPod():
             return f"discard pod {action.name}"
         case DeleteClaim():

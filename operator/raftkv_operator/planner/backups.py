@@ -63,7 +63,7 @@ def backup_status(cluster: Cluster, observed: Observed) -> BackupStatus | None:
             if known.last_verified is None or at > known.last_verified.at:
                 verified = VerifiedBackup(
                     at=at,
-                    url=backup_job.public_url(cluster.spec.backup, str(report["url"])),
+                    url=backup_job.public_urls(cluster.spec.backup.to, str(report["url"])),
                     revision=int(report.get("revision", 0)),
                     size_bytes=int(report.get("size_bytes", 0)),
                 )
@@ -126,7 +126,8 @@ def restore_problems(cluster: Cluster, observed: Observed) -> list[Fault]:
     last = max(ends, key=lambda ended: str(ended.get("finishedAt")), default=None)
     if last is None or last.get("exitCode") == 0:
         return []
-    return [Fault(Reason.RESTORE_FAILED, _reason(last, _report(last)))]
+    text = backup_job.public_urls(cluster.spec.restore.source, _reason(last, _report(last)))
+    return [Fault(Reason.RESTORE_FAILED, text)]
 
 
 def freshness(cluster: Cluster, observed: Observed) -> Freshness | None:

@@ -12,9 +12,10 @@ from msgspec import Struct, structs
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import BootstrapRecord, Cluster
-from raftkv_operator.model.objects import ObjectKey, is_controlled_by, key_of
+from raftkv_operator.model.objects import ObjectKey, is_controlled_by, key_of, time_text
 from raftkv_operator.model.observed import NodeCluster, NodeMember, Observed
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.planner.access import access_problems, not_enforced, refreshes
 from raftkv_operator.planner.actions import (
     Action,
     Bootstrap,
@@ -64,8 +65,7 @@ from raftkv_operator.planner.storage import (
     resizes,
     unfinished,
 )
-from raftkv_operator.resources import Targets, backup_job, desired_objects
-from raftkv_operator.resources.access_config_map import tokens_in
+from raftkv_operator.resources import Targets, access_config_map, backup_job, desired_objects
 from raftkv_operator.resources.stateful_set import live_template_hash, template_hash
 
 FORMING_WAIT_SECONDS = 1.0
@@ -175,6 +175,7 @@ def _plan_all(
         *recreated,
         *_forming_step(cluster, observed, formation, new_cluster_id),
         *(() if is_held else change.actions),
+        *(() if repaired or change.actions else refreshes(cluster, observed)),
     ]
     problems = _problems(cluster, observed, led, formation)
     return Plan(
@@ -194,14 +195,14 @@ def _plan_all(
 
 def voters_intended(cluster: Cluster, led: LedCluster | None) -> int:
     """Return the voter count for the disruption budget: the lower of current and desired."""
-    status, targets = cluster.status, cluster.spec.replicas
+    status, desired = cluster.status, cluster.spec.replicas
     if status.bootstrap is None:
-        return targets
+        return desired
     if led is not None:
         present = len(led.view.voters)
     else:
         present = sum(member.voter for member in status.members) or len(status.bootstrap.members)
-    return min(present, targets) if targets else present
+    return min(present, desired) if desired else present
 
 
 def _targets(
@@ -215,7 +216,7 @@ def _targets(
     live = observed.stateful_set(cluster.name)
     if live is not None and not is_controlled_by(live, cluster.uid):
         live = None
-    access = names.access_config_map(cluster.name)
+    access = access_config_map.name(cluster)
     return Targets(
         replicas=desired_pods(cluster, observed, led),
         voters=voters_intended(cluster, led),
@@ -225,7 +226,9 @@ def _targets(
         is_restoring=is_restoring(cluster, observed, is_formed=is_formed),
         live_stateful_set=live,
         cluster_domain=observed.cluster_domain,
-        tokens=observed.tokens or tokens_in(observed.get("ConfigMap", access)),
+        tokens=observed.tokens or access_config_map.tokens_in(observed.get("ConfigMap", access)),
+        live=observed.objects,
+        now=time_text(observed.now_seconds),
     )
 
 
@@ -417,7 +420,10 @@ def _wait(cluster: Cluster, observed: Observed, formation: Formation) -> Wait | 
             # Keyed by name, so that a lost member and its replacement are listed once.
             faults = {member.name: _member_fault(observed, view, member) for member in view.members}
             listed = ", ".join(f"{name} ({why})" for name, why in faults.items() if why is not None)
-            return Wait(UNHEALTHY_WAIT_SECONDS, f"waiting for {listed}") if listed else None
+            if listed:
+                return Wait(UNHEALTHY_WAIT_SECONDS, f"waiting for {listed}")
+            pending = not_enforced(cluster, observed)
+            return None if pending is None else Wait(FORMING_WAIT_SECONDS, pending)
 
 
 def _member_fault(observed: Observed, view: NodeCluster, member: NodeMember) -> str | None:
@@ -461,9 +467,7 @@ def _problems(
             for pod in observed.pods
             if observed.is_stuck(pod.name)
         ]
-    if observed.tokens_refused and any(item.service_account for item in cluster.spec.access or ()):
-        text = f"ServiceAccounts in spec.access cannot authenticate: {observed.tokens_refused}"
-        problems.append(Fault(Reason.TOKENS_UNAVAILABLE, text))
+    problems += access_problems(cluster, observed)
     if cluster.spec.monitoring.pod_monitor and not observed.has_pod_monitors:
         text = "monitoring.podMonitor is set, but the PodMonitor CRD is not installed"
         problems.append(Fault(Reason.POD_MONITOR_UNKNOWN, text))

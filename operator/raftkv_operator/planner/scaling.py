@@ -136,11 +136,11 @@ def _others_ahead(led: LedCluster, name: str) -> tuple[str, ...]:
 
 def scale_down(led: LedCluster) -> Step | None:
     """Return the next step of a scale-down, which never gives up a healthy quorum."""
-    voters, targets = led.voters, led.cluster.spec.replicas
-    if targets == 0 or len(voters) <= targets:
+    voters, desired = led.voters, led.cluster.spec.replicas
+    if desired == 0 or len(voters) <= desired:
         return None
     target = voters[-1]
-    ahead = tuple(f"remove {member.name}" for member in reversed(voters[targets:-1]))
+    ahead = tuple(f"remove {member.name}" for member in reversed(voters[desired:-1]))
     removal = (f"remove {target.name}", *ahead)
     if not led.can_lose(target):
         operation = Operation(Reason.SCALE_DOWN, "Drain", target.name)

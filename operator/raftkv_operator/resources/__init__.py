@@ -7,12 +7,13 @@ role, and update the golden files in tests/operator/resources/testdata.
 
 import hashlib
 import json
+from collections.abc import Mapping
 
 from msgspec import Struct, structs
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster
-from raftkv_operator.model.objects import JsonObject, ResourceKind
+from raftkv_operator.model.objects import JsonObject, ObjectKey, ResourceKind
 from raftkv_operator.model.observed import TokenKeys
 from raftkv_operator.resources import (
     access_config_map,
@@ -78,6 +79,8 @@ class Targets(Struct, frozen=True, kw_only=True):
     live_stateful_set: JsonObject | None = None
     cluster_domain: str = "cluster.local"
     tokens: TokenKeys | None = None
+    live: Mapping[ObjectKey, JsonObject] = {}
+    now: str = ""
 
 
 def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
@@ -93,12 +96,18 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
         peer_service.build(cluster),
     ]
     if cluster.tls is not None:
-        desired += [
-            ca_config_map.build(cluster.name, cluster.tls),
+        desired.append(ca_config_map.build(cluster.name, cluster.tls))
+    if cluster.tls is not None or cluster.is_plain:
+        desired.append(
             access_config_map.build(
-                cluster, cluster.tls, targets.tokens, is_restoring=targets.is_restoring
-            ),
-        ]
+                cluster,
+                cluster.tls,
+                targets.tokens,
+                is_restoring=targets.is_restoring,
+                live=targets.live.get(ObjectKey("ConfigMap", access_config_map.name(cluster))),
+                now=targets.now,
+            )
+        )
     if spec.network_policy.enabled:
         desired.append(
             network_policy.build(
@@ -123,6 +132,8 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
                     # The archiver stops after the nodes, so it sees the last change.
                     replicas=min(1, targets.replicas),
                     assigns_users=targets.assigns_users,
+                    live=targets.live.get(ObjectKey("Deployment", names.archive(cluster.name))),
+                    node_hash=stateful_set.template_hash(cluster),
                 )
             )
     return [_finish(cluster, item) for item in desired]
@@ -155,10 +166,9 @@ def claimed_keys(cluster: Cluster) -> list[tuple[ResourceKind, str]]:
         (STATEFUL_SET, names.stateful_set(name)),
     ]
     if cluster.tls is not None:
-        keys += [
-            (CONFIG_MAP, names.ca_config_map(name)),
-            (CONFIG_MAP, names.access_config_map(name)),
-        ]
+        keys.append((CONFIG_MAP, names.ca_config_map(name)))
+    if cluster.tls is not None or cluster.is_plain:
+        keys.append((CONFIG_MAP, access_config_map.name(cluster)))
     if spec.network_policy.enabled:
         keys.append((NETWORK_POLICY, names.network_policy(name)))
     if spec.pod_disruption_budget.enabled:  # depends on current members, not on the spec

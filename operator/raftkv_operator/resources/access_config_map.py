@@ -1,15 +1,18 @@
 """The ConfigMap with the nodes' trusted CAs and access grants. It contains no secrets.
 
-It is mounted as a directory, so changes reach the nodes in about a minute without a restart.
+It is mounted as a directory, so changes reach the nodes without a restart. Pods without a CA mount
+a separate ConfigMap, because they could not load a file that enables TLS. It lets the operator and
+its Jobs authenticate after users are enabled through etcd's API.
 """
 
+import hashlib
 import json
 
 import msgspec
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster, Grant, GrantRole, TlsMode, TlsStatus
-from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.objects import JsonObject, annotations_of
 from raftkv_operator.model.observed import TokenKeys
 from raftkv_operator.resources import backup_job
 
@@ -17,18 +20,24 @@ FILE = "access.json"
 
 
 def build(
-    cluster: Cluster, tls: TlsStatus, tokens: TokenKeys | None, *, is_restoring: bool = False
+    cluster: Cluster,
+    tls: TlsStatus | None,
+    tokens: TokenKeys | None,
+    *,
+    is_restoring: bool = False,
+    live: JsonObject | None = None,
+    now: str = "",
 ) -> JsonObject:
     """Build the ConfigMap. Without ``tokens``, ServiceAccounts cannot authenticate."""
+    spec = cluster.spec
     is_required = cluster.uses_tls and cluster.tls_mode is TlsMode.REQUIRED
+    cas = () if tls is None else tls.authorities
     access: JsonObject = {
         "tls": {
-            "step": tls.step,
+            "step": 0 if tls is None else tls.step,
             "clients": (TlsMode.REQUIRED if is_required else TlsMode.OPTIONAL).value,
         },
-        "authorities": "".join(
-            item.certificate for item in tls.authorities if item.retired_at is None
-        ),
+        "authorities": "".join(item.certificate for item in cas if item.retired_at is None),
         "grants": None,
     }
     if tokens is not None:
@@ -38,33 +47,69 @@ def build(
             "jwks": tokens.jwks,
         }
         access["operator"] = tokens.operator
-        if is_restoring and cluster.spec.restore is not None:
-            account = backup_job.account(cluster, cluster.spec.restore)
+        if is_restoring and spec.restore is not None:
+            account = backup_job.account(cluster, spec.restore)
             access["restorer"] = _subject(cluster.namespace, account)
-    if cluster.uses_tls and cluster.spec.access is not None:
-        access["grants"] = [_grant(cluster.namespace, item) for item in cluster.spec.access]
-        if cluster.spec.backup is not None:  # backups read all keys
-            account = backup_job.account(cluster, cluster.spec.backup)
+        if spec.backup is not None:
+            account = backup_job.account(cluster, spec.backup)
+            access["backups"] = _subject(cluster.namespace, account)
+    if cluster.uses_tls and spec.access is not None:
+        access["grants"] = [_grant(cluster.namespace, item) for item in spec.access]
+        if spec.backup is not None:  # older images ignore "backups"
+            account = backup_job.account(cluster, spec.backup)
             access["grants"].append(
                 _grant(cluster.namespace, Grant(service_account=account, role=GrantRole.ADMIN))
             )
+    metadata: JsonObject = {"name": name(cluster)}
+    if live is not None:
+        is_same = _client_rules(_parse(live)) == _client_rules(access)
+        changed_at = annotations_of(live).get(names.ANNOTATION_CHANGED_AT) if is_same else now
+        if changed_at:
+            metadata["annotations"] = {names.ANNOTATION_CHANGED_AT: changed_at}
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": {"name": names.access_config_map(cluster.name)},
+        "metadata": metadata,
         "data": {FILE: json.dumps(access, indent=1, sort_keys=True)},
     }
 
 
+def name(cluster: Cluster) -> str:
+    """Return the ConfigMap that the current pod template mounts."""
+    if cluster.tls is None:
+        return names.auth_config_map(cluster.name)
+    return names.access_config_map(cluster.name)
+
+
+def digest(config_map: JsonObject) -> str:
+    """Hash the access file as a node does for its status."""
+    return hashlib.sha256(_text(config_map).encode()).hexdigest()
+
+
 def tokens_in(config_map: JsonObject | None) -> TokenKeys | None:
     """Read the signing keys from the live ConfigMap, as a fallback if fetching them fails."""
-    text = ((config_map or {}).get("data") or {}).get(FILE, "")
+    access = _parse(config_map or {})
     try:
-        access = json.loads(text)
-        found = {**access["tokens"], "operator": access["operator"]}
-        return msgspec.convert(found, TokenKeys)
-    except (ValueError, KeyError, TypeError):  # includes msgspec.ValidationError
+        return msgspec.convert({**access["tokens"], "operator": access["operator"]}, TokenKeys)
+    except (msgspec.ValidationError, KeyError, TypeError):
         return None
+
+
+def _text(config_map: JsonObject) -> str:
+    return str((config_map.get("data") or {}).get(FILE, ""))
+
+
+def _parse(config_map: JsonObject) -> JsonObject:
+    """Return the access file's contents, or nothing if it was edited into invalid JSON."""
+    try:
+        return msgspec.json.decode(_text(config_map), type=JsonObject)
+    except msgspec.DecodeError:
+        return {}
+
+
+def _client_rules(access: JsonObject) -> tuple[object, ...]:
+    tls = access.get("tls")
+    return tls.get("clients") if isinstance(tls, dict) else None, access.get("grants")
 
 
 def _grant(namespace: str, grant: Grant) -> JsonObject:

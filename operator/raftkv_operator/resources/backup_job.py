@@ -4,6 +4,11 @@ Backups continue while the operator is down, and `kubectl create job --from` sta
 Only these pods receive the storage credentials; the nodes and the operator never do.
 """
 
+import hashlib
+import re
+
+import msgspec
+
 from raftkv_operator.model import names
 from raftkv_operator.model.api import (
     BackupSpec,
@@ -12,7 +17,7 @@ from raftkv_operator.model.api import (
     RestoreSpec,
     StoreAccess,
 )
-from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.objects import JsonObject, annotations_of
 
 # A hung Job would otherwise block all later ones.
 _SECONDS_MAX = 4 * 3600
@@ -26,6 +31,9 @@ _CLAIM = "/backups"
 #: Mount point of the Secret, for credentials that are files, such as a CA or a Google key.
 _SECRET = "/etc/raftkv/backup"  # noqa: S105 - a path
 _CLAIM_URL = "pvc://"
+_CLAIM_PATH = re.compile(rf"(?<![\w/.:-]){_CLAIM}(?![\w.-])")
+# A new grant can take this long to reach the nodes. Older images ignore the variable.
+_ACCESS_WAIT = {"name": "RAFTKV_ACCESS_WAIT", "value": "3m"}
 
 
 def build(cluster: Cluster, backup: BackupSpec, *, assigns_users: bool) -> JsonObject:
@@ -47,9 +55,25 @@ def build(cluster: Cluster, backup: BackupSpec, *, assigns_users: bool) -> JsonO
 
 
 def build_archive(
-    cluster: Cluster, backup: BackupSpec, *, replicas: int, assigns_users: bool
+    cluster: Cluster,
+    backup: BackupSpec,
+    *,
+    replicas: int,
+    assigns_users: bool,
+    live: JsonObject | None = None,
+    node_hash: str = "",
 ) -> JsonObject:
-    """Build the archiver Deployment. Two pods may overlap briefly, which is harmless."""
+    """Build the archiver Deployment. Two pods may overlap briefly, which is harmless.
+
+    Upgrading the operator must restart no pod, so an older operator's template is kept until
+    ``backup`` or the nodes' template hash changes.
+    """
+    inputs = _digest([node_hash, backup])
+    is_legacy = (
+        live is not None
+        and _ACCESS_WAIT not in live["spec"]["template"]["spec"]["containers"][0].get("env", ())
+        and annotations_of(live).get(names.ANNOTATION_TEMPLATE_HASH, inputs) == inputs
+    )
     container = _backup_container(cluster, backup, "follow")
     # A healthy archiver rewrites its report at least once a minute.
     probe = f'test -n "$(find {_REPORT} -size +0 -mmin -2)"'
@@ -59,11 +83,14 @@ def build_archive(
         "timeoutSeconds": 5,
     }
     labels = names.archive_labels(cluster.name)
-    pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users)
+    pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users, is_legacy=is_legacy)
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
-        "metadata": {"name": names.archive(cluster.name)},
+        "metadata": {
+            "name": names.archive(cluster.name),
+            "annotations": {names.ANNOTATION_TEMPLATE_HASH: inputs},
+        },
         "spec": {
             "replicas": replicas,
             "selector": {"matchLabels": labels},
@@ -80,7 +107,7 @@ def _backup_container(
         "name": "backup",
         "command": ["raftkv", "backup", command],
         "args": [
-            f"--to={_in_pod(backup.to)}/{cluster.namespace}/{cluster.name}",
+            f"--to={_folder(cluster, backup)}",
             *options,
             f"--scratch={_SCRATCH}",
             f"--report={_REPORT}",
@@ -95,10 +122,17 @@ def _backup_container(
 
 
 def _backup_pod(
-    cluster: Cluster, backup: BackupSpec, container: JsonObject, *, assigns_users: bool
+    cluster: Cluster,
+    backup: BackupSpec,
+    container: JsonObject,
+    *,
+    assigns_users: bool,
+    is_legacy: bool = False,
 ) -> JsonObject:
     """Build a pod with scratch space for the test restore."""
-    pod = _pod(cluster, backup, backup.to, container, assigns_users=assigns_users)
+    pod = _pod(
+        cluster, backup, backup.to, container, assigns_users=assigns_users, is_legacy=is_legacy
+    )
     pod["volumes"] = [_scratch(cluster), *pod.get("volumes", ())]
     return pod
 
@@ -119,12 +153,17 @@ def build_restore(
         "args": [
             f"--from={_in_pod(restore.source)}",
             *([] if restore.before is None else [f"--before={restore.before}"]),
+            *([f"--discard-newer={restore.discard_newer}"] if restore.discard_newer else []),
             f"--cluster-id={record.cluster_id}",
             f"--report={_REPORT}",
             "--timeout=60s",
         ],
         "env": [_endpoint(cluster, names.admin_url(cluster.name, cluster.namespace, first_member))],
     }
+    backup = cluster.spec.backup
+    if backup is not None and _shares_storage(backup, restore):
+        # Lets the restore notice newer backups that it would discard.
+        container["env"].append({"name": "RAFTKV_BACKUPS_TO", "value": _folder(cluster, backup)})
     pod = _pod(cluster, restore, restore.source, container, assigns_users=assigns_users)
     labels = names.restore_labels(cluster.name)
     return {
@@ -160,6 +199,7 @@ def _pod(
     container: JsonObject,
     *,
     assigns_users: bool,
+    is_legacy: bool = False,
 ) -> JsonObject:
     """Build a single-container pod with access to the backup storage at ``url``."""
     user = {} if assigns_users else dict.fromkeys(_USER, names.USER_ID)
@@ -184,11 +224,13 @@ def _pod(
         container["envFrom"] = [{"secretRef": {"name": access.secret_name}}]
         mounts.append({"name": "secret", "mountPath": _SECRET, "readOnly": True})
         volumes.append({"name": "secret", "secret": {"secretName": access.secret_name}})
-    if cluster.uses_tls:
+    if not is_legacy:
+        container["env"] = [*container["env"], _ACCESS_WAIT]
+    if cluster.uses_tls or not is_legacy:
         mounts.append({"name": "identity", "mountPath": names.IDENTITY_PATH, "readOnly": True})
         volumes.append({"name": "identity", "projected": {"sources": _identity(cluster)}})
     if url.startswith(_CLAIM_URL):
-        claim = url.removeprefix(_CLAIM_URL).partition("/")[0]
+        claim = _claim_of(url)
         mounts.append({"name": "backups", "mountPath": _CLAIM})
         volumes.append({"name": "backups", "persistentVolumeClaim": {"claimName": claim}})
     if mounts:
@@ -220,12 +262,29 @@ def schedule(cluster: Cluster, backup: BackupSpec) -> str:
     return backup.schedule or f"{int(cluster.uid.replace('-', '')[:8] or '0', 16) % 60} 3 * * *"
 
 
-def public_url(backup: BackupSpec, url: str) -> str:
-    """Convert a path inside a backup pod back to its pvc:// URL."""
-    if not backup.to.startswith(_CLAIM_URL):
-        return url
-    claim = backup.to.removeprefix(_CLAIM_URL).partition("/")[0]
-    return f"{_CLAIM_URL}{claim}{url.removeprefix(_CLAIM)}"
+def public_urls(storage: str, text: str) -> str:
+    """Convert the paths in a pod's report back to URLs of the claim that ``storage`` names."""
+    if not storage.startswith(_CLAIM_URL):
+        return text
+    return _CLAIM_PATH.sub(lambda _: _CLAIM_URL + _claim_of(storage), text)
+
+
+def _claim_of(url: str) -> str:
+    return url.removeprefix(_CLAIM_URL).partition("/")[0]
+
+
+def _folder(cluster: Cluster, backup: BackupSpec) -> str:
+    return f"{_in_pod(backup.to)}/{cluster.namespace}/{cluster.name}"
+
+
+def _shares_storage(backup: BackupSpec, restore: RestoreSpec) -> bool:
+    """Return whether the restore pod can also read the backup destination."""
+    if backup.to.partition(":")[0] != restore.source.partition(":")[0]:
+        return False
+    if backup.to.startswith(_CLAIM_URL):
+        return _claim_of(backup.to) == _claim_of(restore.source)
+    credentials = {(each.secret_name, each.service_account_name) for each in (backup, restore)}
+    return len(credentials) == 1
 
 
 def _in_pod(url: str) -> str:
@@ -258,7 +317,10 @@ def _endpoint(cluster: Cluster, url: str) -> JsonObject:
 def _identity(cluster: Cluster) -> list[JsonObject]:
     """Return the projected token and CA bundle, as described in docs/security.md."""
     audience = names.audience(cluster.name, cluster.namespace)
-    return [
-        {"serviceAccountToken": {"audience": audience, "path": "token"}},
-        {"configMap": {"name": names.ca_config_map(cluster.name)}},
-    ]
+    token = {"serviceAccountToken": {"audience": audience, "path": "token"}}
+    ca = {"configMap": {"name": names.ca_config_map(cluster.name)}}
+    return [token, ca] if cluster.uses_tls else [token]
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(msgspec.json.encode(value, order="sorted")).hexdigest()[:16]

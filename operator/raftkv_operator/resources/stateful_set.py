@@ -19,6 +19,7 @@ from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.resources import access_config_map, config_map
 
 TERMINATION_GRACE_SECONDS = 60  # covers the 8 s drain and requests in flight
+_ACCESS_FILE = f"{names.ACCESS_PATH}/{access_config_map.FILE}"
 
 
 def build(
@@ -52,6 +53,7 @@ def build(
                 cluster,
                 has_user=not assigns_users or _was_formed_with_user(cluster, live),
                 cluster_domain=cluster_domain,
+                has_auth=_has_auth(cluster, live),
             ),
             "volumeClaimTemplates": claim_templates,
         },
@@ -92,8 +94,22 @@ def _was_formed_with_user(cluster: Cluster, live: JsonObject | None) -> bool:
     return "runAsUser" in live["spec"]["template"]["spec"].get("securityContext", {})
 
 
+def _has_auth(cluster: Cluster, live: JsonObject | None) -> bool:
+    """Return whether pods without a CA mount an access file.
+
+    An older operator's template gains it only when the pods restart for another reason.
+    """
+    if live is None or live_template_hash(live) != template_hash(cluster):
+        return cluster.is_plain
+    return cluster.is_plain and "volumes" in live["spec"]["template"]["spec"]
+
+
 def pod_template(
-    cluster: Cluster, *, has_user: bool = True, cluster_domain: str = "cluster.local"
+    cluster: Cluster,
+    *,
+    has_user: bool = True,
+    cluster_domain: str = "cluster.local",
+    has_auth: bool = False,
 ) -> JsonObject:
     """Build the pod template, which meets the `restricted` Pod Security Standard.
 
@@ -124,11 +140,13 @@ def pod_template(
             "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },
-        "containers": [_container(cluster, cluster_domain)],
+        "containers": [_container(cluster, cluster_domain, has_auth=has_auth)],
         **_placement(cluster, user),
     }
     if cluster.tls is not None:
-        spec["volumes"] = _tls_volumes(cluster)
+        spec["volumes"] = [*_tls_volumes(cluster), _access_volume(cluster)]
+    elif has_auth:
+        spec["volumes"] = [_access_volume(cluster)]
     if cluster.spec.image_pull_secrets:
         spec["imagePullSecrets"] = [{"name": item.name} for item in cluster.spec.image_pull_secrets]
     return {
@@ -156,13 +174,14 @@ def _tls_volumes(cluster: Cluster) -> list[JsonObject]:
     secrets = {"authority": cluster.tls.secret, "certificate": _certificate(cluster)}
     return [
         # Readable only by the pod's fsGroup.
-        *(
-            {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440}}
-            for name, secret in secrets.items()
-            if secret
-        ),
-        {"name": "access", "configMap": {"name": names.access_config_map(cluster.name)}},
+        {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440}}
+        for name, secret in secrets.items()
+        if secret
     ]
+
+
+def _access_volume(cluster: Cluster) -> JsonObject:
+    return {"name": "access", "configMap": {"name": access_config_map.name(cluster)}}
 
 
 def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str], dict[str, str]]:
@@ -178,7 +197,7 @@ def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str]
     ]
     settings = {
         "RAFTKV_AUTHORITY": names.CA_PATH,
-        "RAFTKV_ACCESS_FILE": f"{names.ACCESS_PATH}/{access_config_map.FILE}",
+        "RAFTKV_ACCESS_FILE": _ACCESS_FILE,
         "RAFTKV_TLS_NAMES": ",".join(hosts),
         # For running `raftkv` inside the pod. For localhost, the node serves its own certificate.
         "RAFTKV_ENDPOINTS": f"https://localhost:{names.CLIENT_PORT}",
@@ -192,8 +211,10 @@ def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str]
     return settings, folders
 
 
-def _container(cluster: Cluster, cluster_domain: str) -> JsonObject:
+def _container(cluster: Cluster, cluster_domain: str, *, has_auth: bool) -> JsonObject:
     tls_settings, folders = _tls_settings(cluster, cluster_domain)
+    if has_auth:
+        tls_settings, folders = {"RAFTKV_ACCESS_FILE": _ACCESS_FILE}, {"access": names.ACCESS_PATH}
     container: JsonObject = {
         "name": names.CONTAINER,
         "image": cluster.spec.image,

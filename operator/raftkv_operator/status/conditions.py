@@ -4,9 +4,11 @@ from msgspec import Struct
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster, ConditionStatus, ConditionType, TlsMode
+from raftkv_operator.model.objects import seconds_of
 from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
-from raftkv_operator.planner.actions import describe
+from raftkv_operator.planner.access import not_enforced
+from raftkv_operator.planner.actions import Apply, describe
 from raftkv_operator.planner.backups import backup_status, freshness, is_archived
 from raftkv_operator.planner.bootstrap import (
     Adoptable,
@@ -53,7 +55,8 @@ def evaluate_all(
         quorum_at_risk(cluster, plan.formation, membership),
         is_grown,
         even_voters(cluster),
-        encrypted(cluster, observed),
+        encrypted(cluster, observed, plan),
+        certificate_expiring(observed),
         paused(cluster),
         backed_up(cluster, observed),
     ]
@@ -242,7 +245,7 @@ def even_voters(cluster: Cluster) -> Verdict:
     return _false(kind, Reason.ODD_REPLICAS, "an odd number of voters")
 
 
-def encrypted(cluster: Cluster, observed: Observed) -> Verdict:
+def encrypted(cluster: Cluster, observed: Observed, plan: Plan) -> Verdict:
     """Encrypted: members use TLS. The message describes the clients, or what to do."""
     kind = ConditionType.ENCRYPTED
     tls = cluster.tls
@@ -268,6 +271,18 @@ def encrypted(cluster: Cluster, observed: Observed) -> Verdict:
         text = "members use TLS but still accept plain text: see status.plan"
         return _false(kind, Reason.CHANGING, text)
     if cluster.tls_mode is TlsMode.REQUIRED:
+        before = cluster.status.condition(kind)
+        access = names.access_config_map(cluster.name)
+        is_pending = (
+            bool(plan.held)
+            or not_enforced(cluster, observed) is not None
+            or any(
+                isinstance(item, Apply) and item.item["metadata"]["name"] == access
+                for item in plan.actions
+            )
+        )
+        if is_pending and (before is None or before.reason != Reason.REQUIRED):
+            return _false(kind, Reason.CHANGING, "not every member requires TLS from clients yet")
         return _true(kind, Reason.REQUIRED, "members and clients use TLS")
     count = plain_clients(observed)
     seen = f"up to {count} {'clients' if count > 1 else 'client'}" if count else "no client"
@@ -275,6 +290,28 @@ def encrypted(cluster: Cluster, observed: Observed) -> Verdict:
     if cluster.spec.access is not None:
         text += ". Tokens sent in plain text can be intercepted: set tls.mode to Required"
     return _true(kind, Reason.OPTIONAL, text)
+
+
+def certificate_expiring(observed: Observed) -> Verdict:
+    """CertificateExpiring: a certificate needs renewal. This does not affect Ready."""
+    kind = ConditionType.CERTIFICATE_EXPIRING
+    found = [
+        (item, pod.name)
+        for pod in observed.pods
+        if pod.node is not None
+        for item in pod.node.certificates
+        if item.expiring
+    ]
+    if not found:
+        return _false(kind, Reason.NONE_EXPIRING, "no member reports an expiring certificate")
+    first, pod = min(found, key=lambda pair: seconds_of(pair[0].not_after))
+    is_expired = seconds_of(first.not_after) <= observed.now_seconds
+    remedy = "renew spec.tls.secretName" if first.use == "tls" else "see spec.tls"
+    text = (
+        f"the certificate {first.subject} ({first.use}) of {pod} "
+        f"{'expired' if is_expired else 'expires'} at {first.not_after}: {remedy}"
+    )
+    return _true(kind, Reason.EXPIRED if is_expired else Reason.EXPIRES_SOON, text)
 
 
 def paused(cluster: Cluster) -> Verdict:

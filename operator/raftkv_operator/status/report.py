@@ -239,6 +239,9 @@ def _member_events(uid: str, last: ClusterStatus, new: ClusterStatus) -> list[Po
 _EVENT_REASONS: dict[str, str] = {
     Reason.REQUESTED: "Paused",
     Reason.NOT_REQUESTED: "Resumed",
+    Reason.EXPIRES_SOON: "CertificateExpiring",
+    Reason.EXPIRED: "CertificateExpired",
+    Reason.NONE_EXPIRING: "CertificateRenewed",
     Reason.CHANGING: "TLSChanging",
     Reason.OPTIONAL: "TLSOptional",
     Reason.REQUIRED: "TLSRequired",
@@ -246,7 +249,12 @@ _EVENT_REASONS: dict[str, str] = {
 _PLANNED = frozenset({Reason.ROLLING_RESTART, Reason.SCALE_DOWN})
 # Conditions for which True is a warning.
 _WARNINGS = frozenset(
-    {ConditionType.DEGRADED, ConditionType.QUORUM_AT_RISK, ConditionType.EVEN_VOTERS}
+    {
+        ConditionType.DEGRADED,
+        ConditionType.QUORUM_AT_RISK,
+        ConditionType.EVEN_VOTERS,
+        ConditionType.CERTIFICATE_EXPIRING,
+    }
 )
 
 

@@ -133,6 +133,7 @@ _PROVOKED: dict[str, tuple[int, Provoke]] = {
     "apply-poddisruptionbudget": (3, partial(_delete, "poddisruptionbudget", "demo")),
     "apply-podmonitor": (3, partial(_switch, "monitoring", "podMonitor")),
     "apply-cronjob": (3, _back_up),
+    "refresh-pod": (3, _back_up),
     "delete-cronjob": (3, _back_up),
     "apply-deployment": (3, _back_up),
     "delete-deployment": (3, _back_up),

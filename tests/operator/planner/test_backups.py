@@ -248,7 +248,7 @@ def test_claim_url_maps_to_a_directory_in_the_pod() -> None:
     (container,) = archive["spec"]["template"]["spec"]["containers"]
     assert container["command"] == ["raftkv", "backup", "follow"]
     assert container["args"][0] == "--to=/backups/raftkv/default/demo"
-    url = backup_job.public_url(backup, "/backups/raftkv/default/demo/c/1.backup")
+    url = backup_job.public_urls(backup.to, "/backups/raftkv/default/demo/c/1.backup")
     assert url == "pvc://nas/raftkv/default/demo/c/1.backup"
 
 

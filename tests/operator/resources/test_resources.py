@@ -236,7 +236,8 @@ def test_client_requirements_wait_until_every_member_supports_tls(step: int) -> 
     (job,) = [item for item in all_objects(desired, operator_namespace=None)
               if item["kind"] == "CronJob"]  # fmt: skip
     assert ("https://demo.default.svc:7400" in json.dumps(job)) is is_complete
-    assert ("/var/run/raftkv" in json.dumps(job)) is is_complete
+    assert "serviceAccountToken" in json.dumps(job)
+    assert ("demo-ca" in json.dumps(job)) is is_complete
 
 
 @pytest.mark.parametrize(

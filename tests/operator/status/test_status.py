@@ -74,6 +74,7 @@ def test_healthy_cluster() -> None:
     ]
     assert status.members[1].version == "0.1.0"
     assert {kind: word(status, kind) for kind in ConditionType} == {
+        ConditionType.CERTIFICATE_EXPIRING: ("False", "NoneExpiring"),
         ConditionType.READY: ("True", "AsSpecified"),
         ConditionType.AVAILABLE: ("True", "Serving"),
         ConditionType.PROGRESSING: ("False", "Settled"),

@@ -463,7 +463,7 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: 06603ef6b3a20fba
+    raftkv.io/applied-hash: db537079da9b36d7
 spec:
   schedule: '*/15 * * * *'
   timeZone: Etc/UTC
@@ -511,11 +511,16 @@ spec:
               value: http://demo.default.svc:7400
             - name: TMPDIR
               value: /scratch
+            - name: RAFTKV_ACCESS_WAIT
+              value: 3m
             volumeMounts:
             - name: scratch
               mountPath: /scratch
             - name: secret
               mountPath: /etc/raftkv/backup
+              readOnly: true
+            - name: identity
+              mountPath: /var/run/raftkv
               readOnly: true
             terminationMessagePolicy: FallbackToLogsOnError
             resources:
@@ -546,6 +551,12 @@ spec:
           - name: secret
             secret:
               secretName: store
+          - name: identity
+            projected:
+              sources:
+              - serviceAccountToken:
+                  audience: raftkv.io/default/demo
+                  path: token
           imagePullSecrets:
           - name: pull
           nodeSelector:
@@ -558,6 +569,9 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: demo-archive
+  annotations:
+    raftkv.io/template-hash: 7165835e6632c2fe
+    raftkv.io/applied-hash: e13ea01da3782a1c
   namespace: default
   labels:
     app.kubernetes.io/name: raftkv
@@ -571,8 +585,6 @@ metadata:
     uid: 11111111-1111-1111-1111-111111111111
     controller: true
     blockOwnerDeletion: true
-  annotations:
-    raftkv.io/applied-hash: eb178f35305627b2
 spec:
   replicas: 1
   selector:
@@ -612,11 +624,16 @@ spec:
           value: http://demo.default.svc:7400
         - name: TMPDIR
           value: /scratch
+        - name: RAFTKV_ACCESS_WAIT
+          value: 3m
         volumeMounts:
         - name: scratch
           mountPath: /scratch
         - name: secret
           mountPath: /etc/raftkv/backup
+          readOnly: true
+        - name: identity
+          mountPath: /var/run/raftkv
           readOnly: true
         readinessProbe:
           exec:
@@ -655,6 +672,12 @@ spec:
       - name: secret
         secret:
           secretName: store
+      - name: identity
+        projected:
+          sources:
+          - serviceAccountToken:
+              audience: raftkv.io/default/demo
+              path: token
       imagePullSecrets:
       - name: pull
       nodeSelector:

@@ -1,0 +1,81 @@
+"""Track whether the nodes enforce the current access file.
+
+The file carries `spec.access` and `tls.mode`. A kubelet updates it only when it syncs the pod,
+which can take over a minute, so the cluster is not Ready until every node reports it.
+"""
+
+from raftkv_operator.model import names
+from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.objects import JsonObject, annotations_of, seconds_of
+from raftkv_operator.model.observed import Observed, PodView
+from raftkv_operator.model.reasons import Reason
+from raftkv_operator.planner.actions import RefreshPod
+from raftkv_operator.planner.led_cluster import Fault
+from raftkv_operator.resources import access_config_map
+
+# Assumed for a node that does not report its file: the kubelet's sync period plus its cache.
+_PROPAGATION_SECONDS = 120.0
+
+
+def not_enforced(cluster: Cluster, observed: Observed) -> str | None:
+    """Describe the pods that still use an earlier access file, if there are any."""
+    pods = _stale_pods(cluster, observed)
+    if not pods:
+        return None
+    text = f"waiting for {', '.join(pod.name for pod in pods)} to load the current access rules"
+    warnings = (item for pod in pods if pod.node for item in pod.node.warnings)
+    error = next((item for item in warnings if "access" in item), None)
+    return text if error is None else f"{text}: {error}"
+
+
+def refreshes(cluster: Cluster, observed: Observed) -> list[RefreshPod]:
+    """Annotate each stale pod once, which makes its kubelet update the file immediately."""
+    live = _config_map(cluster, observed)
+    digest = "" if live is None else access_config_map.digest(live)
+    return [
+        RefreshPod(name=pod.name, uid=pod.uid, access_hash=digest)
+        for pod in _stale_pods(cluster, observed)
+        if pod.access_hash != digest
+    ]
+
+
+def access_problems(cluster: Cluster, observed: Observed) -> list[Fault]:
+    problems = []
+    if observed.tokens_refused and any(item.service_account for item in cluster.spec.access or ()):
+        text = f"ServiceAccounts in spec.access cannot authenticate: {observed.tokens_refused}"
+        problems.append(Fault(Reason.TOKENS_UNAVAILABLE, text))
+    rejecting = [pod for pod in observed.pods if pod.rejection is not None]
+    if rejecting:
+        text = (
+            f"{', '.join(pod.name for pod in rejecting)} rejected the operator's credentials: "
+            f"{observed.tokens_refused or rejecting[0].rejection}. If this persists and etcd users "
+            "are enabled, run `etcdctl auth disable` until the operator has access again"
+        )
+        problems.append(Fault(Reason.NODE_REFUSED, text))
+    return problems
+
+
+def _config_map(cluster: Cluster, observed: Observed) -> JsonObject | None:
+    if cluster.tls is None:
+        return None
+    return observed.get("ConfigMap", names.access_config_map(cluster.name))
+
+
+def _stale_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
+    live = _config_map(cluster, observed)
+    if live is None:
+        return []
+    digest = access_config_map.digest(live)
+    changed_at = annotations_of(live).get(names.ANNOTATION_CHANGED_AT)
+    age = float("inf") if changed_at is None else observed.now_seconds - seconds_of(changed_at)
+
+    def is_stale(pod: PodView) -> bool:
+        if pod.node is None:  # it may serve clients although the operator cannot reach it
+            return pod.is_ready and age < _PROPAGATION_SECONDS
+        if pod.node.tls is None:
+            return False  # it restarts with the file, or is reported as too old
+        if pod.node.tls.access_sha256 is None:
+            return age < _PROPAGATION_SECONDS
+        return pod.node.tls.access_sha256 != digest
+
+    return [pod for pod in observed.pods if not pod.is_deleting and is_stale(pod)]
