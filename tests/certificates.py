@@ -1,4 +1,4 @@
-"""Throwaway authorities and certificates, made by the `openssl` command."""
+"""Throwaway CAs and certificates for tests."""
 
 import os
 import ssl
@@ -51,7 +51,7 @@ class Authority:
     """Issues certificates into a directory."""
 
     def __init__(self, directory: Path, name: str = "ca", *, is_old: bool = False) -> None:
-        """``is_old``: without key identifiers, as older tools make them."""
+        """Create a CA; with ``is_old``, omit key identifiers as older tools do."""
         self._prefix = "old-" if is_old else ""
         directory.mkdir(parents=True, exist_ok=True)
         self._directory = directory
@@ -68,7 +68,7 @@ class Authority:
     def issue(
         self, name: str, *, names: str = LOOPBACK, usage: str = BOTH_WAYS, days: int = 1
     ) -> Issued:
-        """A new certificate; with ``days=-1`` one that has expired."""
+        """Issue a certificate; ``days=-1`` gives an expired one."""
         request = self._directory / f"{name}.csr"
         issued = Issued(self._directory / f"{name}.pem", self._directory / f"{name}.key")
         self._openssl(
@@ -92,7 +92,7 @@ class Authority:
         return issued
 
     def client_context(self, issued: Issued | None = None) -> ssl.SSLContext:
-        """For a client that trusts this authority, and shows ``issued``."""
+        """Return a client context that trusts this CA and presents ``issued``."""
         context = ssl.create_default_context(cafile=str(self.cert))
         if issued is not None:
             context.load_cert_chain(issued.cert, issued.key)
@@ -171,7 +171,7 @@ class DatedCertificate:
 
 
 def be_strict(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make contexts as Python 3.13 does: by default they refuse what `is_old` authorities sign."""
+    """Enable Python 3.13's strict verification, which rejects `is_old` CAs."""
     create = ssl.create_default_context
 
     def create_strictly(*args: Any, **options: Any) -> ssl.SSLContext:

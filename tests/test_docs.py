@@ -1,4 +1,4 @@
-"""What the documentation names exists, and what must be documented is."""
+"""Everything that the documentation mentions exists, and every metric is documented."""
 
 import re
 from collections.abc import Iterator
@@ -19,10 +19,10 @@ PAGES = (
     ROOT / "CHANGELOG.md",
     *sorted((ROOT / "docs").rglob("*.md")),
 )
-# The map says once where the packages are; its tables leave that out.
+# ARCHITECTURE.md names the package roots once, and its tables omit them.
 PACKAGES = (ROOT, ROOT / "node" / "raftkv", ROOT / "operator" / "raftkv_operator")
 
-# Of curl, helm, kubectl and etcdctl, of the operator, and of what `make` starts.
+# Flags of curl, helm, kubectl, etcdctl, the operator, and the tools that `make` runs.
 FOREIGN_FLAGS = {
     *("--path-as-is", "--data-binary", "--set", "--replicas", "--rev", "--consistency"),
     *("--lease-namespace", "--only", "--length", "--delete-emptydir-data"),
@@ -32,11 +32,11 @@ _LINK = re.compile(r"\]\(([^)\s]+)\)")
 _CODE = re.compile(r"`([^`\n]+)`")
 _PATH = re.compile(r"[\w.*-]+(/[\w.*-]+)*(/|\.(py|md|txt|yaml|toml))|[\w.*-]+(/[\w.*-]+)+")
 _FLAG = re.compile(r"--[a-z][a-z-]*[a-z]")
-# In code, or as a line of an example.
+# Matches inline code, or a line of an example.
 _COMMAND = re.compile(r"(?:`|^ {4,}(?:\$ )?)(?:\.venv/bin/)?(raftkv(?: [^`\n]*)?)", re.MULTILINE)
 _MAKE = re.compile(r"(?:`|^ {4,})make ([a-z0-9-]+)", re.MULTILINE)
 _TARGET = re.compile(r"^([a-z0-9-]+):", re.MULTILINE)
-# As seen from the repository's root or from a package.
+# Paths are relative to the repository root or to a package.
 _ROOTED = re.compile(
     r"`((?:benchmarks|charts|docs|manifests|node|observability|operator|requirements|tests)/"
     r"[\w./*-]*)`"
@@ -50,7 +50,7 @@ def table_rows(page: Path) -> Iterator[str]:
 
 
 def anchors_of(page: Path) -> set[str]:
-    """The anchors of a page's headings, as GitHub makes them."""
+    """Return the anchors that GitHub generates for a page's headings."""
     headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
@@ -67,7 +67,7 @@ def test_every_relative_link_resolves(page: Path) -> None:
 
 
 def test_every_page_that_the_sources_name_exists() -> None:
-    """Comments, error texts and the runbooks of alerts lead to a page and its section."""
+    """Comments, error messages and alert runbooks link to pages and sections."""
     folders = ("benchmarks", "charts", "manifests", "node", "observability", "operator")
     sources = [path for name in folders for path in (ROOT / name).rglob("*.*") if path.is_file()]
     links = {
@@ -92,7 +92,7 @@ def test_every_path_that_a_page_names_exists(page: Path) -> None:
 
 
 @by_page
-def test_no_diagram_holds_what_mermaid_takes_for_the_end_of_a_statement(page: Path) -> None:
+def test_no_mermaid_diagram_contains_a_statement_separator(page: Path) -> None:
     diagrams = re.findall(r"```mermaid\n(.*?)```", page.read_text(), re.DOTALL)
     assert [line for text in diagrams for line in text.splitlines() if ";" in line] == []
 
@@ -116,7 +116,7 @@ def test_paths_in_the_tables_of_the_architecture_exist() -> None:
 
 
 def test_the_readme_lists_every_page() -> None:
-    """From there the site has them, too (docs/site/conf.py)."""
+    """The site builds its table of contents from that list (docs/site/conf.py)."""
     listed = re.findall(r"^\| \[([^]]+)\]\(([^)]+)\) \|", PAGES[0].read_text(), re.MULTILINE)
     assert all(shown == linked for shown, linked in listed)
     pages = {str(page.relative_to(ROOT)) for page in PAGES[1:]}
@@ -124,7 +124,7 @@ def test_the_readme_lists_every_page() -> None:
 
 
 def options_by_command() -> dict[str, set[str]]:
-    """What each command takes, a group what its commands do; by docs/cli.md, which is generated."""
+    """Map each command to its flags, from docs/cli.md. A group gets those of its subcommands."""
     text = CLI.read_text()
     of_every = set(_FLAG.findall(text.partition("## Options of every client command")[2]))
     options: dict[str, set[str]] = {}
@@ -135,7 +135,7 @@ def options_by_command() -> dict[str, set[str]]:
     return options
 
 
-# Of the others one is made from the commands, and one shows a file that begins with "raftkv".
+# Of the excluded pages, one is generated and one shows a file that starts with "raftkv".
 @pytest.mark.parametrize(
     "page",
     [page for page in PAGES if page.name not in {"cli.md", "file-formats.md"}],
@@ -170,5 +170,5 @@ def test_every_metric_is_documented() -> None:
     ]
     names = [name for name in families if not name.startswith("process_")]
     assert len(names) > 20
-    # The name is followed by its labels or by the end of the code, not by more of another name.
+    # Labels or a closing backtick must follow, so that a longer name does not match.
     assert [name for name in names if not re.search(rf"`{name}[`{{]", text)] == []

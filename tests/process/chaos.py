@@ -34,7 +34,7 @@ from raftkv.storage.wal import SnapshotRecord
 from tests.linearizability.history import write_history
 from tests.process.cluster import NodeProcess, wait_until
 from tests.process.fault_proxy import Fault, Link, around, everywhere
-from tests.process.judge import judge, summary
+from tests.process.judge import check_history, summary
 from tests.process.load import Load
 from tests.process.proxied import ProxiedCluster
 from tests.process.sessions import Counting, Leasing, Locking, Session, Watching
@@ -104,14 +104,14 @@ class Run:
 
         await wait_until(f"another leader in a term after {term}", poll, READY_SECONDS)
 
-    async def writes_go_on(self) -> None:
+    async def wait_for_write(self) -> None:
         """Wait until a write sent after this call is acknowledged."""
         now_ns = monotonic_ns()
 
         async def poll() -> bool | None:
             return self.load.first_write_called_after(now_ns) is not None or None
 
-        await wait_until("writes go on", poll, READY_SECONDS)
+        await wait_until("writes succeed", poll, READY_SECONDS)
 
     async def suffer(
         self,
@@ -139,7 +139,7 @@ def gone(run: Run, node: NodeProcess) -> None:
     run.cluster.check_alive([node])
     node.kill()
     assert node.process is not None
-    assert node.process.returncode == -signal.SIGKILL, f"{node.name} ended by itself"
+    assert node.process.returncode == -signal.SIGKILL, f"{node.name} exited unexpectedly"
     run.seen["kill"] += 1
 
 
@@ -204,12 +204,12 @@ async def isolate_leader(run: Run) -> None:
     leader, term = await run.leading()
     await run.suffer("cut", around([leader.name], run.names()))
     await run.other_leads(leader, term)
-    await run.writes_go_on()
+    await run.wait_for_write()
 
 
 async def isolate_follower(run: Run) -> None:
     await run.suffer("cut", around([(await run.some(leader=False)).name], run.names()))
-    await run.writes_go_on()
+    await run.wait_for_write()
 
 
 async def no_majority(run: Run) -> None:
@@ -226,7 +226,7 @@ async def one_way(run: Run) -> None:
         if other != node
     }
     await run.suffer("cut", cut)
-    await run.writes_go_on()
+    await run.wait_for_write()
 
 
 async def bridge(run: Run) -> None:
@@ -234,7 +234,7 @@ async def bridge(run: Run) -> None:
     first, second = run.random.sample(run.names(), 2)
     cut = Fault(is_cut=True)
     await run.suffer("cut", {(first, second): cut, (second, first): cut})
-    await run.writes_go_on()
+    await run.wait_for_write()
 
 
 async def slow_links(run: Run) -> None:
@@ -421,7 +421,7 @@ async def chaos(directory: Path, harms: Callable[[Random], Harm | None], seed: i
             # Keep it as evidence if the run fails here.
             write_history(directory / "history.jsonl", load.history)
         cluster.check_alive(run.members())
-    judge(load.history, directory)
+    check_history(load.history, directory)
     output.append(summary(load.history))
     harmed, effects = (
         ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))

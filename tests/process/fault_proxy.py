@@ -18,11 +18,11 @@ from typing import cast
 
 from raftkv.server.peers.connection import FrameReader, Hello, ProtocolError, decode_opening
 
-_PIECE_BYTES = 64 << 10
+_CHUNK_BYTES = 64 << 10
 # Only this many bytes of a chunk are sent singly; otherwise nothing would get through in time.
 _SLICED_BYTES = 64
 
-#: From whom to whom, names of nodes.
+#: The names of the sending and the receiving node.
 Link = tuple[str, str]
 
 
@@ -45,11 +45,11 @@ WELL = Fault()
 
 def around(names: Iterable[str], among: Iterable[str]) -> dict[Link, Fault]:
     """Partition ``names`` from the others in both directions."""
-    inside, everybody = set(names), list(among)
+    inside, nodes = set(names), list(among)
     return {
         (a, b): Fault(is_cut=True)
-        for a in everybody
-        for b in everybody
+        for a in nodes
+        for b in nodes
         if (a in inside) is not (b in inside)
     }
 
@@ -158,7 +158,7 @@ class FaultProxy:
         """Read through the first frame, and return the bytes and the sender's ID."""
         wait_started, frames = b"", FrameReader(expects_preamble=True)
         while True:
-            chunk = await reader.read(_PIECE_BYTES)
+            chunk = await reader.read(_CHUNK_BYTES)
             if not chunk:
                 raise EOFError
             wait_started += chunk
@@ -182,7 +182,7 @@ class FaultProxy:
     ) -> None:
         random = self._random
         with suppress(ConnectionError):
-            while data := await reader.read(_PIECE_BYTES):
+            while data := await reader.read(_CHUNK_BYTES):
                 fault, link = await self._pass(direction)
                 if fault is WELL:
                     writer.write(data)

@@ -9,7 +9,7 @@ from tests.linearizability.history import Kind, Operation, describe, write_histo
 from tests.linearizability.witness import find_revision_violation
 
 
-def judge(history: Sequence[Operation], directory: Path) -> None:
+def check_history(history: Sequence[Operation], directory: Path) -> None:
     """Fail with a counterexample unless the history and a final read-back are linearizable.
 
     The history is saved in ``directory`` for later inspection.

@@ -55,8 +55,8 @@ class Load:
     def first_write_called_after(self, time_ns: int) -> Operation | None:
         """Return the first write to be acknowledged among those sent after ``time_ns``."""
         for place in range(len(self.history) - 1, -1, -1):
-            answered_ns = self.history[place].return_ns
-            if answered_ns is not None and answered_ns < time_ns:
+            returned_ns = self.history[place].return_ns
+            if returned_ns is not None and returned_ns < time_ns:
                 break
         else:
             place = 0

@@ -67,7 +67,7 @@ class Counting:
         item = await client.get(self.key)
         total = 0 if item is None else int(item.value)
         assert sorted(self.sums) == list(range(1, total + 1)), (
-            f"{len(self.sums)} increments were answered, the sum is {total}"
+            f"{len(self.sums)} increments were acknowledged, the sum is {total}"
         )
         return f"{total} increments, each once"
 
@@ -173,7 +173,7 @@ class Watching:
     watchers: int = 3
     end: bytes = b"~end"
     seen: list[list[Event]] = field(default_factory=list)
-    _begun: asyncio.Event = field(default_factory=asyncio.Event)
+    _started: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def run(self, client: Client, stopping: asyncio.Event) -> None:
         self.seen = [[] for _ in range(self.watchers)]
@@ -182,12 +182,12 @@ class Watching:
             for number, seen in enumerate(self.seen):
                 group.create_task(self._follow(number, seen, barrier))
             await barrier.wait()
-            self._begun.set()
+            self._started.set()
             await stopping.wait()
 
     async def wait_started(self) -> None:
         """Wait until all watches have started."""
-        await self._begun.wait()
+        await self._started.wait()
 
     async def _follow(self, number: int, seen: list[Event], barrier: asyncio.Barrier) -> None:
         # Start each on a different node.
@@ -210,19 +210,19 @@ class Watching:
         revisions = [event.revision for event in history]
         assert revisions == sorted(revisions), "the history is not in order"
         first = min(seen[0].revision for seen in self.seen)
-        told = [event for event in history if event.revision >= first]
+        events = [event for event in history if event.revision >= first]
         for number, seen in enumerate(self.seen):
-            assert seen == told, (
-                f"watcher {number} was told {len(seen)} changes, the history has {len(told)}"
+            assert seen == events, (
+                f"watcher {number} received {len(seen)} changes, the history has {len(events)}"
             )
-        matched = check_told(told, writes)
+        matched = check_events(events, writes)
         return (
-            f"{len(told)} changes told to each of {self.watchers} watchers, "
+            f"{len(events)} changes delivered to each of {self.watchers} watchers, "
             f"{matched} of them acknowledged to others"
         )
 
 
-def check_told(told: Sequence[Event], history: Sequence[Operation]) -> int:
+def check_events(events: Sequence[Event], history: Sequence[Operation]) -> int:
     """Compare a watch's events with the responses that writers received.
 
     Comparing watches with each other would miss an event that all of them lack. Each acknowledged
@@ -230,28 +230,28 @@ def check_told(told: Sequence[Event], history: Sequence[Operation]) -> int:
     acknowledged writes found.
     """
     times: Counter[tuple[bytes, int | None]] = Counter(
-        (event.key, event.revision) for event in told
+        (event.key, event.revision) for event in events
     )
     doubled = [change for change, count in times.items() if count > 1]
-    assert not doubled, f"told twice: {doubled[:10]}"
+    assert not doubled, f"delivered twice: {doubled[:10]}"
     writes = [write for write in history if write.is_effective_write]
     expected = {(write.key.encode(), write.revision): write for write in writes}
-    assert len(expected) == len(writes), "two writes were answered the same revision"
+    assert len(expected) == len(writes), "two writes got the same revision"
     missing = [describe(write) for change, write in expected.items() if not times[change]]
-    assert not missing, f"{len(missing)} acknowledged writes were not told:\n" + "\n".join(
+    assert not missing, f"{len(missing)} acknowledged writes were not delivered:\n" + "\n".join(
         missing[:10]
     )
     values: dict[bytes, bytes] = {}
-    for event in told:
+    for event in events:
         write = expected.get((event.key, event.revision))
         value = None if event.item is None else event.item.value
         assert (value is None) is (event.kind == "delete"), f"a {event.kind} with {value!r}"
         if write is not None:
             due = _value_after(write, values.get(event.key, b""))
-            assert value == due, f"told {value!r}, not {due!r}, of {describe(write)}"
+            assert value == due, f"received {value!r}, not {due!r}, of {describe(write)}"
         values[event.key] = value or b""
-    rest = [event for event in told if (event.key, event.revision) not in expected]
-    _check_unacknowledged(rest, history)
+    unmatched = [event for event in events if (event.key, event.revision) not in expected]
+    _check_unacknowledged(unmatched, history)
     return len(expected)
 
 
@@ -263,7 +263,7 @@ def _value_after(write: Operation, before: bytes) -> bytes | None:
     return before + argument if write.kind is Kind.APPEND else argument
 
 
-def _check_unacknowledged(told: Sequence[Event], history: Sequence[Operation]) -> None:
+def _check_unacknowledged(events: Sequence[Event], history: Sequence[Operation]) -> None:
     """Check that each remaining event matches a distinct write with an unknown outcome."""
     keys = {operation.key.encode() for operation in history}
     unknown = [each for each in history if each.certainty is Certainty.UNKNOWN]
@@ -272,13 +272,13 @@ def _check_unacknowledged(told: Sequence[Event], history: Sequence[Operation]) -
         for each in unknown
         if each.kind is not Kind.GET
     )
-    for event in told:
+    for event in events:
         if event.key not in keys:
             continue
         # Each argument is a unique word ending in a semicolon, and an append adds it at the end.
         word = b"" if event.item is None else event.item.value.split(b";")[-2] + b";"
         left[event.key, word] -= 1
         assert left[event.key, word] >= 0, (
-            f"told of a {event.kind} {word!r} of {event.key!r} at {event.revision}, which was "
-            "not made by any answer"
+            f"received a {event.kind} {word!r} of {event.key!r} at {event.revision}, which was "
+            "never written"
         )

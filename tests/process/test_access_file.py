@@ -1,4 +1,4 @@
-"""Three real nodes on the way from plain text to TLS and back, led by a file as on Kubernetes."""
+"""Three real nodes migrate to TLS and back, driven by an access file as on Kubernetes."""
 
 import asyncio
 import json
@@ -28,7 +28,7 @@ KEY = rsa.generate_private_key(65537, 2048)
 
 
 class AccessFile:
-    """As Kubernetes mounts a ConfigMap: one link is swapped."""
+    """A file that is updated like a ConfigMap mount, by swapping a symlink."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "access" / "access.json"
@@ -50,21 +50,21 @@ class AccessFile:
 
 
 class Load:
-    """Writes through every node, one after the other, and remembers what failed."""
+    """Writes through each node in turn and records the failures."""
 
     def __init__(self, cluster: Cluster, tls: ssl.SSLContext | None = None) -> None:
         self._cluster = cluster
         self._tls = tls
         self.failures: list[str] = []
         self.written = 0
-        self.resting: set[str] = set()  # nodes that are being restarted
+        self.restarting: set[str] = set()  # nodes that are being restarted
 
     async def run(self, number: int) -> None:
         timeout = aiohttp.ClientTimeout(total=10)
         async with aiohttp.ClientSession(timeout=timeout) as session:
             while True:
                 for node in self._cluster.nodes:
-                    if node.name in self.resting:
+                    if node.name in self.restarting:
                         continue
                     try:
                         scheme = "http" if self._tls is None else "https"
@@ -73,7 +73,7 @@ class Load:
                             if response.status >= 300:
                                 self.failures.append(f"{response.status} {await response.text()}")
                     except (aiohttp.ClientError, OSError) as error:
-                        if node.name not in self.resting:
+                        if node.name not in self.restarting:
                             self.failures.append(repr(error))
                     self.written += 1
                 await asyncio.sleep(0.005)
@@ -86,25 +86,25 @@ def tls_of(status: dict[str, Any] | None) -> dict[str, Any]:
 
 
 async def reached(cluster: Cluster, step: int, nodes: Sequence[NodeProcess] = ()) -> None:
-    async def look() -> bool | None:
+    async def poll() -> bool | None:
         statuses = [await cluster.status(node) for node in nodes or cluster.nodes]
         return all(each and tls_of(each)["step"] == step for each in statuses) or None
 
-    await wait_until(f"step {step} everywhere", look, 20)
+    await wait_until(f"step {step} everywhere", poll, 20)
 
 
 async def restart(cluster: Cluster, node: NodeProcess, load: Load) -> None:
-    """In order, as Kubernetes does: its clients have gone elsewhere before."""
-    load.resting.add(node.name)
+    """Restart a node gracefully after moving its clients elsewhere, as Kubernetes does."""
+    load.restarting.add(node.name)
     node.send_signal(signal.SIGTERM)
     await cluster.wait_exit(node, 30)
     node.start()
     await cluster.wait_ready()
-    load.resting.discard(node.name)
+    load.restarting.discard(node.name)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)  # six restarts, one after the other
+@pytest.mark.timeout(300)  # six sequential restarts
 async def test_from_plain_text_to_tls_and_back_without_a_failed_request(tmp_path: Path) -> None:
     access = AccessFile(tmp_path)
     access.write(0)
@@ -139,9 +139,9 @@ async def test_from_plain_text_to_tls_and_back_without_a_failed_request(tmp_path
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)  # four restarts, one after the other
-async def test_another_authority_without_a_failed_request(tmp_path: Path) -> None:
-    """Clients check certificates, and trust both authorities, as on Kubernetes for a day."""
+@pytest.mark.timeout(300)  # four sequential restarts
+async def test_ca_rotation_without_a_failed_request(tmp_path: Path) -> None:
+    """Clients verify certificates and trust both CAs, as they do for a day on Kubernetes."""
     old, new = (make_authority(tmp_path / name) for name in ("old", "new"))
     trust = [(place / "ca.crt").read_text() for place in (old, new)]
     access = AccessFile(tmp_path)
@@ -165,7 +165,7 @@ async def test_another_authority_without_a_failed_request(tmp_path: Path) -> Non
         await wait_until("the old one is forgotten", lambda: trusted(1), 20)
         said = [tls_of(await cluster.status(node)) for node in cluster.nodes]
         assert all([each["issued_by"]] == each["authorities"] for each in said)
-        await restart(cluster, cluster.nodes[0], load)  # its links are made by the new one alone
+        await restart(cluster, cluster.nodes[0], load)  # it reconnects using only the new CA
         for worker in workers:
             worker.cancel()
         await asyncio.gather(*workers, return_exceptions=True)
@@ -173,6 +173,7 @@ async def test_another_authority_without_a_failed_request(tmp_path: Path) -> Non
         assert load.written > 100
 
 
+@pytest.mark.long
 async def test_nodes_without_the_flag_are_served_until_the_last_step(tmp_path: Path) -> None:
     access = AccessFile(tmp_path)
     access.write(2)
@@ -186,17 +187,17 @@ async def test_nodes_without_the_flag_are_served_until_the_last_step(tmp_path: P
     async with cluster:
         for node in cluster.nodes:
             assert '"revision"' in curl("-X", "PUT", "-d", "1", f"{node.url}/v1/kv/a")
-        # New nodes speak TLS with each other, and plain text with the old one alone.
+        # New nodes use TLS with each other, and plaintext only with the old one.
         for node in new:
             assert tls_of(await cluster.status(node))["plain_links"] > 0
         assert "tls" not in (await cluster.status(old) or {})
-        # Each of them may restart, also the old one.
+        # Any of them can restart, including the old one.
         for node in cluster.nodes:
             node.kill()
             node.start()
             await cluster.wait_ready()
             assert curl(f"{node.url}/v1/kv/a") == "1"
-        # With the flag it speaks TLS from then on, and nobody speaks plain text with it again.
+        # With the flag it uses TLS, and no node falls back to plaintext for it.
         old.kill()
         old.arguments = good
         old.start()
@@ -228,7 +229,7 @@ def token(subject: str, audience: str = AUDIENCE, seconds: float = 600) -> str:
     return jwt.encode(claims, KEY, "RS256", headers={"kid": "one"})
 
 
-async def test_tokens_of_service_accounts_at_both_ports(tmp_path: Path) -> None:
+async def test_service_account_tokens_work_on_both_ports(tmp_path: Path) -> None:
     access, admin_port = AccessFile(tmp_path), free_port()
     said = {
         "operator": OPERATOR,
@@ -244,8 +245,8 @@ async def test_tokens_of_service_accounts_at_both_ports(tmp_path: Path) -> None:
 
     def ask(url: str, subject: str | None, *more: str, **how: Any) -> int:
         shown = () if subject is None else ("-H", f"Authorization: Bearer {token(subject, **how)}")
-        wanted = ("-o", str(tmp_path / "answer"), "-w", "%{http_code}")
-        return int(curl(*trusted, *wanted, *shown, *more, url))
+        options = ("-o", str(tmp_path / "answer"), "-w", "%{http_code}")
+        return int(curl(*trusted, *options, *shown, *more, url))
 
     async with Cluster(tmp_path, 1, flags) as cluster:
         (node,) = cluster.nodes

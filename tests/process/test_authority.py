@@ -1,4 +1,4 @@
-"""Real nodes that make their own certificates: two commands, as docs/security.md begins."""
+"""Real nodes that issue their own certificates from a CA, as in docs/security.md."""
 
 import json
 import ssl
@@ -29,7 +29,7 @@ def curl(*arguments: str) -> str:
     return ended.stdout + ended.stderr
 
 
-async def test_one_port_serves_http_and_https_and_names_members_alike(tmp_path: Path) -> None:
+async def test_one_port_serves_http_and_https_with_matching_member_urls(tmp_path: Path) -> None:
     certs = make_authority(tmp_path / "certs")
     trusted = ("--cacert", str(certs / "ca.crt"))
     async with Cluster(tmp_path, extra=("--authority", str(certs))) as cluster:
@@ -49,7 +49,7 @@ async def test_one_port_serves_http_and_https_and_names_members_alike(tmp_path: 
             assert f"location: {scheme}://{port}/v1/kv/a" in moved.lower()
 
 
-async def test_peers_without_a_certificate_are_kept_out(tmp_path: Path) -> None:
+async def test_peers_without_a_certificate_are_rejected(tmp_path: Path) -> None:
     certs = make_authority(tmp_path / "certs")
     foreign = make_authority(tmp_path / "foreign")
     async with Cluster(tmp_path, extra=("--authority", str(certs))) as cluster:
@@ -63,9 +63,9 @@ async def test_peers_without_a_certificate_are_kept_out(tmp_path: Path) -> None:
             victim.arguments = arguments
             victim.start()
 
-            async def is_told(said: str = says) -> bool | None:
+            async def is_told(output: str = says) -> bool | None:
                 return (
-                    f"127.0.0.1:{cluster.nodes[1].peer_port}: {said}" in victim.log_tail() or None
+                    f"127.0.0.1:{cluster.nodes[1].peer_port}: {output}" in victim.log_tail() or None
                 )
 
             await wait_until("the victim says why", is_told, 20)
@@ -86,8 +86,7 @@ def metric(url: str, name: str) -> float:
     return next((float(line.split()[1]) for line in lines if line.startswith(name + " ")), 0.0)
 
 
-async def test_with_a_certificate_of_ones_own_clients_speak_tls_alone(tmp_path: Path) -> None:
-    """As before the node had an authority; now they are told."""
+async def test_own_server_certificate_disables_plain_http(tmp_path: Path) -> None:
     certs = make_authority(tmp_path / "certs")
     other = make_authority(tmp_path / "other")
     pair = tmp_path / "pair.pem"
@@ -98,14 +97,14 @@ async def test_with_a_certificate_of_ones_own_clients_speak_tls_alone(tmp_path: 
         (node,) = cluster.nodes
         plain = node.url.replace("https", "http")
         for method in ("GET", "PUT"):
-            said = curl("-i", "-X", method, "-d", "1" * 100_000, f"{plain}/v1/kv/a")
-            assert said.startswith("HTTP/1.1 400")
-            assert "this port takes https alone" in said
+            output = curl("-i", "-X", method, "-d", "1" * 100_000, f"{plain}/v1/kv/a")
+            assert output.startswith("HTTP/1.1 400")
+            assert "this port takes https alone" in output
         async with aiohttp.ClientSession() as session, session.get(f"{plain}/readyz") as response:
             assert response.status == 400
 
 
-def test_an_authority_for_other_hosts_ends_the_start_with_one_sentence(tmp_path: Path) -> None:
+def test_ca_for_other_hosts_fails_startup_with_a_short_error(tmp_path: Path) -> None:
     certs = make_authority(tmp_path / "certs", "n1.example")
     ended = subprocess.run(
         [

@@ -1,4 +1,4 @@
-"""A backup of a real cluster, and a new cluster out of it, by the command line."""
+"""Backing up a real cluster and restoring it through the command line."""
 
 import json
 import subprocess
@@ -74,13 +74,13 @@ async def test_a_backup_becomes_a_new_cluster(tmp_path: Path) -> None:
         node.kill()
 
 
-async def test_a_backup_that_was_damaged_is_not_restored(tmp_path: Path) -> None:
+async def test_corrupt_backup_is_not_restored(tmp_path: Path) -> None:
     file, data = tmp_path / "store.backup", tmp_path / "restored"
     async with Cluster(tmp_path, 1) as cluster:
         made = run("backup", str(file), "--endpoint", cluster.urls[0])
         assert made.returncode == 0, made.stderr
     content = bytearray(file.read_bytes())
-    content[-1000] ^= 1  # behind the header, before the trailer
+    content[-1000] ^= 1  # between the header and the trailer
     file.write_bytes(content)
     addresses = ("--peer-url", "127.0.0.1:1", "--client-url", "http://127.0.0.1:2")
     refused = run("restore", str(file), "--data", str(data), "--id", "r1", *addresses)

@@ -180,6 +180,7 @@ async def long_poll(client: Client) -> None:
     assert (gone.item, gone.revision) == (None, deleted.revision)
 
 
+@pytest.mark.long
 async def test_the_command_line_against_three_nodes(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.wait_leader()

@@ -29,7 +29,7 @@ STRANGER = {
 
 
 @dataclass(frozen=True)
-class Answer:
+class Response:
     status: int
     headers: CIMultiDictProxy[str]
     body: bytes
@@ -60,7 +60,7 @@ class Nodes:
         target: str,
         body: bytes | dict[str, Any] | None = None,
         **headers: str,
-    ) -> Answer:
+    ) -> Response:
         self.called.append(match_route(method, target.partition("?")[0], _EVERYWHERE)[0])
         data = json.dumps(body).encode() if isinstance(body, dict) else body
         lines = {name.replace("_", "-"): value for name, value in headers.items()}
@@ -68,7 +68,7 @@ class Nodes:
         async with self.session.request(
             method, url, data=data, headers=lines, allow_redirects=False
         ) as response:
-            return Answer(response.status, response.headers, await response.read())
+            return Response(response.status, response.headers, await response.read())
 
     @property
     def both(self) -> tuple[str, str]:

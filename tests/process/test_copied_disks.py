@@ -27,7 +27,10 @@ def copy_of(cluster: Cluster, node: NodeProcess) -> NodeProcess:
     return copy
 
 
-@pytest.mark.parametrize("is_first", [False, True], ids=["beside the member", "before the member"])
+@pytest.mark.parametrize(
+    "is_first", [False, True], ids=["alongside the member", "before the member"]
+)
+@pytest.mark.long
 async def test_a_copy_of_a_member_neither_leads_nor_follows_nor_writes(
     tmp_path: Path, is_first: bool
 ) -> None:

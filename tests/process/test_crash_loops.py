@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.judge import judge
+from tests.process.judge import check_history
 from tests.process.load import Load
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -48,7 +48,7 @@ async def test_kills_while_snapshots_are_made_and_segments_dropped(tmp_path: Pat
         await fill(session, node, random)
         async with Load(cluster.urls, clients=6, pause_seconds=0.003) as load:
             for number in range(KILLS):
-                await wait_for_answers(load, 30)
+                await wait_for_responses(load, 30)
                 made |= snapshots_of(node)
                 # Request a snapshot, so the kill hits while it is written or while segments are
                 # dropped.
@@ -68,7 +68,7 @@ async def test_kills_while_snapshots_are_made_and_segments_dropped(tmp_path: Pat
                     node.start()
                 await cluster.wait_ready(seconds=180.0)
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
     assert len(made) >= KILLS // 3, f"only {len(made)} snapshots were made"
 
 
@@ -79,13 +79,13 @@ async def ask_for_snapshot(session: aiohttp.ClientSession, node: NodeProcess) ->
             await response.read()
 
 
-async def wait_for_answers(load: Load, count: int) -> None:
+async def wait_for_responses(load: Load, count: int) -> None:
     enough = len(load.history) + count
 
     async def poll() -> bool | None:
         return len(load.history) >= enough or None
 
-    await wait_until("the load goes on", poll, 120.0)
+    await wait_until("the load makes progress", poll, 120.0)
 
 
 async def test_kills_while_a_snapshot_is_received_and_installed(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ async def test_kills_while_a_snapshot_is_received_and_installed(tmp_path: Path) 
             while kills < KILLS:
                 # Keep it down until the others have compacted the entries it needs.
                 follower.kill()
-                sent = await forget_the_log(session, cluster, follower)
+                sent = await compact_logs(session, cluster, follower)
                 follower.start()
                 for _ in range(5):
                     await asyncio.sleep(random.uniform(0.2, 1.6))
@@ -116,11 +116,11 @@ async def test_kills_while_a_snapshot_is_received_and_installed(tmp_path: Path) 
                 installed |= snapshots_of(follower) & sent
         load.urls = cluster.urls
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
     assert installed, "no snapshot was ever sent"
 
 
-async def forget_the_log(
+async def compact_logs(
     session: aiohttp.ClientSession, cluster: Cluster, missing: NodeProcess
 ) -> set[str]:
     """Make the others discard their logs before a snapshot, and return their snapshots."""

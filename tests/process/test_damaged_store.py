@@ -64,7 +64,10 @@ async def starts(cluster: Cluster, node: NodeProcess) -> int:
     raise AssertionError(f"it ends again and again: {node.log_tail()}")
 
 
-@pytest.mark.parametrize("kind", ["zeros", "garbage", "all zeros"])
+@pytest.mark.parametrize(
+    "kind",
+    ["garbage", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("zeros", "all zeros"))],
+)
 async def test_store_corrupted_while_stopped_is_rebuilt(tmp_path: Path, kind: str) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
@@ -77,6 +80,7 @@ async def test_store_corrupted_while_stopped_is_rebuilt(tmp_path: Path, kind: st
 
 
 @pytest.mark.parametrize("kind", ["zeros", "garbage"])
+@pytest.mark.long
 async def test_store_corrupted_while_running_is_rebuilt_on_the_next_start(
     tmp_path: Path, kind: str
 ) -> None:

@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.judge import judge
+from tests.process.judge import check_history
 from tests.process.load import Load
 from tests.process.test_leader_kills import wait_for_failover, wait_for_traffic
 from tests.process.volume import Volume, Volumes, resume, volumes
@@ -74,7 +74,7 @@ async def write_until_it_ends(cluster: Cluster, node: NodeProcess) -> dict[str, 
     return acknowledged
 
 
-def last_words(node: NodeProcess) -> str:
+def fatal_error(node: NodeProcess) -> str:
     lines = [line for line in node.log.read_text().splitlines() if "cannot go on" in line]
     assert lines, node.log_tail()
     return lines[-1]
@@ -106,7 +106,7 @@ async def test_full_disk_stops_the_node_with_an_error_and_loses_nothing(
         acknowledged = await write_until_it_ends(cluster, node)
         assert node.process is not None
         assert node.process.returncode == 1
-        assert "No space left on device" in last_words(node), what
+        assert "No space left on device" in fatal_error(node), what
         # Restarted on the full disk, it must either serve or report the lack of space.
         node.start()
         await refused_or_ready(cluster, node)
@@ -127,7 +127,7 @@ async def refused_or_ready(cluster: Cluster, node: NodeProcess) -> None:
 
     await wait_until("it serves, or says that the disk is full", poll, 60.0)
     if not node.is_running:
-        assert "No space left on device" in last_words(node)
+        assert "No space left on device" in fatal_error(node)
 
 
 async def test_snapshot_without_disk_space_fails_and_the_node_keeps_serving(
@@ -164,14 +164,14 @@ async def test_full_disk_on_the_leader_only_moves_leadership(tmp_path: Path) -> 
             await wait_for_traffic(load)
             made.of(leader).fill(4 * MIB)
             acknowledged = await write_until_it_ends(cluster, leader)
-            assert "No space left on device" in last_words(leader)
+            assert "No space left on device" in fatal_error(leader)
             await wait_for_failover(load)
             made.of(leader).free()
             leader.start()
             await cluster.wait_ready()
             await check_all(leader, acknowledged)
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
 
 
 async def test_read_only_disk_stops_the_leader_and_the_quorum_survives(
@@ -183,7 +183,7 @@ async def test_read_only_disk_stops_the_leader_and_the_quorum_survives(
             await wait_for_traffic(load)
             made.of(leader).fail()
             assert await cluster.wait_exit(leader, 60.0) == 1
-            words = last_words(leader)
+            words = fatal_error(leader)
             assert "Read-only file system" in words or "Input/output error" in words
             await wait_for_failover(load)
             # Restarted on that disk, it reports the error and exits without writing elsewhere.
@@ -194,7 +194,7 @@ async def test_read_only_disk_stops_the_leader_and_the_quorum_survives(
             await cluster.wait_ready()
             await wait_for_traffic(load)
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
 
 
 async def term_of(cluster: Cluster) -> int:
@@ -228,7 +228,7 @@ async def test_a_leaders_disk_that_hangs_under_3_s_changes_nothing(tmp_path: Pat
             assert (await cluster.wait_leader(), await term_of(cluster)) == (leader, term)
         await load.read_back()
         cluster.check_alive(cluster.nodes)
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
 
 
 async def test_a_leaders_disk_that_hangs_over_3_s_moves_the_leadership(
@@ -253,7 +253,7 @@ async def test_a_leaders_disk_that_hangs_over_3_s_moves_the_leadership(
             cluster.check_alive(cluster.nodes)
         load.urls = cluster.urls
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
 
 
 async def other_leader(cluster: Cluster, before: NodeProcess) -> NodeProcess | None:
@@ -288,22 +288,22 @@ async def test_disk_that_hangs_over_20_s_stops_the_node(
             assert not stopped.done()
             await wait_for_failover(load)
             if role == "follower":
-                assert (await other_leader(cluster, node), await rest_term(cluster, node)) == (
+                assert (await other_leader(cluster, node), await others_term(cluster, node)) == (
                     leader,
                     term,
                 )
             await stopped
             # A process blocked in the kernel can exit only once the disk resumes.
             assert await cluster.wait_exit(node, 60.0) == 1
-            assert "20 s" in last_words(node)
+            assert "20 s" in fatal_error(node)
             node.start()
             await cluster.wait_ready()
         load.urls = cluster.urls
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
 
 
-async def rest_term(cluster: Cluster, without: NodeProcess) -> int:
+async def others_term(cluster: Cluster, without: NodeProcess) -> int:
     """Return the highest term among the other nodes, since the hung one cannot respond."""
     statuses = [await cluster.status(node) for node in cluster.running if node is not without]
     return max(int(status["term"]) for status in statuses if status is not None)

@@ -21,7 +21,7 @@ async def test_drain_of_the_leader(tmp_path: Path) -> None:
             async with client.put(f"{leader.url}/v1/kv/a", data=b"1") as response:
                 assert response.status == 201
                 assert response.headers.get("Connection") != "close"
-            told_at = monotonic()
+            signalled_at = monotonic()
             leader.send_signal(signal.SIGTERM)
 
             async def not_ready() -> bool | None:
@@ -36,13 +36,14 @@ async def test_drain_of_the_leader(tmp_path: Path) -> None:
                     async with client.put(f"{leader.url}/v1/kv/a", data=b"2") as response:
                         assert response.status == 200
                         assert (
-                            monotonic() - told_at < 0.5 or response.headers["Connection"] == "close"
+                            monotonic() - signalled_at < 0.5
+                            or response.headers["Connection"] == "close"
                         )
                         served += 1
                 except aiohttp.ClientConnectorError:
                     break
                 await asyncio.sleep(0.01)
-            elapsed = monotonic() - told_at
+            elapsed = monotonic() - signalled_at
             assert await cluster.wait_exit(leader, 5) == 0
             assert 1.4 <= elapsed < 5
             assert served > 20
@@ -75,10 +76,10 @@ async def test_drain_finishes_although_clients_reconnect(tmp_path: Path) -> None
                 return served[0] > 500 or None
 
             await wait_until("the load runs", is_loaded, 10)
-            told_at = monotonic()
+            signalled_at = monotonic()
             leader.send_signal(signal.SIGTERM)
             assert await cluster.wait_exit(leader, 6) == 0
-            assert 1 <= monotonic() - told_at < 3
+            assert 1 <= monotonic() - signalled_at < 3
             # Every client stopped on a refused connection; none had a request interrupted.
             await asyncio.gather(*clients)
 
@@ -95,10 +96,10 @@ async def test_node_that_was_never_ready_exits_immediately(tmp_path: Path) -> No
             return status is not None or None
 
         await wait_until("it answers", is_up, 10)
-        told_at = monotonic()
+        signalled_at = monotonic()
         lonely.send_signal(signal.SIGTERM)
         assert await cluster.wait_exit(lonely, 5) == 0
-        assert monotonic() - told_at < 2
+        assert monotonic() - signalled_at < 2
 
 
 async def test_requests_pending_at_the_end_get_a_response(tmp_path: Path) -> None:
@@ -134,9 +135,9 @@ async def test_leadership_does_not_bounce_between_draining_nodes(tmp_path: Path)
             url = cluster.nodes[0].url
             for node in cluster.nodes:
                 node.send_signal(signal.SIGTERM)
-            told_at = monotonic()
+            signalled_at = monotonic()
             terms = []
-            while monotonic() - told_at < 1.5:
+            while monotonic() - signalled_at < 1.5:
                 async with client.put(f"{url}/v1/kv/a", data=b"1") as response:
                     assert response.status in (200, 201)
                 async with client.get(f"{url}/v1/status") as response:
@@ -150,9 +151,9 @@ async def test_leadership_does_not_bounce_between_draining_nodes(tmp_path: Path)
 async def test_second_signal_skips_the_drain(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "30")) as cluster:
         node = cluster.nodes[0]
-        told_at = monotonic()
+        signalled_at = monotonic()
         node.send_signal(signal.SIGTERM)
         node.send_signal(signal.SIGINT)
         assert await cluster.wait_exit(node, 5) == 0
-        assert monotonic() - told_at < 4
+        assert monotonic() - signalled_at < 4
         assert node.log.read_text().rstrip().splitlines()[-1].count("stopped") == 1

@@ -10,6 +10,8 @@ from tests.process.cluster import wait_until
 from tests.process.fault_proxy import Fault, FaultProxy, Link, around, everywhere
 from tests.process.ports import free_port
 
+pytestmark = pytest.mark.long  # tests only the test harness
+
 NAMES = ("n1", "n2")
 THERE: Link = ("n1", "n2")
 BACK: Link = ("n2", "n1")

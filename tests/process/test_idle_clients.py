@@ -159,6 +159,7 @@ async def test_a_node_raises_its_soft_limit_of_open_files(tmp_path: Path) -> Non
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="takes files from a process that runs")
+@pytest.mark.long
 async def test_a_snapshot_is_refused_and_the_log_waits_while_no_file_can_be_opened(
     tmp_path: Path,
 ) -> None:

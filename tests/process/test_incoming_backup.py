@@ -1,4 +1,4 @@
-"""A backup that is sent to an empty node which runs: it starts anew as the first of a cluster."""
+"""An empty running node that receives a backup restarts as the first member of a new cluster."""
 
 import asyncio
 import os
@@ -32,14 +32,14 @@ NEW = "restored-1"
 
 @pytest_asyncio.fixture
 async def backup(tmp_path: Path) -> Path:
-    """Of a cluster with twenty keys, which is gone."""
+    """A backup with twenty keys, from a cluster that no longer exists."""
     file = tmp_path / "store.backup"
     async with Cluster(tmp_path, 1) as cluster, aiohttp.ClientSession() as session:
         for number in range(20):
             async with session.put(f"{cluster.urls[0]}/v1/kv/k{number}", data=b"%d" % number) as ok:
                 assert ok.status == 201
-        async with session.get(f"{cluster.urls[0]}/v1/backup") as answer:
-            file.write_bytes(await answer.read())
+        async with session.get(f"{cluster.urls[0]}/v1/backup") as response:
+            file.write_bytes(await response.read())
     return file
 
 
@@ -50,7 +50,7 @@ def content(backup: Path) -> bytes:
 
 @pytest_asyncio.fixture
 async def empty(tmp_path: Path) -> AsyncIterator[NodeProcess]:
-    """A node that belongs to no cluster, as the operator starts them."""
+    """A node that has not joined a cluster, as the operator starts them."""
     node = Cluster(tmp_path, 0).new_node("r1", (free_port(), free_port()), ())
     node.start()
     try:
@@ -64,8 +64,8 @@ async def until_status(node: NodeProcess, state: str) -> dict[str, object]:
     async with aiohttp.ClientSession() as session, asyncio.timeout(90):
         while True:
             try:
-                async with session.get(f"{node.url}/v1/status") as answer:
-                    status = dict(await answer.json())
+                async with session.get(f"{node.url}/v1/status") as response:
+                    status = dict(await response.json())
                 if status["state"] == state and int(str(status["member_id"]), 16):
                     return status
             except aiohttp.ClientError:
@@ -78,9 +78,9 @@ async def send(node: NodeProcess, body: bytes, cluster_id: str = NEW) -> tuple[i
     url = f"{node.url}/v1/cluster/restore"
     async with (
         aiohttp.ClientSession() as session,
-        session.put(url, data=body, headers=headers) as answer,
+        session.put(url, data=body, headers=headers) as response,
     ):
-        return answer.status, await answer.text()
+        return response.status, await response.text()
 
 
 async def ended(node: NodeProcess) -> int:
@@ -89,20 +89,20 @@ async def ended(node: NodeProcess) -> int:
 
 
 async def serves(node: NodeProcess, member_id: object) -> None:
-    """All keys are there, in the cluster and under the member id that were asked for."""
+    """Assert that all keys exist, under the requested cluster ID and member ID."""
     status = await until_status(node, "running")
     assert (status["cluster_id"], status["member_id"]) == (NEW, member_id)
     async with aiohttp.ClientSession() as session:
         for number in range(20):
-            async with session.get(f"{node.url}/v1/kv/k{number}") as answer:
-                assert await answer.read() == b"%d" % number
-                assert int(answer.headers["X-RaftKV-Revision"]) > REVISION_JUMP
+            async with session.get(f"{node.url}/v1/kv/k{number}") as response:
+                assert await response.read() == b"%d" % number
+                assert int(response.headers["X-RaftKV-Revision"]) > REVISION_JUMP
     assert {"restore.part", "restore.backup", "next", "new-cluster"}.isdisjoint(
         each.name for each in node.data.iterdir()
     )
 
 
-async def test_a_node_that_is_sent_a_backup_begins_a_cluster(
+async def test_node_bootstraps_a_cluster_from_an_uploaded_backup(
     content: bytes, empty: NodeProcess
 ) -> None:
     member_id = (await until_status(empty, "uninitialised"))["member_id"]
@@ -116,7 +116,7 @@ async def test_a_node_that_is_sent_a_backup_begins_a_cluster(
     assert await ended(empty) == 0
     empty.start()
     await serves(empty, member_id)
-    # The same call again is answered as before, and another one changes nothing.
+    # Repeating the request gives the same response, and a different request changes nothing.
     assert (await send(empty, content))[0] == 200
     status, text = await send(empty, content, "another")
     assert status == 409
@@ -124,7 +124,7 @@ async def test_a_node_that_is_sent_a_backup_begins_a_cluster(
     await serves(empty, member_id)
 
 
-async def test_the_command_does_the_same(backup: Path, empty: NodeProcess, tmp_path: Path) -> None:
+async def test_command_uploads_a_backup(backup: Path, empty: NodeProcess, tmp_path: Path) -> None:
     member_id = (await until_status(empty, "uninitialised"))["member_id"]
     sending = await asyncio.create_subprocess_exec(
         *(*COMMAND, "restore", "run", "--from", str(backup), "--cluster-id", NEW),
@@ -139,8 +139,8 @@ async def test_the_command_does_the_same(backup: Path, empty: NodeProcess, tmp_p
     await serves(empty, member_id)
 
 
-async def test_the_command_shows_who_it_is(backup: Path, tmp_path: Path) -> None:
-    """As on Kubernetes: the administrators' port takes TLS alone and asks for a token."""
+async def test_command_sends_its_credentials(backup: Path, tmp_path: Path) -> None:
+    """As on Kubernetes, the admin port requires TLS and a token."""
     access, admin_port = AccessFile(tmp_path), free_port()
     tokens = {"issuer": ISSUER, "audience": AUDIENCE, "jwks": jwks(one=KEY)}
     access.write(3, operator=OPERATOR, restorer=CHECKOUT, tokens=tokens)
@@ -172,7 +172,7 @@ async def test_the_command_shows_who_it_is(backup: Path, tmp_path: Path) -> None
 @pytest.mark.parametrize(
     "left", ["a part", "a backup without an order", "an order", "half of the new cluster"]
 )
-async def test_whoever_is_killed_begins_again(
+async def test_upload_can_be_repeated_after_a_kill(
     backup: Path, content: bytes, empty: NodeProcess, left: str
 ) -> None:
     member_id = (await until_status(empty, "uninitialised"))["member_id"]

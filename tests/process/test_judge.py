@@ -14,6 +14,7 @@ from tests.process.load import Load
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.long
 async def test_local_reads_of_a_healthy_cluster_are_found_stale(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path) as cluster,

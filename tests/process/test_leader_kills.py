@@ -8,7 +8,7 @@ import pytest
 
 from tests.linearizability.history import Operation
 from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.judge import judge, summary
+from tests.process.judge import check_history, summary
 from tests.process.load import Load
 
 pytestmark = pytest.mark.process
@@ -33,7 +33,7 @@ async def test_repeated_leader_kills_lose_nothing(
                 await cluster.wait_ready()
                 await wait_for_traffic(load)
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
     with capsys.disabled():
         print(  # noqa: T201 the numbers are what the run is for
             f"\n{kills} kills of the leader: first accepted write after "
@@ -69,4 +69,4 @@ async def wait_for_traffic(load: Load) -> None:
     async def poll() -> bool | None:
         return len(load.history) >= enough or None
 
-    await wait_until("the load goes on", poll, 15.0)
+    await wait_until("the load makes progress", poll, 15.0)

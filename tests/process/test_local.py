@@ -102,6 +102,7 @@ async def test_printed_commands_work_when_pasted(local: Local) -> None:
     assert not list(local.directory.glob("raftkv-*")), "the temporary data is still there"
 
 
+@pytest.mark.long
 async def test_data_directory_is_reused(local: Local) -> None:
     port = str(ports_of(1))
     arguments = ("--nodes", "1", "--port", port, "--data", str(local.directory / "kept"))
@@ -135,9 +136,8 @@ def test_occupied_port_gives_a_short_error(local: Local, offset: int) -> None:
     assert monotonic() - started_at < 15
 
 
-@pytest.mark.parametrize(
-    "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.long
 async def test_killed_node_is_restarted_and_rejoins(local: Local, number: signal.Signals) -> None:
     local.start("--port", str(ports_of(3)), "--restart-after", "2.5")
     await local.wait_for(r"elect a new one; it restarts after 2\.5 s:")
@@ -167,6 +167,7 @@ async def test_lost_majority_is_reported_and_recovers(local: Local) -> None:
     await local.wait_for(r"n2 restarted(.|\n)*n\d (is up and )?leads in term")
 
 
+@pytest.mark.long
 async def test_printed_command_restarts_a_node(local: Local) -> None:
     local.start("--port", str(ports_of(3)), "--no-restart")
     await local.wait_for("Ctrl-C stops everything")
@@ -183,6 +184,7 @@ async def test_printed_command_restarts_a_node(local: Local) -> None:
         await by_hand.wait()
 
 
+@pytest.mark.long
 async def test_node_that_exits_by_itself_is_not_restarted(local: Local) -> None:
     data = local.directory / "data"
     arguments = ("--nodes", "1", "--port", str(ports_of(1)), "--data", str(data))
@@ -198,6 +200,7 @@ async def test_node_that_exits_by_itself_is_not_restarted(local: Local) -> None:
     assert "all nodes have exited" in local.text()
 
 
+@pytest.mark.long
 async def test_exits_when_all_nodes_have_exited(local: Local) -> None:
     local.start("--nodes", "1", "--port", str(ports_of(1)), "--no-restart")
     await local.wait_for("killed nodes stay down")

@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.judge import judge
+from tests.process.judge import check_history
 from tests.process.load import Load
 
 pytestmark = pytest.mark.process
@@ -61,7 +61,7 @@ async def test_a_member_that_lost_its_disk_is_replaced_in_one_step(tmp_path: Pat
             session, "POST", members, described(newcomer, before["member_id"])
         )
         assert (status, problem["reason"]) == (409, "id_reused")
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
 
 
 async def test_a_removed_member_comes_back_with_its_disk(tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ async def test_a_removed_member_comes_back_with_its_disk(tmp_path: Path) -> None
             after = await members_by_id(session, leader)
             assert after[member_id]["voter"]
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
 
 
 def described(node: NodeProcess, member_id: str) -> dict[str, str]:

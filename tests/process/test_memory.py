@@ -11,7 +11,7 @@ from raftkv.client import Client
 from tests.linearizability.history import Kind, Operation
 from tests.linearizability.recorder import attempt, recording_session
 from tests.process.cluster import Cluster, NodeProcess, wait_until
-from tests.process.judge import judge, summary
+from tests.process.judge import check_history, summary
 from tests.process.load import Load
 from tests.process.memory_group import memory_group
 from tests.process.test_leader_kills import wait_for_failover, wait_for_traffic
@@ -121,7 +121,7 @@ async def test_oom_killed_node_recovers_and_loses_nothing(
             load.urls = cluster.urls
             await load.read_back()
             assert (group.kills, group.pids) == (1, [node.pid])
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
     with capsys.disabled():
         print(  # noqa: T201 the numbers are what the run is for
             f"\nthe {role} was ended amid large writes ({summary(large)}); all: "

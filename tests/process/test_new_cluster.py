@@ -1,4 +1,4 @@
-"""What a cluster left becomes a cluster of its own: by command, or where the disk is."""
+"""Bootstrapping a new cluster from a member's data directory, copied or in place."""
 
 import asyncio
 import shutil
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.process
 
 
 async def write_and_kill(cluster: Cluster) -> NodeProcess:
-    """Twenty keys, and no process is left that could say what is committed."""
+    """Write twenty keys, then kill every node so that none knows the commit index."""
     async with aiohttp.ClientSession() as session:
         for number in range(20):
             async with session.put(f"{cluster.urls[0]}/v1/kv/k{number}", data=b"%d" % number) as ok:
@@ -28,16 +28,16 @@ async def write_and_kill(cluster: Cluster) -> NodeProcess:
 
 
 async def check(cluster: Cluster, node: NodeProcess, old_id: str) -> None:
-    """It serves all that was acknowledged, as the only member of a cluster that is not the old."""
+    """Assert that the node is the only member of a new cluster and has every acknowledged key."""
     async with aiohttp.ClientSession() as session:
         await cluster.wait_ready([node])
         for number in range(20):
-            async with session.get(f"{node.url}/v1/kv/k{number}") as answer:
-                assert await answer.read() == b"%d" % number
-        async with session.put(f"{node.url}/v1/kv/new", data=b"1") as answer:
-            assert (await answer.json())["revision"] > REVISION_JUMP
-        async with session.get(f"{node.url}/v1/cluster") as answer:
-            known = await answer.json()
+            async with session.get(f"{node.url}/v1/kv/k{number}") as response:
+                assert await response.read() == b"%d" % number
+        async with session.put(f"{node.url}/v1/kv/new", data=b"1") as response:
+            assert (await response.json())["revision"] > REVISION_JUMP
+        async with session.get(f"{node.url}/v1/cluster") as response:
+            known = await response.json()
         assert len(known["members"]) == 1
         assert known["cluster_id"] != old_id
 
@@ -76,21 +76,21 @@ async def test_a_copy_of_a_members_directory_becomes_a_new_cluster(tmp_path: Pat
 
 
 def order(node: NodeProcess) -> subprocess.CompletedProcess[str]:
-    """Ask for a new cluster, as somebody would where the node is."""
+    """Request a new cluster in place, as an administrator on that machine would."""
     arguments = ("new-cluster", "--data", str(node.data), "--endpoint", node.url)
     return subprocess.run(
         [*COMMAND, *arguments], check=False, capture_output=True, text=True, timeout=60
     )
 
 
-async def test_a_member_of_a_cluster_that_lives_is_not_taken_out_of_it(tmp_path: Path) -> None:
+async def test_member_of_a_live_cluster_refuses_to_leave_it(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         refused = await asyncio.to_thread(order, cluster.nodes[0])
         assert refused.returncode == 1
         assert "its cluster is alive" in refused.stderr
 
 
-async def test_a_member_that_is_ordered_to_begins_a_new_cluster_where_it_is(tmp_path: Path) -> None:
+async def test_member_bootstraps_a_new_cluster_in_place_on_request(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         old_id = await cluster_id(cluster)
         leader = await write_and_kill(cluster)
@@ -98,7 +98,7 @@ async def test_a_member_that_is_ordered_to_begins_a_new_cluster_where_it_is(tmp_
         assert ordered.returncode == 0, ordered.stderr
         leader.start()
         await check(cluster, leader, old_id)
-        # The others come back from the dead, and are a majority of the old cluster.
+        # The others return, and form a majority of the old cluster.
         for node in cluster.nodes:
             if node is not leader:
                 node.start()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.cluster import Cluster
-from tests.process.judge import judge
+from tests.process.judge import check_history
 from tests.process.load import Load
 from tests.process.test_leader_kills import wait_for_traffic
 
@@ -43,4 +43,4 @@ async def test_member_with_an_outdated_disk_is_detected_and_exits(
             await wait_for_traffic(load)
             cluster.check_alive(others)
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)

@@ -55,7 +55,7 @@ VOLATILE_FIELDS: Final = frozenset(
     }
 )
 #: Likewise in any text: what is drawn at random or hashed, and the place in a log in a file's name.
-#: The ids of leases are revisions, and begin with zeros.
+#: The ids of leases are revisions, with leading zeros.
 VOLATILE_TEXTS: Final = (
     (re.compile(r"\b(?!0{8})([0-9a-f]{64}|[0-9a-f]{32}|[0-9a-f]{16})\b"), "<random>"),
     (re.compile(r"\b\d{20}-\d+\.snapshot\b"), "<snapshot>"),
@@ -121,14 +121,14 @@ def is_open(command: str) -> bool:
 
 def shown(printed: list[str], page: list[str]) -> list[str]:
     """Remove `Date`, and any other header that the page omits, from ``printed``."""
-    is_head = bool(printed) and printed[0].startswith("HTTP/")
+    in_headers = bool(printed) and printed[0].startswith("HTTP/")
     kept = {line.partition(":")[0] for line in page} if "..." in page else None
     result: list[str] = []
     for line in printed:
-        is_head = is_head and line != ""
-        if is_head and line.startswith("Date:"):
+        in_headers = in_headers and line != ""
+        if in_headers and line.startswith("Date:"):
             continue
-        if is_head and kept is not None and not is_kept(line, kept):
+        if in_headers and kept is not None and not is_kept(line, kept):
             if result[-1:] != ["..."]:
                 result.append("...")
             continue
@@ -299,11 +299,11 @@ async def until_n1_leads(first_port: int) -> None:
         await wait_until("all are ready, and n1 leads", poll, 30)
 
 
-async def until_it_told(log: Path) -> dict[str, str]:
+async def wait_for_pids(log: Path) -> dict[str, str]:
     """Return the node PIDs once `raftkv local` has printed its table."""
 
     async def poll() -> dict[str, str] | None:
-        return told(log) or None
+        return node_pids(log) or None
 
     return await wait_until("raftkv local prints its table", poll, 30)
 
@@ -315,7 +315,7 @@ async def test_page_examples_print_the_documented_output(
     await until_n1_leads(shell.port)
     path = ROOT / "docs" / name
     page = path.read_text()
-    own = await until_it_told(shell.directory / "local.log")
+    own = await wait_for_pids(shell.directory / "local.log")
     shell.processes = {pid: own[node] for node, pid in processes_in(page).items()}
     examples = list(examples_of(page))
     assert len(examples) >= examples_min
@@ -349,7 +349,7 @@ def test_election_winner_does_not_affect_normalized_tables() -> None:
     assert masked(page, command) == masked(other, command) != masked(lost, command)
 
 
-def told(log: Path) -> dict[str, str]:
+def node_pids(log: Path) -> dict[str, str]:
     return processes_in(log.read_text())
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.cluster import Cluster
-from tests.process.judge import judge
+from tests.process.judge import check_history
 from tests.process.load import Load
 from tests.process.test_leader_kills import wait_for_failover, wait_for_traffic
 
@@ -32,4 +32,4 @@ async def test_paused_leader_serves_no_stale_read(tmp_path: Path, pauses: int) -
                 await wait_for_traffic(load)
                 await cluster.wait_ready()
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)

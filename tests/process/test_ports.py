@@ -2,7 +2,11 @@
 
 from itertools import islice
 
+import pytest
+
 from tests.process.ports import cycle, free_port, free_ports, share
+
+pytestmark = pytest.mark.long  # tests only the test harness
 
 
 def test_no_port_is_given_out_twice() -> None:

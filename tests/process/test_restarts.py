@@ -13,7 +13,7 @@ import pytest
 from tests.linearizability.history import Certainty, Kind, Operation
 from tests.linearizability.recorder import attempt, recording_session
 from tests.process.cluster import Cluster, wait_until
-from tests.process.judge import judge
+from tests.process.judge import check_history
 from tests.process.load import Load
 
 pytestmark = pytest.mark.process
@@ -32,7 +32,7 @@ async def test_killing_all_nodes_under_load_loses_nothing(tmp_path: Path) -> Non
                 assert await cluster.wait_exit(node, 5.0) == -signal.SIGKILL
         await start_again(cluster)
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
 
 
 @pytest.mark.long
@@ -46,7 +46,7 @@ async def test_terminating_all_nodes_loses_nothing(tmp_path: Path) -> None:
             assert await cluster.wait_exit(node, EXIT_SECONDS_MAX) == 0
         await start_again(cluster)
         await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
 
 
 async def start_again(cluster: Cluster) -> None:
@@ -110,15 +110,15 @@ class PatientClients:
     async def _try_twice(
         self, session: aiohttp.ClientSession, place: int, asked: Operation
     ) -> Operation | None:
-        told = []
+        attempts = []
         for turn in range(2):
             url = self.urls[(place + turn) % len(self.urls)]
             operation = await attempt(session, url, asked)
             if operation.certainty is Certainty.KNOWN:
                 self.done += 1
                 return operation
-            told.append(f"{operation.certainty.value} from {url}")
-        self.failed.append(f"{asked.kind.value} {asked.key}: {', '.join(told)}")
+            attempts.append(f"{operation.certainty.value} from {url}")
+        self.failed.append(f"{asked.kind.value} {asked.key}: {', '.join(attempts)}")
         return None
 
 

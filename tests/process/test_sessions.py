@@ -8,7 +8,9 @@ import pytest
 
 from raftkv.client import Event, Item
 from tests.linearizability.history import Certainty, Kind, Operation
-from tests.process.sessions import check_told
+from tests.process.sessions import check_events
+
+pytestmark = pytest.mark.long  # tests only the test harness
 
 
 def put(key: bytes, revision: int, value: bytes) -> Event:
@@ -23,7 +25,7 @@ def untold(kind: Kind, certainty: Certainty, argument: str = "") -> Operation:
     return Operation(2, "a", kind, 0, certainty=certainty, argument=argument)
 
 
-TOLD = (
+EVENTS = (
     put(b"counter", 1, b"1"),
     put(b"a", 2, b"1.1;"),
     put(b"a", 3, b"1.1;1.2;"),
@@ -48,39 +50,39 @@ HISTORY = (
 
 
 def without(place: int) -> tuple[Event, ...]:
-    return TOLD[:place] + TOLD[place + 1 :]
+    return EVENTS[:place] + EVENTS[place + 1 :]
 
 
 def instead(place: int, event: Event) -> tuple[Event, ...]:
-    return (*TOLD[:place], event, *TOLD[place + 1 :])
+    return (*EVENTS[:place], event, *EVENTS[place + 1 :])
 
 
 def test_acknowledged_and_unknown_writes_are_accepted() -> None:
-    assert check_told(TOLD, HISTORY) == 5
+    assert check_events(EVENTS, HISTORY) == 5
 
 
 @pytest.mark.parametrize(
-    ("told", "reason"),
+    ("events", "reason"),
     [
-        (without(1), "1 acknowledged writes were not told"),
-        (without(3), "1 acknowledged writes were not told"),
-        (without(7), "1 acknowledged writes were not told"),
-        ((*TOLD, TOLD[2]), "told twice"),
-        (instead(1, put(b"a", 2, b"1.2;")), "told b'1.2;', not b'1.1;'"),
-        (instead(2, put(b"a", 3, b"1.2;")), "told b'1.2;', not b'1.1;1.2;'"),
-        (instead(3, put(b"a", 4, b"1.2;")), "told b'1.2;', not None"),
-        ((*TOLD, put(b"a", 9, b"2.3;")), "not made by any answer"),
-        ((*TOLD, put(b"a", 9, b"1.1;")), "not made by any answer"),
-        ((*TOLD, put(b"a", 9, b"2.1;")), "not made by any answer"),
-        ((*TOLD, Event("delete", b"a", None, 9)), "not made by any answer"),
-        ((*TOLD, Event("delete", b"ledger", None, 9)), "not made by any answer"),
+        (without(1), "1 acknowledged writes were not delivered"),
+        (without(3), "1 acknowledged writes were not delivered"),
+        (without(7), "1 acknowledged writes were not delivered"),
+        ((*EVENTS, EVENTS[2]), "delivered twice"),
+        (instead(1, put(b"a", 2, b"1.2;")), "received b'1.2;', not b'1.1;'"),
+        (instead(2, put(b"a", 3, b"1.2;")), "received b'1.2;', not b'1.1;1.2;'"),
+        (instead(3, put(b"a", 4, b"1.2;")), "received b'1.2;', not None"),
+        ((*EVENTS, put(b"a", 9, b"2.3;")), "never written"),
+        ((*EVENTS, put(b"a", 9, b"1.1;")), "never written"),
+        ((*EVENTS, put(b"a", 9, b"2.1;")), "never written"),
+        ((*EVENTS, Event("delete", b"a", None, 9)), "never written"),
+        ((*EVENTS, Event("delete", b"ledger", None, 9)), "never written"),
     ],
 )
 def test_events_that_contradict_the_responses_are_rejected(
-    told: tuple[Event, ...], reason: str
+    events: tuple[Event, ...], reason: str
 ) -> None:
     with pytest.raises(AssertionError, match=re.escape(reason)):
-        check_told(told, HISTORY)
+        check_events(events, HISTORY)
 
 
 @pytest.mark.parametrize(
@@ -94,10 +96,10 @@ def test_event_for_a_rejected_write_is_rejected(
     change: Callable[[Operation], Operation],
 ) -> None:
     history = [change(each) if each.kind is Kind.CAS else each for each in HISTORY]
-    with pytest.raises(AssertionError, match=r"a put b'1\.3;' of b'a' at 5, which was not made"):
-        check_told(TOLD, history)
+    with pytest.raises(AssertionError, match=r"put b'1\.3;' of b'a' at 5, .* never written"):
+        check_events(EVENTS, history)
 
 
 def test_two_writes_with_one_revision_are_refused() -> None:
     with pytest.raises(AssertionError, match="the same revision"):
-        check_told(TOLD, [*HISTORY, written(Kind.PUT, 2, "3.1;")])
+        check_events(EVENTS, [*HISTORY, written(Kind.PUT, 2, "3.1;")])

@@ -17,7 +17,7 @@ from time import monotonic
 import pytest
 
 from tests.process.cluster import Cluster
-from tests.process.judge import judge
+from tests.process.judge import check_history
 from tests.process.load import Load
 from tests.process.volume import resume, volumes
 
@@ -72,7 +72,7 @@ async def test_no_leader_changes_at_full_cpu_and_with_stalled_disks(
             after = await cluster.status(await cluster.wait_leader())
             assert after is not None
             await load.read_back()
-    judge(load.history, tmp_path)
+    check_history(load.history, tmp_path)
     changes = after["term"] - before["term"]
     with capsys.disabled():
         print(  # noqa: T201 the figures are what the run is for

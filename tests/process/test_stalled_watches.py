@@ -36,16 +36,16 @@ async def test_stalled_watcher_is_disconnected_and_can_resume(
         leader = await cluster.wait_leader()
         stalled = [stack.enter_context(closing(Stalled(leader))) for _ in range(STALLED)]
         for reader in stalled:
-            await reader.begin()
+            await reader.start()
         assert await metric(leader, "raftkv_watchers") == STALLED
         async with asyncio.TaskGroup() as group:
-            telling = group.create_task(
+            fanning_out = group.create_task(
                 fan_out(leader, watchers=WATCHERS - STALLED, rate=RATE, seconds=SECONDS)
             )
             await until_all_watch(leader)
             revisions = await write_until_all_are_cut(leader)
         # The other watchers are unaffected.
-        result = telling.result()
+        result = fanning_out.result()
         print(result.describe())  # noqa: T201 pytest shows it with the failure
         assert result.faults() == []
         assert result.tally.received == (WATCHERS - STALLED) * RATE * SECONDS
@@ -66,16 +66,16 @@ class Stalled:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
         self._socket.setblocking(False)
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         loop = asyncio.get_running_loop()
         await loop.sock_connect(self._socket, ("127.0.0.1", self._port))
         request = b"GET /v1/watch?prefix=stalled/ HTTP/1.1\r\nHost: localhost\r\n\r\n"
         await loop.sock_sendall(self._socket, request)
-        head = b""
-        while b"event: progress" not in head:
+        headers = b""
+        while b"event: progress" not in headers:
             chunk = await loop.sock_recv(self._socket, 1024)
-            assert chunk, head
-            head += chunk
+            assert chunk, headers
+            headers += chunk
 
     def close(self) -> None:
         self._socket.close()

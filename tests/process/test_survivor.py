@@ -1,4 +1,4 @@
-"""Two of three members are gone for good: the third goes on as a new cluster, with all it has."""
+"""After two of three members are permanently lost, the third continues as a new cluster."""
 
 from pathlib import Path
 
@@ -16,18 +16,18 @@ async def recover(
 ) -> tuple[int, str]:
     headers = {} if lost is None else {"X-RaftKV-Cluster": lost}
     url = f"{node.url}/v1/cluster/recover"
-    async with session.post(url, json={"cluster_id": new}, headers=headers) as answer:
-        return answer.status, await answer.text()
+    async with session.post(url, json={"cluster_id": new}, headers=headers) as response:
+        return response.status, await response.text()
 
 
 @pytest.mark.long
-async def test_a_survivor_goes_on_alone(tmp_path: Path) -> None:
+async def test_survivor_continues_alone(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, aiohttp.ClientSession() as session:
         survivor, *others = cluster.nodes
         for number in range(KEYS):
             url = f"{others[0].url}/v1/kv/k{number}"
-            async with session.put(url, data=b"%d" % number) as answer:
-                assert answer.status == 201
+            async with session.put(url, data=b"%d" % number) as response:
+                assert response.status == 201
         before = await cluster.status(survivor)
         assert before is not None
         lost = before["cluster_id"]
@@ -50,10 +50,10 @@ async def test_a_survivor_goes_on_alone(tmp_path: Path) -> None:
         after = await cluster.status(survivor)
         assert after is not None
         assert (after["cluster_id"], after["keys"]) == ("new", KEYS)
-        async with session.put(f"{survivor.url}/v1/kv/later", data=b"1") as answer:
-            assert answer.status == 201
+        async with session.put(f"{survivor.url}/v1/kv/later", data=b"1") as response:
+            assert response.status == 201
 
-        # One that comes back finds nobody of its cluster, and changes nothing.
+        # A returning member finds none of its old cluster and changes nothing.
         others[0].start()
 
         async def answers() -> str | None:
@@ -61,7 +61,7 @@ async def test_a_survivor_goes_on_alone(tmp_path: Path) -> None:
             return None if found is None or found["cluster_id"] is None else found["cluster_id"]
 
         assert await wait_until("it is back", answers, 60) == lost
-        async with session.put(f"{others[0].url}/v1/kv/x?timeout=2s", data=b"1") as answer:
-            assert answer.status == 503
-        async with session.get(f"{survivor.url}/v1/cluster") as answer:
-            assert len((await answer.json())["members"]) == 1
+        async with session.put(f"{others[0].url}/v1/kv/x?timeout=2s", data=b"1") as response:
+            assert response.status == 503
+        async with session.get(f"{survivor.url}/v1/cluster") as response:
+            assert len((await response.json())["members"]) == 1

@@ -1,7 +1,4 @@
-"""Real processes with everything on: encrypted links, HTTPS, client certificates, tokens.
-
-And what happens to them when files are replaced, and when the files are not right.
-"""
+"""Real nodes with peer TLS, HTTPS, client certificates and tokens, and rotation of their files."""
 
 import asyncio
 import hashlib
@@ -35,7 +32,7 @@ def token_line(token: str, grant: str) -> str:
 
 
 class Secrets:
-    """What all nodes read, as Kubernetes mounts it: links through one that is replaced."""
+    """The nodes' files, laid out like a Kubernetes volume behind one swappable symlink."""
 
     NAMES = ("tls.crt", "tls.key", "ca.crt", "peer.crt", "peer.key", "peer-ca.crt", "tokens")
 
@@ -65,7 +62,7 @@ class Secrets:
         self.put(f"{name}.key", issued.key.read_bytes())
 
     def publish(self) -> None:
-        """All at once, by renaming one link."""
+        """Replace all files atomically by renaming the symlink."""
         self.versions += 1
         made = self.directory / f"..v{self.versions}"
         made.mkdir()
@@ -104,11 +101,11 @@ async def secured(tmp_path: Path, secrets: Secrets) -> AsyncIterator[Cluster]:
 
 @dataclass
 class Caller:
-    """Sends requests with a certificate and a token, each on a connection of its own."""
+    """Sends each request on a new connection, with a certificate and a token."""
 
     tls: ssl.SSLContext
     token: str | None = None
-    bodies: list[bytes] = field(default_factory=list)  # of all answers
+    bodies: list[bytes] = field(default_factory=list)  # of all responses
     location: str = ""
 
     async def __call__(self, method: str, url: str, body: bytes | None = None) -> int:
@@ -127,7 +124,7 @@ class Caller:
 
 
 async def metric(node: NodeProcess, caller: Caller, name: str) -> float:
-    """A sample of /metrics; 0 if it is not there."""
+    """Return a sample from /metrics, or 0 if it is missing."""
     assert await caller("GET", f"{node.url}/metrics") == 200
     for line in caller.bodies[-1].decode().splitlines():
         if line.startswith(name + " "):
@@ -138,10 +135,10 @@ async def metric(node: NodeProcess, caller: Caller, name: str) -> float:
 async def wait_metric(
     node: NodeProcess, caller: Caller, name: str, least: float, seconds: float = 10.0
 ) -> None:
-    async def look() -> bool | None:
+    async def poll() -> bool | None:
         return (await metric(node, caller, name)) >= least or None
 
-    await wait_until(f"{name} of {node.name} is {least}", look, seconds)
+    await wait_until(f"{name} of {node.name} is {least}", poll, seconds)
 
 
 async def test_three_nodes_with_tls_and_tokens(tmp_path: Path, secrets: Secrets) -> None:
@@ -156,7 +153,7 @@ async def test_three_nodes_with_tls_and_tokens(tmp_path: Path, secrets: Secrets)
             assert await reader("GET", node.url + key) == 200
             assert reader.bodies[-1] == b"value"
 
-        # Each token does what it may, on whatever node.
+        # Each token has the same permissions on every node.
         assert await reader("PUT", leader.url + key, b"x") == 403
         assert await writer("PUT", follower.url + "/v1/kv/other", b"x") == 403
         assert await writer("GET", follower.url + "/v1/kv") == 403
@@ -171,7 +168,7 @@ async def test_three_nodes_with_tls_and_tokens(tmp_path: Path, secrets: Secrets)
         assert await writer("PUT", follower.url + key + "?redirect=true", b"x") == 307
         assert writer.location == leader.url + key + "?redirect=true"
 
-        # No certificate, one of another authority, no TLS.
+        # Rejected: no certificate, a certificate from another CA, and plain HTTP.
         strangers = Authority(tmp_path / "strangers")
         spy = secrets.servers.client_context(strangers.issue("spy"))
         for wrong in (secrets.servers.client_context(), spy):
@@ -194,7 +191,7 @@ async def test_three_nodes_with_tls_and_tokens(tmp_path: Path, secrets: Secrets)
 
 
 async def watched(url: str, tls: ssl.SSLContext, writer: Caller) -> None:
-    """A stream without end passes through TLS event by event."""
+    """Check that an event stream is delivered incrementally over TLS."""
     session = aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(ssl=tls), headers={"Authorization": f"Bearer {READER}"}
     )
@@ -209,7 +206,7 @@ async def watched(url: str, tls: ssl.SSLContext, writer: Caller) -> None:
 
 
 async def by_command_line(secrets: Secrets, url: str) -> None:
-    """What `raftkv get` says with the right files and token, and with a wrong token."""
+    """Check `raftkv get` with valid credentials and with a wrong token."""
     environment = {
         **os.environ,
         "RAFTKV_ENDPOINTS": url,
@@ -237,7 +234,7 @@ async def by_command_line(secrets: Secrets, url: str) -> None:
 
 
 def leaked(directory: Path, bodies: list[bytes], tokens: tuple[str, ...]) -> list[str]:
-    """Where a token or its hash stands: in a log, on a disk or in what was answered."""
+    """Find any token or token hash that leaked into a log, a data file or a response."""
     files = [path for path in directory.rglob("*") if path.is_file()]
     written = [path for path in files if "secrets" not in path.parts]
     assert any(path.suffix == ".log" for path in written)
@@ -253,7 +250,7 @@ def leaked(directory: Path, bodies: list[bytes], tokens: tuple[str, ...]) -> lis
 
 @dataclass
 class Load:
-    """Writes without end, half of them on connections of their own; remembers every answer."""
+    """Writes continuously, half on new connections, and records every response."""
 
     urls: list[str]
     tls: ssl.SSLContext
@@ -261,7 +258,6 @@ class Load:
     failures: list[str] = field(default_factory=list)
 
     async def run(self, worker: int) -> None:
-        """Until cancelled."""
         number = 0
         headers = {"Authorization": f"Bearer {WRITER}"}
         while True:
@@ -286,10 +282,10 @@ class Load:
 
 
 @pytest.mark.long
-async def test_a_rotation_of_everything_under_load_loses_nothing(
+async def test_rotating_all_credentials_under_load_loses_nothing(
     tmp_path: Path, secrets: Secrets
 ) -> None:
-    """Trust old and new, show the new, trust the new alone; as docs/security.md says."""
+    """Follow docs/security.md: trust both CAs, switch certificates, then drop the old CA."""
     made = secrets.directory / "made"
     clients, servers, peers = (Authority(made, f"{n}-2") for n in ("clients", "servers", "peers"))
     new_client = clients.issue("new-client", usage="clientAuth")
@@ -316,10 +312,10 @@ async def test_a_rotation_of_everything_under_load_loses_nothing(
                     )
             goal = len(load.acknowledged) + 50
 
-            async def look() -> bool | None:
+            async def poll() -> bool | None:
                 return len(load.acknowledged) >= goal or bool(load.failures) or None
 
-            await wait_until("50 more writes", look, 20)
+            await wait_until("50 more writes", poll, 20)
 
         async with asyncio.TaskGroup() as group:
             workers = [group.create_task(load.run(number)) for number in range(4)]
@@ -330,7 +326,7 @@ async def test_a_rotation_of_everything_under_load_loses_nothing(
             secrets.put_pair("peer", peers.issue("new-peer"))
             load.tls = caller.tls = context(new_client)
             await rotate(2)
-            # The connections that are kept end after 200 requests; then all show the new one.
+            # Pooled connections close after 200 requests, after which all use the new certificate.
             secrets.put("ca.crt", clients.cert.read_bytes())
             secrets.put("peer-ca.crt", peers.cert.read_bytes())
             await rotate(3)
@@ -339,13 +335,13 @@ async def test_a_rotation_of_everything_under_load_loses_nothing(
         assert load.failures == []
         assert len(load.acknowledged) > 150
 
-        # Nobody had to vote; and nobody gets in with what was valid at the beginning.
+        # There was no election, and the original credentials no longer work.
         after = await wait_until_status(cluster, leader, context(new_client))
         assert before is not None
         assert (after["term"], after["leader"]) == (before["term"], before["leader"])
         with pytest.raises((aiohttp.ClientError, OSError)):
             await Caller(context(secrets.client), ADMIN)("GET", f"{leader.url}/livez")
-        # A node that comes back finds its peers under the new authority.
+        # A restarted node reconnects to its peers under the new CA.
         follower = next(node for node in cluster.nodes if node is not leader)
         follower.kill()
         follower.start()
@@ -358,7 +354,7 @@ async def test_a_rotation_of_everything_under_load_loses_nothing(
 async def wait_until_status(
     cluster: Cluster, node: NodeProcess, tls: ssl.SSLContext
 ) -> dict[str, object]:
-    """`/v1/status`, asked with another context than the cluster's own."""
+    """Fetch `/v1/status` with a TLS context other than the cluster's."""
     session = aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(ssl=tls), headers={"Authorization": f"Bearer {ADMIN}"}
     )
@@ -368,16 +364,16 @@ async def wait_until_status(
 
 
 async def wait_ready(node: NodeProcess, caller: Caller) -> None:
-    async def look() -> bool | None:
+    async def poll() -> bool | None:
         try:
             return await caller("GET", f"{node.url}/readyz") == 200 or None
         except (aiohttp.ClientError, OSError):
             return None
 
-    await wait_until(f"{node.name} ready", look, 20)
+    await wait_until(f"{node.name} ready", poll, 20)
 
 
-async def test_a_member_with_certificates_of_another_cluster_is_kept_out(
+async def test_member_with_another_clusters_certificates_is_rejected(
     tmp_path: Path, secrets: Secrets
 ) -> None:
     other = Secrets(tmp_path / "other")
@@ -423,7 +419,7 @@ async def test_a_broken_token_file_keeps_the_old_tokens(tmp_path: Path, secrets:
         [warning] = status["warnings"]
         assert "line 4 of the token file" in warning
         assert "my-secret" not in warning
-        # What was valid a moment ago is not any more.
+        # The previous token is now invalid.
         secrets.put("tokens", token_line(ADMIN, "admin").encode())
         secrets.publish()
         for each in cluster.nodes:
@@ -434,9 +430,7 @@ async def test_a_broken_token_file_keeps_the_old_tokens(tmp_path: Path, secrets:
     assert "my-secret" not in log
 
 
-def test_files_that_cannot_be_used_end_the_start_with_one_sentence(
-    tmp_path: Path, secrets: Secrets
-) -> None:
+def test_invalid_files_fail_startup_with_a_short_error(tmp_path: Path, secrets: Secrets) -> None:
     place = secrets.directory
     bad = place / "bad"
     bad.write_text("neither a certificate nor a token\n")
@@ -465,7 +459,7 @@ def test_files_that_cannot_be_used_end_the_start_with_one_sentence(
 async def test_metrics_are_served_in_plain_text_on_their_own_port(
     tmp_path: Path, secrets: Secrets
 ) -> None:
-    """And nothing else is."""
+    """That port serves nothing else."""
     port = free_port()
     cluster = Cluster(
         tmp_path,
@@ -485,12 +479,11 @@ async def test_metrics_are_served_in_plain_text_on_their_own_port(
 
 
 async def test_a_certificate_names_a_user_of_etcds_api(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "ca")
-    server = authority.issue("server")
-    flags = ("--tls-cert", server.cert, "--tls-key", server.key, "--tls-ca", authority.cert)
+    ca = Authority(tmp_path / "ca")
+    server = ca.issue("server")
+    flags = ("--tls-cert", server.cert, "--tls-key", server.key, "--tls-ca", ca.cert)
     root, ann, nobody = (
-        Caller(authority.client_context(authority.issue(name)))
-        for name in ("root", "ann", "nobody")
+        Caller(ca.client_context(ca.issue(name))) for name in ("root", "ann", "nobody")
     )
     async with Cluster(tmp_path, 1, tuple(map(str, flags)), tls=root.tls) as cluster:
         url = cluster.nodes[0].url

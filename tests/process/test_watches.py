@@ -19,6 +19,7 @@ WATCHERS = 5
 END = b"w/end"
 
 
+@pytest.mark.long
 async def test_many_watchers_of_one_node_miss_nothing_and_see_nothing_twice(
     tmp_path: Path,
 ) -> None:
