@@ -1,8 +1,10 @@
 """Common mistakes fail loudly, and a client without arguments behaves like the command line."""
 
+import asyncio
 import copy
 import inspect
 import pickle
+import socket
 
 import pytest
 
@@ -22,6 +24,7 @@ from raftkv.client import (
 )
 from raftkv.client.defaults import LOCAL_ENDPOINTS
 from raftkv.client.loop_thread import ClosedError
+from raftkv.client.transport import NotSentError
 from tests.certificates import Authority
 from tests.cli.conftest import in_a_thread
 from tests.client.addresses import REFUSED
@@ -168,6 +171,46 @@ def test_lock_wait_ends_on_permanent_errors_and_at_its_deadline(server, client):
     assert (caught.value.code, caught.value.is_transient) == ("no_leader", True)
     with SyncClient(REFUSED, fail_fast=True) as lost, pytest.raises(UnreachableError):
         lost.lock("jobs").__enter__()
+
+
+async def test_fail_fast_does_not_end_a_wait_that_has_reached_a_node(monkeypatch):
+    """`raftkv lock acquire --wait` must outlive a node that drains and then refuses connections."""
+    async with contract_server() as server, Client(server.url, fail_fast=True) as client:
+        once = client._transport.once
+        refusals = [NotSentError("connection refused")] * 2
+
+        async def restarting(*arguments):
+            if server.requests and refusals:
+                raise refusals.pop()
+            return await once(*arguments)
+
+        monkeypatch.setattr(client._transport, "once", restarting)
+        server.faults = lambda _: Fault(status=503, code="stopping") if refusals else None
+        assert (await client.acquire_lock("jobs", 5, owner="me", wait_seconds=20)).token
+        assert not refusals
+
+
+async def test_streams_do_not_wait_for_a_frozen_node_beyond_the_timeout(monkeypatch):
+    for module in ("watch", "ranges"):
+        monkeypatch.setattr(f"raftkv.client.{module}._READ_TIMEOUT_SECONDS", 3600)
+    # The kernel accepts connections, but nothing ever reads them.
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        frozen = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        async with (
+            contract_server() as server,
+            Client(frozen, timeout_seconds=0.1) as alone,
+            Client([frozen, server.url], timeout_seconds=2) as with_spare,
+            asyncio.timeout(60),
+        ):
+            *errors, watch = await asyncio.gather(
+                alone.watch(prefix="").__aenter__(),
+                anext(alone.stream()),
+                with_spare.watch(prefix="").__aenter__(),
+                return_exceptions=True,
+            )
+            assert [type(error) for error in errors] == [UnreachableError] * 2
+            assert watch.revision == server.revision
+            await watch.__aexit__(None, None, None)
 
 
 def test_lock_can_be_reused_after_a_loss(server, client):

@@ -19,6 +19,7 @@ from raftkv.client import (
 )
 from raftkv.client.sse import SseEvent, SseParser
 from raftkv.client.streams import BrokenStreamError, lines
+from raftkv.testing import LocalCluster
 from tests.client.addresses import REFUSED
 from tests.client.contract_server import ContractServer, Fault, contract_server
 
@@ -255,3 +256,23 @@ async def test_overlong_line_raises() -> None:
 
 def test_json_of_events_is_text() -> None:
     assert json.loads(parse(b'data: {"a": "\xc3\xa9"}\n\n')[0].data) == {"a": "é"}
+
+
+async def test_revision_with_more_than_10000_events_is_delivered() -> None:
+    """etcd's API can change up to 65,535 keys in one revision."""
+    async with contract_server() as server, Client(server.url) as client:
+        server._apply([(b"%d" % number, b"") for number in range(10_001)])
+        async with client.watch(prefix="", from_revision=100) as watch, asyncio.timeout(60):
+            assert len(await anext(watch.groups())) == 10_001
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_large_value_of_control_characters_is_streamed() -> None:
+    value = b"\x01" * (9 << 20)  # 54 MiB as JSON
+    with LocalCluster(flags=["--max-value-bytes", "16MiB"]) as cluster:
+        client = cluster.client(timeout_seconds=30)
+        with client.watch(key="a") as watch:
+            client.put("a", value)
+            assert next(iter(watch)).item.value == value
+        assert [item.value for item in client.stream()] == [value]

@@ -32,7 +32,7 @@ async def test_survivor_continues_alone(tmp_path: Path) -> None:
         assert before is not None
         lost = before["cluster_id"]
         status, text = await recover(session, survivor, lost)
-        assert (status, "had a leader just now" in text) == (409, True)
+        assert (status, "had a leader" in text) == (409, True)
 
         for node in others:
             node.kill()

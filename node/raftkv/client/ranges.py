@@ -154,7 +154,9 @@ class RangeCalls(Caller):
             UnreachableError: no endpoint could resume within the client's timeout.
         """
         start = checked_bytes("start", start)
-        streams = Streams(self._transport, _NDJSON, silence_seconds=_READ_TIMEOUT_SECONDS)
+        streams = Streams(
+            self._transport, _NDJSON, silence_seconds=_READ_TIMEOUT_SECONDS, is_prompt=True
+        )
         headers = {"Accept": _NDJSON}
         while True:
             query = _range_query(prefix, start, end)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import aiohttp
 
@@ -24,8 +24,9 @@ class BrokenStreamError(Exception):
 class Streams:
     """Opens and reopens a streaming response on any available endpoint.
 
-    It gives up after the client's timeout passes without progress. With ``is_endless``, it never
-    gives up once some data has arrived. ``on_error`` is called for each failure to open.
+    It gives up after the client's timeout passes without progress, but with ``is_endless`` never
+    once some data has arrived. ``is_prompt`` means that nodes send the headers without delay, so
+    the client's timeout applies to them. ``on_error`` is called for each failure to open.
     """
 
     def __init__(
@@ -35,6 +36,7 @@ class Streams:
         *,
         silence_seconds: float,
         is_endless: bool = False,
+        is_prompt: bool = False,
         on_error: Callable[[ClientError], None] = lambda _: None,
     ) -> None:
         self._transport = transport
@@ -42,6 +44,7 @@ class Streams:
         self._endpoint: Endpoint | None = None  # serving the current response
         self._silence_seconds = silence_seconds
         self._is_endless = is_endless
+        self._is_prompt = is_prompt
         self._on_error = on_error
         self._deadline: float | None = self._new_deadline()
 
@@ -70,9 +73,8 @@ class Streams:
             endpoint = self._endpoint = await self._next_endpoint()
             is_open = False
             try:
-                async with self._transport.stream(
-                    endpoint.url, request, silence_seconds=self._silence_seconds
-                ) as response:
+                async with AsyncExitStack() as stack:
+                    response = await self._send(stack, endpoint, request)
                     if response.status == 200 and response.content_type == self._content_type:
                         is_open = True
                         self._transport.pool.succeeded(endpoint)
@@ -91,6 +93,21 @@ class Streams:
                 unreachable = UnreachableError(f"{what} {_with_origin(endpoint, error)}")
                 self._on_error(unreachable)
                 self._raise_if_expired(unreachable)
+
+    async def _send(
+        self, stack: AsyncExitStack, endpoint: Endpoint, request: Request
+    ) -> aiohttp.ClientResponse:
+        """Return the response once its headers have arrived; ``stack`` closes it."""
+        transport = self._transport
+        # Leave time to try another endpoint. A single one gets time to report its own timeout.
+        seconds = transport.timeout_seconds
+        seconds = max(seconds / 2, 1.0) if len(transport.pool) > 1 else seconds + 1.0
+        stream = transport.stream(endpoint.url, request, silence_seconds=self._silence_seconds)
+        try:
+            async with asyncio.timeout(seconds if self._is_prompt else None):
+                return await stack.enter_async_context(stream)
+        except TimeoutError:
+            raise InterruptedRequestError("timed out waiting for the response") from None
 
     async def _next_endpoint(self) -> Endpoint:
         loop = asyncio.get_running_loop()

@@ -135,6 +135,7 @@ class Watch(LoopBound):
             _EVENTS,
             silence_seconds=_READ_TIMEOUT_SECONDS,
             is_endless=True,
+            is_prompt=True,
             on_error=self.on_status,
         )
         is_first = True
