@@ -235,6 +235,7 @@ async def test_unsaved_edits_prompt_before_leaving(tmp_path: Path) -> None:
         await page.fill("#value", "typed")
         await page.js("history.back()")
         await page.click("#unsaved [value=discard]")
+        await page.wait("document.querySelector('#detail-title').innerText === 'a'")
         await page.wait(f"{value} === 'typed' && location.hash === '#keys?key=a'")
         assert await keys.get("b") == b"other"
         # An unedited value closes without a prompt.

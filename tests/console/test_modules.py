@@ -4,6 +4,7 @@ import json
 import shutil
 import subprocess
 from collections.abc import Callable
+from itertools import permutations, product
 from typing import Any
 
 import pytest
@@ -228,3 +229,25 @@ def test_duration_uses_two_units(run: Run) -> None:
     script = 'import { duration } from "./dom.js"; output(inputs.map(duration));'
     inputs = ["1500ms", "999ms", "30s", "90s", "3600s", "604800s", "93784s"]
     assert run(script, inputs) == ["1 s", "0 s", "30 s", "1 min 30 s", "1 h", "7 d", "1 d 2 h"]
+
+
+def test_formatting_json_changes_only_white_space(run: Run) -> None:
+    script = 'import { formatJson } from "./values.js"; output(inputs.map(formatJson));'
+    text = '{"b":1.10,"2":[ ],"1":[12345678901234567890,"\\" {,:\\\\",{}]}\n'
+    expected = (
+        '{\n  "b": 1.10,\n  "2": [],\n  "1": [\n    12345678901234567890,\n'
+        '    "\\" {,:\\\\",\n    {}\n  ]\n}\n'
+    )
+    assert run(script, [text, expected]) == [expected, expected]
+
+
+def test_diff_reconstructs_both_sides(run: Run) -> None:
+    script = 'import { diffLines } from "./values.js"; output(inputs.map((p) => diffLines(...p)));'
+    texts = ["\n".join(lines) for size in (1, 2, 3) for lines in product("ab", repeat=size)]
+    pairs = list(permutations(texts, 2))
+    for (before, after), lines in zip(pairs, run(script, pairs), strict=True):
+        assert "\n".join(line[1:] for line in lines if line[0] != "+") == before
+        assert "\n".join(line[1:] for line in lines if line[0] != "-") == after
+    assert run(script, [["\n".join("abcdefghijk"), "\n".join("abcdeXghijk")]]) == [
+        ["…", " c", " d", " e", "-f", "+X", " g", " h", " i", "…"]
+    ]

@@ -18,6 +18,8 @@ export class ApiError extends Error {
   }
 }
 
+export const errorText = (error) => (error instanceof ApiError ? error.message : "the node is not responding");
+
 class Api extends EventTarget {
   token = sessionStorage.getItem(TOKEN);
   home = new URL(".", document.baseURI).href;

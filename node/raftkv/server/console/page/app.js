@@ -1,13 +1,14 @@
 // Entry point: views, connection status, sign-in, themes and shortcuts.
 
-import { Poller, ApiError, api } from "./api.js";
+import { ApiError, Poller, api } from "./api.js";
 import { showCluster, startScraping } from "./cluster.js";
 import { byId, clock, el, printable, setAttribute, setChildren, setText } from "./dom.js";
 import { keys, titleOf } from "./keys.js";
+import { pollLocks } from "./locks.js";
 import { router } from "./router.js";
 
 const POLL_MS = 500;
-const VIEWS = ["cluster", "keys"];
+const VIEWS = ["cluster", "keys", "locks"];
 
 let route = null;
 let leader = "connecting";
@@ -28,6 +29,7 @@ function show(next) {
     tab.tabIndex = isShown ? 0 : -1;
   }
   keys.show(route);
+  pollLocks();
 }
 
 for (const view of VIEWS) {
@@ -35,7 +37,7 @@ for (const view of VIEWS) {
   tab.addEventListener("click", () => router.go({ view }));
   tab.addEventListener("keydown", async (event) => {
     if (event.key !== "ArrowLeft" && event.key !== "ArrowRight") return;
-    const other = VIEWS[1 - VIEWS.indexOf(view)];
+    const other = VIEWS.at((VIEWS.indexOf(view) + (event.key === "ArrowLeft" ? -1 : 1)) % VIEWS.length);
     await router.go({ view: other });
     byId(`tab-${other}`).focus();
   });
@@ -138,6 +140,8 @@ byId("theme").addEventListener("click", () => {
 const SHORTCUTS = {
   1: ["show the cluster", () => router.go({ view: "cluster" })],
   2: ["show the keys", () => router.go({ view: "keys" })],
+  3: ["show locks and leases", () => router.go({ view: "locks" })],
+  f: ["search", async () => (await router.go({ view: "keys" }), byId("search").focus())],
   "/": ["filter by prefix", async () => (await router.go({ view: "keys" }), byId("prefix").focus())],
   n: ["new key", () => keys.create()],
   u: ["go to the parent folder", () => keys.isShown && keys.up()],

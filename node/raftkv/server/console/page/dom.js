@@ -57,6 +57,19 @@ export function sync(parent, items, keyOf, create, update) {
   for (const child of before.values()) child.remove();
 }
 
+/** Ask for confirmation in a modal dialog whose default is Cancel. */
+export async function confirmed(title, text, action) {
+  const dialog = byId("confirm");
+  if (dialog.open) return false;
+  setText(byId("confirm-title"), title);
+  setText(byId("confirm-text"), text);
+  setText(byId("confirm-yes"), action);
+  dialog.returnValue = "";
+  dialog.showModal();
+  await new Promise((done) => dialog.addEventListener("close", done, { once: true }));
+  return dialog.returnValue === "yes";
+}
+
 /** Announce to screen readers. */
 export function announce(text) {
   setText(byId("live"), text);

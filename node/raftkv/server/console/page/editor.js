@@ -1,13 +1,15 @@
 // The editor for one key. Writes are conditional, so they never overwrite an unseen change.
 
-import { ApiError, api, withBytes } from "./api.js";
+import { ApiError, api, errorText, withBytes } from "./api.js";
 import { base64url, decode, encode, hex, percent, same } from "./bytes.js";
-import { announce, byId, count, duration, el, label, setAttribute, setChildren, setText, size } from "./dom.js";
-import { bestFormat, asHex, asText, fromLine, toLine } from "./field.js";
+import { announce, byId, confirmed, count, duration, el, label, setAttribute, setChildren, setText, size } from "./dom.js";
+import { asHex, asText, bestFormat, fromLine, toLine } from "./field.js";
 import { router } from "./router.js";
+import { diffLines, formatJson, isJson, jsonError } from "./values.js";
 
 const POLL_MS = 2000; // detects changes outside the watched prefix
 const SHOWN_MAX = 256 * 1024; // characters of a value shown in a conflict
+const DIFF_LINES_MAX = 2000;
 const EMPTY = encode("");
 const INVALID_HEX = "Invalid hex: expected two digits per byte.";
 const PLAIN = { spellcheck: "false", autocapitalize: "off", autocomplete: "off" };
@@ -161,9 +163,9 @@ export class Editor {
     const text = item ? `Modified by another client at revision ${count(item.mod_revision)}.` : "The key was deleted or has expired.";
     if (this.isEdited) this.#notify("warn", `${text} Saving will show both values.`);
     else if (!item) this.#notify("warn", text);
-    else if (this.#past) this.#item = item;
     else {
-      this.#show(item);
+      if (this.#past) (this.#item = item), this.#update();
+      else this.#show(item);
       this.#notify("", text);
     }
   }
@@ -195,6 +197,9 @@ export class Editor {
       pastNote: el("p", { class: "note warn" }),
       text: quiet("Text", () => this.#setFormat(asText)),
       hex: quiet("Hex", () => this.#setFormat(asHex)),
+      indent: quiet("Format JSON", () => this.#formatJson()),
+      diff: el("pre", { id: "diff", tabindex: 0, role: "group", "aria-label": "Differences" }),
+      rollBack: el("button", { id: "roll-back", class: "primary", onclick: () => this.#rollBack() }, "Roll back to this value"),
       formatNote: el("span", { class: "muted" }),
       older: quiet("‹ Older", () => this.#older(), "Show the previous version"),
       current: quiet("Current", () => this.#show(this.#item)),
@@ -204,12 +209,13 @@ export class Editor {
       restore: el("button", { onclick: () => this.#restore() }, "Edit from this value"),
       save: el("button", { id: "save", class: "primary", onclick: () => this.save(), title: "Ctrl S" }),
     });
+    parts.value.addEventListener("input", () => this.#updateIndent());
     parts.names = el("label", {}, "Key", parts.name);
     parts.ttlLabel = el("label", {}, "Expires after", parts.ttl);
-    this.#box.replaceChildren(this.#header(), el("div", { class: "new-key-fields" }, parts.names, parts.ttlLabel), parts.facts, parts.pastNote,
-      el("div", { class: "formats", role: "group", "aria-label": "Show as" }, parts.text, parts.hex, parts.formatNote, el("span", { class: "spacer" }), parts.older, parts.current),
+    this.#box.replaceChildren(this.#header(), el("div", { class: "new-key-fields" }, parts.names, parts.ttlLabel), parts.facts, parts.pastNote, parts.diff,
+      el("div", { class: "formats", role: "group", "aria-label": "Show as" }, parts.text, parts.hex, parts.indent, parts.formatNote, el("span", { class: "spacer" }), parts.older, parts.current),
       parts.value, parts.notice,
-      el("div", { class: "actions" }, parts.remove, parts.restore, el("span", { class: "spacer" }), parts.save));
+      el("div", { class: "actions" }, parts.remove, parts.restore, el("span", { class: "spacer" }), parts.rollBack, parts.save));
   }
 
   /** Replace the field's content with `item`, which is null for a missing key. */
@@ -239,8 +245,12 @@ export class Editor {
     parts.ttlLabel.hidden = item !== null;
     parts.facts.hidden = !shown;
     if (shown) parts.facts.replaceChildren(...facts(shown, past ? null : this.#lease));
-    parts.pastNote.hidden = !past;
-    setText(parts.pastNote, past ? `This is the value as of revision ${count(past.mod_revision)}, not the current one.` : "");
+    parts.pastNote.hidden = parts.diff.hidden = parts.rollBack.hidden = !past;
+    parts.save.hidden = past !== null;
+    parts.rollBack.disabled = this.#writing !== null;
+    parts.diff.replaceChildren(...(past ? diffRows(past.value, item.value) : []));
+    this.#updateIndent();
+    setText(parts.pastNote, past ? `This is the value as of revision ${count(past.mod_revision)}, not the current one. Changes since then:` : "");
     setAttribute(parts.text, "aria-pressed", String(this.#format.name === "text"));
     setAttribute(parts.hex, "aria-pressed", String(this.#format.name === "hex"));
     setText(parts.formatNote, this.#format.note);
@@ -252,6 +262,17 @@ export class Editor {
     parts.restore.hidden = !past;
     parts.save.disabled = past !== null || this.#writing !== null;
     setText(parts.save, this.#writing ? "Saving…" : this.#isNew ? "Create" : "Save");
+  }
+
+  #updateIndent() {
+    this.#parts.indent.hidden = this.#past !== null || this.#format.name !== "text" || !/^\s*[[{]/.test(this.#parts.value.value);
+  }
+
+  #formatJson() {
+    const text = decode(this.#format.read(this.#parts.value.value));
+    const error = jsonError(text);
+    if (error) this.#notify("error", `Invalid JSON: ${error}`);
+    else this.#fill(bestFormat(encode(formatJson(text))));
   }
 
   #setFormat(as) {
@@ -278,6 +299,12 @@ export class Editor {
     }
   }
 
+  async #rollBack() {
+    const { value, mod_revision: revision } = this.#past;
+    this.#past = null;
+    if (await this.#exclusively(this.#store(this.#key, value, this.#item, ""))) this.#notify("ok", `Rolled back to the value of revision ${count(revision)}.`);
+  }
+
   #restore() {
     this.#past = null;
     this.#update();
@@ -291,8 +318,15 @@ export class Editor {
     const value = this.#format.read(this.#parts.value.value);
     if (!key.length) this.#notify("error", "The key must not be empty.");
     else if (!value) this.#notify("error", INVALID_HEX);
-    else return this.#exclusively(this.#store(key, value, this.#item, this.#item ? "" : this.#parts.ttl.value.trim()));
+    else return this.#exclusively(this.#confirmAndStore(key, value));
     return false;
+  }
+
+  async #confirmAndStore(key, value) {
+    const item = this.#item;
+    const error = item && isJson(decode(item.value)) && jsonError(decode(value) ?? "");
+    if (error && !(await confirmed("Save invalid JSON?", `The stored value is valid JSON, but the new one is not: ${error}`, "Save anyway"))) return false;
+    return this.#store(key, value, item, item ? "" : this.#parts.ttl.value.trim());
   }
 
   /** Make navigation and further writes wait for `work`. */
@@ -311,7 +345,7 @@ export class Editor {
   /** Replace `item` (null to create), keeping its lease unless `ttl` is given. */
   async #store(key, value, item, ttl) {
     const lease = ttl ? null : item ? item.lease ?? (await this.#read(key, `&revision=${item.mod_revision}`).catch(() => null))?.lease : "0";
-    if (lease === undefined) return this.#notify("error", "Not saved: the node does not response.");
+    if (lease === undefined) return this.#notify("error", "Not saved: the node is not responding.");
     const expiry = ttl ? `?ttl=${encodeURIComponent(ttl)}` : lease === "0" ? "" : `?lease=${lease}`;
     const done = await this.#write("PUT", key, expiry, item, value, ttl);
     if (!done) return false;
@@ -408,11 +442,18 @@ export class Editor {
   }
 }
 
-const errorText = (error) => (error instanceof ApiError ? error.message : "the node does not response");
-
 const leave = () => router.go({ key: null, isNew: false });
 
 const ttlField = (id, value = "") => el("input", { id, value, placeholder: "never, or 30s, 1.5h, 7d", ...PLAIN });
+
+function diffRows(before, after) {
+  if (same(before, after)) return ["The values are identical."];
+  const toFormat = asText(before) && asText(after) ? asText : asHex;
+  const lines = diffLines(toFormat(before).text, toFormat(after).text);
+  if (lines.length === 1) return ["Only line endings or invisible characters differ."];
+  const rows = lines.slice(0, DIFF_LINES_MAX).map((line) => el("span", { class: { "+": "added", "-": "removed" }[line[0]] }, line));
+  return lines.length > DIFF_LINES_MAX ? [...rows, "(truncated)"] : rows;
+}
 
 function conflictSide(title, id, bytes) {
   const { text, note } = bytes ? bestFormat(bytes) : { text: "", note: "" };

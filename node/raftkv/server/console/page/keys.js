@@ -1,8 +1,8 @@
-// The keys view: folder listing and live changes.
+// The keys view: folder listing, search and live changes.
 
-import { ApiError, api, withBytes } from "./api.js";
+import { api, errorText, withBytes } from "./api.js";
 import { SLASH, decode, encode, folderOf, fromJson, hex, percent, same, startsWith } from "./bytes.js";
-import { byId, clock, count, el, label, plural, printable, setText, sync } from "./dom.js";
+import { byId, clock, confirmed, count, el, label, plural, printable, setText, sync } from "./dom.js";
 import { Editor } from "./editor.js";
 import { fromLine, toLine } from "./field.js";
 import { router } from "./router.js";
@@ -10,6 +10,7 @@ import { watch } from "./watch.js";
 
 const PAGE = 100;
 const ENTRIES_MAX = 10_000; // the API's largest page
+const SEARCH_REQUESTS_MAX = 20; // per click; each scans up to 10,000 keys
 const FEED_MAX = 100;
 const CHANGE_MS = 400; // delay between a change and reloading the list
 const RETRY_MS = 1000;
@@ -23,6 +24,8 @@ class Keys {
   editor = new Editor(byId("detail"), () => this.load());
   #prefix = encode("");
   #isFlat = false;
+  #match = ""; // query parameters of the search, if any
+  #cursor = null; // where the search continues
   #key = null; // the open key
   #revision = 0; // of the list
   #entries = []; // {kind: "folder" | "key", bytes, id}
@@ -37,20 +40,23 @@ class Keys {
   #feedId = 0;
 
   constructor() {
-    const prefix = byId("prefix");
     let typing = null;
     const search = () => {
       clearTimeout(typing);
-      router.go({ prefix: fromLine(prefix.value) }, { replaces: true });
+      router.go({ prefix: fromLine(byId("prefix").value), search: decode(fromLine(byId("search").value)), inValues: byId("in-values").checked }, { replaces: true });
     };
-    prefix.addEventListener("input", () => {
-      clearTimeout(typing);
-      typing = setTimeout(search, 200);
-    });
-    prefix.addEventListener("keydown", (event) => {
-      if (event.key === "Enter") search();
-      if (event.key === "ArrowDown") this.#focus(0);
-    });
+    for (const field of [byId("prefix"), byId("search")]) {
+      field.addEventListener("input", () => {
+        clearTimeout(typing);
+        typing = setTimeout(search, 200);
+      });
+      field.addEventListener("keydown", (event) => {
+        if (event.key === "Enter") search(), this.#match && this.load();
+        if (event.key === "ArrowDown") this.#focus(0);
+      });
+    }
+    byId("in-values").addEventListener("change", search);
+    byId("delete-folder").addEventListener("click", () => this.#deleteFolder(this.#prefix));
     byId("folders").addEventListener("change", () => router.go({ isFlat: !byId("folders").checked }, { replaces: true }));
     byId("more").addEventListener("click", () => this.#loadMore());
     byId("new-key").addEventListener("click", () => this.create());
@@ -71,12 +77,16 @@ class Keys {
   }
 
   show(route) {
-    const { prefix, isFlat } = route;
-    const isSame = this.isShown && isFlat === this.#isFlat && same(prefix, this.#prefix);
+    const { prefix, isFlat, search, inValues } = route;
+    const glob = /[*?]/.test(search) ? search : `*${search.replaceAll("[", "[[]")}*`;
+    const match = search && `&match=${percent(encode(glob))}&ignore_case=true&match_values=${inValues}`;
+    const isSame = this.isShown && match === this.#match && isFlat === this.#isFlat && same(prefix, this.#prefix);
     this.isShown = route.view === "keys";
     if (!this.isShown) return this.#start();
-    if (!same(prefix, this.#prefix)) [this.#feed, this.#limit] = [[], PAGE];
-    [this.#prefix, this.#isFlat] = [prefix, isFlat];
+    if (!same(prefix, this.#prefix)) [this.#feed, this.#limit, byId("folder-notice").hidden] = [[], PAGE, true];
+    [this.#prefix, this.#isFlat, this.#match] = [prefix, isFlat, match];
+    byId("in-values").checked = inValues;
+    if (decode(fromLine(byId("search").value)) !== search) byId("search").value = toLine(encode(search));
     byId("folders").checked = !isFlat;
     // Assigning the same text while the user types would move the cursor.
     if (!same(fromLine(byId("prefix").value), prefix)) byId("prefix").value = toLine(prefix);
@@ -118,10 +128,10 @@ class Keys {
     });
   }
 
-  load() {
+  load(cursor = null) {
     clearTimeout(this.#reload);
     this.#reload = null;
-    return (this.#loading = this.#load());
+    return (this.#loading = this.#load(cursor));
   }
 
   /** Coalesce reloads, and never abort one that is still running. */
@@ -132,11 +142,12 @@ class Keys {
     }, ms);
   }
 
-  async #load() {
+  async #load(cursor) {
     this.#request?.abort();
     const { signal } = (this.#request = new AbortController());
     const delimiter = this.#isFlat ? "" : "&delimiter=/";
     try {
+      if (this.#match) return await this.#search(cursor, signal);
       const page = await api.json(`v1/kv?prefix=${percent(this.#prefix)}&keys_only=true&limit=${this.#limit}${delimiter}`, { signal });
       if (signal.aborted) return;
       this.#entries = [
@@ -149,22 +160,62 @@ class Keys {
       this.#show(this.#hasMore ? `${count(this.#entries.length)}+` : page.prefixes.length ? `${folders}, ${keys}` : keys);
     } catch (error) {
       if (signal.aborted) return;
-      if (error.status === 401 || error.status === 403) [this.#entries, this.#hasMore] = [[], false];
-      this.#show(error instanceof ApiError ? error.message : "the node is not responding");
-      this.#loadSoon(RETRY_MS);
+      if (this.#match || error.status === 401 || error.status === 403) [this.#entries, this.#hasMore] = [[], false];
+      this.#show(errorText(error));
+      if (error.status !== 400) this.#loadSoon(RETRY_MS);
     }
+  }
+
+  /** Find the next page of matches, continuing the list if there is a `cursor`. */
+  async #search(cursor, signal) {
+    const entries = cursor ? [...this.#entries] : [];
+    const target = entries.length + PAGE;
+    setText(byId("list-count"), "searching…");
+    for (let requests = 0; requests < SEARCH_REQUESTS_MAX && entries.length < target; requests++) {
+      const page = await api.json(`v1/kv?prefix=${percent(this.#prefix)}&keys_only=true&limit=${target - entries.length}${this.#match}${cursor ? `&cursor=${cursor}` : ""}`, { signal });
+      if (signal.aborted) return;
+      for (const { key } of page.items.map(withBytes)) entries.push({ kind: "key", bytes: key, id: `key-${hex(key)}` });
+      [cursor, this.#revision] = [page.next_cursor, page.revision];
+      if (!cursor) break;
+    }
+    [this.#entries, this.#cursor, this.#hasMore] = [entries, cursor, cursor !== null];
+    this.#show(`${plural(entries.length, "match", "matches")}${cursor ? " so far" : ""}`);
+  }
+
+  /** Delete all keys under `prefix`. Asks again if their number changes while the dialog is open. */
+  async #deleteFolder(prefix) {
+    const path = `v1/kv?prefix=${percent(prefix)}`;
+    const countKeys = async () => (await api.json(`${path}&count_only=true`)).count;
+    let [message, isSent] = [null, false];
+    try {
+      let [shown, total] = [null, await countKeys()];
+      while (total !== shown && total <= ENTRIES_MAX) {
+        const text = `${shown === null ? "" : "The folder has changed. "}This deletes ${plural(total, "key")} under ${label(prefix)}, including subfolders, and cannot be undone.`;
+        if (!(await confirmed("Delete this folder?", text, `Delete ${plural(total, "key")}`))) return;
+        [shown, total] = [total, await countKeys()];
+      }
+      isSent = total <= ENTRIES_MAX;
+      message = isSent ? `Deleted ${plural((await api.json(path, { method: "DELETE" })).deleted, "key")}.`
+        : `This folder has ${plural(total, "key")}; the limit is ${count(ENTRIES_MAX)}. Delete its subfolders first.`;
+    } catch (error) {
+      message = `${isSent && error.outcome !== "not_committed" ? "It is unknown whether the folder was deleted" : "Not deleted"}: ${errorText(error)}.`;
+    }
+    setText(byId("folder-notice"), message);
+    byId("folder-notice").hidden = false;
+    this.load();
   }
 
   async #loadMore() {
     const loaded = this.#entries.length;
     this.#limit = Math.min(ENTRIES_MAX, loaded + PAGE);
-    await this.load();
+    await this.load(this.#cursor);
     this.#focus(loaded);
   }
 
   #show(text) {
     setText(byId("list-count"), text);
-    const isFull = this.#entries.length < this.#limit || this.#limit === ENTRIES_MAX;
+    const isFull = this.#match ? this.#entries.length >= ENTRIES_MAX : this.#entries.length < this.#limit || this.#limit === ENTRIES_MAX;
+    byId("delete-folder").hidden = this.#prefix.at(-1) !== SLASH || Boolean(this.#match) || !this.#entries.length;
     byId("more").hidden = !this.#hasMore;
     byId("more").disabled = isFull;
     setText(byId("more"), isFull ? "Too many keys to list: enter a longer prefix" : "Show more");
@@ -174,7 +225,7 @@ class Keys {
     const at = [...list.querySelectorAll("button")].indexOf(focused);
     const rows = this.#entries.length ? this.#entries : [{ kind: "none", id: "none" }];
     sync(list, rows, (entry) => entry.id, (entry) => this.#row(entry), (row, entry) => {
-      if (entry.kind === "none") setText(row, this.#prefix.length ? `No keys start with ${label(this.#prefix)}` : "No keys yet.");
+      if (entry.kind === "none") setText(row, this.#match ? "No matches." : this.#prefix.length ? `No keys start with ${label(this.#prefix)}` : "No keys yet.");
       else setText(row.querySelector(".name"), this.#nameOf(entry.bytes));
     });
     this.#markOpenRow();
@@ -240,7 +291,7 @@ class Keys {
     const kind = event === "delete" ? "deleted" : item.version === 1 ? "created" : "changed";
     this.#addToFeed({ kind, key: item.key, value: item.value, revision: item.mod_revision });
     this.editor.refresh(item.key);
-    this.#loadSoon(CHANGE_MS);
+    if (!this.#match) this.#loadSoon(CHANGE_MS); // a search is too expensive to repeat
   }
 
   #addToFeed(entry) {

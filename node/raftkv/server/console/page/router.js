@@ -1,24 +1,26 @@
 // Routing. The URL fragment holds the state, as in #keys?prefix=config/&key=config/app.json.
 
-import { bytesOfPercent, encode, folderOf, percent, same } from "./bytes.js";
+import { bytesOfPercent, decode, encode, folderOf, percent, same } from "./bytes.js";
 
-const DEFAULT_ROUTE = { view: "cluster", prefix: encode(""), key: null, isNew: false, isFlat: false };
+const DEFAULT_ROUTE = { view: "cluster", prefix: encode(""), key: null, isNew: false, isFlat: false, search: "", inValues: false };
 
 /** Parse a fragment into a route. `prefix` and `key` are bytes. */
 export function parseFragment(fragment) {
   const [view, query = ""] = fragment.replace(/^#/, "").split(/\?(.*)/s);
-  if (view !== "keys") return DEFAULT_ROUTE;
+  if (view !== "keys") return view === "locks" ? { ...DEFAULT_ROUTE, view } : DEFAULT_ROUTE;
   const parameters = new Map(query.split("&").map((part) => part.split(/=(.*)/s)));
   const key = parameters.get("key") ? bytesOfPercent(parameters.get("key")) : null;
   const prefix = parameters.has("prefix") ? bytesOfPercent(parameters.get("prefix") ?? "") : folderOf(key ?? DEFAULT_ROUTE.prefix);
-  return { view, prefix, key, isNew: parameters.has("new") && !key, isFlat: parameters.has("flat") };
+  const search = decode(bytesOfPercent(parameters.get("search") ?? "")) ?? "";
+  return { view, prefix, key, isNew: parameters.has("new") && !key, isFlat: parameters.has("flat"), search, inValues: parameters.has("values") };
 }
 
-export function fragmentOf({ view, prefix, key, isNew, isFlat }) {
+export function fragmentOf({ view, prefix, key, isNew, isFlat, search, inValues }) {
   if (view !== "keys") return `#${view}`;
   const parts = [
     same(prefix, folderOf(key ?? DEFAULT_ROUTE.prefix)) ? null : `prefix=${percent(prefix)}`,
     key && `key=${percent(key)}`, isNew && "new", isFlat && "flat",
+    search && `search=${percent(encode(search))}`, inValues && "values",
   ].filter(Boolean);
   return parts.length ? `#keys?${parts.join("&")}` : "#keys";
 }
@@ -30,7 +32,7 @@ class Router {
   #canNavigate;
   #show;
 
-  /** Show the initial route. `canNavigate(route)` isAllowed prompt the user. */
+  /** Show the initial route. `canNavigate(route)` may prompt the user. */
   start(canNavigate, show) {
     [this.#canNavigate, this.#show] = [canNavigate, show];
     this.#at = history.state?.at ?? 0;

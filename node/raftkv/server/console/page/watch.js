@@ -1,6 +1,6 @@
 // A watch that resumes from its last event after any interruption.
 
-import { ApiError, api } from "./api.js";
+import { api, errorText } from "./api.js";
 
 const SILENCE_MS = 30_000; // three times the interval of a node's progress events
 const BACKOFF_MS_MAX = 2000;
@@ -34,7 +34,7 @@ export async function watch(prefix, signal, { onEvent, onStart, onState }) {
         else if (id) lastId = id;
       }
     } catch (error) {
-      reason = error instanceof ApiError ? error.message : "the node is not responding";
+      reason = errorText(error);
       // The history was compacted or the store was restored: restart from the current revision.
       if (error.status === 410 || error.status === 400) lastId = null;
     }

@@ -1,0 +1,119 @@
+"""JSON tools, rollback, search, folder deletion and the locks view in a real browser."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from tests.console.browser import find_chromium
+from tests.console.opened import console
+from tests.console.test_keys import open_key
+
+pytestmark = [
+    pytest.mark.browser,
+    pytest.mark.process,
+    pytest.mark.timeout(240),
+    pytest.mark.skipif(find_chromium() is None, reason="Chromium is not installed"),
+]
+
+VALUE = "document.querySelector('#value').value"
+IS_CONFIRMING = "document.querySelector('#confirm').open"
+FORMAT = "[...document.querySelectorAll('button')].find((b) => b.innerText === 'Format JSON')"
+
+
+async def test_json_is_formatted_and_not_broken_without_confirmation(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
+        await keys.put("app", '{"ratio":1.10}')
+        await open_key(page, "app")
+        await page.js(f"{FORMAT}.click()")
+        await page.click("#save")
+        await page.wait_text("#notice", "Saved")
+        formatted = b'{\n  "ratio": 1.10\n}'
+        assert await keys.get("app") == formatted
+        await page.fill("#value", '{"ratio":')
+        await page.js(f"{FORMAT}.click()")
+        await page.wait_text("#notice", "Invalid JSON")
+        await page.click("#save")
+        await page.wait(IS_CONFIRMING)
+        await page.press("Enter")  # Cancel is the default
+        await page.wait("!document.querySelector('#save').disabled")
+        assert (await keys.get("app"), await page.js(VALUE)) == (formatted, '{"ratio":')
+        await page.click("#save")
+        await page.wait(IS_CONFIRMING)
+        await page.click("#confirm-yes")
+        await page.wait_text("#notice", "Saved")
+        assert await keys.get("app") == b'{"ratio":'
+
+
+async def test_diff_and_rollback_keep_the_lease(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
+        await keys.put("app", "same\r\nold")
+        await keys.put("app", "same\r\nnew", "?ttl=1h")
+        await open_key(page, "app")
+        await page.click("button[title='Show the previous version']")
+        await page.wait_text("#diff .removed", "-old")
+        assert await page.text("#diff .added") == "+new"
+        await keys.put("app", "same\r\nnewer", "?ttl=1h")
+        lease = await keys.lease("app")
+        await page.wait_text("#diff .added", "+newer")
+        await page.click("#roll-back")
+        await page.wait_text("#notice", "Rolled back")
+        assert (await keys.get("app"), await keys.lease("app")) == (b"same\r\nold", lease)
+        assert await page.js(VALUE) == "same\nold"
+
+
+async def test_search_pages_and_survives_a_reload(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
+        await asyncio.gather(*(keys.put(f"svc/{number}/Port", "80") for number in range(130)))
+        await keys.put("note", "the port [1]")
+        await page.press("f")
+        await page.wait("document.activeElement.id === 'search'")
+        await page.type("port")
+        await page.wait_text("#list-count", "100 matches so far")
+        await page.click("#more")
+        await page.wait_text("#list-count", "130 matches")
+        await page.fill("#search", "svc/12?/*")
+        await page.wait_text("#list-count", "10 matches")
+        await page.fill("#search", "[1]")
+        await page.wait_text("#list", "No matches")
+        await page.click("#in-values")
+        await page.wait_text("#list", "note")
+        await page.js("window.isOld = true")
+        await page.send("Page.reload")
+        await page.wait("!window.isOld && document.querySelector('#search').value === '[1]'")
+        await page.wait_text("#list", "note")
+
+
+async def test_folder_is_deleted_only_after_confirming_the_current_count(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
+        for key in ("a/1", "a/sub/2", "ab"):
+            await keys.put(key, "v")
+        await page.wait_text("#list", "ab")
+        is_hidden = "document.querySelector('#delete-folder').hidden"
+        assert await page.js(is_hidden)
+        await page.click("#list .folder")
+        await page.wait(f"!{is_hidden}")
+        await page.click("#delete-folder")
+        await page.wait(IS_CONFIRMING)
+        assert await page.text("#confirm-yes") == "Delete 2 keys"
+        await keys.put("a/3", "v")
+        await page.click("#confirm-yes")
+        await page.wait_text("#confirm-yes", "Delete 3 keys")
+        assert await keys.get("a/1") == b"v"
+        await page.click("#confirm-yes")
+        await page.wait_text("#folder-notice", "Deleted 3 keys")
+        assert (await keys.get("a/sub/2"), await keys.get("ab")) == (None, b"v")
+
+
+async def test_locks_and_leases_are_listed_on_a_phone(tmp_path: Path) -> None:
+    async with console(tmp_path, count=1, width=390) as (page, _, _node, keys):
+        owner = "worker\u202e" + "x" * 100
+        lock = await keys.ask("POST", "/v1/locks/jobs", {"ttl": "1h", "owner": owner})
+        await page.press("3")
+        await page.wait_text("#locks", "worker\\u{202e}")
+        await page.wait_text("#leases", lock["lease"])
+        for expected in ("jobs", lock["lease"], "59 min"):
+            await page.wait_text("#locks", expected)
+        assert await page.js("document.documentElement.scrollWidth") <= 390
+        await keys.ask("DELETE", f"/v1/locks/jobs?token={lock['token']}")
+        await page.wait("document.querySelector('#locks-count').innerText === '0'")
