@@ -92,6 +92,7 @@ def export_command(
         raftkv export --to store.jsonl
         raftkv export config/ --to config.yaml
     """  # noqa: D301 click needs a literal \b
+    target = "-" if target == "/dev/stdout" else target
     path = Path(target)
     is_folder = target.endswith("/") or (target != "-" and path.is_dir())
     chosen = file_format or (Format.DIR if is_folder else format_of_name(path)) or Format.RAFTKV
@@ -103,7 +104,10 @@ def export_command(
         raise click.UsageError(f"{path} exists; use --force to replace it")
     strip_prefix = strip_prefix or not chosen.is_dump
     start = transfer.as_folder(bytes_of(prefix)) if strip_prefix else bytes_of(prefix)
-    with _file_errors("standard output" if target == "-" else target), ExitStack() as stack:
+    with (
+        _file_errors("cannot export" if target == "-" else f"cannot export to {target}"),
+        ExitStack() as stack,
+    ):
         if target != "-":
             create_writer = stack.enter_context(open_target(path, chosen))
         elif is_terminal():
@@ -236,11 +240,14 @@ def apply_command(
 
 
 @contextmanager
-def _file_errors(name: str) -> Iterator[None]:
+def _file_errors(context: str) -> Iterator[None]:
     try:
         yield
-    except (FormatError, OSError) as error:
-        raise CommandError(f"{name}: {error}") from None
+    except FormatError as error:
+        raise CommandError(f"{context}: {error}") from None
+    except OSError as error:
+        path = f" ({error.filename})" if error.filename else ""
+        raise CommandError(f"{context}: {error.strerror or error}{path}") from None
 
 
 @contextmanager
@@ -261,6 +268,8 @@ def _open_input(
                 f"Note: skipping {_keys(records.skipped_keys)} with a lease of unknown TTL;"
                 " `raftkv import --keep-leased` stores such keys permanently."
             )
+        if source.format is Format.ETCD and records.keys and not records.largest.value:
+            print_note("Note: all values are empty, as in the output of `etcdctl get --keys-only`.")
         if records.flagged_keys:
             print_note(f"Note: dropping the Consul flags of {_keys(records.flagged_keys)}.")
         yield records

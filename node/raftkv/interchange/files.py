@@ -142,7 +142,7 @@ def open_target(path: Path, file_format: Format) -> Iterator[WriterFactory]:
         with path.open("wb") as device:
             yield stream_target(device.write, file_format)
     else:
-        path = path.resolve()
+        path = path.parent.resolve(strict=True).joinpath(path.name).resolve()
         descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".raftkv-export-")
         try:
             with os.fdopen(descriptor, "wb") as file:

@@ -46,7 +46,7 @@ class FolderWriter:
         for name in names:
             if name in ("", ".") or "\0" in name or _is_ignored(name):
                 raise FormatError(
-                    f"key {quoted(record.key)} contains the unsafe file name {name!r};"
+                    f"key {quoted(record.key)} is not a safe path (segment {name!r});"
                     " choose another prefix or format"
                 )
         path = self._root.joinpath(*names)
