@@ -1,5 +1,6 @@
-"""A new cluster out of a backup, on the simulated disk."""
+"""Restoring a backup, on the simulated disk."""
 
+from functools import partial
 from io import BytesIO
 from random import Random
 
@@ -9,13 +10,14 @@ from raftkv.backup.restore import (
     NotEmptyError,
     Restored,
     etcd_padding,
+    load_backup,
     read_info,
     restore,
 )
 from raftkv.kv.commands import AcquireLock, GrantLease, Put, encode_command, join_batch
 from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.kv.outcomes import LeaseGranted
-from raftkv.kv.restoring import REVISION_JUMP
+from raftkv.kv.restoring import first_revision
 from raftkv.kv.store import Store
 from raftkv.node.events import DiskDone, SubmitDisk
 from raftkv.node.node import Node
@@ -27,13 +29,14 @@ from raftkv.storage.layout import SNAPSHOTS
 from raftkv.storage.snapshots import SnapshotInfo, SnapshotMeta, write_snapshot
 from tests.simulation.disk import Crash, SimDisk
 
+NOW_MS = 1_800_000_000_000
 SETTINGS = NodeSettings(
     name="r1", peer_url="r1:1", client_url="http://r1", version="test", segment_bytes=1 << 16
 )
 
 
 def make_backup() -> tuple[SnapshotInfo, bytes, Store]:
-    """A store with keys, a lease and a lock, and its snapshot file."""
+    """Return the snapshot of a store with keys, a lease and a lock, and that store."""
     store = Store(MemoryEngineFactory().open())
     commands = [Put(b"key %d" % number, b"value") for number in range(100)]
     batch = join_batch([encode_command(command) for command in commands])
@@ -61,12 +64,13 @@ def make_backup() -> tuple[SnapshotInfo, bytes, Store]:
 def run_restore(
     disk: SimDisk, engines: MemoryEngineFactory, backup: bytes, info: SnapshotInfo
 ) -> Restored:
-    pieces = [backup[at : at + 10_000] for at in range(0, len(backup), 10_000)]
-    return restore(disk, engines, Random(1), SETTINGS, cluster_id="new", info=info, pieces=pieces)
+    chunks = [backup[at : at + 10_000] for at in range(0, len(backup), 10_000)]
+    loader = partial(load_backup, info, chunks)
+    return restore(disk, engines, Random(1), SETTINGS, loader, cluster_id="new", now_ms=NOW_MS)
 
 
 def start(disk: SimDisk, engines: MemoryEngineFactory) -> Node:
-    """A node on that disk, after recovery."""
+    """Start a node on the disk and run its recovery."""
     node = Node(SETTINGS, engines, Random(2))
     waiting = [effect for effect in node.start(0.0) if isinstance(effect, SubmitDisk)]
     while waiting:
@@ -76,21 +80,23 @@ def start(disk: SimDisk, engines: MemoryEngineFactory) -> Node:
     return node
 
 
-def test_a_restored_cluster_goes_on_far_beyond_its_backup() -> None:
+def test_a_restored_cluster_continues_far_beyond_its_backup() -> None:
     info, backup, old = make_backup()
     disk, engines = SimDisk(), MemoryEngineFactory()
     restored = run_restore(disk, engines, backup, info)
-    assert restored.revision == old.revision + REVISION_JUMP
+    assert (
+        restored.revision == first_revision(old.revision, NOW_MS) + 1
+    )  # the new token of the lock
     assert restored.keys == old.key_count
     node = start(disk, engines)
     assert node.core is not None
     store = node.core.store
     assert node.core.identity.cluster_id == "new"
     assert store.revision == restored.revision
-    assert (store.lease_count, store.lock_count) == (0, 0)
+    assert (store.lease_count, store.lock_count) == (3, 1)
     item = store.get(b"leased")
     assert item is not None
-    assert (item.value, item.lease) == (b"v", 0)
+    assert item == old.get(b"leased")
     assert store.compacted_revision == restored.revision
     assert node.core.raft.is_voter
     assert node.core.raft.conf_state.voters == (restored.member.id,)
@@ -122,7 +128,7 @@ def test_a_damaged_backup_is_refused(offset: int) -> None:
         run_restore(SimDisk(), MemoryEngineFactory(), bytes(damaged), info)
 
 
-def test_a_restore_that_was_cut_short_is_never_taken_for_a_node() -> None:
+def test_a_restore_that_was_interrupted_is_never_mistaken_for_a_node() -> None:
     info, backup, old = make_backup()
     op_number = 0
     while True:
@@ -141,7 +147,7 @@ def test_a_restore_that_was_cut_short_is_never_taken_for_a_node() -> None:
         try:
             node = start(disk, MemoryEngineFactory())
         except StorageError:
-            continue  # refused: what `restore` promises
+            continue  # refused, as it should be
         assert (
             node.is_stopped
             or is_untouched
@@ -155,7 +161,7 @@ def listing(disk: SimDisk) -> list[tuple[str, int]]:
     return names
 
 
-def test_a_backup_is_known_by_itself_and_in_the_file_that_etcdctl_saves() -> None:
+def test_a_backup_is_recognised_alone_and_in_the_file_that_etcdctl_saves() -> None:
     info, backup, _ = make_backup()
     assert read_info(BytesIO(backup)) == info
     padding = etcd_padding(len(backup))

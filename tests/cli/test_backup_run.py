@@ -1,7 +1,10 @@
-"""`raftkv backup run`, `backups` and `restore` of a URL: into folders, and to an S3 server."""
+"""`raftkv backup run`, `backups` and `restore` of a URL: in folders and on an S3 server."""
 
 import base64
 import json
+import os
+import re
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -13,15 +16,15 @@ from threading import Thread
 from typing import Any, cast
 from urllib.request import Request, urlopen
 
+import boto3
 import pytest
 from click.testing import CliRunner, Result
-from moto.server import ThreadedMotoServer
+from moto.server import DomainDispatcherApplication, ThreadedMotoServer
 
-from raftkv.cli import backup_store
-from raftkv.cli.backup_store import BackupStore
+from raftkv.backup.repository import Repository
+from raftkv.backup.times import parse_time
 from raftkv.cli.main import main
-from raftkv.cli.quantity_types import parse_time
-from raftkv.kv.archive import Piece, Revision, read_pieces
+from raftkv.kv.archive import Revision, Segment, read_segments
 from raftkv.kv.commands import Put, encode_command, join_batch
 from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.store import Store
@@ -43,7 +46,7 @@ def raftkv(*arguments: str) -> Result:
 
 
 def make_backup(directory: Path) -> bytes:
-    """What a node with so many keys would send."""
+    """Return the backup of a store with `KEYS` keys."""
     engines = LmdbEngineFactory(str(directory / "store"))
     store = Store(engines.open())
     commands = [Put(b"key %d" % number, b"value" * 20) for number in range(KEYS)]
@@ -102,7 +105,7 @@ def test_a_backup_counts_once_it_was_restored(tmp_path: Path, backup: bytes) -> 
     assert f"from {file}" in made.stdout
 
 
-def test_what_the_guides_say_of_other_spellings(tmp_path: Path) -> None:
+def test_other_spellings_of_the_destination(tmp_path: Path) -> None:
     assert run(tmp_path / "store" / "", "--keep", "3")["removed"] == []
     assert run(f"file://{tmp_path}/store")["keys"] == KEYS
     assert len(raftkv("backups", f"file://{tmp_path}/store").stdout.splitlines()) == 2
@@ -123,10 +126,10 @@ def test_a_file_may_still_be_called_run(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 class Killed(BaseException):
-    """Nothing of the process is left."""
+    """Simulates SIGKILL."""
 
 
-STEPS = ("put", "open", "put_manifest", "remove_old", "_manifest_of")
+STEPS = ("put_backup", "open", "put_manifest", "remove_unverified", "prune")
 
 
 @pytest.mark.parametrize("step", STEPS)
@@ -139,13 +142,13 @@ def test_a_job_that_is_killed_leaves_the_last_good_backup(
         raise Killed
 
     with monkeypatch.context() as patch:
-        patch.setattr(backup_store if step[0] == "_" else BackupStore, step, killed)
+        patch.setattr(Repository, step, killed)
         with pytest.raises(Killed):
             raftkv("backup", "run", "--to", str(tmp_path), "--keep", "1")
-    store = BackupStore(str(tmp_path))
-    # Two of the same second and revision have no order.
-    assert first["url"] in {store.url_of(each.path) for each in store.find()[0] if each.is_verified}
-    # Whatever it left is gone after the next one.
+    store = Repository(str(tmp_path))
+    # Two backups with the same time and revision have no order.
+    assert first["url"] in {store.url_of(each.path) for each in store.scan()[0] if each.is_verified}
+    # The next run removes the leftovers.
     last = run(tmp_path, "--keep", "1")
     assert {str(tmp_path / name) for name in names(tmp_path)} == {
         str(last["url"]),
@@ -153,33 +156,34 @@ def test_a_job_that_is_killed_leaves_the_last_good_backup(
     }
 
 
-def test_a_copy_that_cannot_be_restored_is_no_backup(
+def test_a_copy_that_cannot_be_restored_is_not_counted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     good = run(tmp_path / "store")
-    put = BackupStore.put
+    put = Repository.put_backup
 
-    async def damaging(store: BackupStore, *arguments: Any) -> str:
-        path = await put(store, *arguments)
+    def damaging(store: Repository, *arguments: Any) -> str:
+        path = put(store, *arguments)
         file = tmp_path / "store" / path
         content = bytearray(file.read_bytes())
         content[70_000] ^= 1
         file.write_bytes(content)
         return path
 
-    monkeypatch.setattr(BackupStore, "put", damaging)
+    monkeypatch.setattr(Repository, "put_backup", damaging)
     report = tmp_path / "report"
     failed = raftkv(
         *("backup", "run", "--to", str(tmp_path / "store"), "--keep", "1"),
         *("--report", str(report)),
     )
     assert failed.exit_code == 1
-    assert "cannot be restored, so it is no backup" in failed.stderr
+    assert "test restore" in failed.stderr
+    assert len(names(tmp_path / "store")) == 2, "the bad copy is deleted"
     assert "hash does not match" in json.loads(report.read_text())["error"]
     assert str(good["url"]) in restore(tmp_path / "store", tmp_path / "new").stdout
 
 
-def test_a_backup_that_breaks_off_leaves_nothing(tmp_path: Path, node: ContractServer) -> None:
+def test_a_backup_that_is_interrupted_leaves_nothing(tmp_path: Path, node: ContractServer) -> None:
     node.backup = node.backup[:-1000]
     failed = raftkv("backup", "run", "--to", str(tmp_path))
     assert failed.exit_code == 1
@@ -189,8 +193,7 @@ def test_a_backup_that_breaks_off_leaves_nothing(tmp_path: Path, node: ContractS
     assert "because forbidden" in raftkv("backup", "run", "--to", str(tmp_path)).stderr
 
 
-def test_old_backups_go_by_count_and_revision(tmp_path: Path) -> None:
-    """Not by age, nor by the clock; what belongs to others stays."""
+def test_retention_orders_by_revision_and_ignores_foreign_files(tmp_path: Path) -> None:
     folder = tmp_path / "c%2F1"
     folder.mkdir()
     for name in (
@@ -226,7 +229,8 @@ def test_only_one_cluster_is_restored(tmp_path: Path) -> None:
     run(tmp_path / "shop" / "b")
     refused = restore(tmp_path, tmp_path / "new")
     assert refused.exit_code == 1
-    assert f"name one of {tmp_path}/shop/a, {tmp_path}/shop/b" in refused.stderr
+    assert f"{tmp_path}/shop/a/" in refused.stderr
+    assert f"{tmp_path}/shop/b/" in refused.stderr
     assert not (tmp_path / "new").exists()
 
 
@@ -236,7 +240,7 @@ def restore(source: str | Path, data: Path) -> Result:
 
 @pytest.fixture
 def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """The URL of an empty bucket; the library is always given keys, so that it asks nobody else."""
+    """Yield the URL of an empty bucket. Dummy keys stop the library from looking for others."""
     with socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -248,7 +252,7 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testtest")
     monkeypatch.setenv("AWS_REGION", "us-east-1")
     try:
-        # What another server of this process was given is here, too.
+        # All moto servers of a process share their state.
         urlopen(Request(f"{url}/moto-api/reset", method="POST")).close()
         urlopen(Request(f"{url}/backups", method="PUT")).close()
         yield "s3://backups/shop/demo"
@@ -273,14 +277,14 @@ def test_a_bucket(bucket: str, tmp_path: Path, node: ContractServer, backup: byt
 
 @contextmanager
 def refusing(status: int, code: str, message: str) -> Iterator[tuple[str, list[str]]]:
-    """The URL of a store that takes nothing, and says why; and what it is asked."""
+    """Serve a store that rejects every request. Yield its URL and the requests that it gets."""
     text = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>".encode()
-    asked: list[str] = []
+    requests: list[str] = []
 
     class Store(BaseHTTPRequestHandler):
         def refuse(self) -> None:
             self.rfile.read(int(self.headers.get("Content-Length") or 0))
-            asked.append(f"{self.requestline} {self.headers.get('Authorization')}")
+            requests.append(f"{self.requestline} {self.headers.get('Authorization')}")
             self.send_response(status)
             self.send_header("Content-Length", str(len(text)))
             self.end_headers()
@@ -294,7 +298,7 @@ def refusing(status: int, code: str, message: str) -> Iterator[tuple[str, list[s
     server = ThreadingHTTPServer(("127.0.0.1", 0), Store)
     Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     try:
-        yield f"http://127.0.0.1:{server.server_port}", asked
+        yield f"http://127.0.0.1:{server.server_port}", requests
     finally:
         server.shutdown()
         server.server_close()
@@ -317,7 +321,7 @@ def test_a_store_that_refuses_is_quoted(  # noqa: PLR0917 - pytest passes them b
 ) -> None:
     """The last good backup stays."""
     good = run(bucket)
-    monkeypatch.setattr(backup_store, "_RETRY_TIME_MAX", timedelta(seconds=1))
+    monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(seconds=1))
     report = tmp_path / "report"
     with refusing(status, code, message) as (url, _), monkeypatch.context() as patch:
         patch.setenv("AWS_ENDPOINT_URL", url)
@@ -328,11 +332,9 @@ def test_a_store_that_refuses_is_quoted(  # noqa: PLR0917 - pytest passes them b
     assert f"from {good['url']}" in restore(bucket, tmp_path / "new").stdout
 
 
-def test_a_store_that_does_not_answer_is_named(
-    bucket: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Without how long that took, so that it is the same sentence each time."""
-    monkeypatch.setattr(backup_store, "_RETRY_TIME_MAX", timedelta(milliseconds=100))
+def test_a_store_that_is_unreachable_is_named(bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The message omits durations, so that it is the same each time."""
+    monkeypatch.setattr("raftkv.backup.bucket._RETRY_TIME_MAX", timedelta(milliseconds=100))
     with socket() as nobody:
         nobody.bind(("127.0.0.1", 0))  # and does not listen
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{nobody.getsockname()[1]}")
@@ -342,35 +344,36 @@ def test_a_store_that_does_not_answer_is_named(
     assert "retry_timeout" not in failed.stderr
 
 
-def test_azure_is_asked_as_the_environment_says(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_azure_is_configured_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "shop")
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_KEY", base64.b64encode(b"secret").decode())
-    with refusing(403, "AuthenticationFailed", "No.\nRequestId:1\nTime:2") as (url, asked):
+    with refusing(403, "AuthenticationFailed", "No.\nRequestId:1\nTime:2") as (url, requests):
         monkeypatch.setenv("AZURE_STORAGE_ENDPOINT", f"{url}/shop")
         failed = raftkv("backups", "az://backups/raftkv")
     assert failed.stderr == "Error: az://backups/raftkv: AuthenticationFailed: No.\n"
-    wanted = "GET /shop/backups?restype=container&comp=list&prefix=raftkv%2F HTTP/1.1 SharedKey"
-    assert asked[0].startswith(f"{wanted} shop:")
+    expected = "GET /shop/backups?restype=container&comp=list&prefix=raftkv%2F HTTP/1.1 SharedKey"
+    assert requests[0].startswith(f"{expected} shop:")
 
 
-def test_google_is_asked_as_the_environment_says(
+def test_google_is_configured_from_the_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with refusing(403, "AccessDenied", "No.") as (url, asked):
+    with refusing(403, "AccessDenied", "No.") as (url, requests):
         account = {"private_key": "", "private_key_id": "", "client_email": "b@shop"}
         file = tmp_path / "key.json"
         file.write_text(json.dumps({**account, "disable_oauth": True, "gcs_base_url": url}))
         monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT", str(file))
         failed = raftkv("backups", "gs://backups/raftkv")
     assert failed.stderr == "Error: gs://backups/raftkv: AccessDenied: No.\n"
-    assert asked[0].startswith("GET /backups?list-type=2&prefix=raftkv%2F HTTP/1.1")
+    assert requests[0].startswith("GET /backups?list-type=2&prefix=raftkv%2F HTTP/1.1")
 
 
-def test_what_only_old_backups_needed_goes_with_them(bucket: str, tmp_path: Path) -> None:
-    """Of the archive: in a bucket and in a folder."""
+def test_retention_deletes_the_segments_that_only_old_backups_need(
+    bucket: str, tmp_path: Path
+) -> None:
     for url in (bucket, str(tmp_path / "store")):
         run(url)  # at the revision of all backups here
-        store = BackupStore(url)
+        store = Repository(url)
         long_ago, later = parse_time("2020-01-01T00:00:00Z"), parse_time("2099-01-01T00:00:00Z")
         for after, last, until_ms, is_late in (
             (KEYS - 9, KEYS - 1, later, False),
@@ -379,56 +382,60 @@ def test_what_only_old_backups_needed_goes_with_them(bucket: str, tmp_path: Path
             (KEYS, KEYS + 1, later, True),
         ):
             revisions = (Revision(last, until_ms, ((b"\xff", b""), (b"k", None))),)
-            store.put_piece(Piece("c/1", after, last, revisions), until_ms, is_late=is_late)
-        store.put_piece(Piece("other", 1, 2, ()), long_ago, is_late=False)
-        assert len(store.find()[1]) == 5
+            store.put_segment(Segment("c/1", after, last, revisions), until_ms, is_late=is_late)
+        store.put_segment(Segment("other", 1, 2, ()), long_ago, is_late=False)
+        assert len(store.scan()[1]) == 5
         run(url, "--keep", "1")
-        pieces = sorted(store.find()[1], key=lambda each: each.last)
-        assert [(each.after, each.last, each.until_ms, each.is_late) for each in pieces] == [
+        segments = sorted(store.scan()[1], key=lambda each: each.last)
+        assert [(each.after, each.last, each.until_ms, each.is_late) for each in segments] == [
             (1, 2, long_ago, False),
             (KEYS, KEYS, later, False),
             (KEYS, KEYS + 1, later, True),
         ]
-        (piece,) = read_pieces(BytesIO(store.read(pieces[-1].path)))
-        assert piece.revisions[0].changes == ((b"\xff", b""), (b"k", None))
+        (segment,) = read_segments(BytesIO(store.read(segments[-1].path)))
+        assert segment.revisions[0].changes == ((b"\xff", b""), (b"k", None))
 
 
-def test_a_damaged_piece_ends_a_restore_before_anything_is_made(tmp_path: Path) -> None:
+def test_a_damaged_segment_fails_a_restore_and_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store, data = tmp_path / "store", tmp_path / "new"
-    run(store)
-    archive = BackupStore(str(store))
-    now_ms = parse_time("2099-01-01T00:00:00Z")
+    with monkeypatch.context() as patch:
+        patch.setattr("raftkv.backup.verify.now_ms", lambda: parse_time("2024-12-31T00:00:00Z"))
+        run(store)
+    archive = Repository(str(store))
+    now_ms = parse_time("2025-01-01T00:00:00Z")
     for number in range(3):
         after = KEYS + number
         revision = Revision(after + 1, now_ms + number, ((b"new %d" % number, b""),))
-        piece = Piece("c/1", after, after + 1, (revision,))
-        archive.put_piece(piece, now_ms + number, is_late=False)
+        segment = Segment("c/1", after, after + 1, (revision,))
+        archive.put_segment(segment, now_ms + number, is_late=False)
     _, damaged, missing = sorted(store.rglob("*.changes"))
     content = damaged.read_bytes()
     damaged.write_bytes(content[:-1])
     refused = restore(store, data)
     assert refused.exit_code == 1
     assert "damaged: its checksum does not match" in refused.stderr
-    assert "before it that can be restored is 2099-01-01T00:00:00.000Z" in refused.stderr
+    assert "before it is 2025-01-01T00:00:00.000Z" in refused.stderr
     damaged.write_bytes(content.replace(b"RKC\x01", b"RKC\x02"))
     assert "a newer version of raftkv wrote this archive" in restore(store, data).stderr
     damaged.unlink()
     refused = restore(store, data)
-    assert "the archive has a gap: the last moment that can be restored is 2099" in refused.stderr
+    assert "has a gap: the last restorable time before it is 2025" in refused.stderr
     assert not data.exists()
     made = raftkv(
         *("restore", str(store), "--data", str(data), *NEW_NODE),
-        *("--before", "2099-01-01 01:00+01:00"),
+        *("--before", "2025-01-01 01:00+01:00"),
     )
     assert f"{KEYS + 1} keys" in made.stdout
     assert missing.exists()
 
 
-def test_a_moment_needs_its_zone(tmp_path: Path) -> None:
+def test_a_time_needs_a_zone(tmp_path: Path) -> None:
     run(tmp_path)
     for text, why in {
-        "2026-12-18 03:17": "2026-12-18T03:17:00Z in UTC, and 2026-12-18T03:17:00",
-        "yesterday": "is no time such as 2026-12-18T03:17:00Z",
+        "2026-12-18 03:17": "2026-12-18T03:17:00Z for UTC, or 2026-12-18T03:17:00",
+        "yesterday": "is not a time such as 2026-12-18T03:17:00Z",
     }.items():
         refused = raftkv(
             "restore", str(tmp_path), "--data", str(tmp_path / "new"), *NEW_NODE, "--before", text
@@ -439,14 +446,161 @@ def test_a_moment_needs_its_zone(tmp_path: Path) -> None:
         *("restore", str(tmp_path), "--data", str(tmp_path / "new"), *NEW_NODE),
         *("--before", "2020-01-01T00:00:00Z"),
     )
-    assert "the oldest verified backup is of 20" in old.stderr
+    assert "the oldest verified backup is from 20" in old.stderr
 
 
 @pytest.mark.parametrize("command", ["backup follow --to", "restore run --from"])
-def test_a_node_that_has_just_started_is_not_taken_for_an_empty_one(
+def test_a_node_that_has_just_started_is_not_mistaken_for_an_empty_one(
     driver: FakeDriver, tmp_path: Path, command: str
 ) -> None:
     driver.change(cluster_id=None, state=State.JOINING)
-    asked = CliRunner().invoke(main, [*command.split(), str(tmp_path)])
-    assert asked.exit_code == 1
-    assert asked.stderr == "Error: the node has only just started: try again\n"
+    done = CliRunner().invoke(main, [*command.split(), str(tmp_path)])
+    assert done.exit_code == 1
+    assert done.stderr == "Error: the node has only just started: try again\n"
+
+
+def test_files_are_private(tmp_path: Path) -> None:
+    previous = os.umask(0)
+    try:
+        run(tmp_path / "store")
+        Repository(str(tmp_path / "store")).put_segment(Segment("c/1", KEYS, KEYS, ()), 0)
+        (tmp_path / "file.part").touch()  # left by an earlier release
+        assert raftkv("backup", str(tmp_path / "file")).exit_code == 0
+        assert raftkv("backup", str(tmp_path)).exit_code == 0
+    finally:
+        os.umask(previous)
+    assert [(tmp_path / name).stat().st_mode & 0o777 for name in names(tmp_path)] == [0o600] * 5
+
+
+def test_what_backup_wrote_to_a_directory_is_listed_and_restored(tmp_path: Path) -> None:
+    file = json.loads(raftkv("backup", str(tmp_path), "-o", "json").stdout)["file"]
+    (listed,) = json.loads(raftkv("backups", str(tmp_path), "-o", "json").stdout)
+    assert (listed["url"], listed["cluster_id"], listed["revision"]) == (file, "c/1", KEYS)
+    assert f"from {file}" in restore(tmp_path, tmp_path / "new").stdout
+
+
+@pytest.mark.parametrize("offset", [10, 70_000, -1])
+def test_a_damaged_backup_is_named_with_the_previous_one(tmp_path: Path, offset: int) -> None:
+    run(tmp_path / "store")
+    run(tmp_path / "store")
+    good, newest = sorted((tmp_path / "store").rglob("*.backup"))
+    content = bytearray(newest.read_bytes())
+    content[offset] ^= 1
+    newest.write_bytes(content)
+    refused = restore(tmp_path / "store", tmp_path / "new")
+    assert refused.exit_code == 1
+    assert str(newest) in refused.stderr
+    assert str(good) in refused.stderr
+    assert restore(good, tmp_path / "new").exit_code == 0
+
+
+def test_retention_by_age_keeps_the_whole_period_restorable(tmp_path: Path) -> None:
+    folder = tmp_path / "c%2F1"
+    folder.mkdir()
+    for revision, days in enumerate((40, 20, 9, 5, 1)):
+        at = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time.time() - days * 86_400))
+        for suffix in ("backup", "json"):
+            (folder / f"{at}-r{revision}-aa.{suffix}").touch()
+
+    def removed(*arguments: str) -> list[str]:
+        return re.findall(r"Z-r(\d+)-", str(run(tmp_path, *arguments)["removed"]))
+
+    assert removed("--keep-for", "7d", "--keep", "5") == ["0"]
+    assert removed("--keep-for", "7d", "--keep", "1") == ["1"]
+    assert removed("--keep-for", "2d") == ["2"]
+    result = run(tmp_path)
+    age_ms = parse_time(str(result["restorable_until"])) - parse_time(
+        str(result["restorable_from"])
+    )
+    assert age_ms // 86_400_000 == 5
+
+
+def test_leftovers_are_removed_and_foreign_files_are_ignored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, scratch = tmp_path / "store", tmp_path / "scratch"
+    ours = [
+        store / "c%2F1" / "20200101T000000Z-r1-aa.backup.part",
+        store / "c%2F1" / "20200101T000000Z-r1-aa.backup#1",
+        store / "c%2F1" / "20200101T000000Z-r1-aa.backup",
+        scratch / "raftkv-backup-killed" / "backup",
+    ]
+    kept = [
+        store / "c%2F1" / "20200101T000000Z-r2-aa.backup",  # the newest unverified one
+        store / "c%2F1" / "20209999T000000Z-r3-aa.backup",
+        store / "lost+found" / "raftkv-20200101T000000Z-r1-c.backup",
+        store / "unreadable" / "notes.part",
+        scratch / "raftkv-backup-of-mine" / "notes",
+    ]
+    for file in ours + kept:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+    scandir = os.scandir
+
+    def deny(path):  # modes do not stop root
+        if str(path).endswith("unreadable"):
+            raise PermissionError(13, "Permission denied", path)
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", deny)
+    monkeypatch.delattr(os, "link")
+    run(store, "--scratch", str(scratch), "--keep", "1")
+    assert [file for file in ours + kept if file.exists()] == kept
+    assert restore(store, tmp_path / "new").exit_code == 0
+
+
+def test_a_foreign_object_with_an_odd_name_is_ignored(bucket: str, tmp_path: Path) -> None:
+    run(bucket)
+    s3 = boto3.client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL"], region_name="us-east-1")
+    s3.put_object(Bucket="backups", Key="shop/demo/logs//today", Body=b"")
+    s3.close()
+    assert len(cast("list[str]", run(bucket, "--keep", "1")["removed"])) == 1
+    assert restore(bucket, tmp_path / "new").exit_code == 0
+
+
+@pytest.mark.parametrize("quirk", ["no conditional PUT", "no bulk delete", "checksum required"])
+def test_stores_that_differ_from_plain_s3(
+    bucket: str, monkeypatch: pytest.MonkeyPatch, quirk: str
+) -> None:
+    serve = DomainDispatcherApplication.__call__
+
+    def picky(application, environ, start_response):
+        is_put = environ["REQUEST_METHOD"] == "PUT"
+        message = {
+            "no conditional PUT": is_put and "HTTP_IF_NONE_MATCH" in environ and "Not implemented",
+            "no bulk delete": environ["QUERY_STRING"].startswith("delete") and "Not implemented",
+            "checksum required": is_put
+            and "HTTP_X_AMZ_CHECKSUM_SHA256" not in environ
+            and "Content-MD5 OR x-amz-checksum- HTTP header is required",
+        }[quirk]
+        if not message:
+            return serve(application, environ, start_response)
+        environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
+        start_response("400 Bad Request", [])
+        return [f"<Error><Code>Refused</Code><Message>{message}</Message></Error>".encode()]
+
+    monkeypatch.setattr(DomainDispatcherApplication, "__call__", picky)
+    first = run(bucket)
+    assert run(bucket, "--keep", "1")["removed"] == [first["url"]]
+
+
+def test_a_claim_is_found_at_its_mount_point(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.backup.repository._CLAIM_MOUNT", tmp_path / "mount")
+    assert "only in a pod" in raftkv("backups", "pvc://claim/kv").stderr
+    run(tmp_path / "mount" / "kv")
+    (listed,) = json.loads(raftkv("backups", "pvc://claim/kv", "-o", "json").stdout)
+    assert listed["url"].startswith("pvc://claim/kv/")
+    assert restore(listed["url"], tmp_path / "new").exit_code == 0
+
+
+def test_a_backup_waits_for_its_grant(
+    tmp_path: Path, node: ContractServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    denials = [Fault(status=403, code="forbidden", retryable=False)] * 3
+    node.faults = lambda _: denials.pop() if denials else None
+    monkeypatch.setattr("raftkv.cli.backup._ACCESS_RETRY_SECONDS", 0.0)
+    monkeypatch.setenv("RAFTKV_ACCESS_WAIT", "1m")
+    assert run(tmp_path)["keys"] == KEYS
+    assert not denials

@@ -10,7 +10,7 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.cli.backup_files import part_of
+from raftkv.backup.folder import temporary_file
 from raftkv.cli.main import main
 from tests.client.contract_server import ContractServer, Fault
 
@@ -113,8 +113,8 @@ def test_backups_on_a_schedule(server: ContractServer, tmp_path: Path) -> None:
     file.write_text("precious")
     refused = raftkv("backup", str(file))
     assert refused.exit_code == 2
-    assert "--force replaces it" in refused.stderr
-    assert "a directory instead of FILE gets a new file" in " ".join(refused.stderr.split())
+    assert "--force" in refused.stderr
+    assert "directory" in refused.stderr
     assert file.read_text() == "precious"
 
     names = [
@@ -137,7 +137,7 @@ def test_backups_on_a_schedule(server: ContractServer, tmp_path: Path) -> None:
 
 def test_two_backups_do_not_write_into_one_file(server: ContractServer, tmp_path: Path) -> None:
     file = tmp_path / "store.backup"
-    with part_of(file) as (part, _):
+    with temporary_file(file) as (part, _):
         refused = raftkv("backup", str(file))
         assert refused.exit_code == 1
         assert "another backup to" in refused.stderr

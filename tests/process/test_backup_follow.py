@@ -1,4 +1,4 @@
-"""An archive of a real node, and clusters as they were at any moment, by the command line."""
+"""Continuous archiving and point-in-time recovery, with real processes."""
 
 import asyncio
 import json
@@ -9,17 +9,20 @@ from io import BytesIO
 from pathlib import Path
 from random import Random
 
+import aiohttp
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.cli.backup_store import BackupStore
+from raftkv.backup.archiver import Archiver
+from raftkv.backup.errors import BackupError
+from raftkv.backup.repository import Repository
+from raftkv.backup.source import open_source
+from raftkv.backup.times import format_time, now_ms, parse_time
 from raftkv.cli.main import main
-from raftkv.cli.quantity_types import parse_time, text_of_time
-from raftkv.client import Client, op
-from raftkv.kv.archive import read_pieces
+from raftkv.client import Client, Watch, op
+from raftkv.kv.archive import read_segments
 from raftkv.kv.engine import Table
 from raftkv.kv.lmdb_environment import LmdbEngineFactory
-from raftkv.kv.restoring import REVISION_JUMP
 from raftkv.kv.store import Store
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.ports import free_port
@@ -28,21 +31,21 @@ pytestmark = pytest.mark.process
 
 NEW_NODE = ("--id", "r1", "--peer-url", "127.0.0.1:1", "--client-url", "http://127.0.0.1:2")
 KEYS = (b"a", b"a/b", b"\xff\x00", b"\x80/c", "ü".encode(), b" ")
-Moment = dict[bytes, tuple[bytes, int, int, int]]
+State = dict[bytes, tuple[bytes, int, int, int]]
 
 
 @contextmanager
-def follower(url: str, archive: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-    """`raftkv backup follow`, once it does; the block ends it as a machine that stops does."""
+def archiver(url: str, archive: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """Run `raftkv backup follow` until it is ready, and stop it with SIGTERM after the block."""
     command = [*COMMAND, "backup", "follow", "--to", str(archive), "--endpoint", url, *arguments]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
     assert process.stderr is not None
     try:
-        said = ""
-        while "following from revision" not in said:
+        output = ""
+        while "following from revision" not in output:
             line = process.stderr.readline()
-            assert line, f"it ended: {said}"
-            said += line
+            assert line, f"it exited: {output}"
+            output += line
         yield process
         if process.poll() is None:
             process.terminate()
@@ -54,7 +57,7 @@ def follower(url: str, archive: Path, *arguments: str) -> Iterator[subprocess.Po
 
 
 async def change(client: Client, random: Random) -> None:
-    """One of all the ways in which keys change; what does not change anything is no harm."""
+    """Make a random kind of write, which may change nothing."""
     key, value = random.choice(KEYS), random.randbytes(random.choice((0, 1, 5, 3000)))
     match random.randrange(6):
         case 0:
@@ -74,8 +77,8 @@ async def change(client: Client, random: Random) -> None:
             await client.put(key, value)
 
 
-async def state_at(client: Client, revision: int) -> Moment:
-    """What the node itself still knows of the past."""
+async def state_at(client: Client, revision: int) -> State:
+    """Read the keys at a revision from the node's history."""
     return {
         item.key: (item.value, item.create_revision, item.mod_revision, item.version)
         async for item in client.range(revision=revision)
@@ -87,8 +90,16 @@ def restore(archive: Path, data: Path, *arguments: str) -> Result:
     return CliRunner().invoke(main, command, catch_exceptions=False)
 
 
-def restored_state(data: Path) -> tuple[int, Moment]:
-    """The old cluster's revision, and all keys."""
+def source_revision(archive: Path, before: str | None = None) -> int:
+    """Return the revision that a restore reaches."""
+    source = open_source(str(archive), None if before is None else parse_time(before))
+    with source.content:
+        list(source.segments)
+    assert source.revision is not None
+    return source.revision
+
+
+def restored_state(data: Path) -> State:
     engines = LmdbEngineFactory(str(data / "store"))
     engine = engines.open()
     store, state = Store(engine), {}
@@ -96,25 +107,24 @@ def restored_state(data: Path) -> tuple[int, Moment]:
         for key in [key for key, _ in reader.scan(Table.CUR, b"", None)]:
             item = store.get(key)
             assert item is not None
-            assert item.lease == 0
             state[key] = (item.value, item.create_revision, item.mod_revision, item.version)
     engines.close_clean(engine)
-    return store.revision - REVISION_JUMP, state
+    return state
 
 
 def seen_at(archive: Path) -> dict[int, list[int]]:
-    """When each revision was seen, by each who saw it happen."""
-    store = BackupStore(str(archive))
+    """Return the times that the archivers recorded for each revision that they saw live."""
+    store = Repository(str(archive))
     times: dict[int, list[int]] = {}
-    for found in store.find()[1]:
-        (piece,) = read_pieces(BytesIO(store.read(found.path)))
-        for revision in () if found.is_late else piece.revisions:
+    for found in store.scan()[1]:
+        (segment,) = read_segments(BytesIO(store.read(found.path)))
+        for revision in () if found.is_late else segment.revisions:
             times.setdefault(revision.number, []).append(revision.at_ms)
     return times
 
 
-async def test_any_moment_comes_back(tmp_path: Path) -> None:
-    """Whoever follows comes and goes, is killed, and is not alone."""
+async def test_any_listed_time_can_be_restored(tmp_path: Path) -> None:
+    """Archivers start, stop, overlap and are killed."""
     archive, random = tmp_path / "archive", Random(7)
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
 
@@ -124,104 +134,103 @@ async def test_any_moment_comes_back(tmp_path: Path) -> None:
 
         url = cluster.urls[0]
         await some_changes()
-        with follower(url, archive):
+        with archiver(url, archive):
             await some_changes()
-            with follower(url, archive):
+            with archiver(url, archive):
                 await some_changes()
             await some_changes()
-        await some_changes()  # nobody is there
-        with follower(url, archive) as killed:
+        await some_changes()  # no archiver is running
+        with archiver(url, archive) as killed:
             await some_changes()
             killed.kill()
             killed.wait()
-        with follower(url, archive):
+        with archiver(url, archive):
             await some_changes()
 
         times = seen_at(archive)
         assert len(times) > 60
         for revision in random.sample(sorted(times), 10):
             data = tmp_path / f"r{revision}"
-            done = restore(archive, data, "--before", text_of_time(max(times[revision])))
+            done = restore(archive, data, "--before", format_time(max(times[revision])))
             assert done.exit_code == 0, done.stderr
-            found, state = restored_state(data)
+            found = source_revision(archive, format_time(max(times[revision])))
+            state = restored_state(data)
             assert found >= revision
-            assert min(times[found]) <= max(times[revision])
+            assert min(times.get(found, [0])) <= max(times[revision])
             assert state == await state_at(client, found)
         assert restore(archive, tmp_path / "newest").exit_code == 0
-        found, state = restored_state(tmp_path / "newest")
+        found, state = source_revision(archive), restored_state(tmp_path / "newest")
         assert state == await state_at(client, 0) == await state_at(client, found)
 
 
 @pytest.mark.long
 async def test_a_cluster_that_fails_is_waited_for(tmp_path: Path) -> None:
-    """What was seen before is written while nobody answers."""
-    archive, report = tmp_path / "archive", tmp_path / "report"
+    """Changes that were already received are uploaded during the outage."""
+    archive = tmp_path / "archive"
 
     async def archived(revision: int) -> bool | None:
-        told = json.loads(report.read_text() or "{}") if report.exists() else {}
-        return told.get("revision", 0) >= revision or None
+        return source_revision(archive) >= revision or None
 
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
         (node,) = cluster.nodes
-        with follower(cluster.urls[0], archive, "--report", str(report)):
+        with archiver(cluster.urls[0], archive):
             last = [await client.put(b"k", b"%d" % number) for number in range(100)][-50]
             node.kill()
             await wait_until("the rest is written", lambda: archived(last.revision), 60)
             node.start()
             await cluster.wait_ready()
             after = await client.put(b"k", b"after")
-            await wait_until("it goes on", lambda: archived(after.revision), 60)
+            await wait_until("archiving resumes", lambda: archived(after.revision), 60)
         assert restore(archive, tmp_path / "newest").exit_code == 0
-        assert restored_state(tmp_path / "newest")[1] == await state_at(client, 0)
+        assert restored_state(tmp_path / "newest") == await state_at(client, 0)
 
 
-async def test_what_the_cluster_forgot_is_a_gap_that_is_named(tmp_path: Path) -> None:
-    """And the archive goes on from a backup that was made for it."""
+async def test_compacted_changes_leave_a_gap_and_cause_a_new_backup(tmp_path: Path) -> None:
     archive, report = tmp_path / "archive", tmp_path / "report"
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
         url = cluster.urls[0]
-        with follower(url, archive):
+        with archiver(url, archive):
             first = await client.put(b"k", b"1")
         await client.put(b"k", b"2")
         second = await client.put(b"k", b"3")
         await client.compact(second.revision)
-        with follower(url, archive, "--report", str(report)):
+        with archiver(url, archive, "--report", str(report)):
             last = await client.put(b"k", b"4")
-    told = json.loads(report.read_text())
-    assert told["revision"] == last.revision
+    status = json.loads(report.read_text())
+    assert status["revision"] == last.revision
 
-    times = {revision: text_of_time(max(at)) for revision, at in seen_at(archive).items()}
+    times = {revision: format_time(max(at)) for revision, at in seen_at(archive).items()}
     assert sorted(times) == [first.revision, last.revision]
     for number, revision in enumerate(times, start=1):
         data = tmp_path / f"r{number}"
         assert restore(archive, data, "--before", times[revision]).exit_code == 0
-        assert restored_state(data)[0] == revision
+        assert source_revision(archive, times[revision]) == revision
     listed = json.loads(CliRunner().invoke(main, ["backups", str(archive), "-o", "json"]).stdout)
     until = listed[-1]["moments"][-1]["to"]
-    assert until == told["archived_until"]
-    later = text_of_time(parse_time(until) + 1)
+    assert until == status["archived_until"]
+    later = format_time(parse_time(until) + 1)
     refused = restore(archive, tmp_path / "no", "--before", later)
     assert refused.exit_code == 1
-    assert f"the last moment that can be restored is {until}" in refused.stderr
+    assert f"before it is {until}" in refused.stderr
     assert not (tmp_path / "no").exists()
 
 
-async def test_a_running_node_gets_the_state_of_a_moment(tmp_path: Path) -> None:
+async def test_a_running_node_is_restored_to_a_point_in_time(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
-        with follower(cluster.urls[0], archive):
+        with archiver(cluster.urls[0], archive):
             for number in range(100):
                 await client.put(b"k", b"%d" % number)
     times = seen_at(archive)
     # Some are seen in the same millisecond.
-    wanted = next(each for each in range(50, 100) if times[each] < times[each + 1])
-    before = text_of_time(times[wanted][0])
+    target = next(each for each in range(50, 100) if times[each] < times[each + 1])
+    before = format_time(times[target][0])
     empty = Cluster(tmp_path, 0)
     node = empty.new_node("r1", (free_port(), free_port()), ())
     node.start()
     try:
         async with empty, Client([node.url]) as client:
-            await wait_until("the node answers", lambda: empty.status(node), 60)
+            await wait_until("the node responds", lambda: empty.status(node), 60)
             command = [*COMMAND, "restore", "run", "--from", str(archive), "--before", before]
             command += ["--endpoint", node.url, "--timeout", "30s"]
             sending = await asyncio.create_subprocess_exec(*command)
@@ -231,6 +240,63 @@ async def test_a_running_node_gets_the_state_of_a_moment(tmp_path: Path) -> None
             assert await sending.wait() == 0
             item = await client.get(b"k")
             assert item is not None
-            assert (item.value, item.mod_revision) == (b"%d" % (wanted - 1), wanted)
+            assert (item.value, item.mod_revision) == (b"%d" % (target - 1), target)
     finally:
         node.kill()
+
+
+@pytest.mark.long
+async def test_huge_revisions_and_leases_are_archived(tmp_path: Path) -> None:
+    archive, value = tmp_path / "archive", bytes(9 << 20)  # six times that in JSON
+    async with (
+        Cluster(tmp_path, 1, ("--max-value-bytes", "16MiB")) as cluster,
+        Client(cluster.urls, timeout_seconds=60) as client,
+        aiohttp.ClientSession() as session,
+    ):
+        for first in range(0, 10_100, 100):
+            await client.txn().then(*(op.put(f"a{first + n}", b"") for n in range(100))).commit()
+        with archiver(cluster.urls[0], archive, "--timeout", "60s"):
+            everything = {"key": "YQ==", "range_end": "Yg=="}
+            async with session.post(f"{cluster.urls[0]}/v3/kv/deleterange", json=everything) as r:
+                assert (await r.json())["deleted"] == "10100"
+            await client.put(b"large", value)
+            lease = await client.grant_lease(777)
+            last = await client.put(b"leased", b"", lease=lease.id)
+
+            async def archived() -> bool | None:
+                return source_revision(archive) >= last.revision or None
+
+            await wait_until("everything is archived", archived, 60)
+    assert restore(archive, tmp_path / "new").exit_code == 0
+    state = restored_state(tmp_path / "new")
+    assert {key: item[0] for key, item in state.items()} == {b"large": value, b"leased": b""}
+    repository = Repository(str(archive))
+    contents = (repository.read(each.path) for each in repository.scan().segments)
+    ttls = [ttl for each in contents for ttl in next(read_segments(BytesIO(each))).ttls]
+    assert ttls == [(int(lease.id, 16), 777_000)]
+
+
+async def test_a_stalled_watch_ends_the_archiver_with_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def silent(_watch):
+        await asyncio.Event().wait()
+        yield
+
+    monkeypatch.setattr(Watch, "groups", silent)
+    monkeypatch.setattr("raftkv.backup.archiver._STALL_SECONDS", 0.3)
+    started, repository = asyncio.Event(), Repository(str(tmp_path / "archive"), create=True)
+
+    def log(message: str) -> None:
+        if message.startswith("following"):
+            started.set()
+
+    async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
+        running = Archiver(repository, None, log, lambda _: None).run(client, asyncio.Event())
+        task = asyncio.create_task(running)
+        await asyncio.wait_for(started.wait(), 60)
+        await client.put(b"k", b"")
+        written_ms = now_ms()
+        with pytest.raises(BackupError, match="stalled"):
+            await asyncio.wait_for(task, 60)
+    assert all(each.until_ms <= written_ms for each in repository.scan().segments)

@@ -1,38 +1,41 @@
-"""A new cluster out of a backup, or out of a member's disk: its first node's data directory.
+"""Builds the data directory of a new cluster's first node.
 
-`raftkv restore` makes it of a backup or of a directory that no node works in. `raftkv new-cluster`
-does it where the disk is, for a cluster of which only copies of its disks came here, or too few
-members are left: nobody can be elected, and what the disk holds is wanted all the same. Whoever
-runs the node orders it (`order`); its next start carries that out before anything else
-(`finish_pending`). The new cluster has its own ids, so that nothing of the old one is taken for
-a part of it.
+The input is a backup, an etcd snapshot, or the data directory of a member. The new cluster gets its
+own ids, so that no node of the old one can join it by mistake. The identity file is written last:
+a node refuses a directory that has other files but no identity, so an interrupted restore can never
+be taken for a complete one.
 
-A crash at any point leaves the old member with the order, or the new one. The new directory is made
-beside the old files, complete once it has an identity, and then takes their place file by file, the
-identity last. A directory without an identity, but with anything else, is refused by every start.
+A node can also restore in place. `schedule` records the request, and `finish_pending` carries it
+out at the next start. It builds the new directory in a subdirectory and then moves it up, so a
+crash leaves either the old member with the request or the new one.
 """
 
+import fcntl
 import logging
 import os
-import random
 import shutil
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
-from random import Random
+from random import Random, SystemRandom
 from typing import BinaryIO, Final
 
 import msgspec
 
+from raftkv.backup import etcd_snapshot
+from raftkv.backup.folder import sync_directory
+from raftkv.backup.times import now_ms
 from raftkv.kv import restoring
-from raftkv.kv.archive import MAGIC, Revision, read_pieces
-from raftkv.kv.engine import EngineCopy, StoreError
+from raftkv.kv.archive import MAGIC, Segment, read_segments
+from raftkv.kv.engine import Engine, EngineCopy, StoreError
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
-from raftkv.node.bootstrap import initial_configuration
+from raftkv.node.founding import founding_configuration
 from raftkv.node.opening import open_store
 from raftkv.node.settings import NodeSettings
 from raftkv.raft.messages import EntryId, HardState, Member, NodeId
@@ -47,16 +50,11 @@ from raftkv.storage.disk import (
     Unlink,
     run_task,
 )
-from raftkv.storage.errors import SnapshotRefusedError, StorageError
-from raftkv.storage.identity import (
-    Identity,
-    create_identity,
-    decode_identity,
-    write_identity,
-)
+from raftkv.storage.errors import DirectoryLockedError, SnapshotRefusedError, StorageError
+from raftkv.storage.identity import Identity, create_identity, decode_identity, write_identity
 from raftkv.storage.layout import IDENTITY, LOCK, ROOT, SNAPSHOTS, WAL
 from raftkv.storage.os_disk import OsDisk
-from raftkv.storage.recovery import Recovered, open_storage
+from raftkv.storage.recovery import open_storage
 from raftkv.storage.snapshots import (
     SnapshotInfo,
     SnapshotMeta,
@@ -71,108 +69,54 @@ from raftkv.storage.wal import LogTail, Wal, create_segment
 
 _LOG: Final = logging.getLogger(__name__)
 
-_ORDER: Final = "new-cluster"  # the file that holds the new cluster's id
-_BACKUP: Final = "restore.backup"  # what that cluster is made of, unless of the member's own disk
-_NEXT: Final = "next"  # where the new directory is made
+# Names in the data directory.
+_REQUEST: Final = "new-cluster"  # holds the id of the cluster to create
+_BACKUP: Final = "restore.backup"  # its input; without one, the member's own data
+_NEXT: Final = "next"  # the new directory while it is built
 _STORE: Final = "store"
+_COPY: Final = "source"  # a working copy of a member's files
+# What file systems put into a new volume, and our own lock.
+_HARMLESS: Final = frozenset({LOCK, "lost+found", ".snapshot"})
+
+# The new cluster's snapshot stands for this entry, and its log starts after it.
+_FIRST_ENTRY: Final = EntryId(1, 1)
+_CHUNK_BYTES: Final = 1 << 20
 _ETCD_BLOCK_BYTES: Final = 512
 _ETCD_DIGEST_BYTES: Final = 32
-_PIECE_BYTES: Final = 1 << 20
 
-
-#: What stands in the way of a restore, in words for a person.
+#: What a restore raises, besides `ValueError` for input that is not a backup.
 RESTORE_ERRORS: Final = (StorageError, SnapshotRefusedError, StoreError, DiskError, OSError)
+
+#: Takes a label and the total size, and yields a callback for the bytes that are done.
+Progress = Callable[[str, int | None], AbstractContextManager[Callable[[int], None]]]
+#: Fills the store of an empty data directory, and returns it with the id of the old cluster.
+Loader = Callable[[Disk, EngineFactory], tuple[Engine, str]]
 
 
 class Restored(msgspec.Struct, frozen=True):
-    """What was made."""
+    """The result of a restore."""
 
     member: Member
     cluster_id: str
-    revision: int  # of the store: beyond all that the backup's cluster can have reached
+    revision: int
     keys: int
+    source_revision: int
+    source_origin: restoring.Origin | None
 
 
-def schedule(data: Path, cluster_id: str, backup: Path | None = None) -> None:
-    """Make the node's next start create a new cluster, from ``backup`` or from its own data."""
-    if backup is not None:
-        backup.rename(data / _BACKUP)
-        _sync(data)
-    temporary = data / f"{_ORDER}.tmp"
-    with temporary.open("w") as file:
-        file.write(cluster_id)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.rename(data / _ORDER)
-    _sync(data)
+class NotEmptyError(StorageError):
+    """The target of a restore already holds files."""
+
+    def __init__(self, names: list[str]) -> None:
+        super().__init__(f"the data directory is not empty: it holds {', '.join(names[:5])}")
 
 
-def finish_pending(data: Path, settings: NodeSettings) -> None:
-    """Do what was ordered, or finish it; before anything else uses the directory.
-
-    Raises one of `RESTORE_ERRORS`; another start tries again.
-    """
-    ordered, beside, backup = data / _ORDER, data / _NEXT, data / _BACKUP
-    if ordered.exists():
-        if beside.exists():
-            shutil.rmtree(beside)
-        identity = decode_identity((data / IDENTITY).read_bytes())
-        if not backup.exists() or identity.cluster_id is None:
-            _make(data, ordered.read_text(), settings, identity)
-        # Else the node was added to a cluster in the last moment: what is there stays.
-        ordered.unlink()
-        _sync(data)
-    if (beside / IDENTITY).exists():
-        for name in (_STORE, WAL, SNAPSHOTS, IDENTITY):
-            _take_place(beside / name, data / name)
-    if beside.exists():
-        shutil.rmtree(beside)
-    if backup.exists():
-        backup.unlink()
+def no_progress(_label: str, _total: int | None) -> AbstractContextManager[Callable[[int], None]]:
+    """Show no progress."""
+    return nullcontext(lambda _: None)
 
 
-def _make(data: Path, cluster_id: str, settings: NodeSettings, identity: Identity) -> None:
-    """Make the directory of the new cluster beside what is there."""
-    backup, member_id = data / _BACKUP, None
-    with ExitStack() as stack:
-        if backup.exists():
-            _LOG.info("making a new cluster, %s, out of a backup", cluster_id)
-            member_id = identity.member_id  # by which whoever asked for the cluster knows the node
-        else:
-            _LOG.info("making a new cluster, %s, out of this member's disk", cluster_id)
-            backup = saved_state(data, stack)
-        source = stack.enter_context(backup.open("rb"))
-        restored = restore_file(source, data / _NEXT, settings, cluster_id, member_id=member_id)
-    _LOG.info("%d keys at revision %d", restored.keys, restored.revision)
-
-
-def _take_place(new: Path, old: Path) -> None:
-    if new.exists():  # else it did before a crash
-        if old.is_dir():
-            shutil.rmtree(old)
-        new.rename(old)
-        _sync(old.parent)
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def saved_state(directory: Path, stack: ExitStack) -> Path:
-    """The state of the member whose disk this is, as a backup that goes with ``stack``.
-
-    No node may work there. Raises as `finish_pending` does.
-    """
-    disk = OsDisk(str(directory))
-    disk.lock()
-    stack.callback(disk.close)
-    engines = LmdbEngineFactory(str(directory / _STORE))
-    info = save_state(disk, engines, random.SystemRandom())
-    return directory / SNAPSHOTS / info.name
+# ---- restoring into an empty directory --------------------------------------------------------
 
 
 def restore_file(
@@ -180,109 +124,82 @@ def restore_file(
     data: Path,
     settings: NodeSettings,
     cluster_id: str,
-    show: Callable[[Iterator[bytes], int], Iterator[bytes]] = lambda pieces, _size: pieces,
+    progress: Progress = no_progress,
     *,
-    since: BinaryIO | None = None,
+    segments: Iterable[Segment] | None = None,
     member_id: NodeId | None = None,
 ) -> Restored:
-    """Make ``data``, which is empty, the directory of the first node of a new cluster.
+    """Restore a backup or an etcd snapshot, and replay ``segments`` on top.
 
-    ``show`` is given the pieces of the backup and its size, and hands them on. ``since`` has what
-    changed after the backup, as pieces of an archive; None: they follow it in ``source``, if there
-    are any. Raises as `finish_pending` does, and ValueError if ``source`` is no backup.
+    By default those are the segments that follow the backup in its file, if there are any.
     """
-    info = read_info(source)
-    disk = OsDisk(str(data))
-    disk.lock()
-    try:
-        return restore(
-            disk,
-            LmdbEngineFactory(str(data / _STORE)),
-            random.SystemRandom(),
-            settings,
-            cluster_id=cluster_id,
-            info=info,
-            pieces=show(_pieces(source, info.size_bytes), info.size_bytes),
-            since=_changes(source if since is None else since, info, is_behind=since is None),
-            member_id=member_id,
+    with ExitStack() as stack:
+        loader: Loader
+        if etcd_snapshot.is_snapshot(source):
+            loader = partial(_load_etcd, source)
+        else:
+            info = read_info(source)
+            advance = stack.enter_context(progress("restore", info.size_bytes))
+            loader = partial(load_backup, info, _chunks(source, info.size_bytes, advance))
+            segments = _appended_segments(source, info) if segments is None else segments
+        return _restore_into(
+            data, loader, settings, cluster_id, segments or (), member_id=member_id
         )
-    finally:
-        disk.close()
 
 
-def verify_file(source: BinaryIO) -> None:
-    """Read a backup, and the changes that may follow it. Raises `ValueError` if one is damaged."""
-    source.seek(0)
-    info = read_info(source)
-    checksum = Checksum()
-    for piece in _pieces(source, info.size_bytes):
-        checksum.update(piece)
-    checksum.verify()
-    try:
-        for _ in _changes(source, info, is_behind=True):
-            pass
-    except StoreError as error:
-        raise ValueError(str(error)) from None
+def restore_member(
+    directory: Path, data: Path, settings: NodeSettings, cluster_id: str
+) -> Restored:
+    """Restore the data directory of a stopped member, which is only read.
 
-
-def _changes(file: BinaryIO, info: SnapshotInfo, *, is_behind: bool) -> Iterator[Revision]:
-    """What changed since a backup. ``is_behind``: the file has the backup first."""
-    if is_behind:
-        file.seek(info.size_bytes)
-        if file.read(len(MAGIC)) != MAGIC:
-            return
-        file.seek(info.size_bytes)
-    try:
-        for piece in read_pieces(file):
-            yield from piece.revisions
-    except ValueError as error:
-        raise StoreError(str(error)) from None
-
-
-def read_info(source: BinaryIO) -> SnapshotInfo:
-    """What header and trailer of a backup say. Raises `ValueError` if they are none."""
-    meta, blob_bytes = decode_header(source.read(HEADER_BYTES))
-    source.seek(HEADER_BYTES + blob_bytes)
-    tail = source.read(TRAILER_BYTES + _ETCD_BLOCK_BYTES + _ETCD_DIGEST_BYTES)
-    padding = etcd_padding(HEADER_BYTES + blob_bytes + TRAILER_BYTES)
-    behind = tail[TRAILER_BYTES:]
-    is_of_etcd = behind.startswith(padding) and len(behind) == len(padding) + _ETCD_DIGEST_BYTES
-    if is_of_etcd or behind.startswith(MAGIC):
-        tail = tail[:TRAILER_BYTES]
-    return describe_file(meta, blob_bytes, tail[: TRAILER_BYTES + 1])
-
-
-def etcd_padding(size_bytes: int) -> bytes:
-    """What stands between a backup and its SHA-256 in a file that `etcdctl snapshot save` made.
-
-    It takes only files whose size is a multiple of this, and the checksum.
+    The whole log is applied: its end may be committed although this member never learned that.
     """
-    return bytes(-size_bytes % _ETCD_BLOCK_BYTES)
+    with ExitStack() as stack:
+        with suppress(FileNotFoundError):  # a copy may lack the lock file
+            lock = stack.enter_context((directory / LOCK).open("rb"))
+            try:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise DirectoryLockedError(str(directory)) from None
+        loader = partial(_load_member, directory, data / _COPY)
+        return _restore_into(data, loader, settings, cluster_id)
 
 
-def _pieces(source: BinaryIO, size_bytes: int) -> Iterator[bytes]:
-    source.seek(0)
-    while piece := source.read(min(_PIECE_BYTES, size_bytes)):
-        size_bytes -= len(piece)
-        yield piece
-
-
-# The new cluster's log begins after its founding entry, which the snapshot stands for.
-FOUNDING_ENTRY: Final = EntryId(1, 1)
-# Of a log that is only read.
-_SEGMENT_BYTES: Final = 1 << 16
-_LOG_BYTES_MAX: Final = 1 << 20
-
-
-# What file systems put into a fresh volume, and the lock that the caller holds.
-_HARMLESS: Final = frozenset({LOCK, "lost+found", ".snapshot"})
-
-
-class NotEmptyError(StorageError):
-    """A backup is restored into an empty directory only."""
-
-    def __init__(self, names: list[str]) -> None:
-        super().__init__(f"the data directory is not empty: it holds {', '.join(names[:5])}")
+def _restore_into(
+    data: Path,
+    loader: Loader,
+    settings: NodeSettings,
+    cluster_id: str,
+    segments: Iterable[Segment] = (),
+    *,
+    member_id: NodeId | None = None,
+) -> Restored:
+    """Run `restore` on the file system, and leave ``data`` as it was if that fails."""
+    existed = data.exists()
+    with _locked(data) as disk:
+        engines = LmdbEngineFactory(str(data / _STORE))
+        try:
+            return restore(
+                disk,
+                engines,
+                SystemRandom(),
+                settings,
+                loader,
+                cluster_id=cluster_id,
+                now_ms=now_ms(),
+                segments=segments,
+                member_id=member_id,
+            )
+        except NotEmptyError:
+            raise
+        except Exception:
+            with suppress(StoreError):  # closes the store, wherever the failure left it
+                engines.rebuild("the restore failed").close()
+            for name in (_COPY, _STORE, SNAPSHOTS, WAL):
+                shutil.rmtree(data / name, ignore_errors=True)
+            if not existed:
+                shutil.rmtree(data, ignore_errors=True)
+            raise
 
 
 def restore(
@@ -290,152 +207,97 @@ def restore(
     engines: EngineFactory,
     rng: Random,
     settings: NodeSettings,
+    loader: Loader,
     *,
     cluster_id: str,
-    info: SnapshotInfo,
-    pieces: Iterable[bytes],
-    since: Iterable[Revision] = (),
+    now_ms: int,
+    segments: Iterable[Segment] = (),
     member_id: NodeId | None = None,
 ) -> Restored:
-    """Fill the empty directory of ``disk``; blocking.
-
-    Args:
-        disk: of the new node's data directory, held by nobody else.
-        engines: of the same directory.
-        rng: draws the new member's id.
-        settings: name and addresses of the new node.
-        cluster_id: never used before.
-        info: what header and trailer of the backup say.
-        pieces: its bytes, in order.
-        since: what changed after it.
-        member_id: of the node; None: a new one is drawn.
-
-    Raises:
-        StorageError, StoreError, DiskError: nothing can be started from the directory then; it
-            is to be emptied before another attempt.
-    """
+    """Fill an empty data directory. Blocks. ``member_id`` defaults to a random one."""
     identity = create_identity(rng) if member_id is None else Identity(member_id)
     member = Member(identity.member_id, settings.name, settings.peer_url, settings.client_url)
-    run_task(disk, _receive(info, pieces))
-    engines.rebuild("a backup is restored")
-    building = engines.start_install()
-    run_task(disk, load(info.name, building))
-    engine = building.finish()
-    revision = restoring.restore(engine, FOUNDING_ENTRY.index, since)
+    run_task(disk, _prepare())
+    engine, parent_id = loader(disk, engines)
+    if parent_id == cluster_id:
+        raise StorageError(f"the data is from cluster {cluster_id}: the new one needs another id")
+    origin = restoring.read_origin(engine)
+    source_revision = restoring.restore(
+        engine, _FIRST_ENTRY.index, segments, parent_id=parent_id, now_ms=now_ms
+    )
     store = Store(engine)
-    conf = initial_configuration((member,))
     meta = SnapshotMeta(
         cluster_id=cluster_id,
-        last=FOUNDING_ENTRY,
-        config_index=FOUNDING_ENTRY.index,
-        conf=conf,
+        last=_FIRST_ENTRY,
+        config_index=_FIRST_ENTRY.index,
+        conf=founding_configuration((member,)),
         chain_hash=store.chain_hash,
-        revision=revision,
+        revision=store.revision,
         state_bytes=engine.size_bytes(),
         record_format=FORMAT,
     )
     copy = engine.start_copy()
     try:
-        run_task(disk, _begin_log(identity, meta, copy, rng, settings.segment_bytes))
+        run_task(disk, _start_log(identity, meta, copy, rng, settings.segment_bytes))
     finally:
         copy.close()
-    keys = store.key_count
     engines.close_clean(engine)
-    adopted = msgspec.structs.replace(identity, cluster_id=cluster_id)
-    run_task(disk, write_identity(adopted))
-    return Restored(member, cluster_id, revision, keys)
+    run_task(disk, write_identity(msgspec.structs.replace(identity, cluster_id=cluster_id)))
+    return Restored(member, cluster_id, store.revision, store.key_count, source_revision, origin)
 
 
-def save_state(disk: Disk, engines: EngineFactory, rng: Random) -> SnapshotInfo:
-    """Write the state on a member's disk, which no node works on, as a snapshot beside the others.
-
-    With all that is in its log: the member may not have heard yet that the end of it is committed,
-    and clients may have been told. The member's next start removes the file, if nobody does before.
-    Blocking. Raises StorageError, StoreError, DiskError.
-    """
-    recovered, store = _open(disk, engines, rng)
-    cluster_id, snapshot = recovered.identity.cluster_id, recovered.snapshot
-    assert cluster_id is not None
-    last = recovered.entries[-1].id if recovered.entries else recovered.base
-    if snapshot is None or snapshot.meta.last != last:
-        meta = SnapshotMeta(
-            cluster_id=cluster_id,
-            last=last,
-            config_index=recovered.base_config_index,
-            conf=recovered.base_conf,
-            chain_hash=store.chain_hash,
-            revision=store.revision,
-            state_bytes=store.engine.size_bytes(),
-            record_format=FORMAT,
-        )
-        copy = store.engine.start_copy()
-        try:
-            snapshot = run_task(disk, write_snapshot(meta, copy))
-        finally:
-            copy.close()
-    engines.close_clean(store.engine)
-    run_task(disk, recovered.wal.close())
-    return snapshot
+def load_backup(
+    info: SnapshotInfo, chunks: Iterable[bytes], disk: Disk, engines: EngineFactory
+) -> tuple[Engine, str]:
+    """Verify a backup and load it. A `Loader`, given its first two arguments."""
+    receiver = SnapshotReceiver(info)
+    run_task(disk, receiver.start())
+    for chunk in chunks:
+        run_task(disk, receiver.write(receiver.received_bytes, chunk))
+    run_task(disk, receiver.finish())
+    engines.rebuild("a backup is being restored")
+    install = engines.start_install()
+    run_task(disk, load(info.name, install))
+    disk.perform((Unlink(f"{SNAPSHOTS}/{info.name}"),))
+    return install.finish(), info.meta.cluster_id
 
 
-def read_all(data: Path) -> int:
-    """Open a directory as the start of its node does, and read every key; how many there are.
-
-    Blocking. Raises as `finish_pending` does.
-    """
-    disk = OsDisk(str(data))
-    disk.lock()
-    try:
-        engines = LmdbEngineFactory(str(data / _STORE))
-        recovered, store = _open(disk, engines, random.SystemRandom())
-        wanted: Range | None = Range()
-        count = 0
-        while wanted is not None:
-            page = read_range(store.engine, store.revision, wanted)
-            count += page.count
-            wanted = None if page.resume is None else Range(start=page.resume)
-        if count != store.key_count:
-            raise StoreError(f"{count} of {store.key_count} keys can be read")
-        engines.close_clean(store.engine)
-        run_task(disk, recovered.wal.close())
-    finally:
-        disk.close()
-    return count
+def _load_etcd(source: BinaryIO, _disk: Disk, engines: EngineFactory) -> tuple[Engine, str]:
+    engine = engines.rebuild("an etcd snapshot is being restored")
+    etcd_snapshot.load(source, engine)
+    return engine, etcd_snapshot.name_of(source)
 
 
-def _open(disk: Disk, engines: EngineFactory, rng: Random) -> tuple[Recovered, Store]:
-    """What is on a member's disk, with all that is in its log."""
-    recovered = run_task(
-        disk, open_storage(rng, segment_bytes=_SEGMENT_BYTES, log_bytes_max=_LOG_BYTES_MAX)
-    )
-    if recovered.identity.cluster_id is None:
-        raise StorageError("it is the data directory of a node that belongs to no cluster yet")
-    return recovered, run_task(disk, open_store(recovered, engines, recovered.last_index))
+def _load_member(
+    directory: Path, copy: Path, _disk: Disk, engines: EngineFactory
+) -> tuple[Engine, str]:
+    # Recovery rewrites the identity and the log, so it works on copies. It only reads or unlinks
+    # snapshots, so links to them are enough. The store is rebuilt from both.
+    for name in (".", WAL, SNAPSHOTS):
+        (copy / name).mkdir(mode=0o700)
+    for file in (directory / IDENTITY, *(directory / WAL).iterdir()):
+        shutil.copyfile(file, copy / file.relative_to(directory))
+    for file in (directory / SNAPSHOTS).glob("*"):
+        (copy / SNAPSHOTS / file.name).symlink_to(file.resolve())
+    store, cluster_id = _open_store(OsDisk(str(copy)), engines)
+    shutil.rmtree(copy)
+    return store.engine, cluster_id
 
 
-def _receive(info: SnapshotInfo, pieces: Iterable[bytes]) -> DiskTask[None]:
-    """Copy the backup into the directory, verified."""
+def _prepare() -> DiskTask[None]:
     (names,) = yield (Listdir(ROOT),)
     assert isinstance(names, list)
-    found = sorted(name for name, _ in names if name not in _HARMLESS)
-    if found:
+    if found := sorted(name for name, _ in names if name not in _HARMLESS):
         raise NotEmptyError(found)
     yield (Mkdir(SNAPSHOTS), Mkdir(WAL), FsyncDir(ROOT))
-    receiver = SnapshotReceiver(info)
-    yield from receiver.start()
-    for piece in pieces:
-        yield from receiver.write(receiver.received_bytes, piece)
-    yield from receiver.finish()
 
 
-def _begin_log(
+def _start_log(
     identity: Identity, meta: SnapshotMeta, copy: EngineCopy, rng: Random, segment_bytes: int
 ) -> DiskTask[None]:
-    """Snapshot and log of the new cluster, in the place of the backup."""
-    (names,) = yield (Listdir(SNAPSHOTS),)
-    assert isinstance(names, list)
+    """Write the new cluster's snapshot, and a log that starts with it."""
     info = yield from write_snapshot(meta, copy)
-    hard_state = HardState(term=FOUNDING_ENTRY.term, vote=None, commit=FOUNDING_ENTRY.index)
+    hard_state = HardState(term=_FIRST_ENTRY.term, vote=None, commit=_FIRST_ENTRY.index)
     tail = LogTail(sequence=0, crc=0, last=EntryId(0, 0), hard_state=HardState())
     segment = yield from create_segment(
         number=1,
@@ -454,5 +316,189 @@ def _begin_log(
     )
     yield from wal.append_snapshot(info, installs=True, hard_state=hard_state)
     yield (Close(segment.handle),)
-    backups = [name for name, _ in names if name != info.name]
-    yield (*(Unlink(f"{SNAPSHOTS}/{name}") for name in backups), FsyncDir(SNAPSHOTS))
+
+
+def count_keys(data: Path) -> int:
+    """Open a data directory as a node would, read every key, and return their number."""
+    with _locked(data) as disk:
+        engines = LmdbEngineFactory(str(data / _STORE))
+        store, _ = _open_store(disk, engines)
+        query: Range | None = Range()
+        count = 0
+        while query is not None:
+            page = read_range(store.engine, store.revision, query)
+            count += page.count
+            query = None if page.resume is None else Range(start=page.resume)
+        if count != store.key_count:
+            raise StoreError(f"only {count} of {store.key_count} keys can be read")
+        engines.close_clean(store.engine)
+    return count
+
+
+def _open_store(disk: Disk, engines: EngineFactory) -> tuple[Store, str]:
+    """Recover a data directory and apply its whole log. Return the store and the cluster id."""
+    # Small limits, because this log is only read.
+    recovery = open_storage(SystemRandom(), segment_bytes=1 << 16, log_bytes_max=1 << 20)
+    recovered = run_task(disk, recovery)
+    try:
+        if recovered.identity.cluster_id is None:
+            raise StorageError("it is the data directory of a node that belongs to no cluster yet")
+        store = run_task(disk, open_store(recovered, engines, recovered.last_index))
+    finally:
+        run_task(disk, recovered.wal.close())
+    return store, recovered.identity.cluster_id
+
+
+@contextmanager
+def _locked(data: Path) -> Iterator[OsDisk]:
+    disk = OsDisk(str(data))
+    disk.lock()
+    try:
+        yield disk
+    finally:
+        disk.close()
+
+
+# ---- restoring in place -----------------------------------------------------------------------
+
+
+def schedule(data: Path, cluster_id: str, backup: Path | None = None) -> None:
+    """Make the node's next start create a new cluster, from ``backup`` or from its own data."""
+    if backup is not None:
+        backup.rename(data / _BACKUP)
+        sync_directory(data)
+    temporary = data / f"{_REQUEST}.tmp"
+    with temporary.open("w") as file:
+        file.write(cluster_id)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.rename(data / _REQUEST)
+    sync_directory(data)
+
+
+def finish_pending(data: Path, settings: NodeSettings) -> None:
+    """Carry out or complete a scheduled restore, before anything else uses the directory.
+
+    Raises one of `RESTORE_ERRORS`, in which case the next start tries again.
+    """
+    request, new, backup = data / _REQUEST, data / _NEXT, data / _BACKUP
+    if request.exists():
+        if new.exists():
+            shutil.rmtree(new)
+        identity = decode_identity((data / IDENTITY).read_bytes())
+        # A node that joined a cluster just after it received a backup keeps that cluster's data.
+        if not backup.exists() or identity.cluster_id is None:
+            _build_next(data, request.read_text(), settings, identity)
+        request.unlink()
+        sync_directory(data)
+    if (new / IDENTITY).exists():
+        for name in (_STORE, WAL, SNAPSHOTS, IDENTITY):
+            _move(new / name, data / name)
+    if new.exists():
+        shutil.rmtree(new)
+    if backup.exists():
+        backup.unlink()
+
+
+def _build_next(data: Path, cluster_id: str, settings: NodeSettings, identity: Identity) -> None:
+    if (data / _BACKUP).exists():
+        _LOG.info("creating cluster %s from a backup", cluster_id)
+        with (data / _BACKUP).open("rb") as source:
+            # The operator already knows the node by its member id.
+            restored = restore_file(
+                source, data / _NEXT, settings, cluster_id, member_id=identity.member_id
+            )
+    else:
+        _LOG.info("creating cluster %s from this member's data", cluster_id)
+        restored = restore_member(data, data / _NEXT, settings, cluster_id)
+    _LOG.info("%d keys at revision %d", restored.keys, restored.revision)
+
+
+def _move(new: Path, old: Path) -> None:
+    if new.exists():  # otherwise it was moved before a crash
+        if old.is_dir():
+            shutil.rmtree(old)
+        new.rename(old)
+        sync_directory(old.parent)
+
+
+# ---- reading backup files ---------------------------------------------------------------------
+
+
+def identify(source: BinaryIO) -> tuple[str, int | None]:
+    """Return the cluster id and revision of a backup, or a name for an etcd snapshot."""
+    if etcd_snapshot.is_snapshot(source):
+        return etcd_snapshot.name_of(source), None
+    meta = read_info(source).meta
+    return meta.cluster_id, meta.revision
+
+
+def payload_bytes(source: BinaryIO, *, has_segments: bool) -> int:
+    """Return how much of a file a restore needs, with or without the segments appended to it."""
+    if etcd_snapshot.is_snapshot(source):
+        return source.seek(0, os.SEEK_END)
+    size_bytes = read_info(source).size_bytes
+    source.seek(size_bytes)
+    is_appended = has_segments and source.read(len(MAGIC)) == MAGIC
+    return source.seek(0, os.SEEK_END) if is_appended else size_bytes
+
+
+def verify_file(source: BinaryIO, scratch: Path) -> None:
+    """Raise `ValueError` unless `restore_file` can be expected to accept ``source``."""
+    try:
+        if etcd_snapshot.is_snapshot(source):
+            # Only an import shows whether everything in it can be stored.
+            with tempfile.TemporaryDirectory(prefix="restore-", dir=scratch) as directory:
+                engines = LmdbEngineFactory(directory)
+                engine = engines.rebuild("an etcd snapshot is being checked")
+                try:
+                    etcd_snapshot.load(source, engine)
+                finally:
+                    engines.close_clean(engine)
+            return
+        info, checksum = read_info(source), Checksum()
+        for chunk in _chunks(source, info.size_bytes, lambda _: None):
+            checksum.update(chunk)
+        checksum.verify()
+        segments = _appended_segments(source, info)
+        for _ in restoring.check_continuity(segments, info.meta.cluster_id, info.meta.revision):
+            pass
+    except StoreError as error:
+        raise ValueError(str(error)) from None
+
+
+def read_info(source: BinaryIO) -> SnapshotInfo:
+    """Read the header and trailer of a backup. Raise `ValueError` if they are invalid."""
+    source.seek(0)
+    meta, blob_bytes = decode_header(source.read(HEADER_BYTES))
+    source.seek(HEADER_BYTES + blob_bytes)
+    tail = source.read(TRAILER_BYTES + _ETCD_BLOCK_BYTES + _ETCD_DIGEST_BYTES)
+    padding = etcd_padding(HEADER_BYTES + blob_bytes + TRAILER_BYTES)
+    extra = tail[TRAILER_BYTES:]
+    is_from_etcdctl = extra.startswith(padding) and len(extra) == len(padding) + _ETCD_DIGEST_BYTES
+    if is_from_etcdctl or extra.startswith(MAGIC):
+        tail = tail[:TRAILER_BYTES]
+    return describe_file(meta, blob_bytes, tail[: TRAILER_BYTES + 1])
+
+
+def etcd_padding(size_bytes: int) -> bytes:
+    """Return the padding before the SHA-256 that `etcdctl snapshot save` expects after a backup."""
+    return bytes(-size_bytes % _ETCD_BLOCK_BYTES)
+
+
+def _appended_segments(file: BinaryIO, info: SnapshotInfo) -> Iterator[Segment]:
+    file.seek(info.size_bytes)
+    if file.read(len(MAGIC)) == MAGIC:
+        file.seek(info.size_bytes)
+        try:
+            yield from read_segments(file)
+        except ValueError as error:
+            raise StoreError(str(error)) from None
+
+
+def _chunks(source: BinaryIO, size_bytes: int, advance: Callable[[int], None]) -> Iterator[bytes]:
+    source.seek(0)
+    while chunk := source.read(min(_CHUNK_BYTES, size_bytes)):
+        size_bytes -= len(chunk)
+        yield chunk
+        advance(len(chunk))

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import wraps
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar, cast
+from typing import BinaryIO, Final, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -29,7 +29,6 @@ from raftkv.client import (
 )
 from raftkv.client.arguments import ArgumentError
 from raftkv.client.identity import find_identity
-from raftkv.client.model import JsonObject
 from raftkv.client.wire import parse_endpoint
 from raftkv.text_files import BYTE_ORDER_MARK, decode_text
 
@@ -208,13 +207,6 @@ def read_input(source: BinaryIO, what: str) -> bytes:
     if source.isatty():
         click.echo(f"Enter {what}, then press Ctrl-D on an empty line.", err=True)
     return source.read()
-
-
-def cluster_id_of(status: JsonObject) -> str | None:
-    """Return the cluster ID, or None outside a cluster. Raise ClientError during startup."""
-    if status["cluster_id"] is None and status["state"] == "joining":
-        raise ClientError("the node has only just started: try again")
-    return cast("str | None", status["cluster_id"])
 
 
 def bytes_of(argument: str) -> bytes:

@@ -42,11 +42,3 @@ def key_counter(
     ) as progress:
         task = progress.add_task(what, total=total)
         yield lambda count: progress.advance(task, count)
-
-
-def counted(chunks: Iterator[bytes], size_bytes: int, *, what: str) -> Iterator[bytes]:
-    """Yield the chunks while showing a progress bar."""
-    with bar(what, size_bytes) as advance:
-        for chunk in chunks:
-            yield chunk
-            advance(len(chunk))

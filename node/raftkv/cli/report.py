@@ -1,46 +1,56 @@
-"""What a command that runs in a Job tells: its result, printed and in the file of --report."""
+"""The --report option, through which a Kubernetes Job passes its result to the operator."""
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from raftkv.cli.common import Form, Session
-from raftkv.cli.printing import print_answer, print_json_line
+from raftkv.backup.errors import BackupError
+from raftkv.cli.common import CommandError, Form, Session
+from raftkv.cli.printing import print_answer, print_json_line, print_note
 
 report_option: Final = click.option(
     "--report",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Write the result there too, as a line of JSON; if it failed, with the reason as `error`.",
+    help="Also write the result to this file as one line of JSON, with `error` after a failure.",
 )
 
 
-def report_result(
-    session: Session,
-    report: Path | None,
-    work: Callable[[], Mapping[str, Any]],
-    sentence: Callable[[Mapping[str, Any]], str],
-) -> None:
-    """Do ``work`` and tell its result, for people as a ``sentence``; or write why it failed."""
+@contextmanager
+def reporting_errors(
+    report: Path | None = None, status: Mapping[str, Any] | None = None
+) -> Iterator[None]:
+    """End the command at a `BackupError`, and write any failure to the report."""
     try:
-        result = work()
+        yield
+    except BackupError as error:
+        code = {} if error.code is None else {"code": error.code}
+        write_report(report, {**(status or {}), "error": str(error), **code})
+        raise CommandError(str(error)) from None
     except click.ClickException as error:
-        write_report(report, {"error": error.format_message()})
+        write_report(report, {**(status or {}), "error": error.format_message()})
         raise
+
+
+def report_result(
+    session: Session, report: Path | None, result: Mapping[str, Any], summary: str
+) -> None:
+    """Write a result to the report and print it: ``summary`` on a terminal, otherwise JSON."""
     write_report(report, result)
     if session.form is Form.TABLE:
-        print_answer(session.form, result, sentence(result))
+        print_answer(session.form, result, summary)
     else:
         print_json_line(result)
 
 
 def write_report(report: Path | None, result: Mapping[str, Any]) -> None:
-    """Replace what the file of --report says, if there is one."""
+    """Replace the content of the report file, if there is one."""
     if report is not None:
         try:
             report.write_text(json.dumps(result, ensure_ascii=False) + "\n")
         except OSError as error:
-            click.echo(f"Note: cannot write {report}: {error.strerror}", err=True)
+            print_note(f"Note: cannot write {report}: {error.strerror}")

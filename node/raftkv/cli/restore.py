@@ -1,29 +1,59 @@
-"""`raftkv restore` and `new-cluster`: a new cluster out of a backup, or of a member's disk."""
+"""`raftkv restore`, `restore run` and `new-cluster`."""
 
-import random
+import asyncio
+import secrets
 import shutil
 import sys
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import BinaryIO, Final
+from typing import Any, Final
 
 import click
 
-from raftkv.backup.restore import RESTORE_ERRORS, restore_file, saved_state, schedule
+from raftkv.backup import upload
+from raftkv.backup.errors import BackupError, NoBackupError
+from raftkv.backup.restore import (
+    RESTORE_ERRORS,
+    Restored,
+    restore_file,
+    restore_member,
+    schedule,
+)
+from raftkv.backup.source import Source, find_newer, open_file, open_source
+from raftkv.backup.times import format_time, parse_time
+from raftkv.cli.backup import access_wait_option, run_with_access
 from raftkv.cli.common import CommandError, Form, Session, client_options, note_unused
-from raftkv.cli.printing import print_answer
-from raftkv.cli.progress import counted
-from raftkv.cli.quantity_types import before_option
+from raftkv.cli.printing import print_answer, print_note
+from raftkv.cli.progress import bar
+from raftkv.cli.report import report_option, report_result, reporting_errors
 from raftkv.client import Client, ClientError
-from raftkv.kv.archive import encode_piece
 from raftkv.node.settings import NodeSettings
-from raftkv.storage.errors import StorageError
+from raftkv.storage.errors import CorruptionError, SnapshotRefusedError, StorageError
 from raftkv.storage.identity import decode_identity
 from raftkv.storage.layout import IDENTITY
 
-_PIECE_BYTES: Final = 1 << 20
+
+def _parse_before(_context: click.Context, _option: object, text: str | None) -> int | None:
+    try:
+        return None if text is None else parse_time(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+_before_option: Final = click.option(
+    "--before",
+    "before_ms",
+    metavar="TIME",
+    callback=_parse_before,
+    help="Restore the state at this time, such as 2026-12-18T03:17:00Z. `raftkv backups` lists the"
+    " possible times.  [default: the newest state]",
+)
+_cluster_id_option: Final = click.option(
+    "--cluster-id",
+    callback=lambda _context, _option, value: value or secrets.token_hex(16),
+    help="The new cluster's id, which must never have been used.  [default: random]",
+)
 
 
 @click.command("restore")
@@ -32,23 +62,23 @@ _PIECE_BYTES: Final = 1 << 20
     "--data",
     required=True,
     type=click.Path(file_okay=False, path_type=Path),
-    help="The new node's data directory: empty, or not there yet.",
+    help="The new node's data directory, which must be empty or missing.",
 )
 @click.option("--id", "name", required=True, help="The new node's name, as in `raftkv node --id`.")
 @click.option(
     "--peer-url",
     required=True,
     metavar="HOST:PORT",
-    help="Where its peers will find it: its --peer-addr, as others reach it.",
+    help="The address at which other nodes will reach its --peer-addr.",
 )
 @click.option(
     "--client-url",
     required=True,
     metavar="URL",
-    help="Where clients will find it: http://HOST:PORT.",
+    help="The address at which clients will reach it: http://HOST:PORT.",
 )
-@click.option("--cluster-id", help="Of the new cluster; never used before. Default: random.")
-@before_option
+@_cluster_id_option
+@_before_option
 def restore_command(
     source: str,
     *,
@@ -56,90 +86,172 @@ def restore_command(
     name: str,
     peer_url: str,
     client_url: str,
-    cluster_id: str | None,
+    cluster_id: str,
     before_ms: int | None,
 ) -> None:
-    """Make the first node of a NEW cluster out of SOURCE: a backup, or a member's data directory.
+    """Create the first node of a NEW cluster from a backup, etcd snapshot or data directory.
 
-    A backup is a file, a URL such as s3://BUCKET/FOLDER/FILE, or - for standard input, which is
-    kept beside the data until it is verified. Of a folder that `raftkv backup run` writes to, it is
-    the newest verified backup, with all that `raftkv backup follow` has written since; or the state
-    of any moment, with --before. `raftkv backups` lists what there is.
+    SOURCE is only read. It can be:
 
-    So a cluster comes back of which only copies of its disks are left, or too few members: take
-    the directory of the member with the longest log, or a copy of it; no node may use it meanwhile.
+    \b
+    - a backup or an etcd snapshot: a file, a URL, or - for standard input;
+    - a folder of backups: its newest state is restored, or the one at --before;
+    - a stopped member's data directory, or a copy. Of several, take the one whose
+      last log entry has the highest term, and among those the highest index.
+      A longer log with a lower term can lack committed writes.
 
-    A backup is verified before anything is written. The new cluster has an id of its own, and
-    its revisions go on far beyond the backup's, so that nothing a client still holds of the old
-    one (ETags, watch positions, fencing tokens) can be mistaken. Keys and values come back;
-    leases, locks and history do not.
+    The new cluster has its own id and far higher revisions, so no ETag, watch position or fencing
+    token of the old one matches. Leases and locks get their full TTL. History is not restored.
 
-    Start the node with `raftkv node --id NAME --data DIR ...`, without --peers; grow the cluster
-    with `raftkv members add`. Never start nodes of the old cluster beside it under the same names.
-    """
+    Start the node with `raftkv node --id NAME --data DIR ...`, without --peers, and add members
+    with `raftkv members add`. Never start nodes of the old cluster under the same names.
+    """  # noqa: D301 - click needs the control character
     settings = NodeSettings(name=name, peer_url=peer_url, client_url=client_url, version="")
+    path, origin = Path(source), ""
+    if source != "-" and "://" not in source and not path.exists():
+        raise click.BadParameter(f"there is no {source}", param_hint="SOURCE")
+    is_member = "://" not in source and (path / IDENTITY).exists()
+    if is_member and data.resolve().is_relative_to(path.resolve()):
+        raise click.BadParameter(f"it must be outside {source}", param_hint="--data")
+    if source == "-" or is_member or path.is_file():
+        note_unused("for a single backup", "before_ms")
+        before_ms = None
     try:
-        with ExitStack() as stack:
-            content, place, since = _open(source, before_ms, data, stack)
-            cluster_id = cluster_id or f"{random.SystemRandom().getrandbits(128):032x}"
-            show = partial(counted, what="restore")
-            restored = restore_file(content, data, settings, cluster_id, show, since=since)
-    except ValueError as error:
-        raise CommandError(f"{source} is no backup that can be restored: {error}") from None
+        with reporting_errors(), ExitStack() as stack:
+            if is_member:
+                restored = restore_member(path, data, settings, cluster_id)
+            else:
+                opened = _read_stdin(data) if source == "-" else open_source(source, before_ms)
+                stack.enter_context(opened.content)
+                restored = _restore_source(opened, data, settings, cluster_id)
+                origin = "" if opened.url == source else f", from {opened.url}"
     except RESTORE_ERRORS as error:
         raise CommandError(f"cannot restore {source} into {data}: {error}") from None
-    sentence = (
+    summary = (
         f"{data}: member {restored.member.id:016x} ({name}) of new cluster {restored.cluster_id}, "
-        f"{restored.keys} keys at revision {restored.revision}"
+        f"{restored.keys} keys at revision {restored.revision}{origin}"
     )
-    if place != source:
-        sentence += f", from {place}"
-    print_answer(Form.TABLE, None, sentence)
+    print_answer(Form.TABLE, None, summary)
 
 
-def _open(
-    source: str, before_ms: int | None, data: Path, stack: ExitStack
-) -> tuple[BinaryIO, str, BinaryIO | None]:
-    """The backup that ``source`` means, where it is, and what changed since, if that is known."""
-    if source == "-":
-        note_unused("for one backup", "before_ms")
-        return _from_input(data, stack), source, None
-    path = Path(source)
-    if "://" not in source:
-        if not path.exists():
-            raise click.BadParameter(f"there is no {source}", param_hint="SOURCE")
-        is_member = (path / IDENTITY).exists()
-        if is_member or not path.is_dir():
-            note_unused("for one backup", "before_ms")
-            file = saved_state(path, stack) if is_member else path
-            return stack.enter_context(file.open("rb")), source, None
-    # Brings a large library along.
-    from raftkv.cli.archive import open_source  # noqa: PLC0415
-
-    found = open_source(source, before_ms)
-    # All of it is read, and found to be sound, before anything is made.
-    since = _temporary(data, stack)
-    for piece in found.changes:
-        since.write(encode_piece(piece))
-    since.seek(0)
-    return stack.enter_context(found.content), found.place, since
+def _restore_source(
+    source: Source, data: Path, settings: NodeSettings, cluster_id: str
+) -> Restored:
+    if (newer := find_newer(source)) is not None:
+        print_note(f"Note: this does not include the newer data in {newer.describe()}")
+    segments = None if source.at_ms is None else source.segments
+    try:
+        return restore_file(source.content, data, settings, cluster_id, bar, segments=segments)
+    except (ValueError, SnapshotRefusedError, CorruptionError) as error:
+        raise source.unusable(error) from None
 
 
-def _from_input(data: Path, stack: ExitStack) -> BinaryIO:
-    """Standard input as a file, since the end of a backup says how to read it."""
+def _read_stdin(data: Path) -> Source:
+    """Spool standard input beside ``data``, because a backup is read from both ends."""
     if sys.stdin.isatty():
         raise click.UsageError("nothing is piped in: raftkv restore - ... < FILE")
-    copy = _temporary(data, stack)
-    shutil.copyfileobj(sys.stdin.buffer, copy, _PIECE_BYTES)
-    copy.seek(0)
-    return copy
-
-
-def _temporary(data: Path, stack: ExitStack) -> BinaryIO:
-    """A file without a name beside ``data``, where there should be room."""
     data.parent.mkdir(parents=True, exist_ok=True)
-    file = TemporaryFile(dir=data.parent, prefix=f"{data.name}-restore-")  # noqa: SIM115
-    return stack.enter_context(file)
+    copy = TemporaryFile(dir=data.parent, prefix=f"{data.name}-restore-")  # noqa: SIM115
+    shutil.copyfileobj(sys.stdin.buffer, copy)
+    return open_file(copy, "-")
+
+
+@click.command("restore run")
+@click.option(
+    "--from",
+    "url",
+    required=True,
+    metavar="URL",
+    help="A folder of backups, one backup, or an etcd snapshot.",
+)
+@_cluster_id_option
+@_before_option
+@click.option(
+    "--if-present",
+    is_flag=True,
+    help="If the folder is missing or has no backups at all, succeed without restoring.",
+)
+@click.option(
+    "--discard-newer",
+    metavar="CLUSTER",
+    help="Restore although this cluster, which replaced the source, has newer backups.",
+)
+@click.option(
+    "--backups-to",
+    metavar="URL",
+    envvar="RAFTKV_BACKUPS_TO",
+    help="Also check for newer backups in this folder.  [env: RAFTKV_BACKUPS_TO]",
+)
+@access_wait_option
+@report_option
+@client_options
+def restore_run_command(
+    session: Session,
+    *,
+    url: str,
+    cluster_id: str,
+    before_ms: int | None,
+    if_present: bool,
+    discard_newer: str | None,
+    backups_to: str | None,
+    access_wait: float,
+    report: Path | None,
+) -> None:
+    """Create a NEW cluster from a backup, on a running node that belongs to none yet.
+
+    --endpoint names the node, at its --admin-addr if it has one. The node exits once it has the
+    backup, and must be restarted. It is then the only member; add others with `raftkv members add`.
+    If you can reach the node's disk, `raftkv restore` is simpler.
+
+    This command often runs unattended, with options that were chosen for an earlier loss. So it
+    refuses to go back past a cluster that was already restored from this source and has backups of
+    its own, unless --discard-newer names that cluster.
+
+    For credentials, see `raftkv backup run --help`.
+    """
+
+    def select() -> Source:
+        source = open_source(url, before_ms)
+        newer = find_newer(source, backups_to)
+        if newer is not None and newer.cluster_id != discard_newer:
+            source.content.close()
+            raise BackupError(
+                f"this restore would discard the newer data in {newer.describe()}. Restore the "
+                "newest state instead, or confirm the loss with --discard-newer "
+                f"(spec.restore.discardNewer) set to {newer.cluster_id}",
+                "newer_backups",
+            )
+        return source
+
+    async def call(client: Client) -> dict[str, Any]:
+        result: dict[str, Any] = {"restored": True, "cluster_id": cluster_id, "url": url}
+        current = upload.cluster_id_of(await client.status(client.endpoints[0]))
+        if current not in (None, cluster_id):
+            raise BackupError(f"the node belongs to cluster {current}; its data is unchanged")
+        if current is None:
+            try:
+                source = await asyncio.to_thread(select)
+            except NoBackupError:
+                if if_present:
+                    return {"restored": False}
+                raise
+            with source.content:
+                await upload.send(client, source, cluster_id, bar)
+            result |= {"url": source.url, "source_cluster_id": source.cluster_id}
+            if source.revision is not None:
+                result["source_revision"] = source.revision
+            if source.at_ms is not None:
+                result["restored_to"] = format_time(source.at_ms)
+        print_note("Waiting for the node to restart with the backup")
+        await upload.wait_for_cluster(client, cluster_id)
+        return result
+
+    with reporting_errors(report):
+        result = run_with_access(session, access_wait, call)
+    summary = f"there is no backup in {url}, so nothing was restored"
+    if result["restored"]:
+        summary = f"cluster {cluster_id} is serving, restored from {result['url']}"
+    report_result(session, report, result, summary)
 
 
 @click.command("new-cluster")
@@ -149,44 +261,42 @@ def _temporary(data: Path, stack: ExitStack) -> BinaryIO:
     envvar="RAFTKV_DATA",
     show_envvar=True,
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="The data directory of the node.",
+    help="The node's data directory.",
 )
 @client_options
 def new_cluster_command(session: Session, *, data: Path) -> None:
-    """Let this node leave what is left of its cluster, and begin a NEW one with its data.
+    """Make this node leave its failed cluster and start a NEW one with its data.
 
-    For copies of a cluster's disks, and for a cluster that lost too many members to elect a leader.
-    The next start of the node does it; the keys stay where they are. As with `restore`, the new
-    cluster has an id of its own, revisions jump ahead, and leases, locks and history do not come.
+    Use this when too many members are lost to elect a leader, or to recover from disk copies. It
+    takes effect at the node's next start and cannot be undone afterwards; until then, deleting
+    DATA/new-cluster cancels it. The new cluster differs from the old one as after `raftkv restore`,
+    which can do the same without changing this directory.
 
-    Take the member with the newest log (`last_log_term`, then `last_log_index` of /v1/status), and
-    switch off the others for good. Until the node starts again, removing DATA/new-cluster takes the
-    order back.
+    Choose the member with the highest `last_log_term` in /v1/status, and among those the highest
+    `last_log_index`. Shut the others down, and keep their disks until you have checked the result.
     """
     try:
         identity = decode_identity((data / IDENTITY).read_bytes())
         if identity.cluster_id is None:
-            raise CommandError(f"the node of {data} belongs to no cluster yet")
+            raise CommandError(f"the node in {data} belongs to no cluster yet")
         leader = _leader_of(session, f"{identity.member_id:016x}")
         if leader is not None:
             raise CommandError(
-                f"this node follows {leader}: its cluster is alive. For a second one with the same "
-                "data, take a backup and restore it"
+                f"this node's leader is {leader}, so its cluster is alive. For a second cluster "
+                "with the same data, take a backup and restore it"
             )
-        cluster_id = f"{random.SystemRandom().getrandbits(128):032x}"
+        cluster_id = secrets.token_hex(16)
         schedule(data, cluster_id)
     except StorageError as error:
         raise CommandError(str(error)) from None
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from None
     fields = {"cluster_id": cluster_id, "data": str(data)}
-    print_answer(
-        session.form, fields, f"ordered: restart the node, and it begins cluster {cluster_id}"
-    )
+    print_answer(session.form, fields, f"restart the node to create cluster {cluster_id}")
 
 
 def _leader_of(session: Session, member_id: str) -> str | None:
-    """Whom the node with this id follows, or that it leads; None: nobody, or it does not run."""
+    """Return the name of a member's leader, or None if it has none or is not running."""
 
     async def call(client: Client) -> str | None:
         for endpoint in client.endpoints:

@@ -1,8 +1,8 @@
-"""The archive of a cluster: every change, in pieces that hold whole revisions. Values, and bytes.
+"""The format of archive segments, which hold a cluster's changes between two revisions.
 
-`raftkv backup follow` writes the pieces beside the backups, and a restore replays them on top of
-one (`raftkv.kv.restoring`). So a cluster comes back as it was at any moment. A piece verifies
-itself. Source: docs/file-formats.md.
+`raftkv.backup.archiver` writes them, and `raftkv.kv.restoring` replays them on top of a backup.
+Decoders ignore trailing array elements, so fields can be appended without a new version.
+See docs/file-formats.md.
 """
 
 import hashlib
@@ -12,66 +12,68 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-#: What a piece begins with, before the version of its format.
 MAGIC: Final = b"RKC"
 _VERSION: Final = 1
-_HEAD: Final = struct.Struct("<3sBQ")  # magic, version, bytes of the payload
+_HEADER: Final = struct.Struct("<3sBQ")  # magic, version, payload size
 _DIGEST_BYTES: Final = 32
-_PART_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 
 
 class Revision(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """All that changed together."""
+    """The changes of one revision."""
 
     number: int
-    at_ms: int  # when the follower saw it: milliseconds since 1970
-    changes: tuple[tuple[bytes, bytes | None], ...]  # key and value, in order; None: removed
+    at_ms: int  # when the archiver received it, in milliseconds since 1970
+    changes: tuple[tuple[bytes, bytes | None], ...]  # key and value, in order; None: deleted
+    leases: tuple[int, ...] = ()  # one for each change, or empty if all are 0
 
 
-class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """All changes of keys after one revision and up to another."""
+class Segment(msgspec.Struct, frozen=True, array_like=True):
+    """All changes of keys in the revisions (after, last]."""
 
     cluster_id: str
     after: int
     last: int
     revisions: tuple[Revision, ...]
+    # Lease id and TTL in milliseconds; 0 if the lease had ended when the archiver asked.
+    ttls: tuple[tuple[int, int], ...] = ()
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_DECODER: Final = msgspec.msgpack.Decoder(Piece)
+_DECODER: Final = msgspec.msgpack.Decoder(Segment)
 
 
-def encode_piece(piece: Piece) -> bytes:
-    """The file. Several in a row are one, too."""
-    payload = _ENCODER.encode(piece)
-    head = _HEAD.pack(MAGIC, _VERSION, len(payload))
-    return b"".join((head, _digest(head, payload), payload))
+def encode_segment(segment: Segment) -> bytes:
+    """Encode a segment with its checksum. Encoded segments can be concatenated."""
+    payload = _ENCODER.encode(segment)
+    header = _HEADER.pack(MAGIC, _VERSION, len(payload))
+    return b"".join((header, _digest(header, payload), payload))
 
 
-def read_pieces(file: BinaryIO) -> Iterator[Piece]:
-    """The pieces from here to the end of ``file``. Raises `ValueError` if one is not sound."""
-    while head := file.read(_HEAD.size):
-        if head[: len(MAGIC)] != MAGIC:
-            raise ValueError("this is no piece of an archive")
-        if head[len(MAGIC) : len(MAGIC) + 1] != bytes((_VERSION,)):
+def read_segments(file: BinaryIO) -> Iterator[Segment]:
+    """Decode segments up to the end of ``file``. Raise `ValueError` at a damaged one."""
+    while header := file.read(_HEADER.size):
+        if header[: len(MAGIC)] != MAGIC:
+            raise ValueError("this is not an archive segment")
+        if header[len(MAGIC) : len(MAGIC) + 1] != bytes((_VERSION,)):
             raise ValueError("a newer version of raftkv wrote this archive: restore with that one")
-        size_bytes = _HEAD.unpack(head)[2] if len(head) == _HEAD.size else 0
+        size_bytes = _HEADER.unpack(header)[2] if len(header) == _HEADER.size else 0
         digest, payload = file.read(_DIGEST_BYTES), _read(file, size_bytes)
-        if _digest(head, payload) != digest:
-            raise ValueError("a piece of the archive is damaged: its checksum does not match")
+        if _digest(header, payload) != digest:
+            raise ValueError("an archive segment is damaged: its checksum does not match")
         yield _DECODER.decode(payload)
 
 
 def _read(file: BinaryIO, size_bytes: int) -> bytes:
-    """As `file.read`, which makes room for all that it is asked for: the size may be damaged."""
-    parts = []
-    while size_bytes > 0 and (part := file.read(min(size_bytes, _PART_BYTES))):
-        parts.append(part)
-        size_bytes -= len(part)
-    return b"".join(parts)
+    """Read in chunks, so that a damaged size cannot cause a huge allocation."""
+    chunks = []
+    while size_bytes > 0 and (chunk := file.read(min(size_bytes, _CHUNK_BYTES))):
+        chunks.append(chunk)
+        size_bytes -= len(chunk)
+    return b"".join(chunks)
 
 
-def _digest(head: bytes, payload: bytes) -> bytes:
-    hashed = hashlib.blake2b(head, digest_size=_DIGEST_BYTES)
+def _digest(header: bytes, payload: bytes) -> bytes:
+    hashed = hashlib.blake2b(header, digest_size=_DIGEST_BYTES)
     hashed.update(payload)
     return hashed.digest()

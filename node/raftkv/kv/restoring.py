@@ -1,149 +1,253 @@
-"""Turns the state of one cluster into the first state of another (`raftkv restore`).
+"""Turns the state of one cluster into the initial state of a new one. Pure.
 
-A pure function over the tables of a backup: nothing that clients of the old cluster hold may mean
-anything in the new one. So the revision jumps ahead, beyond any that the old cluster can have
-reached since, all history is compacted, and leases, locks and idempotency records are gone; keys
-stay as they are, attached to no lease. Then no ETag and no fencing token is ever given twice.
+Keys keep their values, revisions, versions and leases; archived changes may be replayed first.
+Nothing else that a client holds may stay valid by accident:
 
-What changed after the backup may be replayed first, as the archive has it (`raftkv.kv.archive`).
-Then the keys are what they were at that moment, with the revisions and versions that they had.
+- The revision jumps beyond that of every earlier cluster, and all history is compacted. So no ETag,
+  watch position or fencing token is issued twice.
+- Leases get their full TTL, which gives live holders time to renew and lets dead ones expire.
+- A lock stays held for one TTL, because its holder may still be working. It gets a new token,
+  because the old one may have been superseded after the backup. Its queue is dropped.
+- Idempotency records are dropped.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from raftkv.kv.archive import Revision
+from raftkv.kv.archive import Revision, Segment
+from raftkv.kv.commands import ETCD_LEASE
 from raftkv.kv.engine import Engine, Pair, StoreError, Table
 from raftkv.kv.records import (
     CHAIN_HASH_BYTES,
     ETCD_KEY,
     HASHES_KEY,
     META_KEY,
+    Lease,
+    Lock,
     Meta,
-    decode_current,
+    decode_lease,
+    decode_lock,
     decode_meta,
-    encode_current,
+    decode_number,
+    encode_lease,
+    encode_lock,
     encode_meta,
-    without_lease,
+    encode_number,
 )
 from raftkv.kv.slice import Slice
 
-#: What a restored cluster's revision is ahead of its backup's.
+#: The minimum distance from a backup's revision where the clock cannot be used. Earlier releases
+#: always added exactly this.
 REVISION_JUMP: Final = 10**9
-_PIECE: Final = 1000  # records that one transaction changes, so that it stays small
-_PIECE_BYTES: Final = 4 << 20  # the same
-_NOT_KEPT: Final = tuple(table for table in Table if table > Table.REV)
+# More than any cluster can write, yet revisions stay below 2**46, where the ids of a transaction's
+# additional leases start, until 2046.
+_REVISIONS_PER_MS: Final = 100
+_REVISION_EPOCH_MS: Final = 1_704_067_200_000  # 2024-01-01
+_FALLBACK_RANGE: Final = 10**11
+
+_ORIGIN_KEY: Final = b"origin"
+_ANCESTORS_MAX: Final = 64
+
+# For leases of archived keys whose TTL the archiver could not read: the lease had already ended, or
+# the cluster had failed.
+_ENDED_LEASE_TTL_MS: Final = 60_000
+_UNKNOWN_LEASE_TTL_MS: Final = 3_600_000
+_LEASE_KEYS_MAX: Final = 0xFFFF
+_LEASE_REVISION_RANGE: Final = 1 << 46
+
+# Limits of one engine transaction.
+_BATCH_RECORDS: Final = 1000
+_BATCH_BYTES: Final = 4 << 20
 
 
-def restore(engine: Engine, applied_index: int, since: Iterable[Revision] = ()) -> int:
-    """Make the state in ``engine`` that of a new cluster; its revision.
+class Origin(msgspec.Struct, frozen=True, array_like=True):
+    """Where a restored cluster came from. A record in META that only restores use."""
+
+    ancestors: tuple[str, ...]  # cluster ids, the parent last
+    restored_ms: int
+
+
+def read_origin(engine: Engine) -> Origin | None:
+    """Return the origin of a cluster, or None if it has none recorded."""
+    with engine.read() as reader:
+        data = reader.get(Table.META, _ORIGIN_KEY)
+    return None if data is None else msgspec.msgpack.decode(data, type=Origin)
+
+
+def first_revision(old_revision: int, now_ms: int) -> int:
+    """Return the revision at which a cluster that is restored now starts.
+
+    Two restores of one backup know nothing of each other, so only the clock can order them. It
+    counts revisions faster than a cluster uses them, and so is ahead of every earlier cluster.
+    """
+    by_clock = (now_ms - _REVISION_EPOCH_MS) * _REVISIONS_PER_MS
+    if by_clock > old_revision:
+        return by_clock
+    # This clock or an earlier one was wrong. Still differ from other restores of the same backup.
+    return old_revision + REVISION_JUMP + by_clock % _FALLBACK_RANGE
+
+
+def restore(
+    engine: Engine,
+    applied_index: int,
+    segments: Iterable[Segment] = (),
+    *,
+    parent_id: str,
+    now_ms: int,
+) -> int:
+    """Convert the state in ``engine``, and return the last revision of the old cluster.
 
     Args:
-        engine: holds what a backup held; nothing else uses it. After an error it is neither the one
-            nor the other: begin again with a fresh copy of the backup.
-        applied_index: the index that the new cluster's log begins after.
-        since: what changed after the backup, in order. What the backup has already is passed over.
+        engine: holds the old cluster's state. After an error it must be discarded.
+        applied_index: the index after which the new cluster's log starts.
+        segments: changes to replay, in order. They may overlap each other and the backup.
+        parent_id: the id of the old cluster.
+        now_ms: the wall clock.
 
     Raises:
-        StoreError: the engine fails, or holds no state at all, or not the one before ``since``.
+        StoreError: the engine fails or is empty, or the segments do not continue its state.
     """
     with engine.read() as reader:
         data = reader.get(Table.META, META_KEY)
     if data is None:
         raise StoreError("there is no state to restore")
     meta = decode_meta(data)
-    _detach_keys(engine)
-    removed_bytes = sum(_clear(engine, table) for table in _NOT_KEPT)
-    meta = msgspec.structs.replace(
+    freed_bytes = _clear(engine, Table.ONCE) + _clear(engine, Table.ONCE_END)
+    meta = replace(
         meta,
         applied_index=applied_index,
-        logical_bytes=meta.logical_bytes - removed_bytes,
+        logical_bytes=meta.logical_bytes - freed_bytes,
         chain_hash=bytes(CHAIN_HASH_BYTES),
-        lease_count=0,
-        lock_count=0,
         once_count=0,
         once_bytes=0,
     )
-    meta = _replay(engine, meta, since)
-    revision = meta.revision + REVISION_JUMP
-    restored = msgspec.structs.replace(meta, revision=revision, compacted_revision=revision)
+    for segment in check_continuity(segments, parent_id, meta.revision):
+        meta = _replay(engine, meta, segment)
+    old_revision = meta.revision
+    meta = _restart_leases(engine, replace(meta, revision=first_revision(old_revision, now_ms)))
+    previous = read_origin(engine)
+    ancestors = (*(previous.ancestors if previous else ()), parent_id)[-_ANCESTORS_MAX:]
     with engine.write() as writer:
-        writer.put(Table.META, META_KEY, encode_meta(restored))
+        writer.put(
+            Table.META, META_KEY, encode_meta(replace(meta, compacted_revision=meta.revision))
+        )
+        writer.put(Table.META, _ORIGIN_KEY, msgspec.msgpack.encode(Origin(ancestors, now_ms)))
         writer.delete(Table.META, HASHES_KEY)
-        writer.delete(Table.META, ETCD_KEY)  # the new cluster finds out itself
-    return revision
+        writer.delete(Table.META, ETCD_KEY)  # the new cluster checks its own members' versions
+    return old_revision
 
 
-def _replay(engine: Engine, meta: Meta, since: Iterable[Revision]) -> Meta:
-    """Change the keys as they were changed after ``meta``; what META is to say then."""
-    ahead = iter(since)
-    following = next(ahead, None)
-    while following is not None:
+def check_continuity(
+    segments: Iterable[Segment], cluster_id: str, revision: int
+) -> Iterator[Segment]:
+    """Pass the segments on, raising `StoreError` unless they continue ``revision`` of a cluster."""
+    for segment in segments:
+        if segment.cluster_id != cluster_id:
+            raise StoreError(f"a segment is from cluster {segment.cluster_id}, not {cluster_id}")
+        if segment.after > revision:
+            raise StoreError(f"the archive lacks revisions {revision + 1} to {segment.after}")
+        revision = max(revision, segment.last)
+        yield segment
+
+
+def _replay(engine: Engine, meta: Meta, segment: Segment) -> Meta:
+    ttls = dict(segment.ttls)
+    pending = [each for each in reversed(segment.revisions) if each.number > meta.revision]
+    while pending:
         with engine.write() as writer:
             slice_, size_bytes = Slice(writer, meta), 0
-            while (
-                following is not None and len(slice_.records) < _PIECE and size_bytes < _PIECE_BYTES
-            ):
-                if following.number > slice_.revision:
-                    size_bytes += _repeat(slice_, following)
-                following = next(ahead, None)
+            while pending and len(slice_.records) < _BATCH_RECORDS and size_bytes < _BATCH_BYTES:
+                size_bytes += _replay_revision(slice_, pending.pop(), ttls)
             slice_.write()
             meta = slice_.meta(meta.applied_index, meta.chain_hash)
-    return meta
+    return replace(meta, revision=max(meta.revision, segment.last))
 
 
-def _repeat(slice_: Slice, revision: Revision) -> int:
-    """Make the changes of one revision again; bytes of their values."""
-    slice_.revision = revision.number - 1  # leases and locks took those between
+def _replay_revision(slice_: Slice, revision: Revision, ttls: dict[int, int]) -> int:
+    """Repeat the changes of one revision, and return the size of their values."""
+    if revision.number <= slice_.revision:
+        raise StoreError(f"revision {revision.number} is out of order in the archive")
+    slice_.revision = revision.number - 1  # revisions in between changed only leases and locks
     slice_.start_command()
     size_bytes = 0
-    for key, value in revision.changes:
+    leases = revision.leases or (0,) * len(revision.changes)
+    for (key, value), lease in zip(revision.changes, leases, strict=True):
         current = slice_.look_up(key)
         if value is not None:
-            slice_.store(key, value, current)
+            if lease:
+                _ensure_lease(slice_, lease, ttls.get(lease), revision.number)
+            slice_.store(key, value, current, lease)
             size_bytes += len(value)
         elif current is not None:
             slice_.remove(key, current)
         else:
-            raise StoreError(f"revision {revision.number} removed a key that the backup lacks")
+            raise StoreError(f"revision {revision.number} deleted a key that the backup lacks")
     return size_bytes
 
 
-def _detach_keys(engine: Engine) -> None:
-    """Let no key be attached to a lease. Its past may stay as it is: nobody can read it."""
-    start = b""
+def _ensure_lease(slice_: Slice, lease: int, ttl_ms: int | None, revision: int) -> None:
+    existing = slice_.lease(lease)
+    if existing is None:
+        ttl_ms = _UNKNOWN_LEASE_TTL_MS if ttl_ms is None else ttl_ms or _ENDED_LEASE_TTL_MS
+        # A lease that was created by the put that uses it implements that key's `ttl`.
+        is_private = lease < ETCD_LEASE and (lease - revision) % _LEASE_REVISION_RANGE == 0
+        keys_max = 1 if is_private else _LEASE_KEYS_MAX
+        slice_.store_lease(lease, Lease(ttl_ms, slice_.after(ttl_ms), keys_max, 0, is_private))
+    elif ttl_ms and ttl_ms != existing.ttl_ms:  # an etcd client has granted the same id again
+        slice_.set(
+            Table.LEASE, encode_number(lease), encode_lease(replace(existing, ttl_ms=ttl_ms))
+        )
+
+
+def _restart_leases(engine: Engine, meta: Meta) -> Meta:
+    """Give every lease its full TTL, and every lock a new lease and token."""
+    for table in (Table.LEASE, Table.LOCK):
+        for batch in _batches(engine, table):
+            with engine.write() as writer:
+                slice_ = Slice(writer, meta)
+                for key, value in batch:
+                    if table is Table.LEASE:
+                        slice_.renew_lease(decode_number(key), decode_lease(value))
+                    else:
+                        _reissue_lock(slice_, key, decode_lock(value))
+                slice_.write()
+                meta = slice_.meta(meta.applied_index, meta.chain_hash)
+    return meta
+
+
+def _reissue_lock(slice_: Slice, name: bytes, lock: Lock) -> None:
+    # The old lease keeps its keys, but no longer holds the lock.
+    old = slice_.lease(lock.token)
+    assert old is not None, "a held lock has a lease"
+    slice_.set(Table.LEASE, encode_number(lock.token), encode_lease(replace(old, lock=b"")))
+    slice_.start_command()
+    token = slice_.add_lease(lock.ttl_ms, old.keys_max, lock=name)
+    slice_.set(Table.LOCK, name, encode_lock(Lock(token, lock.owner, lock.ttl_ms)))
+
+
+def _batches(engine: Engine, table: Table) -> Iterator[list[Pair]]:
+    """Scan a table in batches, between which the engine may be written."""
+    last = None
     while True:
         with engine.read() as reader:
-            piece = list(islice(reader.scan(Table.CUR, start, None), _PIECE))
-            currents = [(key, decode_current(data)) for key, data in piece]
-            attached = [(key, current) for key, current in currents if current.lease]
-            records: list[Pair] = []
-            for _, current in attached:
-                record = reader.get(Table.REV, current.rev_key)
-                assert record is not None, "CUR names a record that REV does not have"
-                records.append((current.rev_key, without_lease(record)))
-        if attached:
-            with engine.write() as writer:
-                detached = [(key, msgspec.structs.replace(c, lease=0)) for key, c in attached]
-                writer.putmulti(Table.CUR, [(key, encode_current(c)) for key, c in detached])
-                writer.putmulti(Table.REV, records)
-        if len(piece) < _PIECE:
+            pairs = (pair for pair in reader.scan(table, last or b"", None) if pair[0] != last)
+            batch = list(islice(pairs, _BATCH_RECORDS))
+        if not batch:
             return
-        start = piece[-1][0]
+        yield batch
+        last = batch[-1][0]
 
 
 def _clear(engine: Engine, table: Table) -> int:
-    """Remove all that ``table`` holds; bytes of keys and values."""
-    removed_bytes = 0
-    while True:
-        with engine.read() as reader:
-            piece = list(islice(reader.scan(table, b"", None), _PIECE))
-        if not piece:
-            return removed_bytes
+    """Empty a table, and return the size of its keys and values."""
+    freed_bytes = 0
+    for batch in _batches(engine, table):
         with engine.write() as writer:
-            for key, value in piece:
+            for key, value in batch:
                 writer.delete(table, key)
-                removed_bytes += len(key) + len(value)
+                freed_bytes += len(key) + len(value)
+    return freed_bytes

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.backup import restore
+from raftkv.backup.folder import private
 from raftkv.server.api.problems import BAD_BODY, BAD_HEADER, CONFLICT, QUOTA, Refused
 from raftkv.server.driver import Driver
 
@@ -91,13 +92,13 @@ class Recovery:
         detail = f"not enough disk space: a restore needs {_SPACE_FACTOR} times the backup's size"
         if (size_bytes or 0) > limit:
             raise Refused(QUOTA, detail)
-        with path.open("w+b") as file:
+        with await asyncio.to_thread(open, path, "w+b", opener=private) as file:
             async for chunk in chunks:
                 if file.tell() + len(chunk) > limit:
                     raise Refused(QUOTA, detail)
                 await asyncio.to_thread(file.write, chunk)
             try:
-                await asyncio.to_thread(restore.verify_file, file)
+                await asyncio.to_thread(restore.verify_file, file, self._data)
             except ValueError as error:
                 raise Refused(BAD_BODY, f"the backup cannot be restored: {error}") from None
             await asyncio.to_thread(os.fsync, file.fileno())

@@ -1,0 +1,265 @@
+"""Continuous archiving: writes every change of a cluster beside its backups.
+
+The archiver has no state outside the repository. It resumes after the last revision that can be
+restored, so it can be killed at any time, and several can run side by side.
+"""
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from raftkv.backup.errors import BackupError
+from raftkv.backup.lineage import find_histories
+from raftkv.backup.recorder import Cut, Instant, Probe, Recorder
+from raftkv.backup.repository import Repository
+from raftkv.backup.timeline import Timeline
+from raftkv.backup.times import format_time, now_ms
+from raftkv.backup.upload import cluster_id_of
+from raftkv.backup.verify import back_up
+from raftkv.client import (
+    AccessError,
+    Client,
+    ClientError,
+    CompactedError,
+    EpochChangedError,
+    UnreachableError,
+    Watch,
+)
+from raftkv.kv.archive import Segment
+
+# Together with the upload, this puts a change in the archive within ten seconds.
+_FLUSH_SECONDS: Final = 8.0
+_PROBE_INTERVAL_SECONDS: Final = 0.25
+_PROBE_TIMEOUT_SECONDS: Final = 5.0
+# A watch that is behind and delivers nothing for this long is broken. Nodes report the position
+# every ten seconds; the rest allows for one huge revision.
+_STALL_SECONDS: Final = 90.0
+_FINAL_WAIT_SECONDS: Final = 2.0
+_RETRY_SECONDS: Final = 1.0
+_QUEUED_SEGMENTS_MAX: Final = 2
+_CONCURRENT_LOOKUPS: Final = 16
+
+
+class Archiver:
+    """Archives one cluster. ``log`` gets messages for people, ``report`` the archive's status."""
+
+    def __init__(
+        self,
+        repository: Repository,
+        scratch: Path | None,
+        log: Callable[[str], None],
+        report: Callable[[Mapping[str, object]], None],
+    ) -> None:
+        self._repository = repository
+        self._scratch = scratch
+        self._log = log
+        self._report = report
+        self._has_started = False
+        self._last_error = ""
+
+    async def run(self, client: Client, stop: asyncio.Event) -> None:
+        """Archive until ``stop`` is set. Wait for the cluster, but only after a first success."""
+        while not stop.is_set():
+            try:
+                await self._resume(client, stop)
+            except EpochChangedError:  # another cluster serves at this address now
+                pass
+            except ClientError as error:
+                if isinstance(error, AccessError) or not self._has_started:
+                    raise
+                if str(error) != self._last_error:
+                    self._last_error = str(error)
+                    self._log(f"Note: archiving is interrupted, retrying: {error}")
+                await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _resume(self, client: Client, stop: asyncio.Event) -> None:
+        cluster_id = cluster_id_of(await client.status())
+        if cluster_id is None:
+            raise BackupError("the node belongs to no cluster yet")
+        await _probe(client)  # fail before the listing, which is slow
+        timeline = await asyncio.to_thread(read_timeline, self._repository, cluster_id)
+        if timeline is not None:
+            with suppress(CompactedError):
+                await self._follow(client, cluster_id, timeline, stop)
+                return
+        path, _ = await back_up(client, self._repository, self._scratch)
+        self._log(f"took a backup: {self._repository.url_of(path)}")
+
+    async def _follow(
+        self, client: Client, cluster_id: str, timeline: Timeline, stop: asyncio.Event
+    ) -> None:
+        start = {"restorable_from": format_time(timeline.extent[0])}
+
+        def upload(segment: Segment, cut: Cut) -> None:
+            self._repository.put_segment(
+                segment, cut.until_ms, is_late=cut.is_late, is_partial=cut.is_partial
+            )
+            if not cut.is_partial:
+                until = format_time(cut.until_ms)
+                self._report({"archived_until": until, "revision": cut.last, **start})
+
+        async with client.watch(prefix=b"", from_revision=timeline.revision) as watch:
+            epoch = hashlib.sha256(cluster_id.encode()).hexdigest()[:16]
+            if not (watch.last_event_id or "").startswith(epoch):
+                raise UnreachableError("the endpoints belong to different clusters")
+            stream = _Stream(client, watch, cluster_id, timeline.revision, upload)
+            await stream.probe()
+            if not self._has_started or self._last_error:
+                self._log(f"following from revision {timeline.revision}; press Ctrl-C to stop")
+            self._has_started, self._last_error = True, ""
+            await stream.run(stop)
+
+
+class _Stream:
+    """One watch. Three tasks read its changes, send probes, and upload the resulting segments."""
+
+    def __init__(
+        self,
+        client: Client,
+        watch: Watch,
+        cluster_id: str,
+        after: int,
+        upload: Callable[[Segment, Cut], None],
+    ) -> None:
+        self._client = client
+        self._watch = watch
+        self._cluster_id = cluster_id
+        self._upload = upload
+        self._recorder = Recorder(after, _now())
+        self._cluster_revision = after
+        self._progress = (after, time.monotonic())
+        self._wake_uploader = asyncio.Event()
+        self._uploaded = asyncio.Event()
+        self._is_finished = False
+        self._has_lookup_failed = False
+        # Events carry only a lease's id. Its TTL is fetched right away, before the lease can end.
+        self._ttls: dict[int, asyncio.Task[int | None]] = {}
+        self._lookups = asyncio.Semaphore(_CONCURRENT_LOOKUPS)
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run until ``stop`` is set or a task fails. Upload what was received in either case."""
+        producers = [asyncio.create_task(self._read()), asyncio.create_task(self._poll(stop))]
+        uploader = asyncio.create_task(self._write())
+        try:
+            done, _ = await asyncio.wait(
+                [*producers, uploader], return_when=asyncio.FIRST_COMPLETED
+            )
+        finally:
+            for task in producers:
+                task.cancel()
+            await asyncio.gather(*producers, return_exceptions=True)
+            self._recorder.flush(_now(), is_final=True)
+            self._is_finished = True
+            self._wake_uploader.set()
+            await uploader
+        for task in done:
+            task.result()
+
+    async def probe(self) -> None:
+        """Send one probe, and raise if the watch has stalled."""
+        probe = await _probe(self._client)
+        if probe.revision < self._cluster_revision:
+            raise UnreachableError("the revision went backwards: another cluster serves here")
+        self._cluster_revision = probe.revision
+        recorder = self._recorder
+        recorder.advance(self._watch.revision)
+        recorder.add_probe(probe, _now())
+        position, since = self._progress
+        if recorder.position != position or position >= probe.revision or recorder.ready:
+            self._progress = (recorder.position, time.monotonic())
+        elif time.monotonic() - since > _STALL_SECONDS:
+            raise BackupError(
+                f"archiving has stalled: the cluster is at revision {probe.revision}, but no "
+                f"change after revision {position} has arrived for {_STALL_SECONDS:.0f} s"
+            )
+
+    async def _read(self) -> None:
+        async for group in self._watch.groups():
+            # No await before `add`: `probe` assumes that we have all that the watch has passed.
+            items = [each.item for each in group]
+            changes = [(e.key, None if e.item is None else e.item.value) for e in group]
+            leases = [0 if item is None else int(item.lease, 16) for item in items]
+            for lease in set(leases) - {0}:
+                if lease not in self._ttls:
+                    self._ttls[lease] = asyncio.create_task(self._fetch_ttl(lease))
+            self._recorder.add(group[0].revision, changes, leases, _now())
+            if self._recorder.ready:
+                self._wake_uploader.set()
+            while len(self._recorder.ready) > _QUEUED_SEGMENTS_MAX:
+                self._uploaded.clear()
+                await self._uploaded.wait()
+
+    async def _poll(self, stop: asyncio.Event) -> None:
+        flush_at = time.monotonic() + _FLUSH_SECONDS
+        while not stop.is_set():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), _PROBE_INTERVAL_SECONDS)
+            await self.probe()
+            if time.monotonic() >= flush_at and not self._recorder.ready:
+                self._recorder.flush(_now())
+                flush_at = time.monotonic() + _FLUSH_SECONDS
+            self._wake_uploader.set()
+        # Include every write that was acknowledged before the stop.
+        await self.probe()
+        deadline = time.monotonic() + _FINAL_WAIT_SECONDS
+        while self._watch.revision < self._cluster_revision and time.monotonic() < deadline:  # noqa: ASYNC110 - progress has no event
+            await asyncio.sleep(0.01)
+        self._recorder.advance(self._watch.revision)
+
+    async def _write(self) -> None:
+        ready = self._recorder.ready
+        while ready or not self._is_finished:
+            if not ready:
+                self._wake_uploader.clear()
+                await self._wake_uploader.wait()
+                continue
+            cut, ttls = ready[0], []
+            for lease in sorted({each for r in cut.revisions for each in r.leases if each}):
+                lookup = self._ttls.pop(lease, None) or self._fetch_ttl(lease)
+                if (ttl_ms := await lookup) is not None:
+                    ttls.append((lease, ttl_ms))
+            segment = Segment(self._cluster_id, cut.after, cut.last, cut.revisions, tuple(ttls))
+            await asyncio.to_thread(self._upload, segment, cut)
+            ready.popleft()
+            self._uploaded.set()
+
+    async def _fetch_ttl(self, lease: int) -> int | None:
+        """Return a lease's TTL in milliseconds, 0 if it has ended, or None if that is unknown."""
+        async with self._lookups:
+            if self._has_lookup_failed:
+                return None
+            try:
+                info = await self._client.get_lease(f"{lease:016x}")
+            except ClientError:
+                # The cluster is failing. Do not let every other lookup wait for its timeout.
+                self._has_lookup_failed = self._is_finished
+                return None
+        return 0 if info is None else round(info.ttl_seconds * 1000)
+
+
+def read_timeline(repository: Repository, cluster_id: str) -> Timeline | None:
+    """Return what can be restored of a cluster, or None if it has no verified backup here."""
+    listing = repository.scan()
+    # Retention by `raftkv backup DIRECTORY` ignores the archive, so its backups are no base for it.
+    listing.backups[:] = [each for each in listing.backups if not each.is_plain]
+    for history in find_histories(repository, listing):
+        if (history.place, history.cluster_id) == ("", cluster_id):
+            return history.timeline
+    return None
+
+
+async def _probe(client: Client) -> Probe:
+    sent = _now()
+    try:
+        async with asyncio.timeout(_PROBE_TIMEOUT_SECONDS):
+            return Probe((await client.list(limit=1, keys_only=True)).revision, sent)
+    except TimeoutError:
+        raise UnreachableError("no node responds to reads") from None
+
+
+def _now() -> Instant:
+    return Instant(int(time.monotonic() * 1000), now_ms())

@@ -1,0 +1,202 @@
+"""Backup storage in S3, Azure or Google Cloud Storage.
+
+Uses only what every S3-compatible store implements. Names contain a random part, so no conditional
+PUT is needed to avoid overwriting, and repeating a PUT is harmless.
+"""
+
+import io
+import os
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from obstore.exceptions import BaseError, PermissionDeniedError
+from obstore.store import ObjectStore, S3Store, from_url
+
+from raftkv.backup.errors import BackupError
+
+if sys.version_info >= (3, 12):
+    from collections.abc import Buffer
+    from typing import override
+else:
+    from typing_extensions import Buffer, override
+
+# Two parts in flight keep an upload of any size within 50 MB of memory.
+_PART_BYTES: Final = 8 << 20
+_CONCURRENT_PARTS: Final = 2
+_CONCURRENT_DELETES: Final = 8
+_RETRY_TIME_MAX: Final = timedelta(seconds=60)
+_SILENCE_MAX: Final = timedelta(seconds=30)
+# The library cannot observe the progress of an upload, so each request gets the time that it would
+# take at this rate.
+_UPLOAD_BYTES_PER_SECOND_MIN: Final = 10_000
+
+_NEEDS_CHECKSUM: Final = re.compile(r"Content-MD5|x-amz-checksum", re.IGNORECASE)
+_UNSUPPORTED_NAME: Final = re.compile(r"invalid path|path segment|illegal character", re.IGNORECASE)
+_SERVER_MESSAGE: Final = re.compile(r"<Code>(.*?)</Code>.*?<Message>(.*?)</Message>", re.DOTALL)
+# Durations would make a status that quotes the error change with every attempt.
+_RETRY_DETAILS: Final = re.compile(r" in [\d.]+\w*s, after \d+ retries.*?retry_timeout: \S+ +-")
+_SYSTEM_MESSAGE: Final = re.compile(r'message: "(.*?)",')
+
+
+class Bucket:
+    """The objects below a URL, by relative path."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self._config: dict[str, Any] = {}
+        self._uploaders: dict[int, ObjectStore] = {}
+        with _errors(url):
+            self._store = self._connect(timeout=timedelta(hours=1), read_timeout=_SILENCE_MAX)
+
+    def list(self) -> dict[str, int]:
+        """Return the size of every object."""
+        with _errors(self._url):
+            try:
+                return {each["path"]: each["size"] for page in self._store.list() for each in page}
+            except (BaseError, ValueError) as error:
+                if not _UNSUPPORTED_NAME.search(str(error)):
+                    raise
+                return self._list_folder(None)
+
+    def _list_folder(self, prefix: str | None) -> dict[str, int]:
+        """List folder by folder, skipping foreign ones with names that the library rejects."""
+        listing = self._store.list_with_delimiter(prefix)
+        sizes = {each["path"]: each["size"] for each in listing["objects"]}
+        for folder in listing["common_prefixes"]:
+            try:
+                sizes |= self._list_folder(folder)
+            except (BaseError, ValueError) as error:
+                is_cluster = re.search(r"[0-9a-f-]{32,36}$", folder) is not None
+                if is_cluster or not _UNSUPPORTED_NAME.search(str(error)):
+                    raise
+        return sizes
+
+    def exists(self, path: str) -> bool:
+        """Return whether an object exists. S3 may deny access to one that does not."""
+        with _errors(self._url), suppress(FileNotFoundError, PermissionDeniedError):
+            self._store.head(path)
+            return True
+        return False
+
+    def open(self, path: str) -> BinaryIO:
+        """Open an object for reading."""
+        url = f"{self._url}/{path}"
+        with _errors(url):
+            size_bytes = self._store.head(path)["size"]
+        reader = _Reader(self._store, url, path, size_bytes)
+        return io.BufferedReader(reader, max(1, min(size_bytes, _PART_BYTES)))
+
+    def put(self, path: str, content: BinaryIO) -> None:
+        """Create an object."""
+        with _errors(self._url):
+            try:
+                self._upload(path, content)
+            except (BaseError, OSError) as error:
+                # Object Lock requires a checksum, but some other stores reject the header.
+                if not isinstance(self._store, S3Store) or not _NEEDS_CHECKSUM.search(str(error)):
+                    raise
+                self._config["checksum_algorithm"] = "SHA256"
+                self._uploaders.clear()
+                self._upload(path, content)
+
+    def _upload(self, path: str, content: BinaryIO) -> None:
+        size_bytes = min(content.seek(0, os.SEEK_END), _PART_BYTES)
+        content.seek(0)
+        minutes = size_bytes // (_UPLOAD_BYTES_PER_SECOND_MIN * 60)
+        if minutes not in self._uploaders:
+            timeout = 2 * _SILENCE_MAX + timedelta(minutes=minutes)
+            self._uploaders[minutes] = self._connect(timeout=timeout)
+        self._uploaders[minutes].put(
+            path, content, chunk_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS
+        )
+
+    def delete(self, paths: Sequence[str]) -> None:
+        """Delete objects, in any order."""
+
+        def delete(path: str) -> None:
+            with suppress(FileNotFoundError):
+                self._store.delete(path)
+
+        with _errors(self._url), ThreadPoolExecutor(_CONCURRENT_DELETES) as pool:
+            for _ in pool.map(delete, paths):
+                pass
+
+    def remove_leftovers(self) -> None:
+        """Do nothing: only a lifecycle rule can remove the parts of an interrupted upload."""
+
+    def _connect(self, **timeouts: timedelta) -> ObjectStore:
+        options: Any = {"allow_http": True, **timeouts}  # AWS_ENDPOINT_URL may say http://
+        if (ca_file := os.environ.get("AWS_CA_BUNDLE")) is not None:
+            options["root_certificate"] = Path(ca_file).read_bytes()
+        retry: Any = {"retry_timeout": _RETRY_TIME_MAX}
+        store = from_url(self._url, client_options=options, retry_config=retry, **self._config)
+        if isinstance(store, S3Store) and "disable_bulk_delete" not in self._config:
+            self._config["disable_bulk_delete"] = True
+            return self._connect(**timeouts)
+        return store
+
+
+class _Reader(io.RawIOBase):
+    """An object as a seekable file. Each read is a request of its own, and is retried alone."""
+
+    def __init__(self, store: ObjectStore, url: str, path: str, size_bytes: int) -> None:
+        self._store = store
+        self._url = url
+        self._path = path
+        self._size_bytes = size_bytes
+        self._position = 0
+
+    @override
+    def readable(self) -> bool:
+        return True
+
+    @override
+    def seekable(self) -> bool:
+        return True
+
+    @override
+    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
+        base = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._size_bytes}
+        self._position = base[whence] + offset
+        return self._position
+
+    @override
+    def readall(self) -> bytes:
+        rest = bytearray(max(0, self._size_bytes - self._position))
+        return bytes(rest[: self.readinto(rest)])
+
+    @override
+    def readinto(self, buffer: Buffer, /) -> int:
+        target = memoryview(buffer).cast("B")
+        size = min(len(target), self._size_bytes - self._position)
+        if size <= 0:
+            return 0
+        with _errors(self._url):
+            data = self._store.get_range(self._path, start=self._position, length=size)
+        target[: len(data)] = data
+        self._position += len(data)
+        return len(data)
+
+
+@contextmanager
+def _errors(url: str) -> Iterator[None]:
+    try:
+        yield
+    except (BaseError, OSError, ValueError) as error:
+        raise BackupError(f"{url}: {_reason(str(error))}") from None
+
+
+def _reason(text: str) -> str:
+    """Extract the store's own message from the library's error."""
+    if (match := _SERVER_MESSAGE.search(text)) is not None:
+        message, _, _ = match[2].partition("\n")  # Azure appends request ids
+        return f"{match[1]}: {message}"
+    summary, _, details = _RETRY_DETAILS.sub(":", text).partition("\n\nDebug source:")
+    match = _SYSTEM_MESSAGE.search(details)
+    return summary if match is None else f"{summary}: {match[1]}"

@@ -1,0 +1,247 @@
+"""Imports a snapshot of etcd 3.4 to 3.7: current keys, leases, users and roles.
+
+A snapshot is etcd's bbolt database followed by its SHA-256. The values are protobuf messages, whose
+field numbers come from etcd's `mvccpb`, `leasepb` and `authpb`. Input that is damaged or cannot be
+stored raises `ValueError`.
+"""
+
+import hashlib
+import os
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Any, BinaryIO, Final
+
+from raftkv.backup import bbolt
+from raftkv.kv import records
+from raftkv.kv.commands import ETCD_LEASE
+from raftkv.kv.engine import KEY_BYTES_MAX, Engine, EngineWriter, Table
+from raftkv.kv.records import Current, Lease, Meta
+from raftkv.kv.users import Permission, User, Users, encode_users
+
+_DIGEST_BYTES: Final = 32
+_BLOCK_BYTES: Final = 512
+_CHUNK_BYTES: Final = 1 << 20
+_BATCH_RECORDS: Final = 1000
+_BATCH_BYTES: Final = 4 << 20
+# A key of etcd's bucket "key": revision (8 bytes), "_", sub-revision (8), and "t" for a deletion.
+_REVISION_KEY_BYTES: Final = 17
+_COUNT_MAX: Final = 0xFFFF  # of keys per lease and puts per revision
+_VALUE_BYTES_MAX: Final = 16 << 20
+_READ: Final = 0
+_WRITE: Final = 1
+
+is_snapshot: Final = bbolt.has_magic
+
+
+def name_of(file: BinaryIO) -> str:
+    """Return an id for the source cluster. A snapshot has none, so this is from its checksum."""
+    file.seek(max(0, file.seek(0, os.SEEK_END) - _DIGEST_BYTES))
+    return f"etcd-{file.read(8).hex()}"
+
+
+def load(file: BinaryIO, engine: Engine) -> None:
+    """Verify a snapshot and write its state into an empty engine."""
+    _verify_checksum(file)
+    database = bbolt.Database(file)
+    if b"key" not in database:
+        raise ValueError("this bbolt database is not from etcd")
+    try:
+        importer = _Importer(engine, database)
+        importer.copy_keys()
+        meta = importer.copy_leases()
+        users = _read_users(database)
+    except (TypeError, IndexError):
+        raise ValueError("the etcd snapshot holds a malformed record") from None
+    with engine.write() as writer:
+        writer.put(Table.META, records.META_KEY, records.encode_meta(meta))
+        if users.users or users.roles:
+            writer.put(Table.META, records.USERS_KEY, encode_users(users))
+
+
+def _verify_checksum(file: BinaryIO) -> None:
+    remaining = file.seek(0, os.SEEK_END) - _DIGEST_BYTES
+    if remaining % _BLOCK_BYTES:
+        raise ValueError(
+            "the etcd snapshot has no checksum: it is truncated, or a copy of a member's database. "
+            "Take it with `etcdctl snapshot save`"
+        )
+    file.seek(0)
+    digest = hashlib.sha256()
+    while chunk := file.read(min(remaining, _CHUNK_BYTES)):
+        digest.update(chunk)
+        remaining -= len(chunk)
+    if digest.digest() != file.read(_DIGEST_BYTES):
+        raise ValueError("the etcd snapshot is damaged: its checksum does not match")
+
+
+class _Importer:
+    """Walks etcd's history in order, keeping only the last version of each key."""
+
+    def __init__(self, engine: Engine, database: bbolt.Database) -> None:
+        self._engine = engine
+        self._database = database
+        self._revision = 0
+        self._sub_revision = 0
+        self._key_count = 0
+        self._logical_bytes = 0
+        # Keys that cannot be stored only matter if they still exist at the end. By their hash.
+        self._rejected: dict[bytes, str] = {}
+        self._ttls = {
+            _lease_id(int.from_bytes(key, "big")): _decode(value).get(2, 0) * 1000
+            for key, value in database.items(b"lease")
+        }
+        self._key_counts = dict.fromkeys(self._ttls, 0)
+
+    def copy_keys(self) -> None:
+        history = self._database.items(b"key")
+        for first in history:
+            with self._engine.write() as writer:
+                size_bytes = 0
+                for position, value in chain([first], islice(history, _BATCH_RECORDS)):
+                    self._apply(writer, position, _decode(value))
+                    size_bytes += len(value)
+                    if size_bytes > _BATCH_BYTES:
+                        break
+        if self._rejected:
+            raise ValueError(
+                f"{len(self._rejected)} of the snapshot's keys cannot be stored, such as "
+                f"{next(iter(self._rejected.values()))}. Change them in etcd first"
+            )
+
+    def copy_leases(self) -> Meta:
+        """Write the leases, and return the store's totals."""
+        leases = iter(self._ttls.items())
+        while batch := list(islice(leases, _BATCH_RECORDS)):
+            with self._engine.write() as writer:
+                for lease, ttl_ms in batch:
+                    if (count := self._key_counts[lease]) > _COUNT_MAX:
+                        raise ValueError(
+                            f"lease {lease ^ ETCD_LEASE:x} has {count} keys, more than {_COUNT_MAX}"
+                        )
+                    record = records.encode_lease(Lease(ttl_ms, ttl_ms, _COUNT_MAX, count))
+                    self._put(writer, Table.LEASE, records.encode_number(lease), record)
+                    self._put(writer, Table.DEADLINE, records.deadline_key(ttl_ms, lease), b"")
+        # Compaction may have removed the records of the last revisions.
+        compacted = dict(self._database.items(b"meta")).get(b"finishedCompactRev", b"")
+        return Meta(
+            revision=max(self._revision, int.from_bytes(compacted[:8], "big")),
+            key_count=self._key_count,
+            logical_bytes=self._logical_bytes,
+            lease_count=len(self._ttls),
+        )
+
+    def _apply(self, writer: EngineWriter, position: bytes, fields: dict[int, Any]) -> None:
+        revision, key, value = (
+            int.from_bytes(position[:8], "big"),
+            fields.get(1),
+            fields.get(5, b""),
+        )
+        if revision != self._revision:
+            self._revision, self._sub_revision = revision, 0
+        if not key:  # `etcdutl snapshot restore --bump-revision` writes such a record
+            return
+        if self._rejected:
+            self._rejected.pop(hashlib.sha256(key).digest(), None)
+        if len(key) <= KEY_BYTES_MAX:
+            self._remove(writer, key)
+        if len(position) > _REVISION_KEY_BYTES:
+            return
+        if (reason := self._reject(key, value)) is not None:
+            self._rejected[hashlib.sha256(key).digest()] = f"{key[:60]!r} ({reason})"
+            return
+        # Like etcd, keep a key whose lease is missing.
+        lease = _lease_id(fields.get(6, 0))
+        lease = lease if lease in self._ttls else 0
+        at = records.rev_key(revision, self._sub_revision)
+        current = Current(at, fields.get(2, 0), fields.get(4, 0), lease)
+        record = records.encode_stored(key, value, current.create_revision, current.version, lease)
+        writer.put(Table.CUR, key, records.encode_current(current))
+        writer.append(Table.REV, [(at, record)])
+        self._logical_bytes += len(at) + len(record)
+        if lease:
+            self._put(writer, Table.ATTACHED, records.encode_number(lease) + at, key)
+            self._key_counts[lease] += 1
+        self._sub_revision += 1
+        self._key_count += 1
+
+    def _reject(self, key: bytes, value: bytes) -> str | None:
+        if len(key) > KEY_BYTES_MAX:
+            return f"a key of {len(key)} bytes; the limit is {KEY_BYTES_MAX}"
+        if len(value) > _VALUE_BYTES_MAX:
+            return f"a value of {len(value)} bytes; the limit is {_VALUE_BYTES_MAX}"
+        if self._sub_revision > _COUNT_MAX:
+            return f"more than {_COUNT_MAX} keys were written in one transaction"
+        return None
+
+    def _remove(self, writer: EngineWriter, key: bytes) -> None:
+        if (data := writer.get(Table.CUR, key)) is None:
+            return
+        current = records.decode_current(data)
+        writer.delete(Table.CUR, key)
+        self._delete(writer, Table.REV, current.rev_key)
+        if current.lease:
+            self._delete(
+                writer, Table.ATTACHED, records.encode_number(current.lease) + current.rev_key
+            )
+            self._key_counts[current.lease] -= 1
+        self._key_count -= 1
+
+    def _put(self, writer: EngineWriter, table: Table, key: bytes, value: bytes) -> None:
+        writer.put(table, key, value)
+        self._logical_bytes += len(key) + len(value)
+
+    def _delete(self, writer: EngineWriter, table: Table, key: bytes) -> None:
+        self._logical_bytes -= len(key) + len(writer.get(table, key) or b"")
+        writer.delete(table, key)
+
+
+def _read_users(database: bbolt.Database) -> Users:
+    auth = dict(database.items(b"auth"))
+    users, roles = {}, {}
+    for name, value in database.items(b"authUsers"):
+        names = tuple(role.decode() for number, role in _fields(value) if number == 3)
+        users[name.decode()] = User(names)
+    for name, value in database.items(b"authRoles"):
+        permissions = (_decode(each) for number, each in _fields(value) if number == 2)
+        roles[name.decode()] = tuple(map(_permission, permissions))
+    revision = int.from_bytes(auth.get(b"authRevision", b""), "big")
+    return Users(max(revision, 2), auth.get(b"authEnabled") == b"\x01", users, roles)
+
+
+def _permission(fields: dict[int, Any]) -> Permission:
+    kind, end = fields.get(1, _READ), fields.get(3, b"")
+    return Permission(
+        fields.get(2, b""), None if end == b"\0" else end, kind != _WRITE, kind != _READ
+    )
+
+
+def _lease_id(unsigned: int) -> int:
+    """Convert etcd's lease id to the store's, as the etcd API does."""
+    return (unsigned ^ ETCD_LEASE or ETCD_LEASE) if unsigned else 0
+
+
+def _decode(message: bytes) -> dict[int, Any]:
+    return dict(_fields(message))
+
+
+def _fields(message: bytes) -> Iterator[tuple[int, Any]]:
+    """Yield the numbers and values of a protobuf message's fields: integers or bytes."""
+    at = 0
+    while at < len(message):
+        tag, at = _varint(message, at)
+        number, at = _varint(message, at)
+        if tag & 7 == 0:
+            yield tag >> 3, number
+        elif tag & 7 == 2 and at + number <= len(message):
+            yield tag >> 3, message[at : at + number]
+            at += number
+        else:
+            raise ValueError("the etcd snapshot holds a malformed record")
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    number = shift = 0
+    while data[at] & 0x80 and shift < 63:
+        number |= (data[at] & 0x7F) << shift
+        at, shift = at + 1, shift + 7
+    return number | data[at] << shift, at + 1

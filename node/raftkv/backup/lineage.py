@@ -1,0 +1,127 @@
+"""Which cluster to restore when a repository holds the backups of several.
+
+Every restore creates a new cluster, so over time a folder collects a line of them. The store
+records its ancestors, and manifests repeat them. If all clusters are related, and each stopped
+changing before the last one was created, they form one history. Anything else is for the user to
+decide: an empty cluster that backed itself up must not hide the real data.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from raftkv.backup.errors import BackupError
+from raftkv.backup.repository import BackupInfo, Listing, Repository, SegmentInfo
+from raftkv.backup.timeline import Timeline
+from raftkv.backup.times import format_time, now_ms
+from raftkv.kv.restoring import REVISION_JUMP
+
+
+@dataclass(slots=True)
+class History:
+    """One cluster's verified backups and archive."""
+
+    cluster_id: str
+    place: str  # the folder that the backups were sent to
+    url: str  # selects this cluster alone
+    timeline: Timeline
+    changed_ms: int  # when its newest revision was first recorded
+    created_ms: int  # when it was restored, or else first backed up
+    ancestors: tuple[str, ...] = ()
+    keys: int | None = None
+
+    def describe(self) -> str:
+        """Summarize the history for an error message."""
+        first, last = (format_time(each, "seconds") for each in self.timeline.extent)
+        keys = "" if self.keys is None else f"{self.keys} keys, "
+        return f"{self.url} (cluster {self.cluster_id}, {keys}{first} to {last})"
+
+
+def find_histories(repository: Repository, listing: Listing) -> list[History]:
+    """Group a listing by cluster, without reading any file."""
+    backups: defaultdict[tuple[str, str], list[BackupInfo]] = defaultdict(list)
+    segments: defaultdict[str, list[SegmentInfo]] = defaultdict(list)
+    for each in listing.backups:
+        if each.is_verified:
+            place = each.folder if each.is_plain else each.folder.rpartition("/")[0]
+            backups[place, each.cluster_id].append(each)
+    for segment in listing.segments:
+        segments[segment.folder].append(segment)
+    histories = []
+    for (place, cluster_id), own in backups.items():
+        folder = next((each.folder for each in own if not each.is_plain), None)
+        archive = [] if folder is None else segments[folder]
+        timeline = Timeline(own, archive, now_ms())
+        url = repository.url_of(timeline.backups[-1].path if folder is None else folder)
+        records = [(-each.revision, each.taken_ms) for each in own]
+        records += ((-each.last, each.until_ms) for each in archive)
+        changed_ms, created_ms = min(records)[1], timeline.extent[0]
+        histories.append(History(cluster_id, place, url, timeline, changed_ms, created_ms))
+    return histories
+
+
+def read_ancestry(repository: Repository, histories: Sequence[History]) -> None:
+    """Fill in what the manifests say about each cluster."""
+    for history in histories:
+        backups = [each for each in history.timeline.backups if not each.is_plain]
+        if backups and (manifest := repository.manifest(backups[-1])) is not None:
+            history.keys, history.ancestors = manifest.keys, manifest.ancestors
+            history.created_ms = manifest.restored_ms or history.created_ms
+    # Earlier releases recorded no ancestors, but a restore added exactly REVISION_JUMP. That
+    # identifies the parent if only one cluster fits.
+    for child in sorted(histories, key=lambda each: each.timeline.revision):
+        source = child.timeline.backups[0].revision - REVISION_JUMP
+        parents = [
+            each
+            for each in histories
+            if each.timeline.backups[0].revision <= source < each.timeline.revision + REVISION_JUMP
+            and each is not child
+        ]
+        if not child.ancestors and len(parents) == 1:
+            child.ancestors = (*parents[0].ancestors, parents[0].cluster_id)
+
+
+def select(histories: Sequence[History], url: str, before_ms: int | None) -> History:
+    """Return the cluster that was current at a time, or the last one. Never guess."""
+    line = _in_order(histories)
+    last = line[-1]
+    if not all(
+        each.place == last.place
+        and _are_related(each, last.cluster_id, last.ancestors)
+        and each.changed_ms <= last.created_ms
+        for each in line[:-1]
+    ):
+        raise BackupError(
+            f"{url} holds the backups of separate clusters. Restore from one of these instead: "
+            + "; ".join(each.describe() for each in line),
+            "unrelated_histories",
+        )
+    if before_ms is None:
+        return last
+    return next((each for each in reversed(line) if each.created_ms <= before_ms), line[0])
+
+
+def find_successor(histories: Sequence[History], cluster_id: str) -> History | None:
+    """Return the last cluster that has replaced ``cluster_id``, if any."""
+    line = _in_order(histories)
+    for index, own in enumerate(line):
+        if own.cluster_id == cluster_id:
+            later = [e for e in line[index + 1 :] if _are_related(e, cluster_id, own.ancestors)]
+            break
+    else:
+        later = [each for each in line if cluster_id in each.ancestors]
+    return next((each for each in reversed(later) if each.cluster_id != cluster_id), None)
+
+
+def _in_order(histories: Sequence[History]) -> list[History]:
+    """Sort by creation time, but put a cluster after its ancestors whatever the clocks said."""
+
+    def key(history: History) -> tuple[int, int]:
+        times = [each.created_ms for each in histories if each.cluster_id in history.ancestors]
+        return max([history.created_ms, *times]), len(history.ancestors)
+
+    return sorted(histories, key=key)
+
+
+def _are_related(history: History, cluster_id: str, ancestors: Sequence[str]) -> bool:
+    return not {cluster_id, *ancestors}.isdisjoint((history.cluster_id, *history.ancestors))

@@ -1,0 +1,166 @@
+"""Cuts the stream of changes into archive segments, and decides what each one proves. Pure.
+
+A watch alone proves nothing about time: silence may mean that the archiver or the node is paused.
+So the archiver also sends *probes*, linearizable reads of the revision. A probe sent at time t that
+returns revision r shows that no revision beyond r was acknowledged before t. Once the watch has
+reached r, the archive is complete up to t, and a segment may say so.
+
+Probes also bound the delay of each change. A change that arrives within `LAG_MS` of a probe that
+did not include it gets the time of its arrival. Any other change makes its segment *late*, and so
+does a step of the wall clock.
+"""
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from raftkv.kv.archive import Revision
+
+#: The longest possible delay between a write's acknowledgement and its recorded time.
+LAG_MS: Final = 1000
+#: An idle cluster gets an empty segment this often, as proof that nothing changed.
+IDLE_MS: Final = 60_000
+_CLOCK_STEP_MS: Final = 500
+_SEGMENT_BYTES: Final = 8 << 20
+_CHANGE_OVERHEAD_BYTES: Final = 200  # of memory, roughly
+
+
+class Instant(NamedTuple):
+    """A reading of both clocks."""
+
+    monotonic_ms: int
+    wall_ms: int
+
+    @property
+    def offset_ms(self) -> int:
+        """The difference between them, which changes when the wall clock is stepped."""
+        return self.wall_ms - self.monotonic_ms
+
+
+class Probe(NamedTuple):
+    """The result of a linearizable read."""
+
+    revision: int
+    sent: Instant
+
+
+class Cut(NamedTuple):
+    """A segment that is ready for upload. `SegmentInfo` explains the fields."""
+
+    after: int
+    last: int
+    revisions: tuple[Revision, ...]
+    until_ms: int
+    is_late: bool
+    is_partial: bool
+
+
+class Recorder:
+    """Collects the changes after a revision. The caller uploads `ready`, in order."""
+
+    def __init__(self, after: int, now: Instant) -> None:
+        self.ready: deque[Cut] = deque()
+        self.position = after  # the watch has delivered every change up to here
+        self._after = after  # where the next segment starts
+        self._revisions: list[Revision] = []
+        self._size_bytes = 0
+        self._probes: deque[Probe] = deque()  # those ahead of the watch
+        self._proof: Probe | None = None  # the last one that the watch has reached
+        self._last_cut: Probe | None = None
+        self._late_until: int | None = None  # segments are late until one includes this revision
+        self._offset_ms = now.offset_ms
+        self._at_ms = 0
+
+    def add(
+        self,
+        number: int,
+        changes: Sequence[tuple[bytes, bytes | None]],
+        leases: Sequence[int],
+        now: Instant,
+    ) -> None:
+        """Record the changes of the next revision."""
+        self._check_clock(now)
+        self.advance(number - 1)
+        if self._proof is None or now.monotonic_ms - self._proof.sent.monotonic_ms > LAG_MS:
+            self._start_late(number)
+        # Rounded up, so that a restore never includes a change made after its time.
+        self._at_ms = max(self._at_ms, now.wall_ms + 1)
+        revision = Revision(
+            number, self._at_ms, tuple(changes), tuple(leases) if any(leases) else ()
+        )
+        self._revisions.append(revision)
+        self._size_bytes += _size(revision)
+        self.advance(number)
+        if self._size_bytes >= _SEGMENT_BYTES:
+            self._cut_at_proof()
+        if self._size_bytes >= _SEGMENT_BYTES:
+            self._cut_rest()
+
+    def add_probe(self, probe: Probe, now: Instant) -> None:
+        """Record a probe whose response has just arrived."""
+        self._check_clock(now)
+        # A slow probe may include writes made long after it was sent.
+        is_fast = now.monotonic_ms - probe.sent.monotonic_ms <= LAG_MS
+        if is_fast and abs(probe.sent.offset_ms - self._offset_ms) <= _CLOCK_STEP_MS:
+            self._probes.append(probe)
+            self.advance(self.position)
+
+    def advance(self, position: int) -> None:
+        """Note that the watch has delivered every change up to a revision."""
+        self.position = max(self.position, position)
+        while self._probes and self._probes[0].revision <= self.position:
+            self._proof = self._probes.popleft()
+            if self._late_until is not None and self._proof.revision >= self._late_until:
+                self._cut_at_proof()
+
+    def flush(self, now: Instant, *, is_final: bool = False) -> None:
+        """End the current segment, unless it is empty and a recent one says the same."""
+        last = self._last_cut
+        is_due = last is None or now.monotonic_ms - last.sent.monotonic_ms >= IDLE_MS
+        has_news = last is not None and self._after > last.revision
+        if self._revisions or has_news or is_due or is_final:
+            self._cut_at_proof()
+        # Changes after the proof wait for the next segment, unless proofs have stopped.
+        proof = self._proof
+        if is_final or proof is None or now.monotonic_ms - proof.sent.monotonic_ms > LAG_MS:
+            self._cut_rest()
+
+    def _check_clock(self, now: Instant) -> None:
+        if abs(now.offset_ms - self._offset_ms) > _CLOCK_STEP_MS:
+            self._start_late(self.position)
+            self._offset_ms, self._at_ms, self._proof = now.offset_ms, 0, None
+            self._probes.clear()
+
+    def _start_late(self, until: int) -> None:
+        if self._late_until is None:
+            self._cut_at_proof()
+        self._late_until = until
+
+    def _cut_at_proof(self) -> None:
+        proof = self._proof
+        if proof is None or proof is self._last_cut or proof.revision < self._after:
+            return
+        self._cut(proof.revision, proof.sent.wall_ms, is_partial=False)
+        self._last_cut = proof
+        if self._late_until is not None and proof.revision >= self._late_until:
+            self._late_until = None
+
+    def _cut_rest(self) -> None:
+        if self._revisions:
+            self._cut(self._revisions[-1].number, self._revisions[-1].at_ms, is_partial=True)
+
+    def _cut(self, last: int, until_ms: int, *, is_partial: bool) -> None:
+        count = bisect_right(self._revisions, last, key=lambda each: each.number)
+        revisions = tuple(self._revisions[:count])
+        del self._revisions[:count]
+        self._size_bytes = sum(map(_size, self._revisions))
+        is_late = self._late_until is not None
+        self.ready.append(Cut(self._after, last, revisions, until_ms, is_late, is_partial))
+        self._after = last
+
+
+def _size(revision: Revision) -> int:
+    return sum(
+        len(key) + len(value or b"") + _CHANGE_OVERHEAD_BYTES for key, value in revision.changes
+    )

@@ -1,0 +1,180 @@
+"""Resolves the URL given to a restore into one backup and the changes to replay on top of it."""
+
+import io
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import BinaryIO, Final
+from urllib.parse import unquote
+
+from msgspec.structs import replace
+
+from raftkv.backup.errors import BackupError, NoBackupError
+from raftkv.backup.lineage import History, find_histories, find_successor, read_ancestry, select
+from raftkv.backup.repository import Repository, SegmentInfo, local_path
+from raftkv.backup.restore import identify
+from raftkv.backup.timeline import Plan
+from raftkv.backup.times import format_time
+from raftkv.kv.archive import Segment, read_segments
+
+# Hides the latency of an object store, at the price of holding as many segments in memory.
+_PREFETCH: Final = 4
+
+
+@dataclass(slots=True)
+class Source:
+    """The input of a restore."""
+
+    content: BinaryIO  # the backup or etcd snapshot
+    url: str  # of that file
+    cluster_id: str
+    revision: int | None  # advances as `segments` is read; unknown for an etcd snapshot
+    at_ms: int | None = None  # the time of the state, if it was selected from a folder
+    previous_url: str | None = None  # the backup to try if this one is damaged
+    segments: Iterable[Segment] = ()  # raises `BackupError` at a damaged one
+
+    def unusable(self, reason: object) -> BackupError:
+        """Return the error for a backup that turned out to be damaged."""
+        return _unusable(self.url, reason, self.previous_url)
+
+
+def open_source(url: str, before_ms: int | None = None) -> Source:
+    """Open one file, or select the newest state or that of a time from a folder.
+
+    Raises `NoBackupError` if a folder is missing or has no backups, else `BackupError`.
+    """
+    path = local_path(url)
+    if not url.endswith(".backup") and (path is None or not path.is_file()):
+        repository = Repository(url)
+        listing = repository.scan()
+        if histories := find_histories(repository, listing):
+            if len(histories) > 1:
+                read_ancestry(repository, histories)
+            return _open_history(repository, select(histories, url, before_ms), before_ms)
+        if listing.backups or listing.segments:
+            raise BackupError(
+                f"there is no verified backup in {url}. `raftkv backups {url}` lists the others, "
+                "which you can restore by the URL of their file"
+            )
+        if path is not None or not _is_object(url):
+            raise NoBackupError(f"there is no verified backup in {url}")
+    if before_ms is not None:
+        raise BackupError(f"{url} is a single backup: to restore a point in time, give its folder")
+    folder, name = _split(url)
+    try:
+        return open_file(Repository(folder).open(name), url)
+    except NoBackupError as error:  # a file that was named must exist
+        raise BackupError(str(error)) from None
+
+
+def open_file(content: BinaryIO, url: str, previous_url: str | None = None) -> Source:
+    """Make a source of a single backup or etcd snapshot."""
+    try:
+        cluster_id, revision = identify(content)
+    except ValueError as error:
+        content.close()
+        raise _unusable(url, error, previous_url) from None
+    return Source(content, url, cluster_id, revision, previous_url=previous_url)
+
+
+def find_newer(source: Source, backups_to: str | None = None) -> History | None:
+    """Return a cluster that was restored from the same history and has been backed up since.
+
+    Looks beside the source and in ``backups_to``.
+    """
+    folder, _ = _split(source.url)
+    parent, name = _split(folder)
+    histories: list[History] = []
+    if unquote(name) == source.cluster_id:
+        with suppress(BackupError):  # the credentials may cover only the source
+            histories += _read_histories(parent)
+    if backups_to is not None:
+        with suppress(NoBackupError):
+            histories += _read_histories(backups_to)
+    return find_successor(histories, source.cluster_id)
+
+
+def _read_histories(url: str) -> list[History]:
+    repository = Repository(url)
+    histories = [each for each in find_histories(repository, repository.scan()) if not each.place]
+    read_ancestry(repository, histories)
+    return histories
+
+
+def _open_history(repository: Repository, history: History, before_ms: int | None) -> Source:
+    plan = history.timeline.plan(before_ms)
+    backups, path = history.timeline.backups, plan.backup.path
+    index = backups.index(plan.backup)
+    previous_url = repository.url_of(backups[index - 1].path) if index else None
+    source = open_file(repository.open(path), repository.url_of(path), previous_url)
+    if source.revision != plan.backup.revision:
+        source.content.close()
+        raise source.unusable(f"it holds revision {source.revision}, contrary to its name")
+    source.at_ms, source.segments = plan.at_ms, _replay(repository, plan, source)
+    return source
+
+
+def _replay(repository: Repository, plan: Plan, source: Source) -> Iterator[Segment]:
+    position, good_ms = plan.backup.revision, plan.backup.taken_ms
+    trailing = set(plan.trailing)
+    for info, content in _prefetch(repository, [*plan.segments, *plan.trailing]):
+        try:
+            segment = _decode(content, info, source.cluster_id)
+        except ValueError as error:
+            raise BackupError(
+                f"{repository.url_of(info.path)}: {error}. The last restorable time before it is "
+                f"{format_time(good_ms)}"
+            ) from None
+        new = tuple(each for each in segment.revisions if each.number > position)
+        if info in trailing and any(each.at_ms > plan.at_ms for each in new):
+            kept = tuple(takewhile(lambda each: each.at_ms <= plan.at_ms, new))
+            source.revision = kept[-1].number if kept else position
+            yield replace(segment, last=source.revision, revisions=kept)
+            return
+        source.revision = position = max(position, segment.last)
+        good_ms = good_ms if info.is_partial else info.until_ms
+        yield segment
+
+
+def _decode(content: bytes, info: SegmentInfo, cluster_id: str) -> Segment:
+    segments = list(read_segments(io.BytesIO(content)))
+    found = [(each.cluster_id, each.after, each.last) for each in segments]
+    if found != [(cluster_id, info.after, info.last)]:
+        raise ValueError("the segment's content does not match its name")
+    return segments[0]
+
+
+def _prefetch(
+    repository: Repository, segments: Sequence[SegmentInfo]
+) -> Iterator[tuple[SegmentInfo, bytes]]:
+    pending: deque[tuple[SegmentInfo, Future[bytes]]] = deque()
+    with ThreadPoolExecutor(_PREFETCH) as pool:
+        for each in segments:
+            pending.append((each, pool.submit(repository.read, each.path)))
+            if len(pending) == _PREFETCH:
+                info, content = pending.popleft()
+                yield info, content.result()
+        for info, content in pending:
+            yield info, content.result()
+
+
+def _is_object(url: str) -> bool:
+    from raftkv.backup.bucket import Bucket  # noqa: PLC0415 - its library is slow to import
+
+    folder, name = _split(url)
+    return url.rstrip("/").count("/") > 2 and Bucket(folder).exists(name)
+
+
+def _split(url: str) -> tuple[str, str]:
+    folder, slash, name = url.rstrip("/").rpartition("/")
+    return folder or slash or ".", unquote(name) if "://" in url else name
+
+
+def _unusable(url: str, reason: object, previous_url: str | None) -> BackupError:
+    message = f"cannot restore {url}: {reason}"
+    if previous_url is not None:
+        message += f". The previous verified backup is {previous_url}"
+    return BackupError(message)

@@ -1,0 +1,135 @@
+"""Taking a backup into a repository. It counts only after a test restore has succeeded."""
+
+import asyncio
+import fcntl
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from importlib.metadata import version
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from raftkv.backup.errors import BackupError
+from raftkv.backup.folder import private
+from raftkv.backup.repository import Manifest, Repository
+from raftkv.backup.restore import (
+    RESTORE_ERRORS,
+    Progress,
+    count_keys,
+    no_progress,
+    read_info,
+    restore_file,
+)
+from raftkv.backup.times import format_time, now_ms
+from raftkv.client import Client
+from raftkv.node.settings import NodeSettings
+
+_SCRATCH_PREFIX: Final = "raftkv-backup-"
+_TEST_NODE: Final = NodeSettings(name="test", peer_url="test:1", client_url="", version="")
+
+
+async def download(client: Client, target: BinaryIO, progress: Progress) -> tuple[int, int]:
+    """Write a backup to ``target``, verifying its checksum. Return its size and revision."""
+    size_bytes = 0
+    async with client.backup() as backup:
+        with progress("backup", backup.size_bytes) as advance:
+            async for chunk in aiter(backup):
+                target.write(chunk)
+                size_bytes += len(chunk)
+                advance(len(chunk))
+    target.flush()
+    return size_bytes, backup.revision
+
+
+async def back_up(
+    client: Client,
+    repository: Repository,
+    scratch: Path | None,
+    progress: Progress = no_progress,
+    *,
+    unverified_max: int | None = None,
+) -> tuple[str, Manifest]:
+    """Take, upload and verify a backup. Return its path and manifest."""
+    await asyncio.to_thread(repository.remove_leftovers)
+    # Before the request, so that the backup holds every write acknowledged before this time.
+    taken_ms = now_ms()
+    try:
+        with _scratch_directory(scratch) as directory:
+            # A local copy frees the node early, and lets a failed upload start again.
+            copy = directory / "backup"
+            with open(copy, "w+b", opener=private) as file:  # noqa: ASYNC230 - nothing else runs
+                await download(client, file, progress)
+                path = await asyncio.to_thread(_upload, repository, file, taken_ms, unverified_max)
+            copy.unlink()
+            return path, await asyncio.to_thread(_verify, repository, path, directory, progress)
+    except OSError as error:
+        place = scratch or tempfile.gettempdir()
+        raise BackupError(f"cannot use the scratch directory {place}: {error.strerror}") from None
+
+
+def _upload(
+    repository: Repository, file: BinaryIO, taken_ms: int, unverified_max: int | None
+) -> str:
+    meta = read_info(file).meta
+    if unverified_max is not None:
+        repository.remove_unverified(meta.cluster_id, unverified_max)
+    file.seek(0)
+    return repository.put_backup(meta.cluster_id, meta.revision, taken_ms, file)
+
+
+def _verify(repository: Repository, path: str, scratch: Path, progress: Progress) -> Manifest:
+    """Read the stored copy back, restore it, read every key, and write the manifest."""
+    try:
+        with repository.open(path) as source:
+            info = read_info(source)
+            restored = restore_file(source, scratch / "data", _TEST_NODE, "a test", progress)
+        keys = count_keys(scratch / "data")
+    except (*RESTORE_ERRORS, ValueError) as error:
+        with suppress(BackupError):  # the bucket may forbid deletes
+            repository.delete(path)
+        url = repository.url_of(path)
+        raise BackupError(f"the test restore of {url} in {scratch} failed: {error}") from None
+    origin = restored.source_origin
+    manifest = Manifest(
+        size_bytes=info.size_bytes,
+        digest=info.digest.hex(),
+        cluster_id=info.meta.cluster_id,
+        revision=info.meta.revision,
+        keys=keys,
+        version=version("raftkv"),
+        verified_at=format_time(now_ms(), "seconds"),
+        ancestors=() if origin is None else origin.ancestors,
+        restored_ms=None if origin is None else origin.restored_ms,
+    )
+    repository.put_manifest(path, manifest)
+    return manifest
+
+
+@contextmanager
+def _scratch_directory(parent: Path | None) -> Iterator[Path]:
+    """Create a temporary directory, after deleting those of runs that were killed."""
+    for old in Path(parent or tempfile.gettempdir()).glob(f"{_SCRATCH_PREFIX}*"):
+        with suppress(OSError), _locked(old):
+            # An empty one may belong to a run that is about to lock it.
+            if {each.name for each in old.iterdir()} in ({"backup"}, {"data"}):
+                shutil.rmtree(old)
+    with tempfile.TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=parent) as name:
+        descriptor = os.open(name, os.O_RDONLY)
+        try:
+            with suppress(OSError):  # where locks do not work, nobody else gets one either
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield Path(name)
+        finally:
+            os.close(descriptor)
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,292 @@
+"""`raftkv backup`, `backup run`, `backup follow` and `backups`."""
+
+import asyncio
+import os
+import re
+import signal
+import sys
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+import click
+
+from raftkv.backup.archiver import Archiver, read_timeline
+from raftkv.backup.folder import publish, temporary_file
+from raftkv.backup.lineage import find_histories
+from raftkv.backup.repository import Repository, plain_backup_name
+from raftkv.backup.times import format_time, now_ms
+from raftkv.backup.verify import back_up, download
+from raftkv.cli.common import (
+    CommandError,
+    Form,
+    Session,
+    client_options,
+    note_unused,
+    output_option,
+)
+from raftkv.cli.printing import print_answer, print_listing, print_note
+from raftkv.cli.progress import bar
+from raftkv.cli.quantity_types import duration
+from raftkv.cli.report import report_option, report_result, reporting_errors, write_report
+from raftkv.client import AccessError, Client
+from raftkv.storage.snapshots import decode_header
+from raftkv.storage.trailer import HEADER_BYTES
+
+Result = TypeVar("Result")
+
+# `Path` collapses the two slashes of a URL.
+_URL: Final = re.compile(r"[a-z][a-z0-9]+:/")
+_ACCESS_RETRY_SECONDS: Final = 2.0
+
+_to_option: Final = click.option(
+    "--to",
+    required=True,
+    metavar="URL",
+    help="s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER, or a directory.",
+)
+_scratch_option: Final = click.option(
+    "--scratch",
+    type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
+    metavar="DIR",
+    help="A directory for the test restore, with free space for three times the backup."
+    "  [default: the system's temporary directory]",
+)
+access_wait_option: Final = click.option(
+    "--access-wait",
+    type=duration(),
+    default="0s",
+    envvar="RAFTKV_ACCESS_WAIT",
+    help="Retry this long while access is denied, for a grant that has not reached the nodes yet."
+    "  [env: RAFTKV_ACCESS_WAIT]",
+)
+
+
+def run_with_access(
+    session: Session, wait_seconds: float, call: Callable[[Client], Awaitable[Result]]
+) -> Result:
+    """Run ``call`` like `Session.run`, but retry it while access is denied."""
+
+    async def retrying(client: Client) -> Result:
+        deadline = time.monotonic() + wait_seconds
+        while True:
+            try:
+                return await call(client)
+            except AccessError:
+                if (remaining := deadline - time.monotonic()) <= 0:
+                    raise
+            await asyncio.sleep(min(remaining, _ACCESS_RETRY_SECONDS))
+
+    return session.run(retrying)
+
+
+@click.command("backup")
+@click.argument("file", type=click.Path(allow_dash=True, path_type=Path))
+@click.option("--force", is_flag=True, help="Replace FILE once the new backup is complete.")
+@click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="In a directory, delete all but the newest N backups of this cluster.",
+)
+@client_options
+def backup_command(session: Session, *, file: Path, force: bool, keep: int | None) -> None:
+    """Save a backup of the whole store, at one revision, to FILE (- for standard output).
+
+    FILE appears only once it is on disk and its checksum is verified. If FILE is a directory, each
+    backup gets a new name there, so this schedule keeps two weeks:
+
+    \b
+        17 3 * * *  raftkv backup /var/backups/raftkv --keep 14
+
+    `raftkv backup run --to URL` also writes to buckets, and verifies the copy with a test restore.
+    `raftkv restore` creates a cluster from a backup.
+    """  # noqa: D301 - click needs the control character
+    progress = partial(bar, is_silent=session.form is not Form.TABLE)
+    if str(file) == "-":
+        note_unused("when no file is written", "force", "keep")
+        if sys.stdout.isatty():
+            raise click.UsageError("will not write a backup to a terminal: give a FILE")
+        session.run(lambda client: download(client, sys.stdout.buffer, progress))
+        return
+    if _URL.match(str(file)) and not file.parent.exists():
+        raise click.UsageError("to write to a bucket, use raftkv backup run --to URL")
+    is_directory = file.is_dir()
+    note_unused("in a directory", "force") if is_directory else note_unused("for a file", "keep")
+    taken_ms, removed = now_ms(), []
+    with reporting_errors():
+        try:
+            with temporary_file(file / "raftkv" if is_directory else file) as (path, content):
+                if not is_directory and file.exists() and not force:
+                    raise click.UsageError(
+                        f"{file} exists. Use --force to replace it, or give a directory to get a "
+                        "new file each time"
+                    )
+                size_bytes, revision = session.run(lambda c: download(c, content, progress))
+                if is_directory:
+                    with path.open("rb") as written:
+                        meta, _ = decode_header(written.read(HEADER_BYTES))
+                    file /= plain_backup_name(meta.cluster_id, meta.revision, taken_ms)
+                publish(content, path, file)
+        except OSError as error:
+            raise CommandError(f"cannot write {file}: {os.strerror(error.errno or 0)}") from None
+        if is_directory and keep is not None:
+            removed = Repository(str(file.parent)).prune(file.name, keep)
+    fields: dict[str, object] = {"file": str(file), "size_bytes": size_bytes, "revision": revision}
+    summary = f"{file}: {size_bytes} bytes, revision {revision}, checksum verified"
+    if removed:
+        fields["removed"] = [str(file.parent / each) for each in removed]
+        summary += f"; removed {', '.join(removed)}"
+    print_answer(session.form, fields, summary)
+
+
+@click.command("backup run")
+@_to_option
+@click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Afterwards, delete this cluster's backups and archived changes that are older than its"
+    " newest N verified backups.  [default: keep all]",
+)
+@click.option(
+    "--keep-for",
+    type=duration("1s"),
+    help="Afterwards, delete what is not needed to restore this last period, such as 30d. With"
+    " --keep, a backup is deleted only if both allow it.",
+)
+@_scratch_option
+@access_wait_option
+@report_option
+@client_options
+def backup_run_command(
+    session: Session,
+    *,
+    to: str,
+    keep: int | None,
+    keep_for: float | None,
+    scratch: Path | None,
+    access_wait: float,
+    report: Path | None,
+) -> None:
+    """Back up the whole store to a bucket or directory, and verify the copy.
+
+    The copy is read back and restored, and every key is read. Only then does it count as a backup,
+    which a .json file of the same name records. Nothing is ever overwritten.
+
+    \b
+        17 3 * * *  raftkv backup run --to s3://backups/raftkv --keep 14
+
+    Credentials come from the usual environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+    AWS_REGION, and AWS_ENDPOINT_URL for a self-hosted store; GOOGLE_APPLICATION_CREDENTIALS;
+    AZURE_STORAGE_ACCOUNT_NAME, AZURE_STORAGE_ACCOUNT_KEY. A machine with a cloud identity needs
+    none.
+
+    `raftkv backups URL` lists the backups, and `raftkv restore URL` restores the newest.
+    `raftkv backup follow` archives every change between them.
+    """  # noqa: D301 - click needs the control character
+    with reporting_errors(report):
+        repository = Repository(to, create=True)
+        take = partial(
+            back_up, repository=repository, scratch=scratch, progress=bar, unverified_max=keep
+        )
+        path, manifest = run_with_access(session, access_wait, take)
+        removed = []
+        if keep is not None or keep_for is not None:
+            removed = repository.prune(
+                path, keep, None if keep_for is None else round(keep_for * 1000)
+            )
+        timeline = read_timeline(repository, manifest.cluster_id)
+    result = {
+        "url": repository.url_of(path),
+        "size_bytes": manifest.size_bytes,
+        "revision": manifest.revision,
+        "keys": manifest.keys,
+        "cluster_id": manifest.cluster_id,
+        "verified_at": manifest.verified_at,
+        "removed": [repository.url_of(each) for each in removed],
+    }
+    if timeline is not None:
+        result["restorable_from"], result["restorable_until"] = map(format_time, timeline.extent)
+    summary = (
+        f"{result['url']}: {manifest.size_bytes} bytes, {manifest.keys} keys at revision "
+        f"{manifest.revision}, verified by a test restore"
+    )
+    if removed:
+        summary += f"; removed {len(removed)} old"
+    report_result(session, report, result, summary)
+
+
+@click.command("backup follow")
+@_to_option
+@_scratch_option
+@access_wait_option
+@report_option
+@client_options
+def backup_follow_command(
+    session: Session, *, to: str, scratch: Path | None, access_wait: float, report: Path | None
+) -> None:
+    """Archive every change beside the backups, for point-in-time recovery.
+
+    Changes are uploaded within ten seconds. `raftkv restore URL --before TIME` then restores the
+    state at any time that `raftkv backups URL` lists. Times are from this machine's clock.
+
+    Run it as a service that restarts on exit. It resumes where it stopped, and first takes a backup
+    if the cluster has compacted the changes since. Keep running `raftkv backup run` daily: a
+    restore replays all changes since the last backup, and only its --keep deletes old changes.
+
+    For credentials, see `raftkv backup run --help`.
+    """
+    status: dict[str, object] = {}
+
+    def update(fields: Mapping[str, object]) -> None:
+        status.update(fields)
+        write_report(report, status)
+
+    async def follow(client: Client) -> None:
+        stop = asyncio.Event()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        await archiver.run(client, stop)
+
+    with reporting_errors(report, status):
+        archiver = Archiver(Repository(to, create=True), scratch, print_note, update)
+        run_with_access(session, access_wait, follow)
+
+
+@click.command("backups")
+@click.argument("url")
+@output_option
+def backups_command(*, url: str, form: Form) -> None:
+    """List the backups below URL, the newest last, and the times that can be restored.
+
+    A backup that is not verified was interrupted. Times are listed where `raftkv backup follow` was
+    running; restore one with `raftkv restore URL --before TIME`.
+
+    For credentials, see `raftkv backup run --help`.
+    """
+    with reporting_errors():
+        repository = Repository(url)
+        listing = repository.scan()
+    spans = {}
+    for history in find_histories(repository, listing):
+        spans.update(history.timeline.spans_by_backup())
+    listed = []
+    rows: list[tuple[object, ...]] = []
+    for each in listing.backups:
+        times = [tuple(map(format_time, span)) for span in spans.get(each.path, ())]
+        fields: dict[str, object] = {
+            "taken_at": format_time(each.taken_ms, "seconds"),
+            "cluster_id": each.cluster_id,
+            "revision": each.revision,
+            "size_bytes": each.size_bytes,
+            "verified": each.is_verified,
+        }
+        text = ", ".join(f"{start} to {end}" for start, end in times)
+        rows.append((*fields.values(), text or None, repository.url_of(each.path)))
+        fields["moments"] = [{"from": start, "to": end} for start, end in times]
+        listed.append(fields | {"url": repository.url_of(each.path)})
+    header = ("taken at", "cluster", "revision", "bytes", "verified", "restorable times", "url")
+    print_listing(form, listed, header, rows)

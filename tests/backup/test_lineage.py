@@ -1,0 +1,111 @@
+"""Choosing among the clusters whose backups share a folder."""
+
+from io import BytesIO
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.backup.errors import BackupError, NoBackupError
+from raftkv.backup.repository import Manifest, Repository
+from raftkv.backup.source import find_newer, open_source
+from raftkv.backup.times import parse_time
+from raftkv.storage.snapshots import encode_header
+from raftkv.storage.trailer import encode_trailer
+from tests.backup.test_restore import make_backup
+
+START_MS = parse_time("2025-01-01T00:00:00Z")
+HOUR_MS = 3_600_000
+RESTORED = 10**12
+META = make_backup()[0].meta
+
+
+def add(folder: Path, cluster_id: str, hour: int, revision: int, *origin: object) -> str:
+    """Store an empty backup. ``origin`` is the hour of the cluster's restore, and its ancestors."""
+    meta = replace(META, cluster_id=cluster_id, revision=revision)
+    content = BytesIO(encode_header(meta, 0) + encode_trailer(0, bytes(32)))
+    repository = Repository(str(folder), create=True)
+    path = repository.put_backup(cluster_id, revision, START_MS + hour * HOUR_MS, content)
+    manifest = Manifest(0, "", cluster_id, revision, revision % 1000, "", "")
+    if origin:
+        restored_ms = START_MS + origin[0] * HOUR_MS
+        manifest = replace(manifest, restored_ms=restored_ms, ancestors=origin[1:])
+    repository.put_manifest(path, manifest)
+    return repository.url_of(path)
+
+
+def chosen(url: Path | str, hour: int | None = None, backups_to: Path | None = None):
+    """Return the selected cluster, and the newer one that a restore would discard."""
+    source = open_source(str(url), None if hour is None else START_MS + hour * HOUR_MS)
+    source.content.close()
+    newer = find_newer(source, backups_to and str(backups_to))
+    return source.cluster_id, newer and newer.cluster_id
+
+
+def refusal(folder: Path) -> str:
+    with pytest.raises(BackupError) as caught:
+        chosen(folder)
+    assert caught.value.code == "unrelated_histories"
+    return str(caught.value)
+
+
+def test_an_empty_cluster_does_not_hide_the_real_one(tmp_path: Path) -> None:
+    add(tmp_path, "real", 1, 500)
+    add(tmp_path, "empty", 2, 0)
+    message = refusal(tmp_path)
+    assert f"{tmp_path}/real (cluster real, 500 keys, 2025-01-01T01:00:00Z" in message
+    assert f"{tmp_path}/empty (cluster empty, 0 keys, 2025-01-01T02:00:00Z" in message
+    assert chosen(tmp_path / "real") == ("real", None)
+
+
+def test_a_line_of_restored_clusters_is_one_history(tmp_path: Path) -> None:
+    first = add(tmp_path, "a", 1, 500)
+    add(tmp_path, "b", 3, RESTORED, 2, "a")
+    add(tmp_path, "d", 6, 3 * RESTORED, 5, "a", "b", "c")  # c was never backed up
+    assert chosen(tmp_path) == chosen(tmp_path, 7) == ("d", None)
+    assert chosen(tmp_path, 4) == ("b", "d")
+    assert chosen(tmp_path, 1) == chosen(tmp_path / "a") == chosen(first) == ("a", "d")
+
+
+def test_a_second_restore_of_the_same_backup_replaces_the_first(tmp_path: Path) -> None:
+    add(tmp_path, "a", 1, 500)
+    add(tmp_path, "b", 3, RESTORED, 2, "a")
+    add(tmp_path, "c", 5, 2 * RESTORED, 4, "a")
+    assert chosen(tmp_path) == ("c", None)
+    assert chosen(tmp_path / "b") == ("b", "c")
+
+
+def test_a_cluster_that_kept_changing_beside_its_copy_is_a_separate_history(tmp_path: Path) -> None:
+    add(tmp_path, "a", 1, 500)
+    add(tmp_path, "copy", 5, RESTORED, 2, "a")
+    add(tmp_path, "a", 3, 500)
+    assert chosen(tmp_path) == ("copy", None)
+    add(tmp_path, "a", 4, 501)
+    assert "cluster copy" in refusal(tmp_path)
+
+
+def test_newer_backups_are_found_in_another_folder(tmp_path: Path) -> None:
+    add(tmp_path / "old", "a", 1, 500)
+    assert chosen(tmp_path / "old", backups_to=tmp_path / "new") == ("a", None)
+    add(tmp_path / "new", "b", 3, RESTORED, 2, "a")
+    assert chosen(tmp_path / "old", backups_to=tmp_path / "new") == ("a", "b")
+
+
+def test_restores_by_earlier_releases_are_recognised_by_their_revision(tmp_path: Path) -> None:
+    add(tmp_path, "a", 1, 500)
+    add(tmp_path, "b", 2, 10**9 + 507)
+    add(tmp_path, "c", 3, 2 * 10**9 + 509)
+    assert chosen(tmp_path) == ("c", None)
+    add(tmp_path, "empty", 4, 1)
+    refusal(tmp_path)
+
+
+def test_only_a_folder_without_any_backup_counts_as_absent(tmp_path: Path) -> None:
+    for folder in (tmp_path, tmp_path / "missing"):
+        with pytest.raises(NoBackupError):
+            chosen(folder)
+    Path(add(tmp_path, "a", 1, 500)).with_suffix(".json").unlink()
+    for url in (tmp_path, tmp_path / "missing" / "one.backup"):
+        with pytest.raises(BackupError) as caught:
+            chosen(url)
+        assert not isinstance(caught.value, NoBackupError)
