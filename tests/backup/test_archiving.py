@@ -80,7 +80,7 @@ class Simulation:
 
     def write(self) -> None:
         key, value = self.random.choice(KEYS), self.random.randbytes(4)
-        huge = Txn((), tuple(Put(each, value * 1000) for each in KEYS), (), 100)
+        huge = Txn((), tuple(Put(each, value * 1000) for each in KEYS), (), 100, 1 << 20)
         commands = (Put(key, value), Put(key, value, None, 0, 9000), Delete(key), GrantLease(9, 9))
         run(self.store, self.random.choice((*commands, huge)))
 

@@ -1,4 +1,4 @@
-"""Backing up a real cluster and restoring it through the command line."""
+"""Backing up and restoring a real cluster with the command line."""
 
 import json
 import subprocess
@@ -42,8 +42,8 @@ async def test_a_backup_becomes_a_new_cluster(tmp_path: Path) -> None:
                 assert response.status == 201
         status = await cluster.status(cluster.nodes[0])
         assert status is not None
-        made = run("backup", str(file), "--endpoint", cluster.urls[1])
-        assert made.returncode == 0, made.stderr
+        done = run("backup", str(file), "--endpoint", cluster.urls[1])
+        assert done.returncode == 0, done.stderr
 
     peer_port, port = free_port(), free_port()
     addresses = ("--peer-url", f"127.0.0.1:{peer_port}", "--client-url", f"http://127.0.0.1:{port}")
@@ -74,13 +74,13 @@ async def test_a_backup_becomes_a_new_cluster(tmp_path: Path) -> None:
         node.kill()
 
 
-async def test_corrupt_backup_is_not_restored(tmp_path: Path) -> None:
+async def test_a_damaged_backup_is_not_restored(tmp_path: Path) -> None:
     file, data = tmp_path / "store.backup", tmp_path / "restored"
     async with Cluster(tmp_path, 1) as cluster:
-        made = run("backup", str(file), "--endpoint", cluster.urls[0])
-        assert made.returncode == 0, made.stderr
+        done = run("backup", str(file), "--endpoint", cluster.urls[0])
+        assert done.returncode == 0, done.stderr
     content = bytearray(file.read_bytes())
-    content[-1000] ^= 1  # between the header and the trailer
+    content[-1000] ^= 1  # between header and trailer
     file.write_bytes(content)
     addresses = ("--peer-url", "127.0.0.1:1", "--client-url", "http://127.0.0.1:2")
     refused = run("restore", str(file), "--data", str(data), "--id", "r1", *addresses)

@@ -35,9 +35,11 @@ State = dict[bytes, tuple[bytes, int, int, int]]
 
 
 @contextmanager
-def archiver(url: str, archive: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+def archiver(
+    url: str, archive: Path, *arguments: str, raftkv: tuple[str, ...] = COMMAND
+) -> Iterator[subprocess.Popen[str]]:
     """Run `raftkv backup follow` until it is ready, and stop it with SIGTERM after the block."""
-    command = [*COMMAND, "backup", "follow", "--to", str(archive), "--endpoint", url, *arguments]
+    command = [*raftkv, "backup", "follow", "--to", str(archive), "--endpoint", url, *arguments]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
     assert process.stderr is not None
     try:

@@ -1,6 +1,7 @@
-"""An empty running node that receives a backup restarts as the first member of a new cluster."""
+"""Uploading a backup to a running, empty node, which restarts as a new cluster."""
 
 import asyncio
+import json
 import os
 import shutil
 import subprocess
@@ -24,6 +25,7 @@ from tests.process.test_access_file import (
     token,
 )
 from tests.process.test_authority import make_authority
+from tests.process.test_backup_follow import restore
 from tests.server.auth.test_service_accounts import jwks
 
 pytestmark = pytest.mark.process
@@ -32,7 +34,7 @@ NEW = "restored-1"
 
 @pytest_asyncio.fixture
 async def backup(tmp_path: Path) -> Path:
-    """A backup with twenty keys, from a cluster that no longer exists."""
+    """Back up a cluster with twenty keys, and stop it."""
     file = tmp_path / "store.backup"
     async with Cluster(tmp_path, 1) as cluster, aiohttp.ClientSession() as session:
         for number in range(20):
@@ -83,13 +85,13 @@ async def send(node: NodeProcess, body: bytes, cluster_id: str = NEW) -> tuple[i
         return response.status, await response.text()
 
 
-async def ended(node: NodeProcess) -> int:
+async def wait_exit(node: NodeProcess) -> int:
     assert node.process is not None
     return await asyncio.to_thread(node.process.wait, 90)
 
 
-async def serves(node: NodeProcess, member_id: object) -> None:
-    """Assert that all keys exist, under the requested cluster ID and member ID."""
+async def check_restored(node: NodeProcess, member_id: object) -> None:
+    """Check the keys, the cluster id and the member id."""
     status = await until_status(node, "running")
     assert (status["cluster_id"], status["member_id"]) == (NEW, member_id)
     async with aiohttp.ClientSession() as session:
@@ -102,7 +104,7 @@ async def serves(node: NodeProcess, member_id: object) -> None:
     )
 
 
-async def test_node_bootstraps_a_cluster_from_an_uploaded_backup(
+async def test_a_node_that_receives_a_backup_creates_a_cluster(
     content: bytes, empty: NodeProcess
 ) -> None:
     member_id = (await until_status(empty, "uninitialised"))["member_id"]
@@ -113,34 +115,36 @@ async def test_node_bootstraps_a_cluster_from_an_uploaded_backup(
     assert (await send(empty, content, "two words"))[0] == 400
     status, text = await send(empty, content)
     assert status == 200, text
-    assert await ended(empty) == 0
+    assert await wait_exit(empty) == 0
     empty.start()
-    await serves(empty, member_id)
-    # Repeating the request gives the same response, and a different request changes nothing.
+    await check_restored(empty, member_id)
+    # A retry succeeds, and a different request changes nothing.
     assert (await send(empty, content))[0] == 200
     status, text = await send(empty, content, "another")
     assert status == 409
     assert f"cluster {NEW}" in text
-    await serves(empty, member_id)
+    await check_restored(empty, member_id)
 
 
-async def test_command_uploads_a_backup(backup: Path, empty: NodeProcess, tmp_path: Path) -> None:
+async def test_restore_run_uploads_a_backup(
+    backup: Path, empty: NodeProcess, tmp_path: Path
+) -> None:
     member_id = (await until_status(empty, "uninitialised"))["member_id"]
     sending = await asyncio.create_subprocess_exec(
         *(*COMMAND, "restore", "run", "--from", str(backup), "--cluster-id", NEW),
         *("--endpoint", empty.url),
         stdout=subprocess.PIPE,
     )
-    assert await ended(empty) == 0
+    assert await wait_exit(empty) == 0
     empty.start()
     printed, _ = await sending.communicate()
     assert sending.returncode == 0
     assert str(backup).encode() in printed
-    await serves(empty, member_id)
+    await check_restored(empty, member_id)
 
 
-async def test_command_sends_its_credentials(backup: Path, tmp_path: Path) -> None:
-    """As on Kubernetes, the admin port requires TLS and a token."""
+async def test_restore_run_authenticates(backup: Path, tmp_path: Path) -> None:
+    """As on Kubernetes: the admin port requires TLS and a token."""
     access, admin_port = AccessFile(tmp_path), free_port()
     tokens = {"issuer": ISSUER, "audience": AUDIENCE, "jwks": jwks(one=KEY)}
     access.write(3, operator=OPERATOR, restorer=CHECKOUT, tokens=tokens)
@@ -161,26 +165,27 @@ async def test_command_sends_its_credentials(backup: Path, tmp_path: Path) -> No
             *("--endpoint", f"https://127.0.0.1:{admin_port}"),
             env={**os.environ, "RAFTKV_IDENTITY": str(identity)},
         )
-        assert await ended(node) == 0
+        assert await wait_exit(node) == 0
         node.start()
         assert await sending.wait() == 0
-        await serves(node, member_id)
+        await check_restored(node, member_id)
     finally:
         node.kill()
 
 
 @pytest.mark.parametrize(
-    "left", ["a part", "a backup without an order", "an order", "half of the new cluster"]
+    "left",
+    ["a partial upload", "a backup without a request", "a request", "half of the new cluster"],
 )
-async def test_upload_can_be_repeated_after_a_kill(
+async def test_a_restore_survives_a_crash_at_each_step(
     backup: Path, content: bytes, empty: NodeProcess, left: str
 ) -> None:
     member_id = (await until_status(empty, "uninitialised"))["member_id"]
     empty.kill()
     match left:
-        case "a part":
+        case "a partial upload":
             (empty.data / "restore.part").write_bytes(content[:5000])
-        case "a backup without an order":
+        case "a backup without a request":
             shutil.copy(backup, empty.data / "restore.backup")
         case _:
             shutil.copy(backup, empty.data / "restore.backup")
@@ -188,9 +193,45 @@ async def test_upload_can_be_repeated_after_a_kill(
     if left == "half of the new cluster":
         (empty.data / "next" / "snapshots").mkdir(parents=True)
     empty.start()
-    if left not in ("an order", "half of the new cluster"):
+    if left not in ("a request", "half of the new cluster"):
         await until_status(empty, "uninitialised")
         assert (await send(empty, content))[0] == 200
-        assert await ended(empty) == 0
+        assert await wait_exit(empty) == 0
         empty.start()
-    await serves(empty, member_id)
+    await check_restored(empty, member_id)
+
+
+@pytest.mark.long
+async def test_restore_run_does_not_discard_the_backups_of_a_later_cluster(
+    backup: Path, empty: NodeProcess, tmp_path: Path
+) -> None:
+    folder, report = tmp_path / "backups", tmp_path / "report"
+
+    async def run(node: NodeProcess, *arguments: str) -> dict[str, object]:
+        command = [*arguments, "--endpoint", node.url, "--report", str(report)]
+        await (await asyncio.create_subprocess_exec(*COMMAND, *command)).wait()
+        return dict(json.loads(report.read_text()))
+
+    absent = await run(empty, "restore", "run", "--from", str(folder), "--if-present")
+    assert absent == {"restored": False}
+    assert restore(backup, tmp_path / "second", "--cluster-id", "second").exit_code == 0
+    second = Cluster(tmp_path, 0).new_node(
+        "r1", (free_port(), free_port()), (), tmp_path / "second"
+    )
+    second.start()
+    try:
+        await until_status(second, "running")
+        assert (await run(second, "backup", "run", "--to", str(folder)))["keys"] == 20
+    finally:
+        second.kill()
+
+    stale = ("restore", "run", "--from", str(backup), "--backups-to", str(folder))
+    refused = await run(empty, *stale, "--discard-newer", "first")
+    assert refused["code"] == "newer_backups"
+    assert str(folder / "second") in str(refused["error"])
+    confirmed = asyncio.create_task(run(empty, *stale, "--discard-newer", "second"))
+    assert await wait_exit(empty) == 0
+    empty.start()
+    result = await confirmed
+    assert (result["restored"], result["url"]) == (True, str(backup))
+    assert result["source_revision"] in (20, 21)  # enabling etcd's API may take one

@@ -1,4 +1,4 @@
-"""Bootstrapping a new cluster from a member's data directory, copied or in place."""
+"""Creating a new cluster from a member's data directory, in a copy or in place."""
 
 import asyncio
 import shutil
@@ -8,19 +8,23 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from raftkv.client import Client
 from raftkv.kv.restoring import REVISION_JUMP
 from tests.process.cluster import COMMAND, Cluster, NodeProcess
 from tests.process.ports import free_port
+from tests.process.test_backup_follow import restore
 
 pytestmark = pytest.mark.process
 
 
 async def write_and_kill(cluster: Cluster) -> NodeProcess:
-    """Write twenty keys, then kill every node so that none knows the commit index."""
+    """Write twenty keys, and kill every node before all have learned the commit index."""
     async with aiohttp.ClientSession() as session:
         for number in range(20):
             async with session.put(f"{cluster.urls[0]}/v1/kv/k{number}", data=b"%d" % number) as ok:
                 assert ok.status == 201
+        async with session.put(f"{cluster.urls[0]}/v1/kv/k0?ttl=1h", data=b"0") as ok:
+            assert ok.status == 200
     leader = await cluster.wait_leader()
     for node in cluster.nodes:
         node.kill()
@@ -28,18 +32,20 @@ async def write_and_kill(cluster: Cluster) -> NodeProcess:
 
 
 async def check(cluster: Cluster, node: NodeProcess, old_id: str) -> None:
-    """Assert that the node is the only member of a new cluster and has every acknowledged key."""
+    """Check that the node serves every acknowledged write as the only member of a new cluster."""
     async with aiohttp.ClientSession() as session:
         await cluster.wait_ready([node])
         for number in range(20):
             async with session.get(f"{node.url}/v1/kv/k{number}") as response:
                 assert await response.read() == b"%d" % number
+        async with session.get(f"{node.url}/v1/leases") as response:
+            assert len((await response.json())["leases"]) == 1
         async with session.put(f"{node.url}/v1/kv/new", data=b"1") as response:
             assert (await response.json())["revision"] > REVISION_JUMP
         async with session.get(f"{node.url}/v1/cluster") as response:
-            known = await response.json()
-        assert len(known["members"]) == 1
-        assert known["cluster_id"] != old_id
+            body = await response.json()
+        assert len(body["members"]) == 1
+        assert body["cluster_id"] != old_id
 
 
 async def cluster_id(cluster: Cluster) -> str:
@@ -54,7 +60,7 @@ async def test_a_copy_of_a_members_directory_becomes_a_new_cluster(tmp_path: Pat
         leader = await write_and_kill(cluster)
         shutil.copytree(leader.data, tmp_path / "copy")
         port, peer_port = free_port(), free_port()
-        made = await asyncio.to_thread(
+        done = await asyncio.to_thread(
             subprocess.run,
             [
                 *(*COMMAND, "restore", str(tmp_path / "copy"), "--data", str(tmp_path / "new")),
@@ -66,7 +72,7 @@ async def test_a_copy_of_a_members_directory_becomes_a_new_cluster(tmp_path: Pat
             text=True,
             timeout=60,
         )
-        assert "20 keys" in made.stdout
+        assert "20 keys" in done.stdout
         node = cluster.new_node("r1", (port, peer_port), (), tmp_path / "new")
         node.start()
         try:
@@ -75,27 +81,26 @@ async def test_a_copy_of_a_members_directory_becomes_a_new_cluster(tmp_path: Pat
             node.kill()
 
 
-def order(node: NodeProcess) -> subprocess.CompletedProcess[str]:
-    """Request a new cluster in place, as an administrator on that machine would."""
+def new_cluster(node: NodeProcess) -> subprocess.CompletedProcess[str]:
     arguments = ("new-cluster", "--data", str(node.data), "--endpoint", node.url)
     return subprocess.run(
         [*COMMAND, *arguments], check=False, capture_output=True, text=True, timeout=60
     )
 
 
-async def test_member_of_a_live_cluster_refuses_to_leave_it(tmp_path: Path) -> None:
+async def test_new_cluster_refuses_a_member_of_a_live_cluster(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        refused = await asyncio.to_thread(order, cluster.nodes[0])
+        refused = await asyncio.to_thread(new_cluster, cluster.nodes[0])
         assert refused.returncode == 1
         assert "its cluster is alive" in refused.stderr
 
 
-async def test_member_bootstraps_a_new_cluster_in_place_on_request(tmp_path: Path) -> None:
+async def test_new_cluster_takes_effect_at_the_next_start(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         old_id = await cluster_id(cluster)
         leader = await write_and_kill(cluster)
-        ordered = await asyncio.to_thread(order, leader)
-        assert ordered.returncode == 0, ordered.stderr
+        scheduled = await asyncio.to_thread(new_cluster, leader)
+        assert scheduled.returncode == 0, scheduled.stderr
         leader.start()
         await check(cluster, leader, old_id)
         # The others return, and form a majority of the old cluster.
@@ -105,3 +110,23 @@ async def test_member_bootstraps_a_new_cluster_in_place_on_request(tmp_path: Pat
         await cluster.wait_ready()
         await check(cluster, leader, old_id)
         assert "wrong_receiver" in leader.log.read_text()
+
+
+def files(directory: Path) -> dict[Path, tuple[int, bytes]]:
+    return {
+        path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"")
+        for path in (directory, *directory.rglob("*"))
+    }
+
+
+async def test_restoring_a_data_directory_does_not_change_it(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
+        source = cluster.nodes[0].data
+        await client.put("in the snapshot", "")
+        await client.snapshot(client.endpoints[0])
+        assert "in use" in restore(source, tmp_path / "new").stderr
+        await write_and_kill(cluster)
+    before = files(source)
+    assert restore(source, source / "new").exit_code == 2
+    assert "21 keys" in restore(source, tmp_path / "new").stdout
+    assert files(source) == before

@@ -11,12 +11,14 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Any, BinaryIO, Final
 
+from msgspec.structs import replace
+
 from raftkv.backup import bbolt
 from raftkv.kv import records
-from raftkv.kv.commands import ETCD_LEASE
+from raftkv.kv.commands import ETCD_LEASE, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import KEY_BYTES_MAX, Engine, EngineWriter, Table
 from raftkv.kv.records import Current, Lease, Meta
-from raftkv.kv.users import Permission, User, Users, encode_users
+from raftkv.kv.users import Permission, User, Users, encode_users, user_of_bcrypt_hash
 
 _DIGEST_BYTES: Final = 32
 _BLOCK_BYTES: Final = 512
@@ -114,10 +116,8 @@ class _Importer:
         while batch := list(islice(leases, _BATCH_RECORDS)):
             with self._engine.write() as writer:
                 for lease, ttl_ms in batch:
-                    if (count := self._key_counts[lease]) > _COUNT_MAX:
-                        raise ValueError(
-                            f"lease {lease ^ ETCD_LEASE:x} has {count} keys, more than {_COUNT_MAX}"
-                        )
+                    count = self._key_counts[lease]
+                    _check_lease(lease, count)
                     record = records.encode_lease(Lease(ttl_ms, ttl_ms, _COUNT_MAX, count))
                     self._put(writer, Table.LEASE, records.encode_number(lease), record)
                     self._put(writer, Table.DEADLINE, records.deadline_key(ttl_ms, lease), b"")
@@ -195,12 +195,25 @@ class _Importer:
         writer.delete(table, key)
 
 
+def _check_lease(lease: int, key_count: int) -> None:
+    name = f"lease {lease - ETCD_LEASE:x}"
+    if key_count > _COUNT_MAX:
+        raise ValueError(f"{name} has {key_count} keys; the limit is {_COUNT_MAX}")
+    if lease < NEGATIVE_LEASE_MIN:
+        raise ValueError(f"{name} has an id that is reserved for leases of the HTTP API")
+
+
 def _read_users(database: bbolt.Database) -> Users:
     auth = dict(database.items(b"auth"))
     users, roles = {}, {}
     for name, value in database.items(b"authUsers"):
         names = tuple(role.decode() for number, role in _fields(value) if number == 3)
-        users[name.decode()] = User(names)
+        hashed = _decode(value).get(2)
+        try:
+            user = user_of_bcrypt_hash(hashed, os.urandom(16)) if hashed else User()
+        except ValueError as error:
+            raise ValueError(f"the password of user {name!r} cannot be stored: {error}") from None
+        users[name.decode()] = replace(user, roles=names)
     for name, value in database.items(b"authRoles"):
         permissions = (_decode(each) for number, each in _fields(value) if number == 2)
         roles[name.decode()] = tuple(map(_permission, permissions))

@@ -35,7 +35,7 @@ from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
-from raftkv.node.founding import founding_configuration
+from raftkv.node.bootstrap import initial_configuration
 from raftkv.node.opening import open_store
 from raftkv.node.settings import NodeSettings
 from raftkv.raft.messages import EntryId, HardState, Member, NodeId
@@ -230,7 +230,7 @@ def restore(
         cluster_id=cluster_id,
         last=_FIRST_ENTRY,
         config_index=_FIRST_ENTRY.index,
-        conf=founding_configuration((member,)),
+        conf=initial_configuration((member,)),
         chain_hash=store.chain_hash,
         revision=store.revision,
         state_bytes=engine.size_bytes(),

@@ -10,7 +10,7 @@ from typing import Final, cast
 from raftkv.backup.errors import BackupError
 from raftkv.backup.restore import Progress, payload_bytes
 from raftkv.backup.source import Source
-from raftkv.client import Client, ClientError
+from raftkv.client import AccessError, Client, ClientError
 from raftkv.client.model import JsonObject
 from raftkv.kv.archive import encode_segment
 
@@ -48,7 +48,10 @@ async def wait_for_cluster(client: Client, cluster_id: str) -> None:
     deadline = time.monotonic() + _RESTART_SECONDS_MAX
     while time.monotonic() < deadline:
         with suppress(ClientError):
-            status = await client.status(client.endpoints[0])
+            try:
+                status = await client.status(client.endpoints[0])
+            except AccessError:  # it accepted us before, so it now enforces the restored users
+                return
             if status.get("cluster_id") == cluster_id and status["role"] == "leader":
                 return
         await asyncio.sleep(_POLL_SECONDS)

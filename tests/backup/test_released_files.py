@@ -1,0 +1,86 @@
+"""Backups and archives that released versions wrote still restore. Runs their code from git."""
+
+import asyncio
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from raftkv.backup.repository import Repository
+from raftkv.backup.times import format_time
+from raftkv.client import Client
+from tests.process.cluster import COMMAND, Cluster
+from tests.process.test_backup_follow import archiver, restore, restored_state, state_at
+
+pytestmark = [pytest.mark.long, pytest.mark.process]
+
+
+def check_out(commit: str, directory: Path) -> tuple[str, ...]:
+    """Return the command that runs a released version."""
+    root = Path(__file__).parents[2]
+    done = subprocess.run(
+        ["git", "archive", commit, "node/raftkv"], cwd=root, capture_output=True, check=False
+    )
+    if done.returncode:
+        pytest.skip(f"commit {commit} is not in this checkout")
+    directory.mkdir()
+    subprocess.run(["tar", "x"], input=done.stdout, cwd=directory, check=True)
+    return ("env", f"PYTHONPATH={directory / 'node'}", *COMMAND)
+
+
+async def run(*command: object) -> None:
+    process = await asyncio.create_subprocess_exec(*map(str, command))
+    assert await process.wait() == 0
+
+
+@pytest.mark.parametrize("commit", ["e7c7c86", "5fe8548"])
+async def test_a_backup_and_a_data_directory(tmp_path: Path, commit: str) -> None:
+    released, cluster = check_out(commit, tmp_path / "source"), Cluster(tmp_path, 1)
+    (node,) = cluster.nodes
+    node.command = released
+    async with cluster, Client(cluster.urls) as client:
+        await client.put(b"k", b"v", lease=(await client.grant_lease(600)).id)
+        await run(*released, "backup", tmp_path / "backup", "--endpoint", node.url)
+        expected = await state_at(client, 0)
+    for source in (tmp_path / "backup", node.data):
+        data = tmp_path / f"from-{source.name}"
+        assert restore(source, data).exit_code == 0
+        assert restored_state(data) == expected
+
+
+async def test_an_archive_that_this_version_continues(tmp_path: Path) -> None:
+    released, folder = check_out("5fe8548", tmp_path / "source"), tmp_path / "backups"
+    cluster, states = Cluster(tmp_path, 1), {}
+    cluster.nodes[0].command = released
+    async with cluster, Client(cluster.urls) as client:
+        for command in (released, COMMAND):
+            with archiver(cluster.urls[0], folder, raftkv=command):
+                for key in (b"a", b"b"):
+                    await client.put(key, b"%d" % len(states), ttl_seconds=600)
+            listed = Repository(str(folder)).scan().segments
+            states[max(each.until_ms for each in listed)] = await state_at(client, 0)
+    for at_ms, expected in states.items():
+        done = restore(folder, tmp_path / str(at_ms), "--before", format_time(at_ms))
+        assert done.exit_code == 0, done.stderr
+        assert restored_state(tmp_path / str(at_ms)) == expected
+
+
+async def test_a_folder_that_also_holds_the_backups_of_a_restored_cluster(tmp_path: Path) -> None:
+    released, folder = check_out("5fe8548", tmp_path / "source"), tmp_path / "backups"
+    cluster = Cluster(tmp_path, 1)
+    (node,) = cluster.nodes
+    node.command = released
+    async with cluster, Client(cluster.urls) as client:
+        await run(*released, "backup", "run", "--to", folder, "--endpoint", node.url)
+        node.kill()
+        node.data.rename(tmp_path / "lost")
+        await run(
+            *(*released, "restore", folder, "--data", node.data, "--id", node.name),
+            *("--peer-url", f"127.0.0.1:{node.peer_port}", "--client-url", node.url),
+        )
+        node.start()
+        await cluster.wait_ready()
+        await client.put(b"later", b"")
+        await run(*released, "backup", "run", "--to", folder, "--endpoint", node.url)
+    assert restore(folder, tmp_path / "new").exit_code == 0
+    assert list(restored_state(tmp_path / "new")) == [b"later"]
