@@ -5,9 +5,10 @@ So the archiver also sends *probes*, linearizable reads of the revision. A probe
 returns revision r shows that no revision beyond r was acknowledged before t. Once the watch has
 reached r, the archive is complete up to t, and a segment may say so.
 
-Probes also bound the delay of each change. A change that arrives within `LAG_MS` of a probe that
-did not include it gets the time of its arrival. Any other change makes its segment *late*, and so
-does a step of the wall clock.
+Probes also date each change. It was acknowledged after the last probe that did not include it was
+sent, and it existed when it first showed up, in the watch or in a probe's response. If these times
+are within `LAG_MS`, the second one is recorded. Otherwise its segment is *late*, as is the one in
+which the wall clock is stepped.
 """
 
 from bisect import bisect_right
@@ -65,7 +66,7 @@ class Recorder:
         self._after = after  # where the next segment starts
         self._revisions: list[Revision] = []
         self._size_bytes = 0
-        self._probes: deque[Probe] = deque()  # those ahead of the watch
+        self._probes: deque[tuple[Probe, Instant]] = deque()  # ahead of the watch; with arrival
         self._proof: Probe | None = None  # the last one that the watch has reached
         self._last_cut: Probe | None = None
         self._late_until: int | None = None  # segments are late until one includes this revision
@@ -82,10 +83,11 @@ class Recorder:
         """Record the changes of the next revision."""
         self._check_clock(now)
         self.advance(number - 1)
-        if self._proof is None or now.monotonic_ms - self._proof.sent.monotonic_ms > LAG_MS:
+        seen = self._probes[0][1] if self._probes else now
+        if self._proof is None or seen.monotonic_ms - self._proof.sent.monotonic_ms > LAG_MS:
             self._start_late(number)
         # Rounded up, so that a restore never includes a change made after its time.
-        self._at_ms = max(self._at_ms, now.wall_ms + 1)
+        self._at_ms = max(self._at_ms, seen.wall_ms + 1)
         revision = Revision(
             number, self._at_ms, tuple(changes), tuple(leases) if any(leases) else ()
         )
@@ -103,14 +105,14 @@ class Recorder:
         # A slow probe may include writes made long after it was sent.
         is_fast = now.monotonic_ms - probe.sent.monotonic_ms <= LAG_MS
         if is_fast and abs(probe.sent.offset_ms - self._offset_ms) <= _CLOCK_STEP_MS:
-            self._probes.append(probe)
+            self._probes.append((probe, now))
             self.advance(self.position)
 
     def advance(self, position: int) -> None:
         """Note that the watch has delivered every change up to a revision."""
         self.position = max(self.position, position)
-        while self._probes and self._probes[0].revision <= self.position:
-            self._proof = self._probes.popleft()
+        while self._probes and self._probes[0][0].revision <= self.position:
+            self._proof, _ = self._probes.popleft()
             if self._late_until is not None and self._proof.revision >= self._late_until:
                 self._cut_at_proof()
 

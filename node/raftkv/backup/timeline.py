@@ -10,7 +10,7 @@ if the archiver's clock was stepped.
 from collections import deque
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 from raftkv.backup.errors import BackupError
@@ -54,11 +54,13 @@ class Timeline:
         self, backups: Iterable[BackupInfo], segments: Iterable[SegmentInfo], now_ms: int
     ) -> None:
         self.backups = sorted(backups, key=lambda each: (each.revision, each.taken_ms))
-        self._segments = sorted(segments, key=lambda each: each.after)
+        self._segments = sorted(segments, key=lambda each: (each.after, each.last, each.until_ms))
         self._misdated = _find_misdated(self._segments, now_ms)
         # Either clock may be the wrong one, so the times that both claim are not restorable.
         self._disputed = sorted(
-            (each.until_ms - _SEGMENT_INTERVAL_MS, each.until_ms) for each in self._misdated
+            _claimed_span(previous, each)
+            for previous, each in pairwise([None, *self._segments])
+            if each is not None and each in self._misdated
         )
         self._chains: list[_Chain] = []
         for backup in self.backups:
@@ -118,14 +120,13 @@ class Timeline:
         raise self._unknown(format_time(before_ms), before_ms, why)
 
     def _plan_within(self, chain: _Chain, at_ms: int) -> Plan | None:
-        end = max((end for start, end in chain.spans if start <= at_ms <= end), default=None)
-        if end is None:
+        spans = (span for span in chain.spans if span != (chain.base.taken_ms,) * 2)
+        if not any(start <= at_ms <= end for start, end in spans):
             return None
         proofs = [index for index, each in enumerate(chain.segments) if self._is_proof(each)]
         cut = max((i + 1 for i in proofs if chain.segments[i].until_ms <= at_ms), default=0)
-        if not cut and at_ms == end:  # only the backup's own time, and a later one may share it
-            return None
-        stop = next(index + 1 for index in proofs if index >= cut) if at_ms < end else cut
+        is_exact = cut and chain.segments[cut - 1].until_ms == at_ms
+        stop = cut if is_exact else next((index + 1 for index in proofs if index >= cut), cut)
         revision = chain.segments[cut - 1].last if cut else chain.base.revision
         return self._plan(revision, chain.segments[:cut], chain.segments[cut:stop], at_ms)
 
@@ -212,6 +213,13 @@ def _find_misdated(segments: Sequence[SegmentInfo], now_ms: int) -> set[SegmentI
         misdated.update(each for each in peers if each.until_ms > limit)
         limit = min(limit, *(each.until_ms + _SKEW_MS for each in peers))
     return misdated
+
+
+def _claimed_span(previous: SegmentInfo | None, segment: SegmentInfo) -> Span:
+    start = segment.until_ms - (0 if segment.is_late else _SEGMENT_INTERVAL_MS)
+    if previous is not None and start < previous.until_ms <= segment.until_ms:
+        start = previous.until_ms
+    return start, segment.until_ms
 
 
 def _subtract(span: Span, holes: Sequence[Span]) -> Iterable[Span]:
