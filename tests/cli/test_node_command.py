@@ -177,7 +177,7 @@ def test_print_config_shows_values_and_sources(ran: Ran, tmp_path: Path) -> None
 def test_the_flags_that_the_page_on_security_names_exist() -> None:
     page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
     named = set(re.findall(r"(?<![\w-])--([a-z][a-z-]*[a-z])(?![a-z*-])", page))
-    assert {"tls-cert", "peer-tls-ca", "auth-token-file", "config", "print-config"} <= named
+    assert {"tls-cert", "peer-tls-ca", "auth-token-file", "auth-token-ttl"} <= named
     known = {name.replace("_", "-") for name in (*Flags.__slots__, *ALIASES)}
     known |= {"config", "print-config"}
     assert named <= known | {"audience", "cacert", "token"}, "but for those of clients"
