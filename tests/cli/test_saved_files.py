@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
-from raftkv.server.auth.access import Role
+from raftkv.server.auth.access import AccessRole
 from raftkv.server.auth.tokens import TokenFileError, parse_tokens
 from raftkv.server.peers.peer_list import parse_named
 from tests.client.contract_server import ContractServer
@@ -58,7 +58,7 @@ def test_a_token(server: ContractServer, save: Callable[[str], str]) -> None:
 def test_node_token_file(save: Callable[[str], str]) -> None:
     digest = hashlib.sha256(b"secret").hexdigest()
     data = Path(save(f"# für Ann\n{digest} read\n")).read_bytes()
-    assert parse_tokens(data)[bytes.fromhex(digest)][0].role is Role.READ
+    assert parse_tokens(data)[bytes.fromhex(digest)][0].role is AccessRole.READ
 
 
 def test_environment_variables_with_a_bom(

@@ -17,7 +17,7 @@ from click.core import ParameterSource
 
 from raftkv.cli.quantity_types import Quantity
 from raftkv.server.api.settings import TXN_OPS_DEFAULT
-from raftkv.server.auth.audit import WHAT
+from raftkv.server.auth.audit import AUDIT_LEVELS
 from raftkv.server.config_file import (
     FILE_BYTES_MAX,
     ConfigError,
@@ -265,8 +265,8 @@ def _effective(
 @_file_flag("--access-file", "TLS mode, trusted CAs and grants (JSON), as the operator writes.")
 @_flag(
     "--audit",
-    type=click.Choice(WHAT),
-    default=WHAT[0],
+    type=click.Choice(AUDIT_LEVELS),
+    default=AUDIT_LEVELS[0],
     show_default=True,
     help="What to audit besides denied requests: cluster changes, or writes as well.",
 )

@@ -14,7 +14,7 @@ from typing import Annotated, Final, get_args
 
 import msgspec
 
-from raftkv.kv.users import Role, User
+from raftkv.kv.users import RolePermissions, User
 
 # Checked when decoding, so that no entry contains a key that an engine cannot store.
 Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=511)]
@@ -343,7 +343,7 @@ class ChangeUsers(msgspec.Struct, frozen=True, array_like=True, tag=35):
     revision: int
     are_needed: bool
     users: dict[str, User | None] = msgspec.field(default_factory=dict)
-    roles: dict[str, Role | None] = msgspec.field(default_factory=dict)
+    roles: dict[str, RolePermissions | None] = msgspec.field(default_factory=dict)
 
 
 class EtcdGrantNegative(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=36):

@@ -1,8 +1,7 @@
-"""Users, roles and permissions of etcd's API: one value, which is a part of the state. Pure.
+"""The users, roles and permissions of etcd's API, stored as a single record.
 
-The state machine knows none of etcd's rules for them. Whoever changes something makes the users
-and roles that there are to be out of those that it knows, and says at which revision of them that
-was (`raftkv.kv.commands.ChangeUsers`): if somebody else was faster, it begins again.
+The state machine does not know etcd's rules for them. The server computes each change from the
+current record, and `ChangeUsers` applies it only if the record's revision is still the same.
 """
 
 import hashlib
@@ -14,7 +13,7 @@ import msgspec
 
 
 class Permission(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a role may do with the keys of a range, as `raftkv.kv.commands.EtcdRange` has them."""
+    """A role's access to a key range. The bounds follow `raftkv.kv.commands.EtcdRange`."""
 
     start: bytes
     end: bytes | None
@@ -22,26 +21,24 @@ class Permission(msgspec.Struct, frozen=True, array_like=True, gc=False):
     writes: bool
 
 
-Role = tuple[Permission, ...]
+RolePermissions = tuple[Permission, ...]
 
 
 class User(msgspec.Struct, frozen=True, array_like=True):
-    """Who may have a password, and what is known of it: see `raftkv.server.auth.users`."""
+    """A user's roles and password verifier. `raftkv.server.auth.users` describes the scheme."""
 
     roles: tuple[str, ...] = ()
     salt: bytes = b""
-    proof_digest: bytes = b""  # empty: there is no password
+    proof_digest: bytes = b""  # empty: the user has no password
 
 
 class Users(msgspec.Struct, frozen=True, array_like=True):
-    """All of them, by their names."""
+    """All users and roles, by name."""
 
-    #: Counts the changes.
-    revision: int = 1
-    #: Whether clients must be one of them.
-    are_needed: bool = False
+    revision: int = 1  # incremented by every change
+    are_needed: bool = False  # whether authentication is enabled
     users: dict[str, User] = msgspec.field(default_factory=dict)
-    roles: dict[str, Role] = msgspec.field(default_factory=dict)
+    roles: dict[str, RolePermissions] = msgspec.field(default_factory=dict)
 
     @property
     def were_changed(self) -> bool:
@@ -56,7 +53,7 @@ BCRYPT_COST_MAX: Final = 16
 _BCRYPT_HASH: Final = re.compile(rb"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 BCRYPT_SETTING_BYTES: Final = 29  # version, cost and salt
 
-# The same bytes on all replicas, whatever the order in which names were added.
+# Sorted keys give every replica the same bytes, whatever the order of insertion.
 _ENCODER: Final = msgspec.msgpack.Encoder(order="deterministic")
 _DECODER: Final = msgspec.msgpack.Decoder(Users)
 
@@ -79,10 +76,10 @@ def user_of_bcrypt_hash(hashed: bytes, nonce: bytes) -> User:
 
 
 def encode_users(users: Users) -> bytes:
-    """The value of META's record."""
+    """Encode the record for the META table."""
     return _ENCODER.encode(users)
 
 
 def decode_users(data: bytes) -> Users:
-    """Inverse of `encode_users`. Raises ``ValueError`` on anything else."""
+    """Decode the record. Raise ValueError if it is malformed."""
     return _DECODER.decode(data)

@@ -115,7 +115,7 @@ class Security:
         """Reload changed files, and renew the node's own certificate if it is due."""
         self._reloader.poll()
         if self.tokens is not None:
-            self.tokens.forget_ended()
+            self.tokens.evict_expired()
         if self._ca is not None and self._leaf is not None and self._leaf.is_due(self._clock()):
             try:
                 self._issue(self._ca)
@@ -229,7 +229,7 @@ class Security:
             raise ValueError(f"the access file is larger than {FILE_BYTES_MAX} bytes")
         rules = parse_access(data)
         self._check_access(rules)
-        self.tokens.follow(rules)
+        self.tokens.set_rules(rules)
         # The leaf is reused, so that grants can be revoked even after the CA has expired.
         self._trust_peers(rules)
         if self.clients is not None:
@@ -295,7 +295,7 @@ class Security:
             return
         step = self._rules.step
         self.clients.context.mode = self._rules.clients
-        self.clients.admin_context.mode = self.peers.server.mode = step.hears
+        self.clients.admin_context.mode = self.peers.server.mode = step.accepts
         self.peers.encrypts = step.encrypts
 
     def _on_client_refused(self, reason: str) -> None:

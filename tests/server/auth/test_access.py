@@ -1,9 +1,10 @@
-"""What the grants of a token allow: roles, prefixes, and where a range ends."""
+"""Roles, prefixes and range boundaries of grants."""
 
 import pytest
 
 from raftkv.server.auth.access import (
     Access,
+    AccessRole,
     Admin,
     AnyRole,
     CreateLease,
@@ -11,17 +12,16 @@ from raftkv.server.auth.access import (
     ReadKey,
     ReadLease,
     ReadRange,
-    Role,
     WriteKey,
     WriteLease,
     WriteRange,
     allows,
 )
 
-READ_A = Grant(Role.READ, b"a/")
-WRITE_A = Grant(Role.WRITE, b"a/")
-WRITE_ALL = Grant(Role.WRITE)
-ADMIN = Grant(Role.ADMIN)
+READ_A = Grant(AccessRole.READ, b"a/")
+WRITE_A = Grant(AccessRole.WRITE, b"a/")
+WRITE_ALL = Grant(AccessRole.WRITE)
+ADMIN = Grant(AccessRole.ADMIN)
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ ADMIN = Grant(Role.ADMIN)
         ((), ReadKey(b"a"), False),
         ((ADMIN,), Admin(), True),
         ((ADMIN,), WriteRange(b"", None), True),
-        # A range lies under the prefix as a whole, or is refused.
+        # The whole range must lie within the prefix.
         ((READ_A,), ReadRange(b"a/", b"a0"), True),
         ((READ_A,), ReadRange(b"a/1", b"a/2"), True),
         ((READ_A,), ReadRange(b"a/", b"a1"), False),
@@ -55,14 +55,14 @@ ADMIN = Grant(Role.ADMIN)
         ((WRITE_A,), WriteRange(b"a/", b"a0"), True),
         ((WRITE_A,), WriteRange(b"a/", b"a1"), False),
         ((WRITE_ALL,), ReadRange(b"", None), True),
-        ((Grant(Role.READ, b"\xff"),), ReadRange(b"\xff", None), True),
-        ((Grant(Role.READ, b"a\xff"),), ReadRange(b"a\xff", b"b"), True),
-        ((Grant(Role.READ, b"a\xff"),), ReadRange(b"a\xff", b"b\x00"), False),
-        # Several grants of one token: each key under any of them, a range under one.
-        ((READ_A, Grant(Role.WRITE, b"b/")), WriteKey(b"b/1"), True),
-        ((READ_A, Grant(Role.WRITE, b"b/")), WriteKey(b"a/1"), False),
-        ((READ_A, Grant(Role.READ, b"a0")), ReadRange(b"a/", b"a1"), False),
-        # A lease is what is attached to it.
+        ((Grant(AccessRole.READ, b"\xff"),), ReadRange(b"\xff", None), True),
+        ((Grant(AccessRole.READ, b"a\xff"),), ReadRange(b"a\xff", b"b"), True),
+        ((Grant(AccessRole.READ, b"a\xff"),), ReadRange(b"a\xff", b"b\x00"), False),
+        # With several grants, each key may match any of them, but a range must fit into one.
+        ((READ_A, Grant(AccessRole.WRITE, b"b/")), WriteKey(b"b/1"), True),
+        ((READ_A, Grant(AccessRole.WRITE, b"b/")), WriteKey(b"a/1"), False),
+        ((READ_A, Grant(AccessRole.READ, b"a0")), ReadRange(b"a/", b"a1"), False),
+        # Access to a lease is access to its keys.
         ((READ_A,), CreateLease(), False),
         ((WRITE_A,), CreateLease(), True),
         ((READ_A,), ReadLease((b"a/1", b"a/2")), True),
@@ -72,8 +72,8 @@ ADMIN = Grant(Role.ADMIN)
         ((READ_A,), WriteLease(()), False),
         ((WRITE_A,), WriteLease((b"a/1",)), True),
         ((WRITE_A,), WriteLease((b"a/1", b"b/1")), False),
-        ((WRITE_A, Grant(Role.WRITE, b"b/")), WriteLease((b"a/1", b"b/1")), True),
-        ((WRITE_A, Grant(Role.READ, b"b/")), WriteLease((b"a/1", b"b/1")), False),
+        ((WRITE_A, Grant(AccessRole.WRITE, b"b/")), WriteLease((b"a/1", b"b/1")), True),
+        ((WRITE_A, Grant(AccessRole.READ, b"b/")), WriteLease((b"a/1", b"b/1")), False),
     ],
 )
 def test_grants(grants: tuple[Grant, ...], access: Access, is_allowed: bool) -> None:

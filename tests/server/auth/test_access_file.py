@@ -1,11 +1,11 @@
-"""The file by which an operator tells nodes whom to trust."""
+"""Parsing of the access file."""
 
 import json
 from typing import Any
 
 import pytest
 
-from raftkv.server.auth.access import Grant, Role
+from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules, Step, TokenRules, parse_access
 from raftkv.server.tls.contexts import TlsMode
 
@@ -17,7 +17,7 @@ def parsed(**fields: Any) -> AccessRules:
     return parse_access(json.dumps({"tls": TLS, **fields}).encode())
 
 
-def test_everything_that_it_may_say() -> None:
+def test_all_fields_are_parsed() -> None:
     tokens = {"issuer": "https://k8s", "audience": "raftkv.io/shop/demo", "jwks": {"keys": []}}
     checkout = "system:serviceaccount:shop:checkout"
     rules = parsed(
@@ -40,28 +40,28 @@ def test_everything_that_it_may_say() -> None:
         "system:serviceaccount:ops:raftkv",
         "system:serviceaccount:shop:demo-node",
         needs_token=True,
-        of_subjects={checkout: (Grant(Role.WRITE, "ä%2F/".encode()), Grant(Role.READ))},
-        of_digests={bytes.fromhex(HASH): (Grant(Role.ADMIN),)},
+        by_subject={checkout: (Grant(AccessRole.WRITE, "ä%2F/".encode()), Grant(AccessRole.READ))},
+        of_digests={bytes.fromhex(HASH): (Grant(AccessRole.ADMIN),)},
     )
 
 
-def test_without_grants_nobody_needs_a_token_and_with_none_everybody_does() -> None:
+def test_empty_grants_require_a_token_but_absent_grants_do_not() -> None:
     assert not parsed().needs_token
     assert not parsed(grants=None).needs_token
     assert parsed(grants=[]).needs_token
 
 
-def test_members_one_step_apart_understand_each_other() -> None:
+def test_members_one_step_apart_can_communicate() -> None:
     for mine in Step:
         for theirs in Step:
             if abs(mine - theirs) > 1:
                 continue
-            spoken = TlsMode.REQUIRED if mine.encrypts else TlsMode.DISABLED
-            assert theirs.hears in (spoken, TlsMode.OPTIONAL), (mine, theirs)
+            outgoing = TlsMode.REQUIRED if mine.encrypts else TlsMode.DISABLED
+            assert theirs.accepts in (outgoing, TlsMode.OPTIONAL), (mine, theirs)
 
 
 @pytest.mark.parametrize(
-    ("fields", "says"),
+    ("fields", "expected"),
     [
         ({"tls": {"step": 4, "clients": "Optional"}}, "step"),
         ({"tls": {"step": 3, "clients": "optional"}}, "clients"),
@@ -70,18 +70,18 @@ def test_members_one_step_apart_understand_each_other() -> None:
         ({"grants": [{"role": "read", "subject": "a", "sha256": HASH}]}, "grant 1 .* either"),
         ({"grants": [{"role": "owner", "subject": "a"}]}, "role"),
         ({"grants": [{"role": "read", "sha256": "a-token"}]}, "sha256"),
-        ({"grants": [{"role": "admin", "subject": "a", "prefix": "b"}]}, "cannot limit"),
-        ({"grants": [{"role": "read", "subject": "a", "prefix": "ä" * 256}]}, "longer than any"),
+        ({"grants": [{"role": "admin", "subject": "a", "prefix": "b"}]}, "admin"),
+        ({"grants": [{"role": "read", "subject": "a", "prefix": "ä" * 256}]}, "511"),
         ({"tokens": {"issuer": "i", "audience": "a"}}, "jwks"),
     ],
 )
-def test_what_is_wrong_is_named(fields: dict[str, Any], says: str) -> None:
-    with pytest.raises(ValueError, match=says) as caught:
+def test_error_names_the_invalid_field(fields: dict[str, Any], expected: str) -> None:
+    with pytest.raises(ValueError, match=expected) as caught:
         parsed(**fields)
     assert "a-token" not in str(caught.value)
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"[]", b'{"tls"', b"\xff\xfe", b"[" * 100_000])
-def test_what_is_no_such_file_at_all(data: bytes) -> None:
-    with pytest.raises(ValueError, match="the access file is not as it should be"):
+def test_malformed_file_is_rejected(data: bytes) -> None:
+    with pytest.raises(ValueError, match="invalid access file"):
         parse_access(data)

@@ -27,7 +27,7 @@ from raftkv.kv.commands import (
     encode_command,
 )
 from raftkv.kv.users import Permission, User
-from raftkv.server.auth.access import Grant, Role
+from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules, Step
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.auth.users import check_password, issue_token, with_bcrypt_hash
@@ -84,7 +84,7 @@ RIGHTS = {
     "operator": NOBODY,  # on the client port
 }
 # These only describe the node, so they are authorized by its own copy of the users.
-OF_THIS_NODE = {"any", "nothing"}
+NODE_STATUS = {"any", "nothing"}
 
 USER = with_bcrypt_hash(HASH)
 PROOF = check_password(USER, "password")
@@ -129,9 +129,9 @@ def token_of(caller: str) -> str:
 def node_tokens() -> Tokens:
     """Return the tokens of a cluster whose access file does not require any."""
     tokens = Tokens(None, lambda: accounts.NOW)
-    digests = {hashlib.sha256(b"file-token").digest(): (Grant(Role.READ, b"app/"),)}
+    digests = {hashlib.sha256(b"file-token").digest(): (Grant(AccessRole.READ, b"app/"),)}
     trusted = {"operator": "operator", "backups": "backup account"}
-    tokens.follow(AccessRules(Step.PLAIN, tokens=accounts.RULES, of_digests=digests, **trusted))
+    tokens.set_rules(AccessRules(Step.PLAIN, tokens=accounts.RULES, of_digests=digests, **trusted))
     return tokens
 
 
@@ -296,7 +296,7 @@ async def test_call_is_refused_if_a_change_of_users_overtakes_it(caller, known, 
     async with node(CLIENT | ADMIN) as (served, client):
         driver = served.driver
         for call in CALLS:
-            if call.need in OF_THIS_NODE | still_allowed or call.name in WITHOUT_EFFECT:
+            if call.need in NODE_STATUS | still_allowed or call.name in WITHOUT_EFFECT:
                 continue
             reset(driver, *known)
             driver.unapplied = in_force

@@ -1,4 +1,4 @@
-"""The file of tokens, and what is let in by it."""
+"""Parsing, use and reloading of the token file."""
 
 import hashlib
 import logging
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.server.api.problems import Refused
-from raftkv.server.auth.access import Grant, Role
+from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.tokens import FILE_BYTES_MAX, TokenFileError, Tokens, parse_tokens
 from raftkv.server.metrics import Metrics
 from raftkv.server.reload import Reloader, WatchedFiles
@@ -21,49 +21,52 @@ def digest(token: str) -> str:
 HASH = digest("secret")
 
 
-def test_a_file_of_tokens() -> None:
+def test_token_file_is_parsed() -> None:
     text = f"""
-# who may do what
+# a comment
 {HASH} read
 {digest("w").upper()}\twrite   a%2Fb/%00\r
 {digest("w")} read c
    {digest("a")} admin
 """
     assert parse_tokens(text.encode()) == {
-        hashlib.sha256(b"secret").digest(): (Grant(Role.READ),),
-        hashlib.sha256(b"w").digest(): (Grant(Role.WRITE, b"a/b/\0"), Grant(Role.READ, b"c")),
-        hashlib.sha256(b"a").digest(): (Grant(Role.ADMIN),),
+        hashlib.sha256(b"secret").digest(): (Grant(AccessRole.READ),),
+        hashlib.sha256(b"w").digest(): (
+            Grant(AccessRole.WRITE, b"a/b/\0"),
+            Grant(AccessRole.READ, b"c"),
+        ),
+        hashlib.sha256(b"a").digest(): (Grant(AccessRole.ADMIN),),
     }
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "expected"),
     [
-        (f"{HASH} admin a/", "cannot limit"),
-        (f"{HASH} owner", "role is read, write or admin"),
-        (f"{HASH} Read", "role is read, write or admin"),
-        (f"{HASH}", "a line is"),
-        (f"{HASH} read a b", "a line is"),
+        (f"{HASH} admin a/", "takes no prefix"),
+        (f"{HASH} owner", "read, write or admin"),
+        (f"{HASH} Read", "read, write or admin"),
+        (f"{HASH}", "optional key prefix"),
+        (f"{HASH} read a b", "optional key prefix"),
         (f"{HASH[:-1]} read", "SHA-256"),
         (f"{HASH[:-1]}g read", "SHA-256"),
         ("secret read", "SHA-256"),
         (f"{HASH} read a%2", "percent-encoded"),
         (f"{HASH} read a%zz", "percent-encoded"),
         (f"{HASH} read ä", "percent-encoded"),
-        (f"{HASH} read {'a' * 512}", "longer than any key"),
+        (f"{HASH} read {'a' * 512}", "511"),
     ],
 )
-def test_a_broken_line_is_named_and_not_shown(line: str, says: str) -> None:
+def test_invalid_line_is_named_but_not_quoted(line: str, expected: str) -> None:
     with pytest.raises(TokenFileError) as caught:
         parse_tokens(f"# first\n{HASH} read\n{line}\n".encode())
-    sentence = str(caught.value)
-    assert sentence.startswith("line 3 of the token file: ")
-    assert says in sentence
-    assert not any(word in sentence for word in line.split() if len(word) > 5)
+    message = str(caught.value)
+    assert message.startswith("line 3 of the token file: ")
+    assert expected in message
+    assert not any(word in message for word in line.split() if len(word) > 5)
 
 
 @pytest.mark.parametrize("data", [b"", b"\n\n", b"# nobody\n"])
-def test_a_file_without_a_token_is_broken(data: bytes) -> None:
+def test_file_without_tokens_is_rejected(data: bytes) -> None:
     with pytest.raises(TokenFileError, match="no token"):
         parse_tokens(data)
 
@@ -79,7 +82,7 @@ def tokens(tmp_path: Path) -> Tokens:
 
 @pytest.mark.parametrize("line", ["Bearer secret", "bearer secret", "BEARER secret", "secret"])
 def test_a_valid_token_has_its_grants(tokens: Tokens, line: str) -> None:
-    assert authenticate(tokens, [line])() == (Grant(Role.WRITE, b"a/"),)
+    assert authenticate(tokens, [line])() == (Grant(AccessRole.WRITE, b"a/"),)
 
 
 @pytest.mark.parametrize(
@@ -111,11 +114,11 @@ def test_anything_else_is_401(tokens: Tokens, lines: tuple[str, ...]) -> None:
     assert "ecret" not in problem.detail
 
 
-def test_a_revoked_token_is_refused_also_where_it_was_let_in(tokens: Tokens) -> None:
+def test_revocation_affects_requests_in_progress(tokens: Tokens) -> None:
     grants = authenticate(tokens, ["Bearer secret"])
     tokens.path.write_text(f"{HASH} read b/\n")
     tokens.load()
-    assert grants() == (Grant(Role.READ, b"b/"),)
+    assert grants() == (Grant(AccessRole.READ, b"b/"),)
     tokens.path.write_text(f"{digest('other')} read\n")
     tokens.load()
     with pytest.raises(Refused) as caught:
@@ -123,7 +126,7 @@ def test_a_revoked_token_is_refused_also_where_it_was_let_in(tokens: Tokens) -> 
     assert caught.value.problem.kind.status == 401
 
 
-def test_a_broken_file_keeps_the_old_tokens_and_is_told_once(
+def test_invalid_file_keeps_the_old_tokens_and_is_logged_once(
     tokens: Tokens, caplog: pytest.LogCaptureFixture
 ) -> None:
     metrics = Metrics()
@@ -154,7 +157,7 @@ def test_a_broken_file_keeps_the_old_tokens_and_is_told_once(
     assert reloader.warnings() == ()
 
 
-def test_a_file_that_is_put_back_as_it_was_is_no_failure(tokens: Tokens) -> None:
+def test_restoring_the_original_file_clears_the_warning(tokens: Tokens) -> None:
     reloader = Reloader(Metrics())
     reloader.add(WatchedFiles("tokens", (tokens.path,), tokens.load))
     kept = tokens.path.with_name("kept")
@@ -166,8 +169,8 @@ def test_a_file_that_is_put_back_as_it_was_is_no_failure(tokens: Tokens) -> None
     assert reloader.warnings() == ()
 
 
-def test_a_swapped_link_is_noticed(tmp_path: Path) -> None:
-    """As Kubernetes replaces a mounted Secret: a link to a directory is renamed over."""
+def test_swapped_symlink_is_reloaded(tmp_path: Path) -> None:
+    """Kubernetes updates a mounted Secret by renaming a symlink to a directory."""
     for name, token in (("v1", "one"), ("v2", "two")):
         (tmp_path / name).mkdir()
         (tmp_path / name / "tokens").write_text(f"{digest(token)} read\n")
@@ -184,7 +187,7 @@ def test_a_swapped_link_is_noticed(tmp_path: Path) -> None:
         authenticate(tokens, ["Bearer one"])
 
 
-def test_a_file_without_end_is_refused(tmp_path: Path) -> None:
+def test_oversized_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "tokens"
     with path.open("wb") as file:
         file.truncate(FILE_BYTES_MAX + 1)

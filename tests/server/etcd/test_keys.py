@@ -10,7 +10,7 @@ from raftkv.kv.commands import EtcdTxn, Put
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.auth.access import Grant, Role
+from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.etcd import service
@@ -280,10 +280,10 @@ async def test_api_stays_disabled_while_a_member_is_older(monkeypatch):
 
 def two_tokens() -> Tokens:
     """Return the tokens "all" and "some", which is limited to a prefix."""
-    grants = {b"all": Grant(Role.ADMIN), b"some": Grant(Role.WRITE, b"a/")}
+    grants = {b"all": Grant(AccessRole.ADMIN), b"some": Grant(AccessRole.WRITE, b"a/")}
     tokens = Tokens(None)
     digests = {hashlib.sha256(token).digest(): (grant,) for token, grant in grants.items()}
-    tokens.follow(AccessRules(needs_token=True, of_digests=digests))
+    tokens.set_rules(AccessRules(needs_token=True, of_digests=digests))
     return tokens
 
 

@@ -1,4 +1,4 @@
-"""Users, roles and permissions, as etcd's clients manage and use them."""
+"""Management and enforcement of etcd's users, roles and permissions."""
 
 import base64
 import json
@@ -45,7 +45,7 @@ async def log_in(client, name: str, password: str) -> str:
 
 
 async def enable(client) -> str:
-    """Ask for users from now on; root's token."""
+    """Enable authentication, and return root's token."""
     await add_user(client, "root", "secret", "root")
     await auth(client, "AuthEnable", rpc.AuthEnableRequest())
     return await log_in(client, "root", "secret")
@@ -57,7 +57,7 @@ async def is_refused(call, text: str) -> None:
     assert refused.value.text == f"etcdserver: {text}"
 
 
-async def test_what_a_user_may_do(client):
+async def test_permissions_are_enforced(client):
     await client.put(b"other")
     await add_role(
         client,
@@ -93,7 +93,7 @@ async def test_what_a_user_may_do(client):
     assert (await client.get(b"a1", token=token)).count == 0
 
 
-async def test_once_there_are_users_everybody_is_one(client):
+async def test_enabled_users_protect_both_protocols(client):
     root = await enable(client)
     await client.put(b"k", b"v", token=root)
     await is_refused(client.get(b"k"), "user name is empty")
@@ -101,9 +101,9 @@ async def test_once_there_are_users_everybody_is_one(client):
     await is_refused(client.get(b"k", token=root[:-3] + "abc"), "invalid auth token")
     answer = await client.served.ask("GET", "/v1/kv/k")
     assert answer.status == 401
-    told = {"Authorization": f"Bearer {root}"}
-    assert (await client.served.ask("GET", "/v1/kv/k", headers=told)).body == b"v"
-    assert (await client.served.ask("GET", "/v1/cluster", headers=told)).status == 200
+    given = {"Authorization": f"Bearer {root}"}
+    assert (await client.served.ask("GET", "/v1/kv/k", headers=given)).body == b"v"
+    assert (await client.served.ask("GET", "/v1/cluster", headers=given)).status == 200
     assert (await client.served.ask("GET", "/livez")).status == 200
     body = json.dumps({"name": "root", "password": "secret"}).encode()
     answer = await client.served.ask("POST", "/v3/auth/authenticate", body=body)
@@ -120,7 +120,7 @@ async def test_once_there_are_users_everybody_is_one(client):
     assert (await client.get(b"k")).count == 1
 
 
-async def test_who_watches_without_a_name_is_cut_off(client):
+async def test_anonymous_watch_ends_when_users_are_enabled(client):
     watch = client.open("/etcdserverpb.Watch/Watch", rpc.WatchResponse)
     watch.send(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k")))
     assert (await watch.next()).created
@@ -129,7 +129,7 @@ async def test_who_watches_without_a_name_is_cut_off(client):
         await watch.next()
 
 
-async def test_a_new_password_ends_all_tokens(client):
+async def test_new_password_revokes_all_tokens(client):
     await add_user(client, "ann", "old", "root")
     root = await enable(client)
     old = await log_in(client, "ann", "old")
@@ -155,7 +155,7 @@ async def test_a_new_password_ends_all_tokens(client):
     await is_refused(client.get(b"k", token=new), "invalid auth token")
 
 
-async def test_rules_of_the_managers(client):
+async def test_user_and_role_management_follows_etcd(client):
     name = rpc.AuthUserAddRequest(name="ann", password="x")
     enabling = rpc.AuthEnableRequest()
     await is_refused(auth(client, "AuthEnable", enabling), "root user does not exist")
@@ -185,14 +185,14 @@ async def test_rules_of_the_managers(client):
     await is_refused(auth(client, "UserRevokeRole", revoke_role), "role is not granted to the user")
     await add_user(client, "root")
     await is_refused(auth(client, "AuthEnable", enabling), "root user does not have root role")
-    told = await auth(client, "AuthStatus", rpc.AuthStatusRequest())
-    assert (told.enabled, told.authRevision > 1) == (False, True)
+    given = await auth(client, "AuthStatus", rpc.AuthStatusRequest())
+    assert (given.enabled, given.authRevision > 1) == (False, True)
     assert client.driver.revision == 1, "none of that is a change of keys"
     listed = await auth(client, "RoleList", rpc.AuthRoleListRequest())
     assert list(listed.roles) == ["s", "t"]
 
 
-async def test_tokens_of_files_stay_good_beside_users():
+async def test_file_tokens_stay_valid_when_users_are_enabled():
     async with etcd(FakeDriver(store=store_at(0)), tokens=two_tokens()) as client:
         request = rpc.AuthUserAddRequest(name="root", password="secret")
         await is_refused(auth(client, "UserAdd", request), "invalid auth token")

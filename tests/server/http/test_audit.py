@@ -1,4 +1,4 @@
-"""The audit log: what is told of whom, and that nobody waits for it."""
+"""The contents of the audit log, and that it never blocks requests."""
 
 import asyncio
 import hashlib
@@ -25,8 +25,8 @@ from tests.server.http.harness import serving, until
 BOTH_LOOPS = True
 
 
-class Told:
-    """An audit log whose lines can be read."""
+class MemoryLog:
+    """An audit log that is kept in memory."""
 
     def __init__(self, *, has_writes: bool = False) -> None:
         self.file = io.StringIO()
@@ -58,9 +58,9 @@ def short(token: str) -> str:
     return f"token {hashlib.sha256(token.encode()).hexdigest()[:8]}"
 
 
-async def test_refusals_and_changes_of_the_cluster_are_always_told(tokens: Tokens) -> None:
-    told = Told()
-    async with serving(tokens=tokens, audit=told.audit) as served:
+async def test_refusals_and_cluster_changes_are_always_logged(tokens: Tokens) -> None:
+    log = MemoryLog()
+    async with serving(tokens=tokens, audit=log.audit) as served:
         for token, method, target, body in (
             (None, "PUT", "/v1/kv/app/a", b"a-value"),
             ("nobody", "PUT", "/v1/kv/app/a", b"a-value"),
@@ -72,7 +72,7 @@ async def test_refusals_and_changes_of_the_cluster_are_always_told(tokens: Token
         ):
             headers = {} if token is None else {"Authorization": f"Bearer {token}"}
             await served.ask(method, target, body=body, headers=headers)
-    lines = told.lines()
+    lines = log.lines()
     assert [(line["who"], line["method"], line["key"], line["status"]) for line in lines] == [
         (None, "PUT", "app/a", 401),
         (short("nobody"), "PUT", "app/a", 401),
@@ -82,14 +82,14 @@ async def test_refusals_and_changes_of_the_cluster_are_always_told(tokens: Token
     ]
     assert {line["address"] for line in lines} == {"127.0.0.1"}
     assert {(line["logger"], line["node"]) for line in lines} == {("raftkv.audit", "n1")}
-    raw = told.file.getvalue()
+    raw = log.file.getvalue()
     assert "a-value" not in raw
     assert not any(token in raw for token in ("nobody", "writer", "boss"))
 
 
-async def test_writes_are_told_if_asked_for(both_ways: str) -> None:
-    told = Told(has_writes=True)
-    async with serving(audit=told.audit) as served:
+async def test_writes_are_logged_when_enabled(both_ways: str) -> None:
+    log = MemoryLog(has_writes=True)
+    async with serving(audit=log.audit) as served:
         for method, target, body in (
             ("PUT", "/v1/kv/a", b"1"),
             ("PUT", "/v1/kv/a%2Fb?prev=true", b"1"),
@@ -97,7 +97,7 @@ async def test_writes_are_told_if_asked_for(both_ways: str) -> None:
             ("DELETE", "/v1/kv/a", None),
         ):
             await served.ask(method, target, body=body)
-    found = [(line["method"], line["path"], line["key"], line["address"]) for line in told.lines()]
+    found = [(line["method"], line["path"], line["key"], line["address"]) for line in log.lines()]
     assert found == [
         ("PUT", "/v1/kv/{key}", "a", "127.0.0.1"),
         ("PUT", "/v1/kv/{key}", "a/b", "127.0.0.1"),
@@ -107,7 +107,7 @@ async def test_writes_are_told_if_asked_for(both_ways: str) -> None:
 
 @pytest.fixture
 def blocked() -> Iterator[Any]:
-    """A pipe that nobody reads, and that is full."""
+    """A full pipe without a reader."""
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     try:
@@ -115,7 +115,7 @@ def blocked() -> Iterator[Any]:
             os.write(writer, bytes(4096))
     except BlockingIOError:
         os.set_blocking(writer, True)
-    # What it still holds cannot be written when it is closed.
+    # Closing the file fails to flush its buffer.
     with suppress(BrokenPipeError), os.fdopen(writer, "w") as file:
         yield file
         os.close(reader)
@@ -125,19 +125,17 @@ def blocked() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(
-    ("path", "is_told"),
+    ("path", "is_logged"),
     [("kv/put", True), ("lease/revoke", True), ("kv/lease/revoke", True), ("kv/range", False)],
 )
-async def test_writes_by_etcds_api_are_told_whichever_path_they_take(
-    path: str, is_told: bool
-) -> None:
-    told = Told(has_writes=True)
-    async with serving(FakeDriver(store=store_at(0)), audit=told.audit) as served:
+async def test_gateway_writes_are_logged_under_every_path(path: str, is_logged: bool) -> None:
+    log = MemoryLog(has_writes=True)
+    async with serving(FakeDriver(store=store_at(0)), audit=log.audit) as served:
         await served.ask("POST", f"/v3/{path}", body=b'{"key": "aw=="}')
-    assert [line["path"] for line in told.lines()] == [f"/v3/{path}"] * is_told
+    assert [line["path"] for line in log.lines()] == [f"/v3/{path}"] * is_logged
 
 
-async def test_nobody_waits_for_who_does_not_read(
+async def test_blocked_log_does_not_block_requests(
     blocked: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "LINES_WAITING_MAX", 100)
@@ -158,10 +156,10 @@ async def test_nobody_waits_for_who_does_not_read(
 
 
 async def test_etcd_users_streams_and_locks_are_logged() -> None:
-    told = Told(has_writes=True)
+    log = MemoryLog(has_writes=True)
     guest, writer = token_of("user without roles"), token_of("writer")
     watch = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=KEY))
-    async with etcd(audit=told.audit) as client:
+    async with etcd(audit=log.audit) as client:
         reset(client.driver, ENABLE)
         for path, request, token in (
             ("etcdserverpb.KV/Put", rpc.PutRequest(key=KEY), ""),
@@ -178,7 +176,7 @@ async def test_etcd_users_streams_and_locks_are_logged() -> None:
             stream.end()
             with suppress(RpcError):
                 await stream.next()
-    found = [(ln["who"], ln["path"].split("/")[-1], ln["key"], ln["status"]) for ln in told.lines()]
+    found = [(ln["who"], ln["path"].split("/")[-1], ln["key"], ln["status"]) for ln in log.lines()]
     assert found == [
         (None, "Put", "app/key", 401),
         ("user user without roles", "Watch", "app/key", 403),
@@ -192,13 +190,13 @@ async def test_etcd_users_streams_and_locks_are_logged() -> None:
 
 
 async def test_backups_and_refusals_by_the_node_are_logged(both_ways: str) -> None:
-    told = Told()
-    async with serving(audit=told.audit) as served:
+    log = MemoryLog()
+    async with serving(audit=log.audit) as served:
         served.driver.unapplied = ENABLE
         await served.ask("GET", "/v1/kv/a")
         await served.ask("POST", "/v3/kv/range", body=b'{"key": "YQ=="}')
         await served.ask("GET", "/v1/backup", headers={"Authorization": token_of("root")})
-    assert [(line["who"], line["path"], line["status"]) for line in told.lines()] == [
+    assert [(line["who"], line["path"], line["status"]) for line in log.lines()] == [
         (None, "/v1/kv/{key}", 401),
         (None, "/v3/kv/range", 401),
         ("user root", "/v1/backup", 200),
@@ -206,21 +204,21 @@ async def test_backups_and_refusals_by_the_node_are_logged(both_ways: str) -> No
 
 
 async def test_write_is_logged_if_its_client_leaves(both_ways: str) -> None:
-    told = Told(has_writes=True)
-    async with serving(FakeDriver(gate=asyncio.Event()), audit=told.audit) as served:
+    log = MemoryLog(has_writes=True)
+    async with serving(FakeDriver(gate=asyncio.Event()), audit=log.audit) as served:
         async with served.connect() as raw:
             raw.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n")
             await until(lambda: served.driver.waiting)
         await until(lambda: served.driver.cancelled)
-    assert [(line["key"], line["status"]) for line in told.lines()] == [("a", 499)]
+    assert [(line["key"], line["status"]) for line in log.lines()] == [("a", 499)]
 
 
 def test_unprintable_characters_are_escaped() -> None:
-    told = Told()
+    log = MemoryLog()
     text = "\u00e4\x1b\x7f\x9b\u202e\u2066\u2028\U000e0001"
-    told.audit.record(text, None, module.AuditEvent("PUT", "/", text.encode(), 403, None))
-    (line,) = told.lines()
+    log.audit.record(text, None, module.AuditEvent("PUT", "/", text.encode(), 403, None))
+    (line,) = log.lines()
     assert line["who"] == line["key"] == text
-    raw = told.file.getvalue().removesuffix("\n")
+    raw = log.file.getvalue().removesuffix("\n")
     assert raw.isprintable()
     assert "\u00e4" in raw

@@ -1,8 +1,7 @@
-"""The node as its clients use it, whatever protocol they speak.
+"""The protocol-neutral interface between the APIs and the node.
 
-A protocol turns what a client sends into commands (`raftkv.kv.commands`) and queries, and says with
-a `Caller` who may have that done (`raftkv.server.auth.access`). `Service` gives them to the node
-and reads its answers; what cannot be done leaves it as `Refused` (`raftkv.server.api.problems`).
+HTTP and etcd's API translate requests into commands and queries, and declare their accesses on a
+`Caller`. `Service` submits them to the node and interprets the results. Failures raise `Refused`.
 """
 
 import asyncio
@@ -71,12 +70,12 @@ from raftkv.server.driver import Driver
 from raftkv.server.metrics import Metrics
 from raftkv.server.recovery import Recovery
 
-# Limits that commands carry, since apply depends on nothing else. The end of a lease, and the
-# removal of a range, are one command each: so many keys keep it short.
+# These limits travel inside commands, so that every replica applies the same ones. Ending a lease
+# and deleting a range are single commands, and must not block the event loop for long.
 LEASE_KEYS_MAX: Final = 10_000
 KEYS_REMOVED_MAX: Final = 10_000
 LOCK_WAITERS_MAX: Final = 1000
-TXN_RESULT_BYTES_MAX: Final = 4 << 20  # items that the reads of a transaction may gather
+TXN_RESULT_BYTES_MAX: Final = 4 << 20  # total size of the items that a transaction reads
 
 TIMEOUT_SECONDS_DEFAULT: Final = 5.0
 # How long a node tries to catch up with the users before it relies on its own copy.
@@ -84,14 +83,14 @@ _CATCH_UP_SECONDS: Final = 2.0
 _POLL_USERS_SECONDS: Final = 0.02
 # How often waiting requests are checked against the token files.
 _RECHECK_SECONDS: Final = 1.0
-_PLACE_LIVES_ON_MS: Final = 1000  # of who waits for a lock
-_BACKUP_PIECE_BYTES: Final = 256 << 10
-# An empty range: all that is asked is how far the store is.
-_NOTHING: Final = Range(b"", b"")
+_QUEUE_GRACE_MS: Final = 1000  # how long a lock waiter stays queued after its timeout
+_BACKUP_CHUNK_BYTES: Final = 256 << 10
+# An empty range, for reads that only need the store's revision.
+_EMPTY_RANGE: Final = Range(b"", b"")
 
 
 class HowToRead(NamedTuple):
-    """What is asked of a read, whatever it reads."""
+    """The consistency and timeout of a read."""
 
     consistency: Consistency = Consistency.LINEARIZABLE
     min_revision: int = 0
@@ -101,35 +100,31 @@ class HowToRead(NamedTuple):
 
 LINEARIZABLE: Final = HowToRead()
 
-Kind = TypeVar("Kind", bound=Found)
-Answer = TypeVar("Answer")
+FoundT = TypeVar("FoundT", bound=Found)
+T = TypeVar("T")
 
 
-class Reading(msgspec.Struct, Generic[Kind], frozen=True):
-    """What a read found, and what it promises.
+class Reading(msgspec.Struct, Generic[FoundT], frozen=True):
+    """The result of a read. A bounded read that needed a read index counts as linearizable."""
 
-    What was found without asking anybody states its age. A bounded read that had to ask is as good
-    as a linearizable one, and says so.
-    """
-
-    found: Kind
+    found: FoundT
     consistency: Consistency
     is_stale: bool = False
-    age_seconds: float | None = None  # of a stale one; None: nobody knows
+    age_seconds: float | None = None  # of a stale result; None if unknown
 
 
 class Done(NamedTuple):
-    """A command was applied, and did what it should."""
+    """The result of a successful command."""
 
     outcome: PlainOutcome
     revision: int  # the store's
-    is_replay: bool = False  # it was applied by an earlier call with the same idempotency key
-    #: The key's item as it was before; unset: nobody asked for it.
+    is_replay: bool = False  # an earlier request with the same idempotency key applied it
+    #: The key's previous item; unset if it was not requested.
     previous: Item | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class Service:
-    """See the module docstring."""
+    """Executes the requests of one listener."""
 
     def __init__(
         self,
@@ -153,7 +148,7 @@ class Service:
 
     @cached_property
     def watches(self) -> Watches:
-        """Who watches. Made when the first one comes."""
+        """The listener's watches, created on first use."""
         settings = self.settings
         return Watches(
             self.driver,
@@ -164,7 +159,7 @@ class Service:
 
     @property
     def revision(self) -> int:
-        """The store's revision, for answers that were not made from the store."""
+        """The store's current revision."""
         return self.driver.status().revision
 
     def alarms(self) -> tuple[int, ...]:
@@ -179,12 +174,12 @@ class Service:
     # ---- commands ---------------------------------------------------------------------------
 
     async def write(self, command: Command, timeout_seconds: float, caller: Caller) -> Done:
-        """Apply ``command`` through the log."""
+        """Replicate and apply ``command``."""
         request = self.write_request(encode_command(command), timeout_seconds, caller)
         return self.done(await self.driver.ask(request))
 
     def write_request(self, command: bytes, timeout_seconds: float, caller: Caller) -> WriteRequest:
-        """To apply an encoded command."""
+        """Build the node's request for an encoded command."""
         driver = self.driver
         return WriteRequest(
             driver.next_id(), command, driver.deadline(timeout_seconds), caller.authorize
@@ -198,7 +193,7 @@ class Service:
         timeout_seconds: float,
         caller: Caller,
     ) -> Done:
-        """Apply ``command``, which acquires the lock ``name``, and wait for it."""
+        """Apply ``command``, which acquires the lock ``name``, and wait for the lock."""
         driver = self.driver
         request = LockRequest(
             driver.next_id(),
@@ -209,32 +204,32 @@ class Service:
             authorize=caller.authorize,
         )
         async with self.until_revoked(caller):
-            answer = await driver.ask(request)
-        if isinstance(answer, LockQueued) and driver.status().state is State.DRAINING:
-            answer = Failure(FailureCode.STOPPED, "this node is leaving: wait at another one")
-        return self.done(answer)
+            reply = await driver.ask(request)
+        if isinstance(reply, LockQueued) and driver.status().state is State.DRAINING:
+            reply = Failure(FailureCode.STOPPED, "this node is draining: retry on another member")
+        return self.done(reply)
 
-    def done(self, answer: Outcome | Failure) -> Done:
-        """What became of a command. Counts it: once each, by whether it was applied."""
+    def done(self, reply: Outcome | Failure) -> Done:
+        """Interpret the node's reply to a write, and count it. Raise Refused if it failed."""
         metrics = self.metrics
-        if isinstance(answer, Failure):
+        if isinstance(reply, Failure):
             metrics.proposals_failed.inc()
-            if answer.code is FailureCode.QUOTA and not self.driver.alarms:
+            if reply.code is FailureCode.QUOTA and not self.driver.alarms:
                 self.full_at_bytes = self.driver.status().logical_bytes
-            raise Refused.because(problem_of(answer))
+            raise Refused.because(problem_of(reply))
         metrics.proposals_committed.inc()
-        if isinstance(answer, Written):  # as most are
-            if answer.revision > self.acknowledged_revision:  # noqa: PLR1730 - cheaper than max()
-                self.acknowledged_revision = answer.revision
-            return Done(answer, answer.revision)
-        is_replay = isinstance(answer, Replayed)
-        outcome = answer.outcome if isinstance(answer, Replayed) else answer
+        if isinstance(reply, Written):  # the common case
+            if reply.revision > self.acknowledged_revision:  # noqa: PLR1730 - cheaper than max()
+                self.acknowledged_revision = reply.revision
+            return Done(reply, reply.revision)
+        is_replay = isinstance(reply, Replayed)
+        outcome = reply.outcome if isinstance(reply, Replayed) else reply
         previous: Item | msgspec.UnsetType | None = msgspec.UNSET
         if isinstance(outcome, Returned):
-            # A record keeps no values: what was there before is left out, not said to be missing.
+            # Idempotency records hold no values, so a replay omits the previous item.
             previous = msgspec.UNSET if is_replay else outcome.previous
             outcome = outcome.outcome
-        revision = answer.revision if isinstance(answer, Replayed) else outcome.revision
+        revision = reply.revision if isinstance(reply, Replayed) else outcome.revision
         self.acknowledged_revision = max(self.acknowledged_revision, revision)
         problem = problem_of_outcome(outcome)
         if problem is not None:
@@ -244,14 +239,14 @@ class Service:
     # ---- queries ----------------------------------------------------------------------------
 
     async def read(
-        self, query: Query, how: HowToRead, kind: type[Kind], caller: Caller
-    ) -> Reading[Kind]:
-        """Ask the node; what it finds is of ``kind``."""
-        answer = await self.driver.ask(self.read_request(query, how, caller))
-        return reading(answer, how.consistency, kind)
+        self, query: Query, how: HowToRead, kind: type[FoundT], caller: Caller
+    ) -> Reading[FoundT]:
+        """Run ``query``, whose result has the type ``kind``."""
+        reply = await self.driver.ask(self.read_request(query, how, caller))
+        return reading(reply, how.consistency, kind)
 
     def read_request(self, query: Query, how: HowToRead, caller: Caller) -> ReadRequest:
-        """To answer ``query``."""
+        """Build the node's request for ``query``."""
         driver = self.driver
         consistency, min_revision, timeout_seconds, max_stale_seconds = how
         return ReadRequest(
@@ -267,54 +262,56 @@ class Service:
     async def barrier(
         self, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, caller: Caller = NODE
     ) -> int:
-        """The store's revision, once this node has all that was acknowledged before."""
+        """Wait until this node has applied every acknowledged write, and return its revision."""
         how = HowToRead(timeout_seconds=timeout_seconds)
-        return (await self.read(_NOTHING, how, Page, caller)).found.revision
+        return (await self.read(_EMPTY_RANGE, how, Page, caller)).found.revision
 
     async def next_page(self, first: Range, page: Page, limit: int, seconds: float) -> Page:
-        """What follows ``page`` of a range that began with ``first``: at most ``limit`` items.
+        """Return up to ``limit`` items that follow ``page`` of the range ``first``.
 
-        From this node's store, at the revision of the page, which any node has the same.
+        A local read is enough, because it is pinned to the page's revision.
         """
         if seconds <= 0:
             late = Failure(FailureCode.DEADLINE, "the deadline passed while reading the range")
             raise Refused.because(problem_of(late))
-        assert page.resume is not None, "the range is complete"
-        piece = resumed(first, page.revision, page.resume, limit)
-        here = HowToRead(Consistency.LOCAL, page.revision, seconds)
-        return (await self.read(piece, here, Page, NODE)).found
+        assert page.resume is not None, "the range has no further page"
+        chunk = resumed(first, page.revision, page.resume, limit)
+        local = HowToRead(Consistency.LOCAL, page.revision, seconds)
+        return (await self.read(chunk, local, Page, NODE)).found
 
     async def backup(self) -> BackupOpened:
-        """A file of the store as it is now. To be read with `pieces`, to the end."""
+        """Take a snapshot and open its file. The caller must consume `backup_chunks`."""
         return unless_failed(await self.driver.ask(BackupRequest(self.driver.next_id())))
 
-    async def pieces(self, opened: BackupOpened, check: Callable[[], None]) -> AsyncIterator[bytes]:
-        """All bytes of the file; it is closed afterwards, also if the client goes away.
+    async def backup_chunks(
+        self, opened: BackupOpened, check: Callable[[], None]
+    ) -> AsyncIterator[bytes]:
+        """Yield the file's contents, and close it even if the client disconnects.
 
-        ``check`` raises Refused once the client may not see it any more.
+        ``check`` raises Refused if the client has lost its rights.
         """
         driver, handle = self.driver, opened.handle
         offset, size = 0, opened.snapshot.size_bytes
         try:
             while offset < size:
-                request = BackupReadRequest(driver.next_id(), handle, offset, _BACKUP_PIECE_BYTES)
-                piece = unless_failed(await driver.ask(request))
-                if not piece.data:
-                    raise Refused(INTERNAL, "the file ends before it should")
+                request = BackupReadRequest(driver.next_id(), handle, offset, _BACKUP_CHUNK_BYTES)
+                chunk = unless_failed(await driver.ask(request))
+                if not chunk.data:
+                    raise Refused(INTERNAL, "the snapshot file is truncated")
                 check()
-                offset += len(piece.data)
-                yield piece.data
+                offset += len(chunk.data)
+                yield chunk.data
         finally:
             driver.post(BackupEndRequest(handle))
 
-    async def begin_watch(
-        self, wanted: Wanted, after: int | None, timeout_seconds: float, caller: Caller
+    async def start_watch(
+        self, subscription: Wanted, after: int | None, timeout_seconds: float, caller: Caller
     ) -> Changes:
-        """The first changes after a revision; without one none, at the present revision.
+        """Return the first changes after the revision ``after``, or else the current revision.
 
-        "Now" is found out by a linearizable read: what was acknowledged before will not be told,
-        and all that is acknowledged later will. A watch of the past needs no leader to begin, if
-        this node has heard of one lately.
+        The current revision comes from a linearizable read, so the watch reports exactly the writes
+        that are acknowledged later. A watch from a past revision needs no quorum if this node heard
+        from a leader recently and users are not enabled.
         """
         if after is None:
             revision = await self.barrier(timeout_seconds, caller)
@@ -327,7 +324,7 @@ class Service:
             if after > revision:
                 detail = f"revision {after} is in the future: the store is at {revision}"
                 raise Refused(FUTURE_REVISION, detail)
-        return unless_failed(await self.watches.read(wanted, after))
+        return unless_failed(await self.watches.read(subscription, after))
 
     # ---- authorization ----------------------------------------------------------------------
 
@@ -345,7 +342,7 @@ class Service:
         if self.must_confirm_users(caller):
             # A local read waits for exactly that, if it has an `Authorize` callback.
             how = HowToRead(Consistency.LOCAL, timeout_seconds=timeout_seconds)
-            request = self.read_request(_NOTHING, how, NODE)
+            request = self.read_request(_EMPTY_RANGE, how, NODE)
             request = msgspec.structs.replace(request, authorize=lambda _: None)
             unless_failed(await self.driver.ask(request))
 
@@ -369,7 +366,7 @@ class Service:
         if caller.authorize is not None:
             unless_failed(caller.authorize(driver.users))
 
-    async def retry_if_outdated(self, attempt: Callable[[], Awaitable[Answer]]) -> Answer:
+    async def retry_if_outdated(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Return the result of ``attempt``. Repeat it if it was denied by outdated users."""
         users = self.driver.users
         try:
@@ -442,12 +439,10 @@ class Service:
     async def must_be_allowed_lease(
         self, caller: Caller, lease: int, access: type[ReadLease | WriteLease]
     ) -> tuple[bytes, ...]:
-        """Refuse the call unless the token allows all keys of ``lease``.
+        """Raise Refused unless the caller may access all keys of ``lease``, and its lock.
 
-        A lease is known by its keys alone, so the node looks them up for a token that is limited to
-        prefixes. The keys, if they had to be looked up; a lease that does not exist has none. What
-        is attached between the look and the write is judged by `RevokeLease` itself at apply;
-        keeping a lease alive, or attaching one more own key, tells and takes nothing of others.
+        Return their names if they had to be looked up. A key may be attached after the lookup:
+        `RevokeLease` checks that when it is applied, and other operations do not affect such a key.
         """
         if caller.identify is None:
             return ()
@@ -462,36 +457,40 @@ class Service:
         return keys
 
 
-def acquiring(name: bytes, owner: bytes, ttl_ms: int, wait_ms: int) -> AcquireLock:
-    """The command for `Service.take_lock`.
+def acquire_command(name: bytes, owner: bytes, ttl_ms: int, wait_ms: int) -> AcquireLock:
+    """Build the command for `Service.take_lock`.
 
-    The node leaves the queue when the wait is over. The place lives on, as log time may be some
-    ticks behind when it is taken: it would end too early, and the lock pass by who still waits.
+    The node leaves the queue when the wait times out. The queue entry lives a little longer,
+    because log time can lag by some ticks, and an entry that expired early would lose its turn.
     """
-    place_ms = wait_ms + _PLACE_LIVES_ON_MS if wait_ms else 0
-    return AcquireLock(name, owner, ttl_ms, place_ms, LOCK_WAITERS_MAX)
+    queued_ms = wait_ms + _QUEUE_GRACE_MS if wait_ms else 0
+    return AcquireLock(name, owner, ttl_ms, queued_ms, LOCK_WAITERS_MAX)
 
 
-def unless_failed(answer: Answer | Failure) -> Answer:
-    """``answer``, if the node could do as asked."""
-    if isinstance(answer, Failure):
-        raise Refused.because(problem_of(answer))
-    return answer
+def unless_failed(reply: T | Failure) -> T:
+    """Return ``reply``, or raise Refused if it is a failure."""
+    if isinstance(reply, Failure):
+        raise Refused.because(problem_of(reply))
+    return reply
 
 
-def reading(answer: Found | Stale | Failure, asked: Consistency, kind: type[Kind]) -> Reading[Kind]:
-    """What a read found that was asked for at the consistency ``asked``."""
-    if isinstance(answer, Failure):
-        raise Refused.because(problem_of(answer))
-    if isinstance(answer, Stale):
-        assert isinstance(answer.found, kind)
-        return Reading(answer.found, asked, is_stale=True, age_seconds=answer.age_seconds)
-    assert isinstance(answer, kind)
-    return Reading(answer, Consistency.LINEARIZABLE if asked is Consistency.BOUNDED else asked)
+def reading(
+    reply: Found | Stale | Failure, requested: Consistency, kind: type[FoundT]
+) -> Reading[FoundT]:
+    """Interpret the node's reply to a read. Raise Refused if it failed."""
+    if isinstance(reply, Failure):
+        raise Refused.because(problem_of(reply))
+    if isinstance(reply, Stale):
+        assert isinstance(reply.found, kind)
+        return Reading(reply.found, requested, is_stale=True, age_seconds=reply.age_seconds)
+    assert isinstance(reply, kind)
+    return Reading(
+        reply, Consistency.LINEARIZABLE if requested is Consistency.BOUNDED else requested
+    )
 
 
-def resumed(first: Range, revision: int, place: bytes, limit: int) -> Range:
-    """The rest of the range ``first`` from ``place`` on."""
+def resumed(first: Range, revision: int, position: bytes, limit: int) -> Range:
+    """Return the rest of the range ``first``, starting at ``position``."""
     if first.is_descending:
-        return msgspec.structs.replace(first, end=place, revision=revision, limit=limit)
-    return msgspec.structs.replace(first, start=place, revision=revision, limit=limit)
+        return msgspec.structs.replace(first, end=position, revision=revision, limit=limit)
+    return msgspec.structs.replace(first, start=position, revision=revision, limit=limit)

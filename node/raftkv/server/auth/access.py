@@ -1,15 +1,14 @@
-"""Who may do what: roles on prefixes of keys, and what a call touches. Pure.
+"""Authorization: grants, the accesses that a request needs, and the check between them.
 
-A token has grants (`raftkv.server.auth.tokens` knows which); a call touches keys, ranges, leases or
-the cluster. Whoever handles a call says what it touches, before anything else happens:
+Before it does anything else, a handler declares every access of its request:
 
     caller.must_be_allowed(ReadKey(key))
 
-and says *everything*: each comparison and operation of a transaction, the key whose previous value
-is returned, the lease that a key is attached to. A long answer (a watch, a stream) says it again
-from time to time: the token is looked up anew, and may have been revoked.
+That includes each comparison and operation of a transaction, a key whose previous value is
+returned, and a lease that a key is attached to. The caller keeps the accesses, so that the node can
+check them again where the request takes effect, and a stream for as long as it is open.
 
-A refusal never names a key: a caller that may not read it must not learn that it exists.
+A refusal never names a key, because the caller may not be allowed to know that it exists.
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,8 +25,8 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused
 
 
-class Role(IntEnum):
-    """What a grant allows; each role includes those before it."""
+class AccessRole(IntEnum):
+    """The level of a grant. Each level includes the lower ones."""
 
     READ = 1
     WRITE = 2
@@ -36,26 +35,25 @@ class Role(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """``role`` over all keys that begin with ``prefix``; an administrator's prefix is empty.
+    """A role on all keys with ``prefix``. An administrator's prefix is empty.
 
-    Those of etcd's users are over a range, ``within``, in place of a prefix; and who may change
-    keys there may not read them (``is_blind``), unless another grant says so.
+    Grants of etcd users cover the range ``within`` instead, and may be ``write_only``.
     """
 
-    role: Role
+    role: AccessRole
     prefix: bytes = b""
     within: tuple[bytes, bytes | None] | None = None
-    is_blind: bool = False
+    write_only: bool = False
 
-    def covers_key(self, role: Role, key: bytes) -> bool:
-        """Whether it allows ``role`` on a key."""
+    def covers_key(self, role: AccessRole, key: bytes) -> bool:
+        """Return whether the grant allows ``role`` on ``key``."""
         if self.within is not None:
             return self.covers(role, key, key + b"\0")
         return self.role >= role and key.startswith(self.prefix)
 
-    def covers(self, role: Role, start: bytes, end: bytes | None) -> bool:
-        """Whether it allows ``role`` on all of [start, end), also where the range is empty."""
-        if self.role < role or (self.is_blind and role is Role.READ):
+    def covers(self, role: AccessRole, start: bytes, end: bytes | None) -> bool:
+        """Return whether it allows ``role`` on all of [start, end), even on an empty range."""
+        if self.role < role or (self.write_only and role is AccessRole.READ):
             return False
         first, last = self.within or (self.prefix, end_of_prefix(self.prefix))
         return first <= start and (
@@ -72,53 +70,53 @@ class Grant:
 
 
 class ReadKey(NamedTuple):
-    """Look at a key: its value, its revisions, or whether it exists."""
+    """Read a key's value, revisions or existence."""
 
     key: bytes
 
 
 class ReadRange(NamedTuple):
-    """Look at the keys from ``start`` to before ``end`` (None: to the last key)."""
+    """Read the keys in [start, end). An end of None is unbounded."""
 
     start: bytes
     end: bytes | None
 
 
 class WriteKey(NamedTuple):
-    """Change a key. Answering with its previous item is reading it, and stated beside."""
+    """Write a key. Returning its previous value also needs `ReadKey`."""
 
     key: bytes
 
 
 class WriteRange(NamedTuple):
-    """Remove the keys from ``start`` to before ``end`` (None: to the last key)."""
+    """Delete the keys in [start, end). An end of None is unbounded."""
 
     start: bytes
     end: bytes | None
 
 
 class CreateLease(NamedTuple):
-    """Make a lease, which has no keys yet: any prefix will do."""
+    """Create a lease. Write access to any prefix is enough."""
 
 
 class ReadLease(NamedTuple):
-    """Look at a lease that has ``keys`` attached."""
+    """Read a lease that has ``keys`` attached."""
 
     keys: tuple[bytes, ...]
 
 
 class WriteLease(NamedTuple):
-    """Keep a lease alive, revoke it, or attach a key to it, which has ``keys`` attached."""
+    """Renew or revoke a lease that has ``keys`` attached, or attach another key to it."""
 
     keys: tuple[bytes, ...]
 
 
 class AnyRole(NamedTuple):
-    """What every valid token may: the node's and the cluster's status, and metrics."""
+    """Read status and metrics, which every authenticated caller may."""
 
 
 class Admin(NamedTuple):
-    """Change or copy the cluster as a whole."""
+    """Administer or back up the cluster."""
 
 
 Access = (
@@ -134,7 +132,7 @@ Access = (
 )
 
 
-EVERYTHING: Final = (Grant(Role.ADMIN),)
+EVERYTHING: Final = (Grant(AccessRole.ADMIN),)
 
 # Details of 401 responses to a request without credentials. etcd's API has an error for each.
 TOKEN_NEEDED: Final = "a token is needed: Authorization: Bearer TOKEN"  # noqa: S105
@@ -257,33 +255,30 @@ NODE: Final = Caller(is_exempt=True)
 
 
 def allows(grants: Sequence[Grant], access: Access) -> bool:
-    """Whether ``access`` is within the grants of one token.
-
-    A range must lie within one grant; the keys of a lease each within any.
-    """
+    """Return whether ``grants`` allow ``access``. A range must fit into a single grant."""
     match access:
         case ReadKey():
-            return _covers_key(grants, Role.READ, access.key)
+            return _covers_key(grants, AccessRole.READ, access.key)
         case WriteKey():
-            return _covers_key(grants, Role.WRITE, access.key)
+            return _covers_key(grants, AccessRole.WRITE, access.key)
         case ReadRange():
-            return _covers_range(grants, Role.READ, access.start, access.end)
+            return _covers_range(grants, AccessRole.READ, access.start, access.end)
         case WriteRange():
-            return _covers_range(grants, Role.WRITE, access.start, access.end)
+            return _covers_range(grants, AccessRole.WRITE, access.start, access.end)
         case ReadLease():
-            return _covers_keys(grants, Role.READ, access.keys)
+            return _covers_keys(grants, AccessRole.READ, access.keys)
         case WriteLease():
-            return _covers_keys(grants, Role.WRITE, access.keys)
+            return _covers_keys(grants, AccessRole.WRITE, access.keys)
         case CreateLease():
-            return _has(grants, Role.WRITE)
+            return _has(grants, AccessRole.WRITE)
         case AnyRole():
-            return _has(grants, Role.READ)
+            return _has(grants, AccessRole.READ)
         case Admin():
-            return _has(grants, Role.ADMIN)
+            return _has(grants, AccessRole.ADMIN)
 
 
 def accesses_of(txn: commands.Txn) -> list[Access]:
-    """Everything that a transaction may look at or change, but for leases."""
+    """Return the accesses of both branches of a transaction, except those to leases."""
     accesses: list[Access] = [ReadKey(each.key) for each in txn.compares]
     for op in (*txn.success, *txn.failure):
         match op:
@@ -308,8 +303,8 @@ def accesses_of_write(command: commands.KeyCommand) -> tuple[Access, ...]:
 
 
 def has_every_prefix(grants: Sequence[Grant], access: type[ReadLease | WriteLease]) -> bool:
-    """Whether no key of a lease could be beyond the grants."""
-    role = Role.READ if access is ReadLease else Role.WRITE
+    """Return whether ``grants`` cover every key that a lease could have."""
+    role = AccessRole.READ if access is ReadLease else AccessRole.WRITE
     return _covers_range(grants, role, b"", None)
 
 
@@ -321,7 +316,7 @@ def prefix_to_revoke(caller: Caller, keys: tuple[bytes, ...]) -> bytes:
     prefixes = [
         prefix
         for grant in caller.grants()
-        if grant.role >= Role.WRITE
+        if grant.role >= AccessRole.WRITE
         and (prefix := grant.exact_prefix) is not None
         and all(key.startswith(prefix) for key in keys)
     ]
@@ -337,37 +332,39 @@ def prefix_to_revoke(caller: Caller, keys: tuple[bytes, ...]) -> bytes:
 
 
 def cursor_within(grants: Sequence[Grant], last: bytes) -> bytes | None:
-    """Where a list of names goes on behind ``last``; None: nothing may be read from there on.
+    """Return the cursor that continues a list after ``last``, or None if nothing readable follows.
 
-    A name that may not be read does not become a cursor, which the client could decode: the place
-    before the next prefix of the grants serves as well, since nothing between may be read.
+    Clients can decode cursors, so an unreadable name is replaced by the position just before the
+    next granted prefix.
     """
     if allows(grants, ReadKey(last)):
         return last
     starts = (grant.prefix if grant.within is None else grant.within[0] for grant in grants)
-    beyond = min((start for start in starts if start > last), default=None)
-    return None if beyond is None else _before(beyond)
+    next_start = min((start for start in starts if start > last), default=None)
+    return None if next_start is None else _before(next_start)
 
 
 def _before(key: bytes) -> bytes:
-    """The last name before ``key``, which is not empty."""
+    """Return the greatest possible key below the non-empty ``key``."""
     *front, byte = key
     if byte == 0:
         return bytes(front)
     return bytes((*front, byte - 1)) + b"\xff" * (KEY_BYTES_MAX - len(key))
 
 
-def _has(grants: Iterable[Grant], role: Role) -> bool:
+def _has(grants: Iterable[Grant], role: AccessRole) -> bool:
     return any(grant.role >= role for grant in grants)
 
 
-def _covers_key(grants: Iterable[Grant], role: Role, key: bytes) -> bool:
+def _covers_key(grants: Iterable[Grant], role: AccessRole, key: bytes) -> bool:
     return any(grant.covers_key(role, key) for grant in grants)
 
 
-def _covers_keys(grants: Sequence[Grant], role: Role, keys: Iterable[bytes]) -> bool:
+def _covers_keys(grants: Sequence[Grant], role: AccessRole, keys: Iterable[bytes]) -> bool:
     return _has(grants, role) and all(_covers_key(grants, role, key) for key in keys)
 
 
-def _covers_range(grants: Iterable[Grant], role: Role, start: bytes, end: bytes | None) -> bool:
+def _covers_range(
+    grants: Iterable[Grant], role: AccessRole, start: bytes, end: bytes | None
+) -> bool:
     return any(grant.covers(role, start, end) for grant in grants)

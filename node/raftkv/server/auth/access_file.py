@@ -1,7 +1,7 @@
-"""The file by which an operator tells running nodes whom to trust: `--access-file`. Pure.
+"""Parses `--access-file`, in which the operator gives running nodes their CAs and grants.
 
     {"tls": {"step": 3, "clients": "Optional"},
-     "authorities": "PEM of one or two certificates: whom members trust as peers",
+     "authorities": "PEM of one or two CAs that are trusted for peers",
      "tokens": {"issuer": "https://...", "audience": "raftkv.io/shop/demo", "jwks": {"keys": []}},
      "operator": "system:serviceaccount:raftkv-system:raftkv-operator",
      "restorer": "system:serviceaccount:shop:demo-node",
@@ -9,10 +9,7 @@
      "grants": [{"subject": "system:serviceaccount:shop:checkout", "role": "write", "prefix": "a/"},
                 {"sha256": "9f86...", "role": "read"}]}
 
-A cluster goes from plain text to TLS, or back, one step at a time, and its members are never more
-than one step apart: so each of them always understands what the others speak.
-
-Unknown fields are ignored, for later versions, unless they look like a misspelled known one.
+Unknown fields are ignored for forward compatibility, unless they look like a typo of a known one.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,7 +21,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.server.auth.access import Grant, Role
+from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.tls.contexts import TlsMode
 from raftkv.text_files import decode_text
 
@@ -32,27 +29,27 @@ FILE_BYTES_MAX: Final = 1 << 20
 
 
 class Step(IntEnum):
-    """How members speak to each other, and the operator to them."""
+    """A stage of the migration to or from TLS. Members one step apart can always communicate."""
 
     PLAIN = 0
-    HEARS_BOTH = 1
-    SPEAKS_TLS = 2  # where a new connection is made; whoever comes in plain text is heard
+    ACCEPTS_TLS = 1
+    CONNECTS_BY_TLS = 2  # on new connections; plain text is still accepted
     TLS = 3
 
     @property
-    def hears(self) -> TlsMode:
-        """What a listener takes."""
+    def accepts(self) -> TlsMode:
+        """What the peer and admin listeners accept."""
         return (TlsMode.DISABLED, TlsMode.OPTIONAL, TlsMode.OPTIONAL, TlsMode.REQUIRED)[self]
 
     @property
     def encrypts(self) -> bool:
-        """Whether a node connects to others by TLS."""
-        return self >= Step.SPEAKS_TLS
+        """Whether a node uses TLS for outgoing connections."""
+        return self >= Step.CONNECTS_BY_TLS
 
 
 @dataclass(frozen=True, slots=True)
 class TokenRules:
-    """Which tokens of ServiceAccounts are good here."""
+    """The requirements for ServiceAccount tokens."""
 
     issuer: str
     audience: str
@@ -61,27 +58,26 @@ class TokenRules:
 
 @dataclass(frozen=True, slots=True)
 class AccessRules:
-    """What the file says. Without a file: `AccessRules()`."""
+    """The contents of an access file. The defaults apply when there is none."""
 
     step: Step = Step.TLS
     clients: TlsMode = TlsMode.OPTIONAL
-    authorities: str | None = None  # PEM; None: that of `--authority`
+    authorities: str | None = None  # PEM; None: the CA in `--ca-dir`
     tokens: TokenRules | None = None
-    #: The subjects that may do everything at the administrators' port. The second one is there
-    #: only while a new cluster is to get a backup.
+    #: Administrators on the admin port. The restorer is set only during a restore.
     operator: str | None = None
     restorer: str | None = None
     #: The subject that takes backups. It is an administrator on every listener.
     backups: str | None = None
-    #: Whether clients need a token. If not, whoever can connect may do everything.
+    #: Whether clients need a token even if users are not enabled.
     needs_token: bool = False
-    of_subjects: Mapping[str, tuple[Grant, ...]] = field(default_factory=dict)
+    by_subject: Mapping[str, tuple[Grant, ...]] = field(default_factory=dict)
     of_digests: Mapping[bytes, tuple[Grant, ...]] = field(default_factory=dict)  # by SHA-256
     client_authorities: str | None = None  # PEM: CAs of optional client certificates
 
 
 def parse_access(data: bytes) -> AccessRules:
-    """The rules in a file. Raises ValueError, a sentence that shows nothing of a token."""
+    """Parse an access file. Raise ValueError with a message that contains no token."""
     try:
         text = decode_text(data)
         file = msgspec.json.decode(text, type=_File)
@@ -90,8 +86,8 @@ def parse_access(data: bytes) -> AccessRules:
         for grant_fields in fields.get("grants") or ():
             _check_spelling(grant_fields, _Grant)
     except (msgspec.DecodeError, ValueError) as error:
-        raise ValueError(f"the access file is not as it should be: {error}") from None
-    of_subjects: dict[str, tuple[Grant, ...]] = {}
+        raise ValueError(f"invalid access file: {error}") from None
+    by_subject: dict[str, tuple[Grant, ...]] = {}
     of_digests: dict[bytes, tuple[Grant, ...]] = {}
     for number, each in enumerate(file.grants or (), 1):
         try:
@@ -99,7 +95,7 @@ def parse_access(data: bytes) -> AccessRules:
         except ValueError as error:
             raise ValueError(f"grant {number} of the access file: {error}") from None
         if each.subject is not None:
-            of_subjects[each.subject] = (*of_subjects.get(each.subject, ()), grant)
+            by_subject[each.subject] = (*by_subject.get(each.subject, ()), grant)
         if each.sha256 is not None:
             digest = bytes.fromhex(each.sha256)
             of_digests[digest] = (*of_digests.get(digest, ()), grant)
@@ -113,7 +109,7 @@ def parse_access(data: bytes) -> AccessRules:
         file.restorer,
         file.backups,
         file.grants is not None,
-        of_subjects,
+        by_subject,
         of_digests,
         client_authorities=file.client_authorities or None,
     )
@@ -129,19 +125,19 @@ def _check_spelling(fields: Mapping[str, object], shape: type[msgspec.Struct]) -
 
 def _grant(each: "_Grant") -> Grant:
     if (each.subject is None) == (each.sha256 is None):
-        raise ValueError("it is for either a subject or the sha256 of a token")
+        raise ValueError("give either a subject or the sha256 of a token")
     role, prefix = _ROLES[each.role], (each.prefix or "").encode()
-    if role is Role.ADMIN and prefix:
-        raise ValueError("a prefix cannot limit what an administrator does")
+    if role is AccessRole.ADMIN and prefix:
+        raise ValueError("the role admin takes no prefix")
     if len(prefix) > KEY_BYTES_MAX:
-        raise ValueError(f"the prefix is longer than any key ({KEY_BYTES_MAX} bytes)")
+        raise ValueError(f"the prefix is longer than {KEY_BYTES_MAX} bytes")
     return Grant(role, prefix)
 
 
-_ROLES: Final = {"read": Role.READ, "write": Role.WRITE, "admin": Role.ADMIN}
+_ROLES: Final = {"read": AccessRole.READ, "write": AccessRole.WRITE, "admin": AccessRole.ADMIN}
 
 
-# ---- the shape of the file ------------------------------------------------------------------
+# ---- JSON schema ----------------------------------------------------------------------------
 
 
 class _Tls(msgspec.Struct):

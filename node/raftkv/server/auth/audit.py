@@ -1,15 +1,7 @@
-"""Who did what: a JSON line on standard error for each refusal, and each change of the cluster.
+"""The audit log: one JSON line on standard error for each refusal and each cluster change.
 
-    {"logger":"raftkv.audit","time":"2026-12-18T09:30:00.123Z","node":"n1","who":"shop/checkout",
-     "address":"10.0.0.7","method":"DELETE","path":"/v1/kv/{key}","key":"app/a","status":403,
-     "revision":41}
-
-With `--audit writes` also for each write. There is never a value or a token in a line, and what
-users named stays text, whatever it holds. ``who`` is a ServiceAccount, or the first digits of a
-token's SHA-256; null: nobody asked.
-
-It is a log: a thread writes it, and serving never waits for that. Lines that find too many others
-waiting are lost, and counted.
+docs/security.md describes the fields. Lines never contain values or tokens. A thread writes them,
+so that requests never block on the log; when its queue is full, lines are dropped and counted.
 """
 
 import json
@@ -25,8 +17,8 @@ from typing import IO, Final, NamedTuple
 import msgspec
 
 NAME: Final = "raftkv.audit"
-#: What there is a line for, beside refusals.
-WHAT: Final = ("changes", "writes")
+#: The values of `--audit`.
+AUDIT_LEVELS: Final = ("changes", "writes")
 
 #: The status of a request whose client left before the response. It may have taken effect.
 CLIENT_LEFT: Final = 499
@@ -47,17 +39,17 @@ class AuditClass(Enum):
 
 
 class AuditEvent(NamedTuple):
-    """What was asked, and how it ended."""
+    """A request and its result."""
 
     method: str
-    path: str  # of the route
+    path: str  # the route's template, or the gRPC method
     key: bytes | None  # or another name in the path
     status: int
     revision: int | None
 
 
 class Audit:
-    """Writes lines, on a thread of its own."""
+    """Writes audit lines from a background thread."""
 
     def __init__(
         self,
@@ -72,7 +64,7 @@ class Audit:
         self._count_lost = count_lost
         self._lines: queue.Queue[str | None] = queue.Queue(LINES_WAITING_MAX)
         self._file = file or sys.stderr
-        # A daemon: whoever does not read standard error must not keep the process from ending.
+        # A daemon, so that a blocked standard error cannot keep the process from exiting.
         self._thread = threading.Thread(target=self._write, name="audit", daemon=True)
         self._thread.start()
 
@@ -97,7 +89,7 @@ class Audit:
             self._count_lost()
 
     def close(self) -> None:
-        """Write what waits, if that does not take long."""
+        """Flush the queue, waiting at most `CLOSE_SECONDS_MAX`."""
         if self._lines.full():
             self._lines.get_nowait()
             self._count_lost()
@@ -109,7 +101,7 @@ class Audit:
             try:
                 self._file.write(line + "\n")
                 self._file.flush()
-            except (OSError, ValueError):  # nobody is there any more
+            except (OSError, ValueError):  # the stream is closed
                 self._count_lost()
 
 

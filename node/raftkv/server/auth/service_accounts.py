@@ -1,10 +1,8 @@
-"""Tokens of Kubernetes' ServiceAccounts, checked with the keys that the API server publishes.
+"""Verifies Kubernetes ServiceAccount tokens (JWTs) offline, with the API server's public keys.
 
-No server is asked: a token says who holds it, for whom it is meant and until when, and its
-signature says that Kubernetes wrote that. So the token of a deleted pod is good until it ends.
-
-`raftkv.server.auth.tokens` remembers what was checked here: a check takes 0.1 to 0.2 ms. Pure;
-times are seconds since 1970.
+The API server is never contacted, so a deleted pod's token stays valid until it expires. A
+verification takes 0.1 to 0.2 ms; `raftkv.server.auth.tokens` caches the result. Times are Unix
+time.
 """
 
 from collections.abc import Mapping
@@ -17,53 +15,53 @@ from jwt.exceptions import PyJWTError
 from raftkv.server.api.problems import TOKEN_UNCHECKED, UNAUTHENTICATED, Refused
 from raftkv.server.auth.access_file import TokenRules
 
-# None that a secret or nothing at all would do for.
+# Asymmetric algorithms only: no HMAC, no `none`.
 _ALGORITHMS: Final = ("RS256", "ES256", "ES384", "ES512")
 LIFE_SECONDS_MAX: Final = 86_400.0
-# The clocks of nodes and of Kubernetes may differ by so much.
+# The tolerated difference between the clocks of a node and of Kubernetes.
 CLOCK_SKEW_SECONDS: Final = 60.0
 
 
 class Holder(NamedTuple):
-    """Whom a good token belongs to."""
+    """The subject of a verified token."""
 
     subject: str  # system:serviceaccount:NAMESPACE:NAME
-    good_until: float
+    valid_until: float
     key_id: str  # of the key that signed it
 
 
 class ServiceAccounts:
-    """Knows good tokens."""
+    """Verifies tokens against one set of rules."""
 
     def __init__(self, rules: TokenRules) -> None:
         self.rules: Final = rules
         self._keys = _signing_keys(rules.jwks)
 
     def check(self, token: str, now: float) -> Holder:
-        """Whose ``token`` it is. Raises Refused: 401, or 503 when its key is not known yet."""
+        """Verify ``token``. Raise Refused with 401, or with 503 if its signing key is unknown."""
         try:
-            said = jwt.decode_complete(token, options={"verify_signature": False})
+            decoded = jwt.decode_complete(token, options={"verify_signature": False})
         except (PyJWTError, ValueError, RecursionError):
             raise _refused("the token is not valid") from None
-        # What it says against itself can be believed before the signature is looked at.
-        good_until = self._check_claims(said["payload"], now)
-        key_id = said["header"].get("kid")
+        # Unverified claims are good enough to reject a token, and give a more useful error.
+        valid_until = self._check_claims(decoded["payload"], now)
+        key_id = decoded["header"].get("kid")
         if not isinstance(key_id, str):
-            raise _refused("the token does not name the key that signed it")
+            raise _refused("the token has no key ID (kid)")
         key = self._keys.get(key_id)
         if key is None:
-            detail = "the key that signed the token is not known here yet; try again in a minute"
+            detail = "the token's signing key is not known yet; retry in a minute"
             raise Refused(TOKEN_UNCHECKED, detail)
         try:
             jwt.PyJWS().decode_complete(
                 token, key, algorithms=_ALGORITHMS, options={"enforce_minimum_key_length": True}
             )
         except (PyJWTError, ValueError, TypeError):
-            raise _refused("the token is not valid: its signature is wrong") from None
-        return Holder(said["payload"]["sub"], good_until, key_id)
+            raise _refused("the token's signature is not valid") from None
+        return Holder(decoded["payload"]["sub"], valid_until, key_id)
 
-    def still_vouches(self, holder: Holder, before: "ServiceAccounts") -> bool:
-        """Whether a token that ``before`` knew is good by these rules too."""
+    def still_accepts(self, holder: Holder, before: "ServiceAccounts") -> bool:
+        """Return whether a token that ``before`` verified is also valid under these rules."""
         own, other = self.rules, before.rules
         key = _jwk(own.jwks, holder.key_id)
         return (
@@ -73,28 +71,28 @@ class ServiceAccounts:
         )
 
     def _check_claims(self, claims: Mapping[str, Any], now: float) -> float:
-        """When the token ends. Comparisons are so that no number at all fails them."""
+        """Return when the token expires. The comparisons are negated so that NaN fails them."""
         rules = self.rules
         audience = claims.get("aud")
         audiences = audience if isinstance(audience, list) else [audience]
         if rules.audience not in audiences:
-            raise _refused(
-                f"the token is for somebody else: ask for one with the audience {rules.audience}"
-            )
+            raise _refused(f"the token's audience must be {rules.audience}")
         if claims.get("iss") != rules.issuer:
-            raise _refused(f"the token does not come from {rules.issuer}")
+            raise _refused(f"the token's issuer must be {rules.issuer}")
         subject = claims.get("sub")
         if not (isinstance(subject, str) and subject):
-            raise _refused("the token does not say whose it is")
-        ends_at, made_at = _time(claims, "exp"), _time(claims, "iat")
-        begins_at = _time(claims, "nbf") if "nbf" in claims else made_at
-        if not now < ends_at + CLOCK_SKEW_SECONDS:
-            raise _refused("the token has expired: read its file again, or make a new one")
-        if not max(made_at, begins_at) - CLOCK_SKEW_SECONDS <= now:
-            raise _refused("the token is not good yet: a clock is wrong, here or where it was made")
-        if not ends_at - made_at <= LIFE_SECONDS_MAX:
-            raise _refused("the token is good for more than 24 hours: ask for a shorter time")
-        return ends_at + CLOCK_SKEW_SECONDS
+            raise _refused("the token has no subject")
+        expires_at, issued_at = _time(claims, "exp"), _time(claims, "iat")
+        not_before = _time(claims, "nbf") if "nbf" in claims else issued_at
+        if not now < expires_at + CLOCK_SKEW_SECONDS:
+            raise _refused("the token has expired: reread its file, or create a new one")
+        if not max(issued_at, not_before) - CLOCK_SKEW_SECONDS <= now:
+            raise _refused(
+                "the token is not valid yet: check the clocks of this node and the issuer"
+            )
+        if not expires_at - issued_at <= LIFE_SECONDS_MAX:
+            raise _refused("the token's lifetime must not exceed 24 hours")
+        return expires_at + CLOCK_SKEW_SECONDS
 
 
 def _time(claims: Mapping[str, Any], name: str) -> float:
@@ -102,11 +100,11 @@ def _time(claims: Mapping[str, Any], name: str) -> float:
     if isinstance(seconds, int | float) and not isinstance(seconds, bool):
         with suppress(OverflowError):
             return float(seconds)
-    raise _refused("the token does not say from when until when it is good")
+    raise _refused(f"the token's claim {name} is missing or not a number")
 
 
 def _signing_keys(jwks: Mapping[str, Any]) -> dict[str, jwt.PyJWK]:
-    """By their ids. What is no public key that we know is left out: others may be there."""
+    """Return the public keys by ID, skipping those of unsupported types."""
     keys: dict[str, jwt.PyJWK] = {}
     for each in _listed(jwks):
         if each.get("kty") not in ("RSA", "EC"):

@@ -1,19 +1,12 @@
-"""Bearer tokens: what each allows, and who sent a request.
+"""Bearer tokens from `--auth-token-file` and from the access file, including ServiceAccounts.
 
-Tokens are listed in a file (`--auth-token-file`), which holds no secret:
+The token file holds digests only, with one grant per line:
 
     # sha256 of the token                                            role   key prefix
     9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08 write  app/orders/
 
-Roles are read, write (includes read) and admin (everything, never with a prefix). The prefix is
-percent-encoded; without one, all keys are meant. A token with several lines has all their grants.
-
-Or an operator says who may do what (`raftkv.server.auth.access_file`): also ServiceAccounts, whose
-tokens are checked once and then known by their SHA-256 until they end.
-
-A token is never stored, and nothing that a client sent stands in a log line or an error.
-
-Each node reads its own file. A node that a request reached decides; the leader trusts its peers.
+Tokens are never stored, logged or quoted in errors. Each node checks requests against its own
+files.
 """
 
 import hashlib
@@ -26,30 +19,30 @@ from urllib.parse import unquote_to_bytes
 
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused
-from raftkv.server.auth.access import EVERYTHING, Grant, Principal, Role
+from raftkv.server.auth.access import EVERYTHING, AccessRole, Grant, Principal
 from raftkv.server.auth.access_file import AccessRules, Step
 from raftkv.text_files import decode_text
 
 if TYPE_CHECKING:
     from raftkv.server.auth.service_accounts import Holder, ServiceAccounts
 
-FILE_BYTES_MAX: Final = 1 << 20  # read at once on the event loop: 25 ms
-# Tokens of ServiceAccounts that are remembered; the one that was seen first is checked again.
+FILE_BYTES_MAX: Final = 1 << 20  # the file is parsed on the event loop, in about 25 ms
+# Verified ServiceAccount tokens that are cached. The oldest is evicted first.
 HOLDERS_MAX: Final = 10_000
 
 _DIGEST: Final = re.compile(rb"[0-9a-fA-F]{64}")
 _PREFIX: Final = re.compile(rb"(?:[!-$&-~]|%[0-9A-Fa-f]{2})+")
-_ROLES: Final = {b"read": Role.READ, b"write": Role.WRITE, b"admin": Role.ADMIN}
+_ROLES: Final = {b"read": AccessRole.READ, b"write": AccessRole.WRITE, b"admin": AccessRole.ADMIN}
 
 Grants = tuple[Grant, ...]
 
 
 class TokenFileError(ValueError):
-    """The file is broken; the message names the line, and nothing that stands in it."""
+    """An invalid token file. The message gives the line number, but never the line's contents."""
 
 
 def parse_tokens(data: bytes) -> dict[bytes, Grants]:
-    """The grants of each token, by its SHA-256. Raises TokenFileError."""
+    """Return the grants by token digest. Raise TokenFileError if the file is invalid."""
     grants: dict[bytes, Grants] = {}
     try:
         # Comments may be in any encoding.
@@ -66,61 +59,59 @@ def parse_tokens(data: bytes) -> dict[bytes, Grants]:
             raise TokenFileError(f"line {number} of the token file: {error}") from None
         grants[digest] = (*grants.get(digest, ()), grant)
     if not grants:
-        # Also what is seen of a file that is being written in place.
-        raise TokenFileError("the token file holds no token, so nobody could do anything")
+        # This also rejects a file that was truncated to be rewritten in place.
+        raise TokenFileError("the token file contains no token")
     return grants
 
 
 def _parse_line(fields: list[bytes]) -> tuple[bytes, Grant]:
     if len(fields) > 3 or len(fields) < 2:
-        raise ValueError("a line is the SHA-256 of a token, a role, and a key prefix or nothing")
+        raise ValueError("expected the SHA-256 of a token, a role and an optional key prefix")
     if _DIGEST.fullmatch(fields[0]) is None:
-        raise ValueError("the first word is not the SHA-256 of a token in 64 hexadecimal digits")
+        raise ValueError("the first field must be a SHA-256 digest in 64 hexadecimal digits")
     role = _ROLES.get(fields[1])
     if role is None:
-        raise ValueError("the role is read, write or admin")
+        raise ValueError("the role must be read, write or admin")
     if len(fields) == 2:
         return bytes.fromhex(fields[0].decode()), Grant(role)
-    if role is Role.ADMIN:
-        raise ValueError("a prefix cannot limit what an administrator does")
+    if role is AccessRole.ADMIN:
+        raise ValueError("the role admin takes no prefix")
     if _PREFIX.fullmatch(fields[2]) is None:
         raise ValueError("the prefix is not percent-encoded")
     prefix = unquote_to_bytes(fields[2])
     if len(prefix) > KEY_BYTES_MAX:
-        raise ValueError(f"the prefix is longer than any key ({KEY_BYTES_MAX} bytes)")
+        raise ValueError(f"the prefix is longer than {KEY_BYTES_MAX} bytes")
     return bytes.fromhex(fields[0].decode()), Grant(role, prefix)
 
 
 class Tokens:
-    """The tokens that are valid now."""
+    """The currently valid tokens."""
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.time) -> None:
-        """`load` or `follow` come before the first use; ``clock`` is in seconds since 1970."""
+        """Call `load` or `set_rules` before use. ``clock`` returns Unix time."""
         self.path = path
         self._clock = clock
-        self._of_file: dict[bytes, Grants] = {}
+        self._file_grants: dict[bytes, Grants] = {}
         self._rules = AccessRules()
         self._accounts: ServiceAccounts | None = None
-        #: Who has shown a good token of a ServiceAccount, by its SHA-256.
-        self._holders: dict[bytes, Holder] = {}
-        #: All of them, by SHA-256: what most requests need is one look-up.
-        self._grants: dict[bytes, Grants] = {}
+        self._holders: dict[bytes, Holder] = {}  # verified ServiceAccount tokens, by digest
+        self._grants: dict[bytes, Grants] = {}  # all sources merged, by digest
 
     def load(self) -> None:
-        """Use the file as it is now. Raises OSError or TokenFileError, and changes nothing then."""
-        assert self.path is not None, "there is a file to load"
+        """Reload the token file. On OSError or TokenFileError, the old tokens stay in use."""
+        assert self.path is not None, "no token file is configured"
         with self.path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
         if len(data) > FILE_BYTES_MAX:
             raise TokenFileError(f"the token file is larger than {FILE_BYTES_MAX} bytes")
-        self._of_file = parse_tokens(data)
-        self._join()
+        self._file_grants = parse_tokens(data)
+        self._merge()
 
-    def follow(self, rules: AccessRules) -> None:
-        """Use these rules from now on. Tokens that were good are not checked again."""
+    def set_rules(self, rules: AccessRules) -> None:
+        """Apply the rules of an access file, keeping cached tokens that are still valid."""
         accounts = None
         if rules.tokens is not None:
-            # With what it needs some 7 MB, which nodes without an operator do without.
+            # Imported lazily: the JWT library takes about 7 MB.
             from raftkv.server.auth.service_accounts import ServiceAccounts  # noqa: PLC0415
 
             accounts = ServiceAccounts(rules.tokens)
@@ -128,26 +119,26 @@ class Tokens:
         self._holders = {
             digest: holder
             for digest, holder in self._holders.items()
-            if accounts and before and accounts.still_vouches(holder, before)
+            if accounts and before and accounts.still_accepts(holder, before)
         }
         self._rules, self._accounts = rules, accounts
-        self._join()
+        self._merge()
 
-    def forget_ended(self) -> None:
-        """Forget tokens whose time is over. To be called every second."""
+    def evict_expired(self) -> None:
+        """Evict expired ServiceAccount tokens. Call it every second."""
         now = self._clock()
-        ended = [digest for digest, holder in self._holders.items() if holder.good_until <= now]
-        for digest in ended:
+        expired = [digest for digest, holder in self._holders.items() if holder.valid_until <= now]
+        for digest in expired:
             del self._holders[digest]
             self._grants.pop(digest, None)
 
-    def _join(self) -> None:
+    def _merge(self) -> None:
         rules = self._rules
         self._grants = {
-            digest: rules.of_subjects.get(holder.subject, ())
+            digest: rules.by_subject.get(holder.subject, ())
             for digest, holder in self._holders.items()
         }
-        for listed in (rules.of_digests, self._of_file):
+        for listed in (rules.of_digests, self._file_grants):
             for digest, grants in listed.items():
                 self._grants[digest] = (*self._grants.get(digest, ()), *grants)
 
@@ -160,7 +151,7 @@ class Tokens:
     def are_needed_by_administrators(self) -> bool:
         """Whether requests to the admin port need a token."""
         rules = self._rules
-        if self.path is None and rules.operator is not None and rules.step >= Step.SPEAKS_TLS:
+        if self.path is None and rules.operator is not None and rules.step >= Step.CONNECTS_BY_TLS:
             # The operator sends its token only over TLS, and at step 2 it may still use plain text.
             return rules.step is Step.TLS
         return self.are_needed
@@ -199,7 +190,7 @@ class Tokens:
             del self._holders[oldest]
             self._grants.pop(oldest, None)
         self._holders[digest] = holder
-        self._grants[digest] = self._rules.of_subjects.get(holder.subject, ())
+        self._grants[digest] = self._rules.by_subject.get(holder.subject, ())
 
 
 def name_of_token(token: str) -> str:

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 import bcrypt
 
 from raftkv.kv.users import BCRYPT_SETTING_BYTES, Permission, User, Users, user_of_bcrypt_hash
-from raftkv.server.auth.access import EVERYTHING, Grant, Role
+from raftkv.server.auth.access import EVERYTHING, AccessRole, Grant
 
 #: The name of the administrator, and of the role that allows everything.
 ROOT: Final = "root"
@@ -31,10 +31,10 @@ _PROOF_BYTES: Final = 32
 # 16 MB and some tens of milliseconds per guessed password.
 _SCRYPT_COST: Final = {"n": 1 << 14, "r": 8, "p": 1}
 
-_BCRYPT_PASSWORD_BYTES: Final = 72  # bcrypt ignores the rest
+_BCRYPT_PASSWORD_BYTES: Final = 72  # bcrypt ignores further bytes
 
 # A grant on no key, which lets every user see the cluster's status and create leases, as in etcd.
-_OF_ANY_USER: Final = Grant(Role.WRITE, within=(b"", b""))
+_BASE_GRANT: Final = Grant(AccessRole.WRITE, within=(b"", b""))
 
 
 class VerifiedToken(NamedTuple):
@@ -77,14 +77,14 @@ def issue_token(name: str, user: User, proof: bytes, issued_at_ms: int | None) -
 def verify_token(users: Users, token: str) -> VerifiedToken | None:
     """Return the contents of a token, or None if it belongs to none of ``users``."""
     try:
-        encoded_name, proof, *rest = token.split(".")
+        encoded_name, proof, *expiry = token.split(".")
         name = _decode(encoded_name).decode()
         user = users.users.get(name)
         if user is None or not _is_proof(user, _decode(proof)):
             return None
-        if not rest:
+        if not expiry:
             return VerifiedToken(name, None)
-        issued_at, signature = rest
+        issued_at, signature = expiry
         is_signed = hmac.compare_digest(signature.encode(), _sign(user, issued_at).encode())
         return VerifiedToken(name, int(issued_at)) if is_signed else None
     except ValueError:
@@ -92,35 +92,38 @@ def verify_token(users: Users, token: str) -> VerifiedToken | None:
 
 
 def grants_of(users: Users, name: str) -> tuple[Grant, ...]:
-    """What a user may do. Of one who does not exist: nothing at all."""
+    """Return a user's grants; an unknown user has none."""
     user = users.users.get(name)
     if user is None:
         return ()
     if ROOT in user.roles:
         return EVERYTHING
     permissions = [each for role in user.roles for each in users.roles.get(role, ())]
-    reads = (Grant(Role.READ, within=each) for each in _joined(p for p in permissions if p.reads))
-    writes = (
-        Grant(Role.WRITE, within=each, is_blind=True)
-        for each in _joined(p for p in permissions if p.writes)
+    reads = (
+        Grant(AccessRole.READ, within=each)
+        for each in _merge_ranges(p for p in permissions if p.reads)
     )
-    return (_OF_ANY_USER, *reads, *writes)
+    writes = (
+        Grant(AccessRole.WRITE, within=each, write_only=True)
+        for each in _merge_ranges(p for p in permissions if p.writes)
+    )
+    return (_BASE_GRANT, *reads, *writes)
 
 
-def _joined(permissions: Iterable[Permission]) -> list[tuple[bytes, bytes | None]]:
-    """The ranges of permissions, where two that touch are one: a call may reach over both."""
-    joined: list[tuple[bytes, bytes | None]] = []
+def _merge_ranges(permissions: Iterable[Permission]) -> list[tuple[bytes, bytes | None]]:
+    """Merge overlapping and adjacent ranges, so that a request may span several permissions."""
+    merged: list[tuple[bytes, bytes | None]] = []
     for start, end in sorted(
         ((p.start, p.start + b"\0" if p.end == b"" else p.end) for p in permissions),
         key=lambda each: each[0],
     ):
-        if joined and (joined[-1][1] is None or start <= joined[-1][1]):
-            first, last = joined[-1]
-            joined[-1] = first, None if last is None or end is None else max(last, end)
+        if merged and (merged[-1][1] is None or start <= merged[-1][1]):
+            first, last = merged[-1]
+            merged[-1] = first, None if last is None or end is None else max(last, end)
         else:
             # etcd spells the first key "\0". Keys are never empty, so "" means the same.
-            joined.append((b"" if start == b"\0" else start, end))
-    return joined
+            merged.append((b"" if start == b"\0" else start, end))
+    return merged
 
 
 def _derive_proof(password: str, salt: bytes) -> bytes:

@@ -149,7 +149,7 @@ class Maintenance:
             )
             call.send(response.SerializeToString())
 
-        async for chunk in service.pieces(opened, caller.recheck):
+        async for chunk in service.backup_chunks(opened, caller.recheck):
             digest.update(chunk)
             left -= len(chunk)
             send(chunk)

@@ -1,8 +1,7 @@
-"""The service Auth: users, their roles, and what a role may do.
+"""etcd's Auth service: logins, users, roles and permissions.
 
-Whoever changes something makes it out of the users that this node knows, and the state machine
-takes it if nobody was faster (`raftkv.kv.users`); else it is made again. So etcd's rules stand here
-and nowhere else.
+All of etcd's rules for users are implemented here. Each change is computed from the node's copy of
+the users, and retried if another change was applied first (see `raftkv.kv.users`).
 """
 
 import asyncio
@@ -15,7 +14,7 @@ from msgspec.structs import replace
 
 from raftkv.kv.commands import ChangeUsers, encode_command
 from raftkv.kv.outcomes import Swept
-from raftkv.kv.users import Permission, Role, User, Users, encode_users
+from raftkv.kv.users import Permission, RolePermissions, User, Users, encode_users
 from raftkv.server.auth.access import NODE, USER_NEEDED, Admin, AnyRole, Caller
 from raftkv.server.auth.users import (
     ROOT,
@@ -32,27 +31,27 @@ from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Code
 
 Request = TypeVar("Request", bound=Message)
-#: From the users there are, and a request, to a change; None: it is so already.
-Change = Callable[[Users, Request], ChangeUsers | None]
+#: Computes the command for a request from the current users; None if nothing has to change.
+ComputeChange = Callable[[Users, Request], ChangeUsers | None]
 
-# All of them are one value, which every node keeps in memory.
+# All users are one record, which every node keeps in memory.
 _BYTES_MAX: Final = 4 << 20
-_TRIES_MAX: Final = 10
-# Proofs that are made at once: each needs a core, and 16 MB.
-_PROOFS_MAX: Final = 2
+_ATTEMPTS_MAX: Final = 10
+# Concurrent password hashes. Each takes a core and 16 MB.
+_HASHES_MAX: Final = 2
 
 
 class Accounts:
-    """See the module docstring."""
+    """The handlers of the Auth service."""
 
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
-        self._proving = asyncio.Semaphore(_PROOFS_MAX)
+        self._hashing = asyncio.Semaphore(_HASHES_MAX)
 
-    # ---- who somebody is --------------------------------------------------------------------
+    # ---- logins -----------------------------------------------------------------------------
 
     def authenticate(self, call: Call, message: bytes) -> None:
-        """A user's password, or a token of the node's files in its place."""
+        """Exchange a password for a token. A file token also works as a password."""
         call.run(self._authenticate(call, rpc.AuthenticateRequest.FromString(message)))
 
     async def _authenticate(self, call: Call, request: rpc.AuthenticateRequest) -> None:
@@ -65,14 +64,14 @@ class Accounts:
         proof = None
         if users.are_needed:
             # An unknown user takes as long as a known one.
-            async with self._proving:
+            async with self._hashing:
                 proof = await asyncio.to_thread(check_password, user or User(), request.password)
         if proof is not None:
             token = callers.issue_token(users, request.name, proof)
         else:
             token, caller = request.password, Caller()
             callers.attach(caller, (token,), None)
-            # Only tokens of the files: a user's token must not pass for anybody's password.
+            # Accept only file tokens: a user's token is not a password.
             if not caller.is_exempt:
                 has_no_password = user is not None and not user.proof_digest
                 raise EtcdError(errors.NO_PASSWORD if has_no_password else errors.AUTH_FAILED)
@@ -83,7 +82,7 @@ class Accounts:
         self, request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest
     ) -> User:
         if not request.hashedPassword:
-            async with self._proving:
+            async with self._hashing:
                 return await asyncio.to_thread(with_password, request.password)
         if request.password:
             raise _invalid("give either password or hashedPassword, not both")
@@ -92,10 +91,10 @@ class Accounts:
         except ValueError as error:
             raise _invalid(f"hashedPassword must be a bcrypt hash in base64: {error}") from None
 
-    # ---- what there is ----------------------------------------------------------------------
+    # ---- queries ----------------------------------------------------------------------------
 
     async def _users(self, caller: Caller) -> Users:
-        """With all changes that somebody was told of."""
+        """Return the users, including every acknowledged change."""
         await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)
         users = self._etcd.driver.users
         assert users is not None, "a node that reads has started"
@@ -113,7 +112,7 @@ class Accounts:
     async def get_user(
         self, caller: Caller, request: rpc.AuthUserGetRequest
     ) -> rpc.AuthUserGetResponse:
-        """Everybody may look at itself."""
+        """Return a user's roles. Users other than root may ask only about themselves."""
         if caller.user == request.name:
             caller.is_allowed = True
         else:
@@ -131,7 +130,7 @@ class Accounts:
     async def get_role(
         self, caller: Caller, request: rpc.AuthRoleGetRequest
     ) -> rpc.AuthRoleGetResponse:
-        """Everybody may look at the own roles."""
+        """Return a role's permissions. Users other than root may ask only about their own roles."""
         users = await self._users(caller)
         user = users.users.get(caller.user or "")
         if user is not None and request.role in user.roles:
@@ -175,15 +174,15 @@ class Accounts:
         self, caller: Caller, request: rpc.AuthUserChangePasswordRequest
     ) -> Message:
         caller.must_be_allowed(Admin())
-        made = with_unknown_password()  # as in etcd, no password at all blocks the login
+        result = with_unknown_password()  # as in etcd, no password at all blocks the login
         if request.password or request.hashedPassword:
-            made = await self._with_password(request)
+            result = await self._with_password(request)
 
         def change(users: Users, request: rpc.AuthUserChangePasswordRequest) -> ChangeUsers:
             user = _user(users, request.name)
             if not user.proof_digest:
                 raise _invalid("the user was added with no_password, and cannot get a password")
-            user = replace(made, roles=user.roles)
+            user = replace(result, roles=user.roles)
             return ChangeUsers(users.revision, users.are_needed, {request.name: user})
 
         return await self._change(change, caller, request)
@@ -191,25 +190,27 @@ class Accounts:
     async def change(self, caller: Caller, request: Message) -> Message:
         return await self._change(_CHANGES[type(request)], caller, request)
 
-    async def _change(self, change: Change[Request], caller: Caller, request: Request) -> Message:
+    async def _change(
+        self, change: ComputeChange[Request], caller: Caller, request: Request
+    ) -> Message:
         caller.must_be_allowed(Admin())
-        for _ in range(_TRIES_MAX):
+        for _ in range(_ATTEMPTS_MAX):
             users = await self._users(caller)
             command = change(users, request)
             if command is None or await self._apply(users, command, caller):
                 break
         else:
             raise EtcdError(errors.OLD_USERS)
-        # The next call to this node is judged by what was just changed.
+        # Apply the change on this node before responding, so that the next call sees it.
         await self._users(NODE)
         response = getattr(rpc, type(request).__name__.replace("Request", "Response"))
-        made: Message = response(header=self._header())
-        return made
+        result: Message = response(header=self._header())
+        return result
 
     async def _apply(self, users: Users, command: ChangeUsers, caller: Caller) -> bool:
-        """Whether nobody was faster."""
-        is_more = any((*command.users.values(), *command.roles.values()))
-        if is_more and len(encode_users(users)) + len(encode_command(command)) > _BYTES_MAX:
+        """Apply ``command``. Return False on a concurrent update."""
+        is_growing = any((*command.users.values(), *command.roles.values()))
+        if is_growing and len(encode_users(users)) + len(encode_command(command)) > _BYTES_MAX:
             raise EtcdError(errors.TOO_MANY_USERS)
         try:
             await self._etcd.write(command, Swept, caller)
@@ -230,13 +231,13 @@ def _user(users: Users, name: str) -> User:
     return users.users[name]
 
 
-def _role(users: Users, name: str) -> Role:
+def _role(users: Users, name: str) -> RolePermissions:
     if name not in users.roles:
         raise EtcdError(errors.ROLE_NOT_FOUND)
     return users.roles[name]
 
 
-# ---- what each request changes --------------------------------------------------------------
+# ---- the command for each request -----------------------------------------------------------
 
 
 def _enable(users: Users, _: rpc.AuthEnableRequest) -> ChangeUsers | None:
@@ -276,8 +277,8 @@ def _revoke_role(users: Users, request: rpc.AuthUserRevokeRoleRequest) -> Change
     user = _user(users, request.name)
     if request.role not in user.roles:
         raise EtcdError(errors.ROLE_NOT_GRANTED)
-    left = _without(user, request.role)
-    return ChangeUsers(users.revision, users.are_needed, {request.name: left})
+    remaining = _without(user, request.role)
+    return ChangeUsers(users.revision, users.are_needed, {request.name: remaining})
 
 
 def _without(user: User, role: str) -> User:
@@ -318,11 +319,11 @@ def _grant_permission(users: Users, request: rpc.AuthRoleGrantPermissionRequest)
 
 def _revoke_permission(users: Users, request: rpc.AuthRoleRevokePermissionRequest) -> ChangeUsers:
     role = _role(users, request.role)
-    gone = _permission(rpc.Permission(key=request.key, range_end=request.range_end))
-    left = tuple(p for p in role if (p.start, p.end) != (gone.start, gone.end))
-    if len(left) == len(role):
+    revoked = _permission(rpc.Permission(key=request.key, range_end=request.range_end))
+    remaining = tuple(p for p in role if (p.start, p.end) != (revoked.start, revoked.end))
+    if len(remaining) == len(role):
         raise EtcdError(errors.PERMISSION_NOT_GRANTED)
-    return ChangeUsers(users.revision, users.are_needed, {}, {request.role: left})
+    return ChangeUsers(users.revision, users.are_needed, {}, {request.role: remaining})
 
 
 def _permission(permission: rpc.Permission) -> Permission:
@@ -345,7 +346,7 @@ def _to_wire(permission: Permission) -> rpc.Permission:
     )
 
 
-_CHANGES: Final[dict[type[Message], Change[Any]]] = {
+_CHANGES: Final[dict[type[Message], ComputeChange[Any]]] = {
     rpc.AuthEnableRequest: _enable,
     rpc.AuthDisableRequest: _disable,
     rpc.AuthUserDeleteRequest: _delete_user,

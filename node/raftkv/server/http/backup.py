@@ -39,7 +39,7 @@ async def backup(service: Service, request: Request) -> Response:
     opened = await service.backup()
     headers = _headers(opened.snapshot.revision)
     headers["Content-Length"] = str(opened.snapshot.size_bytes)
-    return Response(200, headers, stream=service.pieces(opened, request.recheck))
+    return Response(200, headers, stream=service.backup_chunks(opened, request.recheck))
 
 
 def _headers(revision: int) -> dict[str, str]:

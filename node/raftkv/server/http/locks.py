@@ -11,7 +11,7 @@ from raftkv.kv.outcomes import LockHeld, LockReleased
 from raftkv.node.events import GetLock, ListLocks, LockFound, LockInfo, LocksFound
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_BODY, BAD_PARAMETER, Refused, quoted
-from raftkv.server.api.service import Done, Service, acquiring
+from raftkv.server.api.service import Done, Service, acquire_command
 from raftkv.server.auth.access import AnyRole, ReadKey, WriteKey, allows, cursor_within
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
@@ -120,7 +120,7 @@ async def acquire_lock(service: Service, request: Request) -> Response:
     redirect(service, request, how)
     body = await request.read_body(JSON_BODY_BYTES_MAX)
     owner, ttl_ms, wait_ms = parse_acquire(body, _random_owner(request, guards, body))
-    command = guards.wrap(acquiring(name, owner, ttl_ms, wait_ms), request, body)
+    command = guards.wrap(acquire_command(name, owner, ttl_ms, wait_ms), request, body)
     done = await service.take_lock(command, name, wait_ms / 1000, how.timeout_seconds, request)
     return _held(name, done, owner)
 

@@ -130,7 +130,7 @@ async def watch(service: Service, request: Request) -> Response:
         detail = "the store was restored, or this is another cluster: read afresh, then watch"
         raise Refused(p.EPOCH_CHANGED, detail)
     wanted = asked.wanted._replace(encoder=encoder)
-    first = await service.begin_watch(
+    first = await service.start_watch(
         wanted, None if after is None else after.revision, asked.timeout_seconds, request
     )
     request.recheck()
