@@ -309,8 +309,9 @@ async def test_call_is_refused_if_a_change_of_users_overtakes_it(caller, known, 
 WITHOUT_EFFECT = {"POST /v1/cluster/bootstrap", "PUT /v1/cluster/restore", "Defragment"}
 
 
-async def test_lagging_member_does_not_refuse_a_new_user():
-    old = ChangeUsers(1, True, {"other": USER})
+@pytest.mark.parametrize("was_enabled", [True, False])
+async def test_lagging_member_does_not_refuse_a_new_user(was_enabled):
+    old = ChangeUsers(1, was_enabled, {"other": USER})
     new = ChangeUsers(2, True, {"root": with_roles("root")})
     wrong = []
     async with node(CLIENT | ADMIN) as (served, client):

@@ -168,3 +168,14 @@ def test_key_attached_during_a_revocation_is_protected(permissions):
     revocation = RevokeLease(102, prefix_to_revoke(caller, ()))
     driver.apply(encode_command(Put(b"foreign", b"", None, 102)), encode_command(revocation))
     assert b"foreign" in driver.items
+
+
+@pytest.mark.parametrize(("name", "status"), [("writer", 200), ("reader", 403)])
+async def test_fast_path_authorizes_a_certificate_once_users_are_enabled(
+    cluster, monkeypatch, name, status
+):
+    served, _ = cluster
+    monkeypatch.setattr("raftkv.server.http.fast.connection.common_name", lambda _: name)
+    reset(served.driver)
+    served.driver.unapplied = ENABLE
+    assert (await served.ask("PUT", "/v1/kv/app/key", body=b"2")).status == status

@@ -17,7 +17,7 @@ from raftkv.kv.outcomes import EtcdRefused, Outcome, PlainOutcome
 from raftkv.kv.users import Users
 from raftkv.node.events import PollMembers, Result
 from raftkv.node.messages import Failure
-from raftkv.server.api.problems import Refused
+from raftkv.server.api.problems import UNAUTHENTICATED, Refused
 from raftkv.server.api.service import LINEARIZABLE, Service
 from raftkv.server.auth.access import ANONYMOUS, Caller
 from raftkv.server.auth.audit import Audit, AuditClass, AuditEvent
@@ -115,9 +115,13 @@ class EtcdService:
         """Wrap a handler that starts a request and responds from the driver's callback."""
 
         def start(call: Call, message: bytes) -> None:
-            # Anonymous calls skip all checks here. The node refuses them once users are enabled.
-            has_identity = call.headers.authorization or call.certified or self._audits_writes
-            caller = self.caller(call) if has_identity or not self.callers.is_open else ANONYMOUS
+            if self.callers.is_open and not self._audits_writes:
+                # Skip all checks. If users were enabled in the meantime, the node refuses the
+                # call, and only then are its credentials examined.
+                call.on_failure = partial(restart, message)
+                handler(call, ANONYMOUS, message)
+                return
+            caller = self.caller(call)
             handler(call, caller, message)
             _assert_authorized(caller)
 
@@ -129,6 +133,12 @@ class EtcdService:
                 start(call, message)
             except Refused as refused:
                 call.run(retry(call, message, refused, self.driver.users))
+
+        def restart(message: bytes, call: Call, error: BaseException) -> bool:
+            is_refused = isinstance(error, Refused) and error.problem.kind is UNAUTHENTICATED
+            if is_refused:
+                call.run(handle_when_enabled(call, message))
+            return is_refused
 
         async def handle_when_enabled(call: Call, message: bytes) -> None:
             await self.admit(call, is_gated=True)

@@ -64,7 +64,7 @@ class Call(ABC):
 
     __slots__ = (
         "_drained", "_tasks", "caller", "failure", "headers", "is_half_closed", "is_over",
-        "is_paused", "on_cancel", "on_half_close", "state", "unsent_bytes",
+        "is_paused", "on_cancel", "on_failure", "on_half_close", "state", "unsent_bytes",
     )  # fmt: skip
 
     def __init__(self, headers: RequestHeaders[Method]) -> None:
@@ -75,6 +75,8 @@ class Call(ABC):
         self.on_cancel: Callable[[], None] | None = None
         #: Called when the client of a stream has finished sending. Responses may continue.
         self.on_half_close: Callable[[], None] | None = None
+        #: Called once with the handler's error. If it returns True, it has restarted the call.
+        self.on_failure: Callable[[Call, BaseException], bool] | None = None
         self.is_half_closed = False  # the client has finished sending
         self.is_paused = False
         #: For the audit log: who made the call, and the status that its handler raised.
@@ -151,6 +153,9 @@ class Call(ABC):
 
     def failed(self, error: BaseException) -> None:
         """End the call with the status for ``error``. A bug ends only the call, not the node."""
+        on_failure, self.on_failure = self.on_failure, None
+        if on_failure is not None and on_failure(self, error):
+            return
         method = self.headers.method
         status = None if method is None else method.status_of(error)
         if status is None:

@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Callable
 from email.utils import formatdate
+from functools import partial
 from http import HTTPStatus
 from time import perf_counter
 from typing import Final, NoReturn
@@ -250,10 +251,8 @@ class Exchanges:
 
     def _certified(self, common_name: str, access: ReadKey | WriteKey) -> Caller:
         """Return a caller that the node can authorize if users are enabled in the meantime."""
-        caller = Caller()
-        self._api.callers.attach(caller, (), common_name)
-        caller.accesses = (access,)
-        return caller
+        identify = partial(self._api.callers.identify, (), common_name, 0.0)
+        return Caller(identify=identify, accesses=(access,))
 
     def _any(
         self, answered: Answered, method: str, target: str, block: Block, certified: str | None
