@@ -12,8 +12,12 @@ def latency() -> Layout:
     page = Layout(
         "raftkv-latency", "RaftKV / Latency", "Where the time of a write goes", ["raftkv_term"]
     )
+    writes = (
+        '{job="$job", method=~"PUT|POST|DELETE|gRPC",'
+        ' route=~"/v1/.*|/etcdserverpb.KV/(Put|DeleteRange|Txn)"}'
+    )
     stages = (
-        ("HTTP write", "raftkv_http_request_seconds", '{job="$job", method=~"PUT|POST|DELETE"}'),
+        ("write request", "raftkv_http_request_seconds", writes),
         ("disk queue", "raftkv_wal_queue_seconds", JOB),
         ("write and fsync", "raftkv_wal_fsync_seconds", JOB),
         ("proposal to commit", "raftkv_commit_seconds", JOB),
@@ -29,7 +33,7 @@ def latency() -> Layout:
         for name, q in (("median", 0.5), ("99th percentile", 0.99))
     ]
     page.row(*panels)
-    page.heading("HTTP")
+    page.heading("Requests (HTTP and gRPC)")
     http = "raftkv_http_request_seconds"
     page.row(
         graph(
@@ -272,7 +276,10 @@ def watches() -> Layout:
             Query(f"rate(raftkv_idempotency_hits_total{JOB}[{RATE}])", "{{instance}}"),
         ),
     )
-    routes = '{job="$job", route=~"/v1/(leases|locks|watch).*"}'
+    routes = (
+        '{job="$job", route=~"/(v1/(leases|locks|watch)|etcdserverpb.Lease|v3lockpb|v3elect).*"}'
+    )
+    streams = '{job="$job", grpc_type!="unary"}'
     page.row(
         graph(
             "Requests for watches, leases and locks",
@@ -283,6 +290,16 @@ def watches() -> Layout:
                 "{{method}} {{route}}",
             ),
             is_stacked=True,
+        ),
+        graph(
+            "Open gRPC streams",
+            "Watch, keepalive and election streams of etcd clients",
+            "none",
+            Query(
+                f"sum by (grpc_method) (grpc_server_started_total{streams})"
+                f" - sum by (grpc_method) (grpc_server_handled_total{streams}) or on () vector(0)",
+                "{{grpc_method}}",
+            ),
         ),
         graph(
             "Connections beyond the limit",

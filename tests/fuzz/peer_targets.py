@@ -44,7 +44,7 @@ class _Owner:
     def reply_to_probe(self, sender: NodeId) -> Reply:
         return ProbeReply("n", 2, None, "running", "h:1", "http://h:2", None, None)
 
-    def received(self, frame: Any) -> None:
+    def received(self, frame: Any, size: int) -> None:
         assert frame.receiver == 2
 
     def refused(self, reason: RejectReason, origin: object, detail: str) -> None:

@@ -118,6 +118,7 @@ class Driver:
             rng,
             lambda reason: metrics.count_peer_refused(reason.value),
         )
+        metrics.etcd.peer_traffic = self.transport.traffic
         #: Schedules the turns, in which protocol servers also parse and write.
         self.turns = Turns(self._run_node)
         self._events: list[Event] = []  # inputs since the last turn

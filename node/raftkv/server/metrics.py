@@ -25,7 +25,7 @@ from prometheus_client import (
     disable_created_metrics,
     generate_latest,
 )
-from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
+from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.utils import floatToGoString
 
@@ -35,6 +35,7 @@ from raftkv.node.events import RoleChanged
 from raftkv.node.status import ClusterStatus, State, Status
 from raftkv.raft import Positions
 from raftkv.raft.messages import NodeId
+from raftkv.server.etcd_metrics import EtcdMetrics
 
 # From a cached write up to a disk so slow that the leader steps down.
 _DISK_SECONDS: Final = (
@@ -59,6 +60,7 @@ class Metrics:
         # These would double the number of series, and are not used.
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = registry = CollectorRegistry()
+        self.etcd = EtcdMetrics()
 
         def counter(name: str, text: str, *labels: str) -> Counter:
             return Counter(name, text, labels, registry=registry)
@@ -244,7 +246,13 @@ class Metrics:
             if member.last_contact_seconds is not None:
                 contact = self._peer_last_contact_seconds.labels(member.name)
                 contact.set(member.last_contact_seconds)
-        return generate_latest(self.registry)
+        self.etcd.sample(member for member in cluster.members if member.id != status.member_id)
+        return generate_latest(self)
+
+    def collect(self) -> list[Metric]:
+        """Return the node's own metrics, followed by etcd's."""
+        own = list(self.registry.collect())
+        return [*own, *self.etcd.collect(own)]
 
 
 class _FramesDropped:

@@ -246,6 +246,9 @@ async def test_slow_reader_is_reset(client, monkeypatch):
         client.driver.apply(encode_command(Put(b"k", bytes(50_000))))
     watches = client.served.server._grpc.methods["/etcdserverpb.Watch/Watch"].handle.__self__
     await until(lambda: not watches._streams)
+    value = client.served.metrics.registry.get_sample_value
+    assert value("raftkv_watches_cut_total") == 1
+    assert value("raftkv_watch_lag_seconds_count") > 0
 
 
 async def test_stream_that_requires_a_leader_ends_without_one(client, monkeypatch):

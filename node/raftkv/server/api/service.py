@@ -43,7 +43,7 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.node.status import State
+from raftkv.node.status import ClusterStatus, State
 from raftkv.server.api.problems import (
     DEADLINE,
     FORBIDDEN,
@@ -170,6 +170,24 @@ class Service:
         if self.full_at_bytes is not None or 0 < status.quota_bytes <= status.logical_bytes:
             return tuple(sorted({*self.driver.alarms, status.member_id}))
         return self.driver.alarms
+
+    def cluster_for(self, caller: Caller) -> ClusterStatus:
+        """Return the configuration, with client URLs that ``caller`` can use safely.
+
+        A client that uses TLS is never sent to plain text. One that does not is sent to TLS only
+        if that is required, or is what the members advertise.
+        """
+        cluster, tls = self.driver.cluster(), self.settings.tls_status()
+        scheme = "https" if tls is not None and tls.clients == "Required" else caller.scheme
+        if scheme is None:
+            return cluster
+        members = tuple(
+            msgspec.structs.replace(
+                member, client_url=f"{scheme}://{member.client_url.partition('://')[2]}"
+            )
+            for member in cluster.members
+        )
+        return msgspec.structs.replace(cluster, members=members)
 
     # ---- commands ---------------------------------------------------------------------------
 

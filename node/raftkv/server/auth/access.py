@@ -174,6 +174,8 @@ class Caller:
     #: Whether the handler has checked the request. A handler that did not fails closed.
     is_allowed: bool = False
     accesses: tuple[Access, ...] = ()
+    #: The scheme for the member URLs that this caller is given; None leaves them as advertised.
+    scheme: str | None = None
 
     def bind(self, identify: Identify) -> None:
         """Set the credentials and discard earlier checks."""

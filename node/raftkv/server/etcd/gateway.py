@@ -67,6 +67,11 @@ class _JsonCall(Call):
 
     @property
     @override
+    def scheme(self) -> str | None:
+        return self._request.scheme
+
+    @property
+    @override
     def origin(self) -> tuple[str | None, str, str]:
         request = self._request
         return request.address, request.method, request.target.partition("?")[0]

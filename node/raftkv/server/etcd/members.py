@@ -5,6 +5,7 @@ MemberAdd contacts its address to learn its ID.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from urllib.parse import urlsplit
 
 from raftkv.node.events import ConfigChangeRequest
@@ -47,11 +48,11 @@ class Members:
         # etcdctl up to 3.6 lists the members for `--cluster` without its credentials. That is
         # accepted where tokens are required, but not once users are enabled, as in etcd 3.7.
         if caller.allow_if_missing(TOKEN_NEEDED):
-            caller = ANONYMOUS
+            caller = replace(ANONYMOUS, scheme=caller.scheme)
         caller.must_be_allowed(AnyRole())
         if request.linearizable:
             await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)
-        return MemberListResponse(header=self._etcd.header(0), members=self._members())
+        return MemberListResponse(header=self._etcd.header(0), members=self._members(caller))
 
     async def add(self, caller: Caller, request: MemberAddRequest) -> MemberAddResponse:
         caller.must_be_allowed(Admin())
@@ -59,7 +60,7 @@ class Members:
         node = await self._find(request.peerURLs)
         member = RaftMember(node.member_id, node.name, node.peer_url, node.client_url)
         await self._change(AddLearner(member, promote_when_caught_up=not request.isLearner), caller)
-        members = self._members()
+        members = self._members(caller)
         added = next((each for each in members if node.member_id == each.ID), None)
         return MemberAddResponse(header=self._etcd.header(0), member=added, members=members)
 
@@ -86,17 +87,17 @@ class Members:
         if any(address == member.peer_url for member in others):
             raise EtcdError(errors.MEMBER_URL_EXISTS)
         await self._change(UpdateMember(request.ID, address), caller)
-        return MemberUpdateResponse(header=self._etcd.header(0), members=self._members())
+        return MemberUpdateResponse(header=self._etcd.header(0), members=self._members(caller))
 
     async def promote(self, caller: Caller, request: MemberPromoteRequest) -> MemberPromoteResponse:
         caller.must_be_allowed(Admin())
         await self._change(PromoteLearner(request.ID), caller)
-        return MemberPromoteResponse(header=self._etcd.header(0), members=self._members())
+        return MemberPromoteResponse(header=self._etcd.header(0), members=self._members(caller))
 
     async def remove(self, caller: Caller, request: MemberRemoveRequest) -> MemberRemoveResponse:
         caller.must_be_allowed(Admin())
         await self._change(RemoveMember(request.ID), caller)
-        return MemberRemoveResponse(header=self._etcd.header(0), members=self._members())
+        return MemberRemoveResponse(header=self._etcd.header(0), members=self._members(caller))
 
     async def _change(self, change: ConfigChange, caller: Caller) -> None:
         driver = self._driver
@@ -109,16 +110,18 @@ class Members:
         # The response lists this node's view of the members, so a follower must catch up first.
         await self._etcd.service.barrier(TIMEOUT_SECONDS)
 
-    def _members(self) -> list[Member]:
+    def _members(self, caller: Caller) -> list[Member]:
+        tls = self._driver.peer_tls
+        peer_scheme = "https" if tls is not None and tls.encrypts else "http"
         return [
             Member(
                 ID=member.id,
                 name=member.name,
-                peerURLs=[f"http://{member.peer_url}"],  # clients expect a scheme
+                peerURLs=[f"{peer_scheme}://{member.peer_url}"],
                 clientURLs=[member.client_url],
                 isLearner=not member.voter,
             )
-            for member in self._driver.cluster().members
+            for member in self._etcd.service.cluster_for(caller).members
         ]
 
 

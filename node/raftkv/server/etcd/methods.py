@@ -3,7 +3,7 @@
 To add a method, add its messages to `rpc.proto`, a handler to its service, and a row to `RPCS`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from functools import cache, partial
 from types import MethodType
@@ -63,6 +63,13 @@ class Rpc(NamedTuple):
     def response_type(self) -> type[Message]:
         """The class of the method's responses."""
         return self._message_type("Response")
+
+    @property
+    def grpc_type(self) -> str:
+        """The kind of call, as the `grpc_type` label of metrics spells it."""
+        if self.handler in (Watches.watch, Leases.keep_alive):
+            return "bidi_stream"
+        return "server_stream" if self.style in (Style.CHUNKED, Style.STREAM) else "unary"
 
     def _message_type(self, suffix: str) -> type[Message]:
         name = (self.messages or self.name) + suffix
@@ -192,9 +199,19 @@ def create_grpc_server(
         method = call.headers.method
         if method is not None:
             method.audit(call, code)
+            handled[call.headers.path, code] += 1
         if method is None or not method.is_stream:
             path = "(none)" if method is None else call.headers.path
             metrics.observe_request(path, "gRPC", HTTP_STATUS.get(code, 400), call.seconds)
 
+    def open_calls() -> Iterator[str]:
+        for connection in server.connections:
+            yield from (
+                call.headers.path for call in connection.open_calls() if call.headers.method
+            )
+
+    handled, traffic = metrics.etcd.handled, metrics.etcd.client_traffic
     methods = all_methods(listener, service, callers, audit)
-    return GrpcServer(methods, service.settings, service.driver.turns, observe)
+    server = GrpcServer(methods, service.settings, service.driver.turns, observe, traffic)
+    metrics.etcd.add_server({path: rpc.grpc_type for path, rpc in RPCS.items()}, open_calls)
+    return server

@@ -88,7 +88,7 @@ class EtcdService:
 
     def caller(self, call: Call) -> Caller:
         """Return who makes the call. Bad credentials are refused by the caller's first check."""
-        caller = call.caller = Caller()
+        caller = call.caller = Caller(scheme=call.scheme)
         self.callers.attach(caller, call.headers.authorization, call.certified)
         return caller
 

@@ -184,7 +184,8 @@ class WatchStream:
         self._reset_if_slow(sum(map(len, responses)))
 
     def _reset_if_slow(self, just_sent: int = 0) -> None:
-        if self.call.unsent_bytes - just_sent > _UNREAD_BYTES_MAX:
+        if self.call.unsent_bytes - just_sent > _UNREAD_BYTES_MAX and not self.call.is_over:
+            self._service.etcd.service.metrics.watches_cut.inc(len(self.watches))
             self.call.reset()  # the client resumes after the last event it read
 
 
@@ -261,6 +262,7 @@ class Watches:
         self._live: set[Watch] = set()
         # All changes up to this revision have been sent to the live watches.
         self._position = 0
+        self._behind_since: float | None = None  # when the feed fell behind the store
         self._feed: asyncio.Task[None] | None = None
         self._has_changes = asyncio.Event()
         self._catching_up = asyncio.Semaphore(_CATCHING_UP_MAX)
@@ -275,6 +277,8 @@ class Watches:
 
     def _on_revision(self, revision: int) -> None:
         self.revision = revision
+        if self._live and self._behind_since is None:
+            self._behind_since = self.clock()
         self._has_changes.set()
 
     # ---- streams ----------------------------------------------------------------------------
@@ -340,6 +344,8 @@ class Watches:
                 pass  # unknown request types are ignored, as in etcd
 
     def _remove_stream(self, stream: WatchStream) -> None:
+        if self._streams == {stream}:
+            self._behind_since = None
         self._streams.discard(stream)
         self._live -= set(stream.watches.values())
         stream.watches.clear()
@@ -439,6 +445,10 @@ class Watches:
                     self._live.discard(watch)
                 else:
                     watch.stream.send_events(watch, batch)
+            if self._behind_since is not None:
+                now = self.clock()
+                self.etcd.service.metrics.watch_lag_seconds.observe(now - self._behind_since)
+                self._behind_since = now if self.revision > self._position else None
         elif result.code is FailureCode.COMPACTED:
             # The node installed a snapshot. Each watch checks whether its history still exists.
             self._position = self.revision

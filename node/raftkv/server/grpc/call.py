@@ -94,6 +94,11 @@ class Call(ABC):
 
     @property
     @abstractmethod
+    def scheme(self) -> str | None:
+        """The URL scheme that the client should use for other members, or None for any."""
+
+    @property
+    @abstractmethod
     def origin(self) -> tuple[str | None, str, str]:
         """The client's address, and the method and path as the audit log shows them."""
 

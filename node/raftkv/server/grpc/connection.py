@@ -18,8 +18,10 @@ from typing import Final, cast
 
 from typing_extensions import override
 
+from raftkv.server.api.plain_clients import PlainClient
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Turns
+from raftkv.server.etcd_metrics import Traffic
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.frames import (
     ACK,
@@ -69,9 +71,12 @@ class GrpcConnection(asyncio.Protocol):
         turns: Turns,
         observe: Callable[[GrpcCall, int], None],
         connections: "set[GrpcConnection]",
+        *,
+        traffic: Traffic | None = None,
     ) -> None:
         """``connections``: the server's set, which holds this connection while it is open."""
         self.observe = observe
+        self._traffic = traffic or Traffic()
         self._settings = settings
         self._turns = turns
         self._connections = connections
@@ -150,6 +155,24 @@ class GrpcConnection(asyncio.Protocol):
     def certified(self) -> str | None:
         return common_name(self._transport)
 
+    @cached_property
+    def scheme(self) -> str | None:
+        """The URL scheme that this client should use for other members, or None for any."""
+        if not self.is_plain:
+            return "https"
+        return "http" if self._settings.serves_both_schemes else None
+
+    @cached_property
+    def plain_client(self) -> PlainClient | None:
+        """The counter of this client's requests, if it uses plain text although TLS is served."""
+        clients = self._settings.plain_clients
+        return None if clients is None else clients.find(self._transport)
+
+    def open_calls(self) -> list[GrpcCall]:
+        """Return the gRPC calls that have not ended."""
+        calls = self._calls.values()
+        return [call for call in calls if not call.is_over and call.headers.status == 200]
+
     def force_close(self) -> None:
         if self._transport is not None:
             self._flush()
@@ -221,6 +244,9 @@ class GrpcConnection(asyncio.Protocol):
         if self._input:
             self._process_input()  # a second read within one turn
         self._input = data
+        self._traffic.received_bytes += len(data)
+        if self.plain_client is not None:
+            self.plain_client.seen_at = perf_counter()  # streams count too
         self._turns.before(self._process_input)
 
     def _process_input(self) -> None:
@@ -345,6 +371,8 @@ class GrpcConnection(asyncio.Protocol):
         if self._is_closing or len(self._calls) >= self._calls_max:
             raise Http2Error(ErrorCode.REFUSED_STREAM, "not accepting new streams", stream)
         call = self._calls[stream] = GrpcCall(self, stream, headers)
+        if self.plain_client is not None:
+            self.plain_client.count(call.started_at)
         if (
             headers.needs_leader
             and headers.method is not None
@@ -561,6 +589,7 @@ class GrpcConnection(asyncio.Protocol):
         self._is_flush_due = False
         if self._out and self._transport is not None:
             self._transport.write(b"".join(self._out))
+            self._traffic.sent_bytes += self._out_bytes
         self._out.clear()
         self._out_bytes = 0
         if self._waiting:

@@ -7,6 +7,7 @@ from typing import Final
 
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Turns
+from raftkv.server.etcd_metrics import Traffic
 from raftkv.server.grpc.call import Method
 from raftkv.server.grpc.connection import GrpcConnection
 from raftkv.server.grpc.stream import GrpcCall
@@ -23,12 +24,14 @@ class GrpcServer:
         settings: ApiSettings,
         turns: Turns,
         observe: Callable[[GrpcCall, int], None] = lambda _call, _code: None,
+        traffic: Traffic | None = None,
     ) -> None:
         """``observe`` is called with each finished call and its status code."""
         self.methods = methods
         self.settings = settings
         self.turns = turns
         self.observe = observe
+        self._traffic = traffic
         self.connections: set[GrpcConnection] = set()
         self.loop = asyncio.get_running_loop()
         self._sweeping: asyncio.TimerHandle | None = None
@@ -36,7 +39,12 @@ class GrpcServer:
     def take_over(self, transport: asyncio.Transport, data: bytes) -> None:
         """Serve a connection that has sent `PREFACE`, followed by ``data``."""
         connection = GrpcConnection(
-            self.methods, self.settings, self.turns, self.observe, self.connections
+            self.methods,
+            self.settings,
+            self.turns,
+            self.observe,
+            self.connections,
+            traffic=self._traffic,
         )
         transport.set_protocol(connection)
         connection.connection_made(transport)

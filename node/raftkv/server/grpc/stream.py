@@ -95,6 +95,8 @@ class Connection(Protocol):
     def address(self) -> str | None: ...
     @property
     def certified(self) -> str | None: ...
+    @property
+    def scheme(self) -> str | None: ...
     def write(self, raw: bytes) -> None: ...
     def try_reserve_window(self, call: "GrpcCall", size: int) -> bool: ...
     def send_later(self, call: "GrpcCall") -> None: ...
@@ -136,6 +138,11 @@ class GrpcCall(Call):
     @override
     def certified(self) -> str | None:
         return self.connection.certified
+
+    @property
+    @override
+    def scheme(self) -> str | None:
+        return self.connection.scheme
 
     @property
     @override

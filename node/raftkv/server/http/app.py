@@ -71,7 +71,7 @@ class HttpServer(LimitedServer):
         read_chunks = partial(_read_chunks, raw, self.settings)
         request = Request(raw.method, raw.raw_path, raw.headers, read_body, read_chunks)
         request.certified, request.address = common_name(raw.transport), raw.remote
-        if self.settings.serves_both_schemes:
+        if raw.secure or self.settings.serves_both_schemes:
             request.scheme = raw.scheme
             plain = self.settings.plain_clients
             client = None if plain is None else plain.find(raw.transport)

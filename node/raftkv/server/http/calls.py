@@ -12,11 +12,9 @@ from enum import Flag
 from typing import Any, Final, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 from multidict import MultiMapping
 
 from raftkv.node.events import Consistency
-from raftkv.node.status import ClusterStatus
 from raftkv.server.api.problems import (
     BAD_BODY,
     TOO_LARGE,
@@ -62,8 +60,6 @@ class Request(Caller):
     route: "Route | None" = None
     name: str = ""  # what the path has for the braces of the route's; raw
     query: str = ""  # raw
-    # How it came, where clients may choose; None: the cluster's members say how they are reached.
-    scheme: str | None = None
     #: The common name in the client's certificate, if it has shown one.
     certified: str | None = None
     address: str | None = None  # the client's
@@ -103,28 +99,13 @@ class Redirected(Exception):  # noqa: N818 it is an answer to the client, not an
         self.response = Response(307, headers)
 
 
-def cluster_for(request: Request, service: Service) -> ClusterStatus:
-    """The configuration, with members' addresses as whoever sent ``request`` can use them.
-
-    One that chose https must not be sent to http, nor the other way round.
-    """
-    cluster = service.driver.cluster()
-    if request.scheme is None:
-        return cluster
-    members = tuple(
-        replace(member, client_url=f"{request.scheme}://{member.client_url.partition('://')[2]}")
-        for member in cluster.members
-    )
-    return replace(cluster, members=members)
-
-
 def redirect(service: Service, request: Request, how: HowToWrite) -> None:
     """Send the client to the leader, if it asked for that and another node leads."""
     if not how.may_redirect:
         return
     status = service.driver.status()
     if status.leader is not None and status.leader != status.member_id:
-        for member in cluster_for(request, service).members:
+        for member in service.cluster_for(request).members:
             if member.id == status.leader:
                 raise Redirected(member.client_url + request.target, status.revision)
 

@@ -8,14 +8,14 @@ from raftkv.server.api.service import Service
 from raftkv.server.console import PAGE, File, page_files, page_policy
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
-from raftkv.server.http.calls import CLIENT, Request, Response, Route, cluster_for
+from raftkv.server.http.calls import CLIENT, Request, Response, Route
 from raftkv.server.http.conditions import parse_tags
 
 
 async def page(service: Service, request: Request) -> Response:
     """`GET /`."""
     take.parse_query(request.query, ())
-    return _file(request, page_files()[PAGE], page_policy(cluster_for(request, service)))
+    return _file(request, page_files()[PAGE], page_policy(service.cluster_for(request)))
 
 
 async def page_file(_service: Service, request: Request) -> Response:

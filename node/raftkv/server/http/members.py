@@ -35,7 +35,6 @@ from raftkv.server.http.calls import (
     Request,
     Response,
     Route,
-    cluster_for,
     json_response,
     redirect,
 )
@@ -79,7 +78,7 @@ async def cluster(service: Service, request: Request) -> Response:
     request.must_be_allowed(AnyRole())
     take.parse_query(request.query, ())
     service.driver.post(PollMembers())
-    found = cluster_for(request, service)
+    found = service.cluster_for(request)
     response = json_response(_cluster_body(found), service.revision)
     # What If-Match of a membership change takes; 0: there is no configuration yet.
     response.headers["ETag"] = etag(found.config_index)
@@ -122,7 +121,7 @@ def _shared_with_members(service: Service, request: Request) -> dict[str, str]:
     origin = request.headers.get("Origin")
     if origin is None:
         return {}
-    known = origin_of_member(origin, cluster_for(request, service))
+    known = origin_of_member(origin, service.cluster_for(request))
     return {"Vary": "Origin"} | ({} if known is None else {"Access-Control-Allow-Origin": known})
 
 

@@ -43,6 +43,7 @@ BODY_BYTES_MAX: Final = 64 << 20
 OPENING_BYTES_MAX: Final = 4 << 10
 
 _HEADER: Final = struct.Struct("<III")
+HEADER_BYTES: Final = _HEADER.size
 _LENGTH: Final = struct.Struct("<I")
 _CHECKSUMS: Final = struct.Struct("<II")
 
@@ -247,12 +248,12 @@ SILENT_SWEEPS_MAX: Final = 5
 async def open_outgoing(
     peer_url: str,
     opening: Opening,
-    received: Callable[[PeerFrame], None] | None = None,
+    received: Callable[[PeerFrame, int], None] | None = None,
     tls: PeerTls | None = None,
 ) -> "Outgoing":
     """Connect and send ``opening``. Raises OSError, ProtocolError or ValueError.
 
-    ``received`` gets the frames that come back after a `Hello`. With ``tls``, the peer's
+    ``received`` gets each frame that comes back, and its size. With ``tls``, the peer's
     certificate must match the host of ``peer_url``.
     """
     if tls is None or not tls.encrypts:
@@ -274,7 +275,7 @@ class HungUpError(ConnectionResetError):
 async def _open(
     peer_url: str,
     opening: Opening,
-    received: Callable[[PeerFrame], None] | None,
+    received: Callable[[PeerFrame, int], None] | None,
     tls: ssl.SSLContext | None,
 ) -> "Outgoing":
     address = parse_address(peer_url)
@@ -340,12 +341,13 @@ class Connection(asyncio.Protocol):
     def write(self, parts: Iterable[bytes]) -> None:
         self._transport.writelines(parts)
 
-    def send(self, frame: PeerFrame, queue_bytes_max: int) -> bool:
-        """Send ``frame`` unless over ``queue_bytes_max`` are queued. Return whether it was sent."""
+    def send(self, frame: PeerFrame, queue_bytes_max: int) -> int:
+        """Send ``frame`` and return its size, or 0 if over ``queue_bytes_max`` are queued."""
         if self._transport.is_closing() or self.queued_bytes() > queue_bytes_max:
-            return False
-        self.write(encode(frame))
-        return True
+            return 0
+        parts = encode(frame)
+        self.write(parts)
+        return HEADER_BYTES + len(parts[1])
 
     @property
     def is_plain(self) -> bool:
@@ -363,7 +365,7 @@ class Connection(asyncio.Protocol):
 class Outgoing(Connection):
     """The connecting end: sends the opening and then frames, and receives replies."""
 
-    def __init__(self, opening: Opening, received: Callable[[PeerFrame], None] | None) -> None:
+    def __init__(self, opening: Opening, received: Callable[[PeerFrame, int], None] | None) -> None:
         super().__init__(FrameReader(expects_preamble=False))
         self._opening = opening
         self._received = received
@@ -396,7 +398,7 @@ class Outgoing(Connection):
             raise ProtocolError(RejectReason.MALFORMED)
         if (frame.sender, frame.receiver) != (opening.receiver, opening.sender):
             raise ProtocolError(RejectReason.WRONG_SENDER)
-        self._received(frame)
+        self._received(frame, HEADER_BYTES + len(body))
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:

@@ -26,10 +26,12 @@ from raftkv.node.events import FrameReceived, PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
 from raftkv.raft.messages import Member, NodeId
 from raftkv.server.addresses import Address, parse_address
+from raftkv.server.etcd_metrics import Traffic
 from raftkv.server.listening import ListeningSockets, listen
 from raftkv.server.peers.address_book import AddressBook, Caller
 from raftkv.server.peers.connection import (
     BODY_BYTES_MAX,
+    HEADER_BYTES,
     KEEPALIVE_FRAME,
     SILENT_SWEEPS_MAX,
     Certificate,
@@ -145,8 +147,16 @@ class PeerTransport:
             # Fall back to the peer's own connection. A node without a configuration needs this,
             # because it does not know the address of the leader that replicates to it.
             connection = self._latest.get((frame.receiver, channel))
-        if connection is None or not connection.send(frame, queue_bytes_max):
+        size = 0 if connection is None else connection.send(frame, queue_bytes_max)
+        if size == 0:
             self.frames_dropped += 1
+        if peer is not None:
+            peer.traffic.sent_bytes += size
+            peer.traffic.send_failures += size == 0
+
+    def traffic(self) -> dict[NodeId, Traffic]:
+        """Return the traffic counters of each peer."""
+        return {peer_id: peer.traffic for peer_id, peer in self._peers.items()}
 
     def connected(self) -> frozenset[NodeId]:
         """Return the peers that are up."""
@@ -276,7 +286,9 @@ class PeerTransport:
         for link in peer.links.values():
             link.retry_now()
 
-    def received(self, frame: PeerFrame) -> None:
+    def received(self, frame: PeerFrame, size: int) -> None:
+        if (peer := self._peers.get(frame.sender)) is not None:
+            peer.traffic.received_bytes += size
         self._post(FrameReceived(frame))
 
     def reply_to_probe(self, sender: NodeId) -> Reply:
@@ -399,7 +411,7 @@ class Incoming(Connection):
         frame = decode_peer_frame(body)
         if frame.sender != hello.sender or frame.receiver != hello.receiver:
             raise ProtocolError(RejectReason.WRONG_SENDER)
-        self._owner.received(frame)
+        self._owner.received(frame, HEADER_BYTES + len(body))
 
     def reject(self, reason: RejectReason, detail: str) -> None:
         """Close the connection, and count the reason."""
@@ -416,6 +428,7 @@ class _Peer:
         self, transport: PeerTransport, cluster_id: str, own_id: NodeId, member: Member
     ) -> None:
         self.member = member
+        self.traffic = Traffic()
         self.is_up = False  # as last reported to the node
         self.last_failure = ""  # the last connection error since it was up
         self._cluster_id = cluster_id

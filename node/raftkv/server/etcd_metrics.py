@@ -1,0 +1,151 @@
+"""The `etcd_*` and `grpc_server_*` metrics that etcd's standard dashboard and alerts use.
+
+Most are aliases of the node's own metrics, and the rest are computed at scrape time from plain
+counters. docs/monitoring.md lists where their meaning differs from etcd's.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from prometheus_client import CollectorRegistry, Histogram
+from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+
+from raftkv.node.status import MemberStatus
+from raftkv.raft.messages import NodeId
+
+#: The name of our metric family -> etcd's name. Counters are listed without `_total`.
+ALIASES: Final = {
+    "raftkv_has_leader": "etcd_server_has_leader",
+    "raftkv_is_leader": "etcd_server_is_leader",
+    "raftkv_is_learner": "etcd_server_is_learner",
+    "raftkv_leader_changes": "etcd_server_leader_changes_seen",
+    "raftkv_commit_index": "etcd_server_proposals_committed_total",  # a gauge in etcd, too
+    "raftkv_applied_index": "etcd_server_proposals_applied_total",
+    "raftkv_proposals_pending": "etcd_server_proposals_pending",
+    "raftkv_proposals_failed": "etcd_server_proposals_failed",
+    "raftkv_quota_bytes": "etcd_server_quota_backend_bytes",
+    "raftkv_db_bytes": "etcd_mvcc_db_total_size_in_bytes",
+    "raftkv_logical_bytes": "etcd_mvcc_db_total_size_in_use_in_bytes",
+    "raftkv_keys": "etcd_debugging_mvcc_keys_total",
+    "raftkv_revision": "etcd_debugging_mvcc_current_revision",
+    "raftkv_compacted_revision": "etcd_debugging_mvcc_compact_revision",
+    "raftkv_watchers": "etcd_debugging_mvcc_watcher_total",
+    "raftkv_wal_fsync_seconds": "etcd_disk_wal_fsync_duration_seconds",
+    "raftkv_apply_seconds": "etcd_disk_backend_commit_duration_seconds",
+}
+# By status code, spelled as in Go.
+_CODES: Final = (
+    "OK", "Canceled", "Unknown", "InvalidArgument", "DeadlineExceeded", "NotFound",
+    "AlreadyExists", "PermissionDenied", "ResourceExhausted", "FailedPrecondition", "Aborted",
+    "OutOfRange", "Unimplemented", "Internal", "Unavailable", "DataLoss", "Unauthenticated",
+)  # fmt: skip
+_RPC_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
+_RTT_SECONDS: Final = tuple(0.0001 * 2**power for power in range(16))  # etcd's buckets
+
+
+@dataclass(slots=True)
+class Traffic:
+    """What was exchanged with one peer, or with all gRPC clients."""
+
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    send_failures: int = 0
+
+
+class EtcdMetrics:
+    """The sources of these metrics. The gRPC servers and the peer transport fill its attributes."""
+
+    def __init__(self) -> None:
+        #: Finished gRPC calls, by path and status code.
+        self.handled: Counter[tuple[str, int]] = Counter()
+        self.client_traffic = Traffic()
+        self.peer_traffic: Callable[[], Mapping[NodeId, Traffic]] = dict
+        self._types: dict[str, str] = {}
+        self._open_calls: list[Callable[[], Iterable[str]]] = []
+        self._rtt = Histogram(
+            "etcd_network_peer_round_trip_time_seconds",
+            "Round-trip time to a peer, sampled at each scrape (leader only)",
+            ["To"],
+            buckets=_RTT_SECONDS,
+            registry=CollectorRegistry(),
+        )
+
+    def add_server(self, types: Mapping[str, str], open_calls: Callable[[], Iterable[str]]) -> None:
+        """Register a gRPC server: the `grpc_type` of each path, and the paths of its open calls."""
+        self._types |= types
+        self._open_calls.append(open_calls)
+        for path in types:
+            # Dashboards subtract handled from started calls, which needs both series.
+            self.handled.setdefault((path, 0), 0)
+
+    def sample(self, members: Iterable[MemberStatus]) -> None:
+        """Record the latest round-trip time to each of ``members``."""
+        for member in members:
+            if member.rtt_seconds is not None:
+                self._rtt.labels(f"{member.id:x}").observe(member.rtt_seconds)
+
+    def collect(self, own: Iterable[Metric]) -> Iterator[Metric]:
+        """Yield etcd's metrics, given the node's ``own``."""
+        for family in own:
+            if family.name in ALIASES:
+                yield _renamed(family, ALIASES[family.name])
+            elif family.name == "raftkv_http_request_seconds":
+                yield self._handling_seconds(family)
+        yield from self._calls()
+        yield from self._traffic()
+        yield from self._rtt.collect()
+
+    def _labels(self, path: str) -> list[str]:
+        return [self._types[path], *path.removeprefix("/").split("/")]
+
+    def _handling_seconds(self, requests: Metric) -> Metric:
+        family = HistogramMetricFamily("grpc_server_handling_seconds", "Duration of gRPC calls")
+        for sample in requests.samples:
+            labels = dict(sample.labels)
+            path, method = labels.pop("route"), labels.pop("method")
+            if method == "gRPC" and path in self._types:
+                name = sample.name.replace(requests.name, family.name)
+                labels |= dict(zip(_RPC_LABELS, self._labels(path), strict=True))
+                family.add_sample(name, labels, sample.value)
+        return family
+
+    def _calls(self) -> Iterator[Metric]:
+        # Started calls are the finished ones plus the open ones, so starting one costs nothing.
+        started = Counter(path for open_calls in self._open_calls for path in open_calls())
+        family = CounterMetricFamily(
+            "grpc_server_handled", "Finished gRPC calls", labels=(*_RPC_LABELS, "grpc_code")
+        )
+        for (path, code), count in self.handled.items():
+            family.add_metric([*self._labels(path), _CODES[code]], count)
+            started[path] += count
+        yield family
+        family = CounterMetricFamily(
+            "grpc_server_started", "Started gRPC calls", labels=_RPC_LABELS
+        )
+        for path, count in started.items():
+            family.add_metric(self._labels(path), count)
+        yield family
+
+    def _traffic(self) -> Iterator[Metric]:
+        clients, peers = self.client_traffic, self.peer_traffic()
+        for field, text in (("sent_bytes", "Bytes sent to"), ("received_bytes", "Bytes from")):
+            name = f"etcd_network_client_grpc_{field}"
+            yield CounterMetricFamily(name, f"{text} gRPC clients", getattr(clients, field))
+        for name, field, label, text in (
+            ("sent_bytes", "sent_bytes", "To", "Bytes sent to a peer"),
+            ("received_bytes", "received_bytes", "From", "Bytes received from a peer"),
+            ("sent_failures", "send_failures", "To", "Frames that could not be sent to a peer"),
+        ):
+            family = CounterMetricFamily(f"etcd_network_peer_{name}", text, labels=[label])
+            for peer, traffic in peers.items():
+                family.add_metric([f"{peer:x}"], getattr(traffic, field))
+            yield family
+
+
+def _renamed(family: Metric, name: str) -> Metric:
+    alias = Metric(name, family.documentation, family.type)
+    for sample in family.samples:
+        alias.add_sample(sample.name.replace(family.name, name), sample.labels, sample.value)
+    return alias
