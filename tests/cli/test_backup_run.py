@@ -604,3 +604,21 @@ def test_a_backup_waits_for_its_grant(
     monkeypatch.setenv("RAFTKV_ACCESS_WAIT", "1m")
     assert run(tmp_path)["keys"] == KEYS
     assert not denials
+
+
+def test_a_put_whose_response_was_lost_is_repeated(
+    bucket: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serve, stored = DomainDispatcherApplication.__call__, set()
+
+    def flaky(application, environ, start_response):
+        if environ["REQUEST_METHOD"] != "PUT" or environ["PATH_INFO"] in stored:
+            return serve(application, environ, start_response)
+        stored.add(environ["PATH_INFO"])
+        list(serve(application, environ, lambda *_: None))
+        start_response("503 Service Unavailable", [])
+        return [b""]
+
+    monkeypatch.setattr(DomainDispatcherApplication, "__call__", flaky)
+    assert run(bucket)["keys"] == KEYS
+    assert len(stored) == 2

@@ -22,6 +22,7 @@ from raftkv.kv.commands import (
     KeepLockAlive,
     Once,
     Put,
+    SetAlarm,
     Stamp,
 )
 from raftkv.kv.engine import Engine, StoreError, Table
@@ -256,3 +257,11 @@ def test_a_damaged_segment_is_refused() -> None:
     newer = content.replace(b"RKC\x01", b"RKC\x02")
     with pytest.raises(ValueError, match="a newer version of raftkv wrote this archive"):
         list(read_segments(BytesIO(newer)))
+
+
+def test_alarms_of_the_old_members_are_dropped() -> None:
+    with open_engine("memory") as engine:
+        store = Store(engine)
+        run(store, SetAlarm(7, True))
+        assert store.alarms
+        assert not convert(engine).alarms

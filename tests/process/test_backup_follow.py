@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import os
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,6 +17,7 @@ from click.testing import CliRunner, Result
 
 from raftkv.backup.archiver import Archiver
 from raftkv.backup.errors import BackupError
+from raftkv.backup.recorder import LAG_MS
 from raftkv.backup.repository import Repository
 from raftkv.backup.source import open_source
 from raftkv.backup.times import format_time, now_ms, parse_time
@@ -302,3 +305,46 @@ async def test_a_stalled_watch_ends_the_archiver_with_an_error(
         with pytest.raises(BackupError, match="stalled"):
             await asyncio.wait_for(task, 60)
     assert all(each.until_ms <= written_ms for each in repository.scan().segments)
+
+
+async def test_a_change_of_users_causes_a_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.backup.archiver._USERS_POLL_SECONDS", 0.01)
+    repository, stop = Repository(str(tmp_path / "archive"), create=True), asyncio.Event()
+    messages: asyncio.Queue[str] = asyncio.Queue()
+    async with (
+        Cluster(tmp_path, 1) as cluster,
+        Client(cluster.urls) as client,
+        aiohttp.ClientSession() as session,
+        asyncio.timeout(60),
+    ):
+        running = Archiver(repository, None, messages.put_nowait, lambda _: None).run(client, stop)
+        task = asyncio.create_task(running)
+        assert [(await messages.get()).split()[0] for _ in range(2)] == ["took", "following"]
+        await client.put(b"k", b"")
+        async with session.post(f"{cluster.urls[0]}/v3/auth/role/add", json={"name": "r"}) as added:
+            assert added.status == 200
+        assert "took a backup" in await messages.get()
+        stop.set()
+        await task
+    assert restore(tmp_path / "archive", tmp_path / "new").exit_code == 0
+    engines = LmdbEngineFactory(str(tmp_path / "new" / "store"))
+    store = Store(engines.open())
+    engines.close_clean(store.engine)
+    assert list(store.users.roles) == ["r"]
+
+
+@pytest.mark.long
+async def test_a_time_at_which_the_archiver_was_paused_is_not_restored(tmp_path: Path) -> None:
+    archive = tmp_path / "archive"
+    async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
+        with archiver(cluster.urls[0], archive) as process:
+            process.send_signal(signal.SIGSTOP)
+            await asyncio.to_thread(os.waitpid, process.pid, os.WUNTRACED)
+            written = await client.put(b"k", b"")
+            during = format_time(now_ms() + 1)
+            await asyncio.sleep(1.5 * LAG_MS / 1000)  # the pause itself
+            process.send_signal(signal.SIGCONT)
+    assert "has a gap" in restore(archive, tmp_path / "new", "--before", during).stderr
+    assert source_revision(archive) == written.revision

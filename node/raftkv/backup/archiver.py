@@ -7,15 +7,15 @@ restored, so it can be killed at any time, and several can run side by side.
 import asyncio
 import hashlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.lineage import find_histories
 from raftkv.backup.recorder import Cut, Instant, Probe, Recorder
-from raftkv.backup.repository import Repository
+from raftkv.backup.repository import Manifest, Repository
 from raftkv.backup.timeline import Timeline
 from raftkv.backup.times import format_time, now_ms
 from raftkv.backup.upload import cluster_id_of
@@ -39,6 +39,8 @@ _PROBE_TIMEOUT_SECONDS: Final = 5.0
 # every ten seconds; the rest allows for one huge revision.
 _STALL_SECONDS: Final = 90.0
 _FINAL_WAIT_SECONDS: Final = 2.0
+_USERS_POLL_SECONDS: Final = 5.0
+_USERS_BACKUP_PAUSE_SECONDS: Final = 60.0
 _RETRY_SECONDS: Final = 1.0
 _QUEUED_SEGMENTS_MAX: Final = 2
 _CONCURRENT_LOOKUPS: Final = 16
@@ -86,8 +88,25 @@ class Archiver:
             with suppress(CompactedError):
                 await self._follow(client, cluster_id, timeline, stop)
                 return
-        path, _ = await back_up(client, self._repository, self._scratch)
+        await self._back_up(client)
+
+    async def _back_up(self, client: Client) -> Manifest:
+        path, manifest = await back_up(client, self._repository, self._scratch)
         self._log(f"took a backup: {self._repository.url_of(path)}")
+        return manifest
+
+    async def _back_up_users(self, client: Client, timeline: Timeline) -> None:
+        """Take a backup whenever users or roles have changed, because watches do not report that.
+
+        Otherwise a restore would combine the newest keys with outdated access rules, or with none.
+        """
+        manifest = await asyncio.to_thread(self._repository.manifest, timeline.backups[-1])
+        while True:
+            await asyncio.sleep(_USERS_POLL_SECONDS)
+            revision = cast("int", (await client.status()).get("users_revision", 1))
+            if revision > (manifest.users_revision if manifest else 1):
+                manifest = await self._back_up(client)
+                await asyncio.sleep(_USERS_BACKUP_PAUSE_SECONDS)
 
     async def _follow(
         self, client: Client, cluster_id: str, timeline: Timeline, stop: asyncio.Event
@@ -111,7 +130,7 @@ class Archiver:
             if not self._has_started or self._last_error:
                 self._log(f"following from revision {timeline.revision}; press Ctrl-C to stop")
             self._has_started, self._last_error = True, ""
-            await stream.run(stop)
+            await stream.run(stop, self._back_up_users(client, timeline))
 
 
 class _Stream:
@@ -140,9 +159,9 @@ class _Stream:
         self._ttls: dict[int, asyncio.Task[int | None]] = {}
         self._lookups = asyncio.Semaphore(_CONCURRENT_LOOKUPS)
 
-    async def run(self, stop: asyncio.Event) -> None:
+    async def run(self, stop: asyncio.Event, companion: Coroutine[None, None, None]) -> None:
         """Run until ``stop`` is set or a task fails. Upload what was received in either case."""
-        producers = [asyncio.create_task(self._read()), asyncio.create_task(self._poll(stop))]
+        producers = list(map(asyncio.create_task, (self._read(), self._poll(stop), companion)))
         uploader = asyncio.create_task(self._write())
         try:
             done, _ = await asyncio.wait(

@@ -50,6 +50,7 @@ class Manifest(msgspec.Struct, frozen=True):
     # If the cluster was restored: see `raftkv.kv.restoring.Origin`.
     ancestors: tuple[str, ...] = ()
     restored_ms: int | None = None
+    users_revision: int = 1  # as in /v1/status
 
 
 class BackupInfo(msgspec.Struct, frozen=True):

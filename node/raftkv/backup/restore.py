@@ -14,7 +14,6 @@ import fcntl
 import logging
 import os
 import shutil
-import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
@@ -74,6 +73,7 @@ _REQUEST: Final = "new-cluster"  # holds the id of the cluster to create
 _BACKUP: Final = "restore.backup"  # its input; without one, the member's own data
 _NEXT: Final = "next"  # the new directory while it is built
 _STORE: Final = "store"
+_TRIAL: Final = "restore.trial"  # a test import of an uploaded etcd snapshot
 _COPY: Final = "source"  # a working copy of a member's files
 # What file systems put into a new volume, and our own lock.
 _HARMLESS: Final = frozenset({LOCK, "lost+found", ".snapshot"})
@@ -100,7 +100,7 @@ class Restored(msgspec.Struct, frozen=True):
     cluster_id: str
     revision: int
     keys: int
-    source_revision: int
+    users_revision: int
     source_origin: restoring.Origin | None
 
 
@@ -222,9 +222,7 @@ def restore(
     if parent_id == cluster_id:
         raise StorageError(f"the data is from cluster {cluster_id}: the new one needs another id")
     origin = restoring.read_origin(engine)
-    source_revision = restoring.restore(
-        engine, _FIRST_ENTRY.index, segments, parent_id=parent_id, now_ms=now_ms
-    )
+    restoring.restore(engine, _FIRST_ENTRY.index, segments, parent_id=parent_id, now_ms=now_ms)
     store = Store(engine)
     meta = SnapshotMeta(
         cluster_id=cluster_id,
@@ -243,7 +241,9 @@ def restore(
         copy.close()
     engines.close_clean(engine)
     run_task(disk, write_identity(msgspec.structs.replace(identity, cluster_id=cluster_id)))
-    return Restored(member, cluster_id, store.revision, store.key_count, source_revision, origin)
+    return Restored(
+        member, cluster_id, store.revision, store.key_count, store.users.revision, origin
+    )
 
 
 def load_backup(
@@ -396,8 +396,8 @@ def finish_pending(data: Path, settings: NodeSettings) -> None:
             _move(new / name, data / name)
     if new.exists():
         shutil.rmtree(new)
-    if backup.exists():
-        backup.unlink()
+    backup.unlink(missing_ok=True)
+    shutil.rmtree(data / _TRIAL, ignore_errors=True)
 
 
 def _build_next(data: Path, cluster_id: str, settings: NodeSettings, identity: Identity) -> None:
@@ -443,18 +443,21 @@ def payload_bytes(source: BinaryIO, *, has_segments: bool) -> int:
     return source.seek(0, os.SEEK_END) if is_appended else size_bytes
 
 
-def verify_file(source: BinaryIO, scratch: Path) -> None:
-    """Raise `ValueError` unless `restore_file` can be expected to accept ``source``."""
+def verify_file(source: BinaryIO, data: Path) -> None:
+    """Raise `ValueError` unless `restore_file` can be expected to accept ``source``.
+
+    May use space in the data directory ``data``.
+    """
     try:
         if etcd_snapshot.is_snapshot(source):
             # Only an import shows whether everything in it can be stored.
-            with tempfile.TemporaryDirectory(prefix="restore-", dir=scratch) as directory:
-                engines = LmdbEngineFactory(directory)
-                engine = engines.rebuild("an etcd snapshot is being checked")
-                try:
-                    etcd_snapshot.load(source, engine)
-                finally:
-                    engines.close_clean(engine)
+            engines = LmdbEngineFactory(str(data / _TRIAL))
+            engine = engines.rebuild("an etcd snapshot is being checked")
+            try:
+                etcd_snapshot.load(source, engine)
+            finally:
+                engine.close()
+                shutil.rmtree(data / _TRIAL)
             return
         info, checksum = read_info(source), Checksum()
         for chunk in _chunks(source, info.size_bytes, lambda _: None):

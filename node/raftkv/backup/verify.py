@@ -102,6 +102,7 @@ def _verify(repository: Repository, path: str, scratch: Path, progress: Progress
         verified_at=format_time(now_ms(), "seconds"),
         ancestors=() if origin is None else origin.ancestors,
         restored_ms=None if origin is None else origin.restored_ms,
+        users_revision=restored.users_revision,
     )
     repository.put_manifest(path, manifest)
     return manifest

@@ -233,9 +233,10 @@ def backup_follow_command(
     Changes are uploaded within ten seconds. `raftkv restore URL --before TIME` then restores the
     state at any time that `raftkv backups URL` lists. Times are from this machine's clock.
 
-    Run it as a service that restarts on exit. It resumes where it stopped, and first takes a backup
-    if the cluster has compacted the changes since. Keep running `raftkv backup run` daily: a
-    restore replays all changes since the last backup, and only its --keep deletes old changes.
+    Run it as a service that restarts on exit. It resumes where it stopped. It takes a backup if
+    the cluster has compacted the changes since, and when users or roles change. Keep running
+    `raftkv backup run` daily: a restore replays all changes since the last backup, and only its
+    --keep deletes old changes.
 
     For credentials, see `raftkv backup run --help`.
     """
@@ -247,8 +248,14 @@ def backup_follow_command(
 
     async def follow(client: Client) -> None:
         stop = asyncio.Event()
+        loop = asyncio.get_running_loop()
+
+        def on_signal(number: int) -> None:
+            stop.set()
+            loop.remove_signal_handler(number)  # a second one interrupts the final upload
+
         for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+            loop.add_signal_handler(number, on_signal, number)
         await archiver.run(client, stop)
 
     with reporting_errors(report, status):

@@ -143,12 +143,6 @@ def decode_item(rev_key: bytes, data: bytes) -> Item | None:
     )
 
 
-def without_lease(data: bytes) -> bytes:
-    """Return the REV record of a write with its lease cleared."""
-    kind, create_revision, version, _, key_bytes = _REV.unpack_from(data)
-    return _REV.pack(kind, create_revision, version, 0, key_bytes) + data[_REV.size :]
-
-
 def decode_key(data: bytes) -> bytes:
     """Extract the key from any REV record."""
     return data[_REV.size : _REV.size + int.from_bytes(data[_REV.size - 2 : _REV.size], "big")]

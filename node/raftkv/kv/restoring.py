@@ -8,7 +8,7 @@ Nothing else that a client holds may stay valid by accident:
 - Leases get their full TTL, which gives live holders time to renew and lets dead ones expire.
 - A lock stays held for one TTL, because its holder may still be working. It gets a new token,
   because the old one may have been superseded after the backup. Its queue is dropped.
-- Idempotency records are dropped.
+- Idempotency records and alarms are dropped.
 """
 
 from collections.abc import Iterable, Iterator
@@ -22,6 +22,7 @@ from raftkv.kv.archive import Revision, Segment
 from raftkv.kv.commands import ETCD_LEASE
 from raftkv.kv.engine import Engine, Pair, StoreError, Table
 from raftkv.kv.records import (
+    ALARMS_KEY,
     CHAIN_HASH_BYTES,
     ETCD_KEY,
     HASHES_KEY,
@@ -98,8 +99,8 @@ def restore(
     *,
     parent_id: str,
     now_ms: int,
-) -> int:
-    """Convert the state in ``engine``, and return the last revision of the old cluster.
+) -> None:
+    """Convert the state in ``engine``.
 
     Args:
         engine: holds the old cluster's state. After an error it must be discarded.
@@ -127,8 +128,7 @@ def restore(
     )
     for segment in check_continuity(segments, parent_id, meta.revision):
         meta = _replay(engine, meta, segment)
-    old_revision = meta.revision
-    meta = _restart_leases(engine, replace(meta, revision=first_revision(old_revision, now_ms)))
+    meta = _restart_leases(engine, replace(meta, revision=first_revision(meta.revision, now_ms)))
     previous = read_origin(engine)
     ancestors = (*(previous.ancestors if previous else ()), parent_id)[-_ANCESTORS_MAX:]
     with engine.write() as writer:
@@ -138,7 +138,7 @@ def restore(
         writer.put(Table.META, _ORIGIN_KEY, msgspec.msgpack.encode(Origin(ancestors, now_ms)))
         writer.delete(Table.META, HASHES_KEY)
         writer.delete(Table.META, ETCD_KEY)  # the new cluster checks its own members' versions
-    return old_revision
+        writer.delete(Table.META, ALARMS_KEY)  # they name members of the old cluster
 
 
 def check_continuity(

@@ -76,6 +76,7 @@ class Status(msgspec.Struct, frozen=True):
     compacted_revision: int = 0  # the oldest readable revision, or 0 if never compacted
     log_time_ms: int = 0
     quota_bytes: int = 0
+    users_revision: int = 1  # counts the changes to the users and roles of etcd's API
     # Since this process started:
     idempotency_hits: int = 0  # responses that replayed an earlier outcome
     hash_mismatches: int = 0  # found between this node and a peer: see `ClusterStatus`
@@ -149,6 +150,7 @@ def status_of(node: Node, now: float) -> Status:
         logical_bytes=store.logical_bytes,
         compacted_revision=store.compacted_revision,
         log_time_ms=store.log_time_ms,
+        users_revision=store.users.revision,
         quota_bytes=node.settings.quota_bytes,
         idempotency_hits=node.writes.replayed_count,
         hash_mismatches=node.hash_check.mismatch_count,
