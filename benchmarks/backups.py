@@ -22,9 +22,9 @@ from tests.process.cluster import NodeProcess
 
 PART: Final = "A backup of a full store, RaftKV alone"
 _VALUE_BYTES: Final = 32 * 1024
-_PUTS_AT_ONCE: Final = 32
+_CONCURRENT_PUTS: Final = 32
 _BASELINE_SECONDS: Final = 10.0
-_LOOK_SECONDS: Final = 0.05
+_SAMPLE_SECONDS: Final = 0.05
 # Anonymous memory only, because the kernel can reclaim file-backed pages at any time.
 _OWN_MEMORY: Final = re.compile(r"RssAnon:\s+(\d+) kB")
 
@@ -70,7 +70,7 @@ async def _fill(session: aiohttp.ClientSession, leader: NodeProcess, keys: int) 
                     raise RuntimeError(f"key {number}: {response.status} {await response.text()}")
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(_PUTS_AT_ONCE):
+        for _ in range(_CONCURRENT_PUTS):
             group.create_task(put())
 
 
@@ -101,7 +101,7 @@ async def _peak_memory(process: asyncio.subprocess.Process) -> int:
             break
         if (found := _OWN_MEMORY.search(text)) is not None:
             most = max(most, int(found[1]) * 1024)
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_SAMPLE_SECONDS)
     return most
 
 

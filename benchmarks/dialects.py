@@ -68,8 +68,8 @@ def _number(text: bytes) -> int:
 
 
 def _raftkv_put(key: bytes, value: bytes) -> bytes:
-    head = b"PUT /v1/kv/%s HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n"
-    return head % (key, len(value)) + value
+    headers = b"PUT /v1/kv/%s HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n"
+    return headers % (key, len(value)) + value
 
 
 def _raftkv_get(key: bytes) -> bytes:
@@ -99,8 +99,8 @@ def _raftkv_read(response: bytes) -> Response:
 
 
 def _etcd(path: bytes, body: bytes) -> bytes:
-    head = b"POST /v3/kv/%s HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n"
-    return head % (path, len(body)) + body
+    headers = b"POST /v3/kv/%s HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n"
+    return headers % (path, len(body)) + body
 
 
 def _etcd_put(key: bytes, value: bytes) -> bytes:

@@ -10,7 +10,7 @@ from typing import Final, cast
 import uvloop
 from typing_extensions import override
 
-_ANSWER: Final = b'HTTP/1.1 200 OK\r\nETag: "1"\r\nContent-Length: 2\r\n\r\n{}'
+_RESPONSE: Final = b'HTTP/1.1 200 OK\r\nETag: "1"\r\nContent-Length: 2\r\n\r\n{}'
 
 
 class _Empty(asyncio.Protocol):
@@ -22,7 +22,7 @@ class _Empty(asyncio.Protocol):
     @override
     def data_received(self, data: bytes) -> None:
         if count := data.count(b"\r\n\r\n"):
-            self._transport.write(_ANSWER * count)
+            self._transport.write(_RESPONSE * count)
 
 
 async def _serve(port: int) -> None:

@@ -174,7 +174,7 @@ def _check(*runs: Latencies) -> None:
 
 async def _status(cluster: Cluster, node: NodeProcess) -> dict[str, Any]:
     status = await cluster.status(node)
-    assert status is not None, f"{node.name} does not answer"
+    assert status is not None, f"{node.name} does not respond"
     return status
 
 

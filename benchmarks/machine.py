@@ -12,7 +12,7 @@ import psutil
 
 _SYNCS = 400
 _WRITE_BYTES = 4096
-_LOOK_SECONDS = 2.0
+_SAMPLE_SECONDS = 2.0
 #: From here on, figures say more of the others on the machine than of the systems.
 _BUSY_SHARE_MAX = 0.1
 
@@ -49,7 +49,7 @@ def inspect_machine(directory: Path) -> Machine:
     """Describe this machine and measure the disk that holds ``directory``."""
     sync_ms = sorted(_measure_syncs(directory))
     return Machine(
-        busy_share=psutil.cpu_percent(_LOOK_SECONDS) / 100,
+        busy_share=psutil.cpu_percent(_SAMPLE_SECONDS) / 100,
         cpu=cpu_model(Path("/proc/cpuinfo").read_text()),
         cores=len(os.sched_getaffinity(0)),
         memory_gib=round(psutil.virtual_memory().total / 2**30),

@@ -180,17 +180,17 @@ class Generator:
         self._due: list[float] = []
         self._unsent = 0
         self._late_seconds = 0.0
-        self._wanted = schedule(plan)
+        self._schedule = schedule(plan)
         self._place = 0
         self._over = asyncio.Event()
 
     async def run(self) -> Result:
         """Run until every request has completed, timed out or been dropped."""
         loop = asyncio.get_running_loop()
-        for _ in range(min(self._plan.connections, len(self._wanted))):
+        for _ in range(min(self._plan.connections, len(self._schedule))):
             self._connect()
         began = monotonic() + _LEAD_SECONDS
-        for scheduled in self._wanted:
+        for scheduled in self._schedule:
             scheduled.due += began
         loop.call_at(began, self._fire)
         self._sweep()
@@ -237,7 +237,7 @@ class Generator:
     def _fire(self) -> None:
         """Send the requests that are due, and schedule the next wakeup."""
         now = monotonic()
-        scheduled = self._wanted
+        scheduled = self._schedule
         while self._place < len(scheduled) and scheduled[self._place].due <= now:
             self._late_seconds = max(self._late_seconds, now - scheduled[self._place].due)
             self._waiting.append(scheduled[self._place])
@@ -255,7 +255,7 @@ class Generator:
             if self._open >= self._plan.connections_max:
                 break
             self._connect()
-        if not self._waiting and not self._busy and self._place == len(self._wanted):
+        if not self._waiting and not self._busy and self._place == len(self._schedule):
             self._over.set()
 
     def _request(self, scheduled: ScheduledRequest) -> bytes:

@@ -18,9 +18,9 @@ def _read_response(connection: socket.socket) -> bytes:
     received = b""
     while b"\r\n\r\n" not in received:
         received += _more(connection)
-    head = received.partition(b"\r\n\r\n")[0]
-    found = re.search(rb"\r\ncontent-length: *(\d+)", head, re.IGNORECASE)
-    missing = len(head) + 4 + int(found[1] if found else 0) - len(received)
+    headers = received.partition(b"\r\n\r\n")[0]
+    found = re.search(rb"\r\ncontent-length: *(\d+)", headers, re.IGNORECASE)
+    missing = len(headers) + 4 + int(found[1] if found else 0) - len(received)
     while missing > 0:
         more = _more(connection)
         received += more
@@ -43,12 +43,12 @@ def puts(host: str, port: int, connections: int, count: int) -> list[dict[str, o
         with socket.create_connection((host, port), timeout=10) as connection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             for place in range(count + 1):
-                head = (
+                headers = (
                     f"PUT /v1/kv/bench/service/{number}-{place} HTTP/1.1\r\nHost: {host}\r\n"
                     f"Content-Length: {len(VALUE)}\r\n\r\n"
                 )
                 began = time.perf_counter()
-                connection.sendall(head.encode() + VALUE)
+                connection.sendall(headers.encode() + VALUE)
                 response = _read_response(connection)
                 took_ms.append((time.perf_counter() - began) * 1e3)
                 if response[9:12] not in {b"200", b"201"}:

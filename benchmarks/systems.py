@@ -275,7 +275,7 @@ class Etcd:
                     return None
             return True
 
-        await wait_until("etcd answers", poll, seconds)
+        await wait_until("etcd responds", poll, seconds)
 
     async def count(self, prefix: str) -> int:
         if prefix:

@@ -117,7 +117,7 @@ class _Watcher(asyncio.Protocol):
         self._stream = stream
         self._port = port
         self._tail = b""
-        self._has_begun = False
+        self._has_started = False
         self.count = 0  # events received
         self._next_numbers = [0] * KEYS
 
@@ -140,8 +140,8 @@ class _Watcher(asyncio.Protocol):
             return
         whole = place + len(stream.message_end)
         self._tail = data[whole:]
-        if not self._has_begun and stream.start_marker in data:
-            self._has_begun = True
+        if not self._has_started and stream.start_marker in data:
+            self._has_started = True
             counters.started += 1
         expected, buckets = self._next_numbers, counters.buckets
         for key, number, due_at in stream.events(data[:whole]):
