@@ -1,4 +1,4 @@
-"""Continuous archiving: writes every change of a cluster beside its backups.
+"""Continuous archiving: writes every change of a cluster alongside its backups.
 
 The archiver has no state outside the repository. It resumes after the last revision that can be
 restored, so it can be killed at any time, and several can run side by side.
@@ -36,7 +36,7 @@ _FLUSH_SECONDS: Final = 8.0
 _PROBE_INTERVAL_SECONDS: Final = 0.25
 _PROBE_TIMEOUT_SECONDS: Final = 5.0
 # A watch that is behind and delivers nothing for this long is broken. Nodes report the position
-# every ten seconds; the rest allows for one huge revision.
+# every ten seconds; the margin allows for one huge revision.
 _STALL_SECONDS: Final = 90.0
 _FINAL_WAIT_SECONDS: Final = 2.0
 _USERS_POLL_SECONDS: Final = 5.0

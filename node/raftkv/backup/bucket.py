@@ -168,8 +168,8 @@ class _Reader(io.RawIOBase):
 
     @override
     def readall(self) -> bytes:
-        rest = bytearray(max(0, self._size_bytes - self._position))
-        return bytes(rest[: self.readinto(rest)])
+        buffer = bytearray(max(0, self._size_bytes - self._position))
+        return bytes(buffer[: self.readinto(buffer)])
 
     @override
     def readinto(self, buffer: Buffer, /) -> int:

@@ -92,7 +92,7 @@ def private(path: str, flags: int) -> int:
 
 @contextmanager
 def temporary_file(file: Path) -> Iterator[tuple[Path, BinaryIO]]:
-    """Open an empty private file beside ``file``, and delete it at the end unless it is published.
+    """Open an empty private file next to ``file``, and delete it afterwards unless it is published.
 
     Raises `BackupError` if another process is writing it, as when scheduled runs overlap.
     """

@@ -97,7 +97,7 @@ class Recorder:
         if self._size_bytes >= _SEGMENT_BYTES:
             self._cut_at_proof()
         if self._size_bytes >= _SEGMENT_BYTES:
-            self._cut_rest()
+            self._cut_partial()
 
     def add_probe(self, probe: Probe, now: Instant) -> None:
         """Record a probe whose response has just arrived."""
@@ -120,13 +120,13 @@ class Recorder:
         """End the current segment, unless it is empty and a recent one says the same."""
         last = self._last_cut
         is_due = last is None or now.monotonic_ms - last.sent.monotonic_ms >= IDLE_MS
-        has_news = last is not None and self._after > last.revision
-        if self._revisions or has_news or is_due or is_final:
+        needs_proof = last is not None and self._after > last.revision
+        if self._revisions or needs_proof or is_due or is_final:
             self._cut_at_proof()
         # Changes after the proof wait for the next segment, unless proofs have stopped.
         proof = self._proof
         if is_final or proof is None or now.monotonic_ms - proof.sent.monotonic_ms > LAG_MS:
-            self._cut_rest()
+            self._cut_partial()
 
     def _check_clock(self, now: Instant) -> None:
         if abs(now.offset_ms - self._offset_ms) > _CLOCK_STEP_MS:
@@ -148,7 +148,7 @@ class Recorder:
         if self._late_until is not None and proof.revision >= self._late_until:
             self._late_until = None
 
-    def _cut_rest(self) -> None:
+    def _cut_partial(self) -> None:
         if self._revisions:
             self._cut(self._revisions[-1].number, self._revisions[-1].at_ms, is_partial=True)
 

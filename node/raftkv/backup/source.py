@@ -83,7 +83,7 @@ def open_file(content: BinaryIO, url: str, previous_url: str | None = None) -> S
 def find_newer(source: Source, backups_to: str | None = None) -> History | None:
     """Return a cluster that was restored from the same history and has been backed up since.
 
-    Looks beside the source and in ``backups_to``.
+    Searches the source's parent folder and ``backups_to``.
     """
     folder, _ = _split(source.url)
     parent, name = _split(folder)

@@ -119,7 +119,7 @@ def _scratch_directory(parent: Path | None) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=parent) as name:
         descriptor = os.open(name, os.O_RDONLY)
         try:
-            with suppress(OSError):  # where locks do not work, nobody else gets one either
+            with suppress(OSError):  # where locks do not work, other runs cannot lock it either
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield Path(name)
         finally:

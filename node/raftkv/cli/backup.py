@@ -228,7 +228,7 @@ def backup_run_command(
 def backup_follow_command(
     session: Session, *, to: str, scratch: Path | None, access_wait: float, report: Path | None
 ) -> None:
-    """Archive every change beside the backups, for point-in-time recovery.
+    """Archive every change alongside the backups, for point-in-time recovery.
 
     Changes are uploaded within ten seconds. `raftkv restore URL --before TIME` then restores the
     state at any time that `raftkv backups URL` lists. Times are from this machine's clock.

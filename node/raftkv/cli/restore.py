@@ -147,7 +147,7 @@ def _restore_source(
 
 
 def _read_stdin(data: Path) -> Source:
-    """Spool standard input beside ``data``, because a backup is read from both ends."""
+    """Spool standard input next to ``data``, because a backup is read from both ends."""
     if sys.stdin.isatty():
         raise click.UsageError("nothing is piped in: raftkv restore - ... < FILE")
     data.parent.mkdir(parents=True, exist_ok=True)

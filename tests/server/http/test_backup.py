@@ -1,4 +1,4 @@
-"""`GET /v1/backup`: all bytes or a broken connection, and no file stays open."""
+"""`GET /v1/backup`: sends the whole file or aborts the connection, and always closes the file."""
 
 import aiohttp
 import pytest
@@ -17,7 +17,7 @@ def url_of(served: Served) -> str:
     return f"http://127.0.0.1:{served.port}/v1/backup"
 
 
-async def test_a_backup_is_the_file_with_its_length(driver: FakeDriver) -> None:
+async def test_backup_is_sent_with_its_length(driver: FakeDriver) -> None:
     async with (
         serving(driver) as served,
         aiohttp.ClientSession() as session,
@@ -31,7 +31,7 @@ async def test_a_backup_is_the_file_with_its_length(driver: FakeDriver) -> None:
     assert driver.reads[0][1].name == "LINEARIZABLE", "what was acknowledged before is in it"
 
 
-async def test_a_backup_that_cannot_be_read_on_breaks_the_connection(driver: FakeDriver) -> None:
+async def test_read_error_aborts_the_connection(driver: FakeDriver) -> None:
     driver.piece_failure = Failure(FailureCode.DEADLINE, "too slow")
     async with (
         serving(driver) as served,
@@ -44,7 +44,7 @@ async def test_a_backup_that_cannot_be_read_on_breaks_the_connection(driver: Fak
     assert driver.backups_ended == 1
 
 
-async def test_a_backup_that_cannot_be_made_is_a_problem(driver: FakeDriver) -> None:
+async def test_failure_to_create_a_backup_is_an_error_response(driver: FakeDriver) -> None:
     driver.failure = Failure(FailureCode.OVERLOADED, "4 backups are being read already")
     async with (
         serving(driver) as served,
@@ -55,7 +55,7 @@ async def test_a_backup_that_cannot_be_made_is_a_problem(driver: FakeDriver) -> 
         assert (await response.json())["code"] == "overloaded"
 
 
-async def test_head_makes_no_backup(driver: FakeDriver) -> None:
+async def test_head_creates_no_backup(driver: FakeDriver) -> None:
     async with (
         serving(driver) as served,
         aiohttp.ClientSession() as session,

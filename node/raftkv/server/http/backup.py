@@ -1,4 +1,4 @@
-"""The whole store at one revision, as a file that verifies itself; and a new cluster out of one."""
+"""Routes that download a backup, and that turn a node into a new cluster."""
 
 from typing import Final
 
@@ -26,16 +26,15 @@ from raftkv.server.http.members import ClusterId
 
 
 async def backup(service: Service, request: Request) -> Response:
-    """`GET` and `HEAD /v1/backup`.
+    """Stream a backup that holds every write acknowledged before the request.
 
-    Everything is in it that was acknowledged before the request came. The answer has a length,
-    so that a client knows a file that is cut short; its last bytes are a checksum of the rest.
+    Content-Length and the trailing checksum let the client detect a truncated file.
     """
     request.must_be_allowed(Admin())
     take.parse_query(request.query, ())
     await service.barrier(caller=request)
     if request.method == "HEAD":
-        return Response(200, _headers(service.revision))  # no reason to make one
+        return Response(200, _headers(service.revision))  # without creating a backup
     opened = await service.backup()
     headers = _headers(opened.snapshot.revision)
     headers["Content-Length"] = str(opened.snapshot.size_bytes)
@@ -51,20 +50,17 @@ def _headers(revision: int) -> dict[str, str]:
 
 
 class Restoration(msgspec.Struct):
-    """The cluster that the node is in, or will be after its next start."""
+    """The cluster that the node belongs to after its next start."""
 
     cluster_id: str
 
 
 async def restore(service: Service, request: Request) -> Response:
-    """`PUT /v1/cluster/restore`: the body is a backup, and this node is in no cluster.
-
-    It ends, and its next start makes the cluster that `X-RaftKV-Cluster` names.
-    """
+    """Accept a backup on an empty node. `X-RaftKV-Cluster` is the id of the cluster to create."""
     take.parse_query(request.query, ())
     refuse_guards(request.headers)
     if service.recovery is None or request.read_chunks is None:
-        raise Refused(p.CONFLICT, "nothing can be restored here")
+        raise Refused(p.CONFLICT, "this server cannot restore backups")
     cluster_id = request.headers.get("X-RaftKV-Cluster", "")
     length = request.headers.get("Content-Length")
     size = None if length is None else int(length)
@@ -73,26 +69,25 @@ async def restore(service: Service, request: Request) -> Response:
 
 
 class NewClusterBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of `POST /v1/cluster/recover`."""
+    """The id of the cluster to create."""
 
     cluster_id: ClusterId
 
 
 async def recover(service: Service, request: Request) -> Response:
-    """`POST /v1/cluster/recover`: the majority is lost for good, and this member goes on alone.
+    """Make this member continue alone, as a new cluster, after the majority is lost.
 
-    It ends, and its next start makes the new cluster of all that it has. `X-RaftKV-Cluster` names
-    the lost one, so that nobody does this to another cluster.
+    `X-RaftKV-Cluster` must name the lost cluster, so that the request cannot hit another one.
     """
     take.parse_query(request.query, ())
     refuse_guards(request.headers)
-    asked = decode_body(await request.read_body(JSON_BODY_BYTES_MAX), NewClusterBody)
+    body = decode_body(await request.read_body(JSON_BODY_BYTES_MAX), NewClusterBody)
     if "X-RaftKV-Cluster" not in request.headers:
-        raise Refused(p.BAD_HEADER, "X-RaftKV-Cluster names the cluster that is lost")
+        raise Refused(p.BAD_HEADER, "X-RaftKV-Cluster must name the lost cluster")
     if service.recovery is None:
-        raise Refused(p.CONFLICT, "no cluster can be begun here")
-    await service.recovery.force_new_cluster(asked.cluster_id)
-    return json_response(Restoration(asked.cluster_id))
+        raise Refused(p.CONFLICT, "this server cannot create clusters")
+    await service.recovery.force_new_cluster(body.cluster_id)
+    return json_response(Restoration(body.cluster_id))
 
 
 ROUTES: Final = (
@@ -101,7 +96,7 @@ ROUTES: Final = (
         "/v1/backup",
         CLIENT | ADMIN,
         backup,
-        "the whole store at one revision",
+        "download a backup of the whole store at one revision",
         {200: {BYTES: "binary"}},
         problems=(p.DEADLINE, p.NO_LEADER, p.UNINITIALISED, p.STOPPING),
         answer_headers=("Content-Disposition",),
@@ -111,7 +106,7 @@ ROUTES: Final = (
         "/v1/cluster/restore",
         ADMIN,
         restore,
-        "found a cluster on this node out of a backup; the node ends, and its next start does it",
+        "upload a backup or etcd snapshot; the node exits, and creates a cluster when restarted",
         {200: {JSON: Restoration}},
         body="binary",
         problems=(p.BAD_HEADER, p.BAD_BODY, p.CONFLICT, p.QUOTA),
@@ -122,8 +117,7 @@ ROUTES: Final = (
         "/v1/cluster/recover",
         ADMIN,
         recover,
-        "leave a cluster whose majority is lost for good, and begin a new one with what this node "
-        "has; the node ends, and its next start does it",
+        "abandon a lost cluster; the node exits, and creates one from its data when restarted",
         {200: {JSON: Restoration}},
         body=NewClusterBody,
         example={"cluster_id": "c2"},
