@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: 7ca972b634fbd90e
+    raftkv.io/schema: a23c73d8f631a202
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -225,6 +225,60 @@ spec:
                   heartbeatIntervalMs: 80
                   electionTimeoutMs: 300
                   snapshotMinBytes: 64Mi
+              settings:
+                type: object
+                description: The flags of `raftkv node` with the same names. A change triggers a rolling
+                  restart.
+                properties:
+                  maxValueBytes:
+                    anyOf:
+                    - type: integer
+                    - type: string
+                    x-kubernetes-int-or-string: true
+                    description: The largest value that is accepted, such as 4Mi.
+                    maxLength: 32
+                    x-kubernetes-validations:
+                    - rule: 'type(self) == int ? self >= 1 && self <= 16777216 : self.matches(r''^[0-9]+(\.[0-9]+)?([KMGTPE]i|[mkMGTPE])?$'')
+                        && quantity(self).compareTo(quantity(''1'')) >= 0 && quantity(self).compareTo(quantity(''16Mi''))
+                        <= 0'
+                      message: must be a size from 1 to 16Mi
+                  maxTxnOps:
+                    type: integer
+                    format: int64
+                    minimum: 1
+                    maximum: 10000
+                    nullable: true
+                  maxWatchers:
+                    type: integer
+                    format: int64
+                    minimum: 0
+                    maximum: 1000000
+                    nullable: true
+                  logLevel:
+                    type: string
+                    enum:
+                    - debug
+                    - info
+                    - warning
+                    - error
+                  logFormat:
+                    type: string
+                    enum:
+                    - text
+                    - json
+              inheritedMetadata:
+                type: object
+                description: Added to every object, pod and claim of the cluster. A change triggers a
+                  rolling restart.
+                properties:
+                  labels:
+                    type: object
+                    additionalProperties:
+                      type: string
+                  annotations:
+                    type: object
+                    additionalProperties:
+                      type: string
               service:
                 type: object
                 description: The client Service.
@@ -372,6 +426,63 @@ spec:
                     type: string
                     nullable: true
                     description: ServiceAccount of the pods, for workload identity.
+                  resources:
+                    type: object
+                    description: Resources of these pods.
+                    properties:
+                      requests:
+                        type: object
+                        additionalProperties:
+                          anyOf:
+                          - type: integer
+                          - type: string
+                          x-kubernetes-int-or-string: true
+                        default:
+                          cpu: 100m
+                          memory: 128Mi
+                      limits:
+                        type: object
+                        additionalProperties:
+                          anyOf:
+                          - type: integer
+                          - type: string
+                          x-kubernetes-int-or-string: true
+                    default:
+                      requests:
+                        cpu: 100m
+                        memory: 128Mi
+                  podTemplate:
+                    type: object
+                    description: Additions to these pods. They also get the labels, annotations, nodeSelector
+                      and tolerations of spec.podTemplate, unless overridden here.
+                    properties:
+                      labels:
+                        type: object
+                        additionalProperties:
+                          type: string
+                      annotations:
+                        type: object
+                        additionalProperties:
+                          type: string
+                      affinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                      tolerations:
+                        type: array
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                      topologySpreadConstraints:
+                        type: array
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        type: string
                   to:
                     type: string
                     maxLength: 1024
@@ -396,6 +507,21 @@ spec:
                     maximum: 10000
                     description: Number of verified backups to keep.
                     default: 14
+                  keepFor:
+                    type: string
+                    pattern: ^[1-9][0-9]{0,4}[hd]$
+                    nullable: true
+                    description: Also keep the backups needed to restore this period, such as 30d.
+                  suspend:
+                    type: boolean
+                    description: Stop scheduled backups. Continuous archiving is not affected.
+                    default: false
+                  scratchSize:
+                    type: string
+                    pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i|[mkMGTPE])?$
+                    maxLength: 32
+                    nullable: true
+                    description: Size of the volume for the test restore. Defaults to storage.size.
                   continuous:
                     type: boolean
                     description: Archive every change continuously, for point-in-time recovery. Runs one
@@ -417,6 +543,63 @@ spec:
                     type: string
                     nullable: true
                     description: ServiceAccount of the pods, for workload identity.
+                  resources:
+                    type: object
+                    description: Resources of these pods.
+                    properties:
+                      requests:
+                        type: object
+                        additionalProperties:
+                          anyOf:
+                          - type: integer
+                          - type: string
+                          x-kubernetes-int-or-string: true
+                        default:
+                          cpu: 100m
+                          memory: 128Mi
+                      limits:
+                        type: object
+                        additionalProperties:
+                          anyOf:
+                          - type: integer
+                          - type: string
+                          x-kubernetes-int-or-string: true
+                    default:
+                      requests:
+                        cpu: 100m
+                        memory: 128Mi
+                  podTemplate:
+                    type: object
+                    description: Additions to these pods. They also get the labels, annotations, nodeSelector
+                      and tolerations of spec.podTemplate, unless overridden here.
+                    properties:
+                      labels:
+                        type: object
+                        additionalProperties:
+                          type: string
+                      annotations:
+                        type: object
+                        additionalProperties:
+                          type: string
+                      affinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                      tolerations:
+                        type: array
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                      topologySpreadConstraints:
+                        type: array
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        type: string
                   from:
                     type: string
                     maxLength: 1024
@@ -431,6 +614,10 @@ spec:
                     nullable: true
                     description: The point in time to restore. Defaults to the latest state.
                     format: date-time
+                  optional:
+                    type: boolean
+                    description: Start empty if the folder holds no backup, instead of failing.
+                    default: false
                   discardNewer:
                     type: string
                     pattern: ^[0-9a-f]{8,32}$
@@ -465,6 +652,15 @@ spec:
                     maxLength: 253
                     description: A Secret with tls.crt and tls.key, served to clients that connect by
                       a name other than those of the Services.
+                  secretForServices:
+                    type: boolean
+                    nullable: true
+                    description: Serve the certificate of secretName for the client Service's names too.
+                  clientCA:
+                    type: string
+                    pattern: '-----BEGIN CERTIFICATE-----'
+                    maxLength: 65536
+                    description: The CA certificates, in PEM format, that verify client certificates.
                   rotateAt:
                     type: string
                     description: Change this value to rotate the CA without downtime.
@@ -472,11 +668,15 @@ spec:
                 x-kubernetes-validations:
                 - rule: has(self.mode) || !(has(self.secretName) || has(self.rotateAt))
                   message: 'tls.secretName and tls.rotateAt need tls.mode: set it to Optional or Required'
+                - rule: has(self.mode) || !has(self.clientCA)
+                  message: 'tls.clientCA needs tls.mode: set it to Optional or Required'
+                - rule: has(self.secretName) || !has(self.secretForServices) || !self.secretForServices
+                  message: tls.secretForServices needs tls.secretName
               access:
                 type: array
                 items:
                   type: object
-                  description: The permissions of one ServiceAccount or static token.
+                  description: The permissions of one ServiceAccount, static token or client certificate.
                   properties:
                     serviceAccount:
                       type: string
@@ -488,6 +688,11 @@ spec:
                       pattern: ^[0-9a-fA-F]{64}$
                       maxLength: 64
                       description: 'Hash of a static token: printf %s "$TOKEN" | sha256sum.'
+                    commonName:
+                      type: string
+                      minLength: 1
+                      maxLength: 256
+                      description: The common name of a client certificate issued by tls.clientCA.
                     role:
                       type: string
                       enum:
@@ -501,8 +706,9 @@ spec:
                   required:
                   - role
                   x-kubernetes-validations:
-                  - rule: has(self.serviceAccount) != has(self.tokenSHA256)
-                    message: each grant in access needs either serviceAccount or tokenSHA256
+                  - rule: '[has(self.serviceAccount), has(self.tokenSHA256), has(self.commonName)].exists_one(x,
+                      x)'
+                    message: each grant in access needs either serviceAccount or tokenSHA256 or commonName
                   - rule: self.role != 'admin' || !has(self.prefix) || size(self.prefix) == 0
                     message: the admin role applies to the whole cluster and cannot have a prefix
                 maxItems: 256
@@ -527,6 +733,9 @@ spec:
             - rule: '!has(self.access) || dyn(self.access) == null || (has(self.tls) && has(self.tls.mode)
                 && self.tls.mode != ''Disabled'')'
               message: access needs tls.mode Optional or Required, or tokens would be sent in clear text
+            - rule: '!has(self.access) || dyn(self.access) == null || !self.access.exists(grant, has(grant.commonName))
+                || (has(self.tls) && has(self.tls.clientCA))'
+              message: a grant with commonName needs tls.clientCA
           status:
             type: object
             description: 'The observed state of the cluster.
@@ -757,6 +966,35 @@ spec:
                     - message
                     - since
                     nullable: true
+                  restorableFrom:
+                    type: string
+                    nullable: true
+                    description: The earliest time that is known to be restorable.
+                  restorableUntil:
+                    type: string
+                    nullable: true
+                    description: The latest restorable time. Absent while archiving is up to date.
+                nullable: true
+              restore:
+                type: object
+                description: The backup that the cluster was restored from, or why the last attempt failed.
+                properties:
+                  url:
+                    type: string
+                    nullable: true
+                  sourceClusterID:
+                    type: string
+                    nullable: true
+                  sourceRevision:
+                    type: integer
+                    format: int64
+                    nullable: true
+                  restoredTo:
+                    type: string
+                    nullable: true
+                  failure:
+                    type: string
+                    nullable: true
                 nullable: true
               recovery:
                 type: object
@@ -815,6 +1053,12 @@ spec:
                         at:
                           type: string
                           format: date-time
+                        retained:
+                          type: boolean
+                          description: The Secret outlives the cluster.
+                        shortNames:
+                          type: boolean
+                          description: The CA may also issue for POD.NAME-peers[.NAMESPACE].
                         retiredAt:
                           type: string
                           nullable: true

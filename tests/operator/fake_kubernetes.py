@@ -146,20 +146,43 @@ class FakeKubernetes:
         """Create one pod per Job. The test decides how it ends."""
         for job in self.of("jobs"):
             name = f"{job['metadata']['name']}-x7k2p"
-            if self.get("pods", name) is None:
+            job["metadata"].setdefault("creationTimestamp", f"{self.now():%Y-%m-%dT%H:%M:%SZ}")
+            if job["metadata"]["name"] in self.refused_pods:
+                self.warn(job, "FailedCreate", self.refused_pods[job["metadata"]["name"]])
+            elif self.get("pods", name) is None and "status" not in job:
                 labels = job["spec"]["template"]["metadata"]["labels"]
                 owner = {"kind": "Job", "uid": job["metadata"]["uid"], "controller": True}
                 metadata = {"name": name, "namespace": "default", "labels": labels}
-                status = {"conditions": [{"type": "Ready", "status": "False"}]}
-                pod = {"metadata": {**metadata, "ownerReferences": [owner]}, "status": status}
+                metadata["creationTimestamp"] = job["metadata"]["creationTimestamp"]
+                pod = {
+                    "kind": "Pod",
+                    "metadata": {**metadata, "ownerReferences": [owner]},
+                    "spec": job["spec"]["template"]["spec"],
+                    "status": {"conditions": [{"type": "Ready", "status": "False"}]},
+                }
                 self.put("pods", pod)
+
+    def start_backup(self, name: str = "now") -> JsonObject:
+        """Create a Job from the CronJob, as `kubectl create job --from` does."""
+        (cron_job,) = self.of("cronjobs")
+        template = cron_job["spec"]["jobTemplate"]
+        owner = {"kind": "CronJob", "uid": cron_job["metadata"]["uid"], "controller": True}
+        metadata = {"name": name, "namespace": "default", "ownerReferences": [owner]}
+        job = {"kind": "Job", "metadata": template["metadata"] | metadata, "spec": template["spec"]}
+        self.put("jobs", job)
+        self.run_jobs()
+        return self.objects["jobs", "default", name]
 
     def warn(self, item: JsonObject, reason: str, message: str) -> None:
         """Post a Warning Event about ``item``, as Kubernetes' controllers do."""
         metadata = item["metadata"]
         event = {
             "metadata": {"name": f"{metadata['name']}.{reason}", "namespace": "default"},
-            "involvedObject": {"uid": metadata["uid"]},
+            "involvedObject": {
+                "uid": metadata["uid"],
+                "kind": item.get("kind"),
+                "name": metadata["name"],
+            },
             "type": "Warning",
             "reason": reason,
             "message": message,

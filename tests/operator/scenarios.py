@@ -211,6 +211,14 @@ def require_tokens(world: World) -> None:
     world.apply_cluster(tls={"mode": "Required"}, access=[{"serviceAccount": "a", "role": "read"}])
 
 
+def stall_backup(world: World) -> None:
+    """A quota refuses a backup's pod, and the spec is then changed."""
+    world.kubernetes.refused_pods["now"] = "exceeded quota"
+    world.kubernetes.start_backup()
+    world.now += timedelta(minutes=1)
+    world.apply_cluster(backup={"to": "s3://other"})
+
+
 OPTIONAL = {"tls": {"mode": "Optional"}}
 DISABLED = {"tls": {"mode": "Disabled"}}
 # Longer than any wait in a TLS change.
@@ -294,6 +302,11 @@ SCENARIOS = {
     ),
     "authority-lost": Scenario(OPTIONAL, lose_secret, settled(3), idle=TEN_MINUTES),
     "access": Scenario({}, require_tokens, settled(3)),
+    "stalled-backup": Scenario(
+        {"backup": {"to": "s3://backups"}},
+        stall_backup,
+        settled(3, deleted=lambda world: world.kubernetes.of("jobs") == []),
+    ),
     "growth": Scenario({}, apply(storage={"size": "2Gi"}), settled(3, grown=grown)),
 }
 

@@ -19,7 +19,7 @@ SPEC = build_crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properti
 def fields(schema: dict[str, Any], path: str) -> Iterator[str]:
     """The paths of all fields that have no fields of their own."""
     properties = schema.get("properties")
-    if not properties:
+    if not properties or re.fullmatch(r"spec\.\w+\.(podTemplate|resources)", path):
         yield path
         return
     for name, inner in properties.items():

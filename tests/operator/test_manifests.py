@@ -1,6 +1,7 @@
 """The generated files agree with their sources: types, CRD, chart, plain manifests."""
 
 import json
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -90,9 +91,11 @@ def test_schema_is_closed_except_for_kubernetes_types() -> None:
         path for path, schema in schemas(ROOT) if "x-kubernetes-preserve-unknown-fields" in schema
     }
     assert is_open == {
-        ".spec.podTemplate.affinity",
-        ".spec.podTemplate.tolerations[]",
-        ".spec.podTemplate.topologySpreadConstraints[]",
+        *(
+            f"{parent}.podTemplate.{name}"
+            for parent in (".spec", ".spec.backup", ".spec.restore")
+            for name in ("affinity", "tolerations[]", "topologySpreadConstraints[]")
+        ),
         ".spec.networkPolicy.clientFrom[]",
         ".spec.networkPolicy.metricsFrom[]",
     }
@@ -320,3 +323,22 @@ def test_the_notes_can_be_pasted() -> None:
     notes = (rendered.CHART / "templates" / "NOTES.txt").read_text().splitlines()
     assert any(line.endswith("<<'YAML'") for line in notes)
     assert "YAML" in notes
+
+
+@NEEDS_HELM
+@pytest.mark.parametrize("release", ["e7c7c86", "5fe8548"])
+def test_chart_renders_with_only_the_values_of_a_release(release: str, tmp_path: Path) -> None:
+    """`helm upgrade --reuse-values` replaces the chart's defaults with the release's values."""
+    command = ["git", "show", f"{release}:charts/raftkv-operator/values.yaml"]
+    values = subprocess.run(command, cwd=rendered.ROOT, capture_output=True, check=False)
+    if values.returncode != 0:
+        pytest.skip("the clone lacks the released commits")
+    chart = shutil.copytree(rendered.CHART, tmp_path / "chart")
+    (chart / "values.yaml").write_bytes(values.stdout)
+    everything = "serviceMonitor.enabled=true,prometheusRule.enabled=true,dashboards.enabled=true"
+    command = ["helm", "template", "raftkv", str(chart), "--set", everything]
+    text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    items = {item["kind"]: item for item in yaml.safe_load_all(text) if item}
+    pod = items["Deployment"]["spec"]["template"]["spec"]
+    assert pod["serviceAccountName"] == items["ServiceAccount"]["metadata"]["name"]
+    assert {"name": "RAFTKV_OPERATOR_OPENSHIFT", "value": "auto"} in pod["containers"][0]["env"]

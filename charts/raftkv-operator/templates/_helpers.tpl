@@ -12,8 +12,10 @@
 {{- end -}}
 {{- end -}}
 
+{{- /* `helm upgrade --reuse-values` omits every value that the earlier release did not have, so
+       templates must work without the newer ones. */ -}}
 {{- define "raftkv-operator.serviceAccountName" -}}
-{{- .Values.serviceAccount.name | default (include "raftkv-operator.fullname" .) -}}
+{{- (.Values.serviceAccount).name | default (include "raftkv-operator.fullname" .) -}}
 {{- end -}}
 
 {{- define "raftkv-operator.image" -}}
@@ -34,12 +36,12 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 
 {{- /* Our labels take precedence, because selectors depend on them. */ -}}
 {{- define "raftkv-operator.labels" -}}
-{{- toYaml (merge (include "raftkv-operator.ownLabels" . | fromYaml) .Values.commonLabels) -}}
+{{- toYaml (merge (include "raftkv-operator.ownLabels" . | fromYaml) (.Values.commonLabels | default dict)) -}}
 {{- end -}}
 
 {{- /* The common labels plus those of one object: (list $ .Values.podLabels) */ -}}
 {{- define "raftkv-operator.labelsAnd" -}}
-{{- toYaml (merge (include "raftkv-operator.ownLabels" (first .) | fromYaml) (last .) (first .).Values.commonLabels) -}}
+{{- toYaml (merge (include "raftkv-operator.ownLabels" (first .) | fromYaml) (last . | default dict) ((first .).Values.commonLabels | default dict)) -}}
 {{- end -}}
 
 {{- /* Permissions in each watched namespace. Secrets can only be created: patch and delete would
@@ -87,7 +89,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
   verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [batch]
   resources: [jobs]
-  verbs: [create]
+  verbs: [get, list, watch, create, delete]
 - apiGroups: [monitoring.coreos.com]
   resources: [podmonitors]
   verbs: [get, list, watch, create, patch, delete]

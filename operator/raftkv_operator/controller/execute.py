@@ -19,7 +19,7 @@ from raftkv_operator.kube.lease import Gate
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names
-from raftkv_operator.model.api import parse_status, to_json
+from raftkv_operator.model.api import parse_cluster, parse_status, to_json
 from raftkv_operator.model.errors import (
     ConflictError,
     ForbiddenError,
@@ -37,6 +37,7 @@ from raftkv_operator.planner.actions import (
     AddLearner,
     Apply,
     Bootstrap,
+    CleanUp,
     CreateCa,
     Delete,
     DeleteClaim,
@@ -163,7 +164,7 @@ class Executor:
                 cache.put(result, applied=item)
             case Delete(kind=kind, name=name, uid=uid):
                 await self._kube.delete(_OWNED[kind], namespace, name, uid=uid)
-            case ReplacePod() | StopPod() | DiscardPod() | RefreshPod():
+            case ReplacePod() | StopPod() | DiscardPod() | RefreshPod() | CleanUp():
                 await self._change_pod(namespace, action)
             case DeleteClaim() | GrowClaim() | OwnClaim() | OrphanStatefulSet():
                 await self._change_storage(namespace, action)
@@ -244,13 +245,16 @@ class Executor:
                 assert_never(action)
 
     async def _change_pod(
-        self, namespace: str, action: ReplacePod | StopPod | DiscardPod | RefreshPod
+        self, namespace: str, action: ReplacePod | StopPod | DiscardPod | RefreshPod | CleanUp
     ) -> None:
         if isinstance(action, RefreshPod):
             metadata = {"annotations": {names.ANNOTATION_ACCESS_HASH: action.access_hash}}
             await self._kube.merge(
                 POD, namespace, action.name, {"metadata": metadata}, uid=action.uid
             )
+        elif isinstance(action, CleanUp):
+            kind = JOB if action.kind == JOB.name else POD
+            await self._kube.delete(kind, namespace, action.name, uid=action.uid)
         else:
             is_forced = isinstance(action, DiscardPod)
             await self._kube.delete(
@@ -268,8 +272,12 @@ class Executor:
             case GrowClaim(size=size):
                 change = {"spec": {"resources": {"requests": {"storage": size}}}}
                 await self._kube.merge(CLAIM, namespace, name, change, uid=uid)
-            case OwnClaim(owners=owners, annotations=annotations):
-                metadata = {"ownerReferences": list(owners), "annotations": annotations}
+            case OwnClaim(owners=owners, annotations=annotations, labels=labels):
+                metadata = {
+                    "ownerReferences": list(owners),
+                    "annotations": annotations,
+                    "labels": labels,
+                }
                 await self._kube.merge(CLAIM, namespace, name, {"metadata": metadata}, uid=uid)
             case OrphanStatefulSet():
                 await self._kube.delete(
@@ -287,16 +295,17 @@ class Executor:
             await self._kube.create(JOB, action.job)
 
     async def _create_ca(self, body: JsonObject, action: CreateCa) -> None:
-        """Create the CA's Secret, owned by the cluster."""
-        metadata = body["metadata"]
+        """Create the CA's Secret. Like the claims, it outlives the cluster by default."""
+        cluster = parse_cluster(body)
+        owners = [] if cluster.retains_data else [names.owner_reference(cluster.name, cluster.uid)]
         secret = {
             "apiVersion": SECRET.api_version,
             "kind": SECRET.name,
             "metadata": {
                 "name": action.secret,
-                "namespace": metadata["namespace"],
-                "labels": names.labels(metadata["name"]),
-                "ownerReferences": [names.owner_reference(metadata["name"], metadata["uid"])],
+                "namespace": cluster.namespace,
+                **cluster.metadata(names.labels(cluster.name), names.ARGO_ANNOTATIONS),
+                "ownerReferences": owners,
             },
             "type": f"{names.GROUP}/ca",
             "immutable": True,
@@ -387,7 +396,7 @@ def _starts_pods(action: Apply) -> bool:
 
 def _is_about_the_object(action: Action, error: Exception) -> bool:
     """Return whether only this object was rejected, so that the other actions can proceed."""
-    is_object = isinstance(action, Apply | Delete | GrowClaim | OwnClaim | RefreshPod)
+    is_object = isinstance(action, Apply | Delete | GrowClaim | OwnClaim | RefreshPod | CleanUp)
     return is_object and isinstance(error, RejectedError | ForbiddenError)
 
 

@@ -91,7 +91,7 @@ class Metrics:
         )
         self._backup_interval = Gauge(
             "raftkv_operator_backup_interval_seconds",
-            "Longest interval between two scheduled backups.",
+            "Longest interval in the schedule, among the next two backups.",
             _LABELS,
             registry=self.registry,
         )

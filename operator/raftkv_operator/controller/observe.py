@@ -10,6 +10,8 @@ import logging
 from contextlib import suppress
 from datetime import datetime
 
+from msgspec import structs
+
 from raftkv_operator.kube.clusters import ClusterKey
 from raftkv_operator.kube.endpoints import Endpoints, Routing
 from raftkv_operator.kube.pod_failures import PodFailures
@@ -50,6 +52,7 @@ from raftkv_operator.nodes.credentials import Identity
 from raftkv_operator.resources import (
     CLAIM,
     ENDPOINT_SLICE,
+    JOB,
     OWNED_KINDS,
     POD,
     POD_DISRUPTION_BUDGET,
@@ -97,7 +100,10 @@ async def observe(
     claims = await _claims(cluster, kube, caches)
     troubles = [await _trouble(pod, claims, pod_failures, now) for pod in pods]
     keys = await identity.keys(cluster, now)
-    return Observed(
+    job_cache = caches.of(JOB.name, cluster.namespace)
+    assert job_cache is not None
+    jobs = tuple(job_cache.of_cluster(cluster.namespace, cluster.name))
+    observed = Observed(
         objects=objects,
         pods=tuple(
             _pod_view(
@@ -127,7 +133,20 @@ async def observe(
         tokens=keys if isinstance(keys, TokenKeys) else None,
         tokens_refused=keys if isinstance(keys, str) else None,
         is_ca_lost=await secrets.is_gone(cluster, now, is_awaited=any(troubles)),
+        jobs=jobs,
     )
+    return structs.replace(observed, stalled=await _stalled(observed, pod_failures, now))
+
+
+async def _stalled(observed: Observed, failures: PodFailures, now: datetime) -> dict[str, str]:
+    """Return why Jobs and archiver pods cannot start, by UID."""
+    reasons = {
+        job["metadata"]["uid"]: await failures.of_job(job, observed.pods_of(job), now)
+        for job in observed.jobs
+    }
+    for pod in observed.archive_pods:
+        reasons[pod["metadata"]["uid"]] = await failures.of_stalled(pod, now)
+    return {uid: reason for uid, reason in reasons.items() if reason is not None}
 
 
 def _is_never_created(cluster: Cluster, kind: ResourceKind) -> bool:

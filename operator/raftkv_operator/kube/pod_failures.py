@@ -5,14 +5,15 @@ attached, appear only in Events. Events are read only while a pod is missing or 
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from msgspec import Struct
 
 from raftkv_operator.kube.rest import Kube
+from raftkv_operator.model import pod_status
 from raftkv_operator.model.errors import KubeError
-from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.objects import JsonObject, is_deleting, true_condition
 from raftkv_operator.model.pod_status import STARTING_SECONDS
 from raftkv_operator.resources import EVENT
 
@@ -23,6 +24,8 @@ _CACHE_SECONDS = 5.0
 _MISSING_SECONDS = 1.0
 _EXPIRE_SECONDS = 60.0
 _TEXT_MAX = 400
+# A backup, restore or archiver pod that has not started by then is explained in the status.
+_STALLED_SECONDS = 15.0
 
 
 class _Missing(Struct):
@@ -36,7 +39,7 @@ class _Cached(Struct, frozen=True):
 
 
 class PodFailures:
-    """Reads and briefly caches Warning Events, by the UID of the involved object."""
+    """Reads and briefly caches Warning Events, by the object that they are about."""
 
     def __init__(self, kube: Kube) -> None:
         self._kube = kube
@@ -83,24 +86,67 @@ class PodFailures:
             events = []
         return str(events[0].get("message", ""))[:_TEXT_MAX] if events else None
 
+    async def of_job(self, job: JsonObject, pods: list[JsonObject], now: datetime) -> str | None:
+        """Return why a Job with these ``pods`` makes no progress, if Kubernetes reports it."""
+        if true_condition(job, "Complete", "Failed") or _age_seconds(job, now) < _STALLED_SECONDS:
+            return None
+        active = [pod for pod in pods if pod_status.termination(pod) is None]
+        if active:
+            return await self.of_stalled(active[0], now)
+        # A Job whose pod is refused has no pod that is newer than the Event.
+        created = max((pod["metadata"].get("creationTimestamp", "") for pod in pods), default="")
+        for event in await self._warnings(job, now):
+            if event.get("reason") == "FailedCreate" and _last_time(event) >= created:
+                return str(event.get("message", ""))[:_TEXT_MAX]
+        return None
+
+    async def of_stalled(self, pod: JsonObject, now: datetime) -> str | None:
+        """Return why a pod does not start. A pod that is merely slow has no reason."""
+        if is_deleting(pod) or _age_seconds(pod, now) < _STALLED_SECONDS:
+            return None
+        trouble = pod_status.trouble(pod)
+        if not pod_status.is_pending(pod):
+            return trouble
+        # The pod's own condition has the scheduler's current message; its Events are older.
+        events = [
+            e for e in await self._warnings(pod, now) if e.get("reason") != "FailedScheduling"
+        ]
+        if not pod["spec"].get("nodeName"):
+            for claim in _claim_names(pod):
+                fields = f"involvedObject.kind=PersistentVolumeClaim,involvedObject.name={claim}"
+                events += await self._list(pod["metadata"]["namespace"], fields, now)
+        if events:
+            return f"{trouble or 'Pending'}: {str(events[0].get('message', ''))[:_TEXT_MAX]}"
+        return trouble if pod_status.is_stuck(pod, now.timestamp()) else None
+
     async def _warnings(self, item: JsonObject, now: datetime) -> list[JsonObject]:
-        """Return the Warning Events about ``item``, or none if they cannot be read."""
-        uid, namespace = item["metadata"]["uid"], item["metadata"]["namespace"]
+        metadata = item["metadata"]
+        return await self._list(metadata["namespace"], f"involvedObject.uid={metadata['uid']}", now)
+
+    async def _list(self, namespace: str, fields: str, now: datetime) -> list[JsonObject]:
+        """Return the matching Warning Events, newest first, or none if they cannot be read."""
         self._cache = {
             key: cached
             for key, cached in self._cache.items()
             if (now - cached.at).total_seconds() < _CACHE_SECONDS
         }
-        if uid not in self._cache:
+        key = f"{namespace}/{fields}"
+        if key not in self._cache:
             try:
-                events, _ = await self._kube.list(
-                    EVENT, namespace, fields=f"involvedObject.uid={uid},type=Warning"
-                )
+                events, _ = await self._kube.list(EVENT, namespace, fields=f"{fields},type=Warning")
             except KubeError:
                 events = []
             events.sort(key=_last_time, reverse=True)
-            self._cache[uid] = _Cached(now, events)
-        return self._cache[uid].events
+            self._cache[key] = _Cached(now, events)
+        return self._cache[key].events
+
+
+def _claim_names(pod: JsonObject) -> Iterator[str]:
+    for volume in pod["spec"].get("volumes") or ():
+        if "persistentVolumeClaim" in volume:
+            yield volume["persistentVolumeClaim"]["claimName"]
+        elif "ephemeral" in volume:
+            yield f"{pod['metadata']['name']}-{volume['name']}"
 
 
 def _last_time(event: JsonObject) -> str:

@@ -5,6 +5,7 @@ class that it validates.
 """
 
 import re
+from collections.abc import Mapping
 from enum import StrEnum
 from typing import Annotated, ClassVar, NamedTuple
 
@@ -173,6 +174,52 @@ class PodTemplateSpec(_Value, frozen=True, kw_only=True):
     priority_class_name: str = ""
 
 
+class InheritedMetadata(_Value, frozen=True, kw_only=True):
+    """Added to every object, pod and claim of the cluster. A change triggers a rolling restart."""
+
+    labels: dict[str, str] = field(default_factory=dict)
+    annotations: dict[str, str] = field(default_factory=dict)
+
+
+class LogLevel(StrEnum):
+    DEBUG = "debug"
+    INFO = "info"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class LogFormat(StrEnum):
+    TEXT = "text"
+    JSON = "json"
+
+
+class NodeSettings(_Value, frozen=True, kw_only=True):
+    """The flags of `raftkv node` with the same names. A change triggers a rolling restart."""
+
+    max_value_bytes: Annotated[
+        Quantity | None,
+        Meta(
+            description="The largest value that is accepted, such as 4Mi.",
+            extra_json_schema={
+                "maxLength": 32,
+                **_validated_by(
+                    Rule(
+                        "type(self) == int ? self >= 1 && self <= 16777216 : "
+                        f"self.matches(r'{QUANTITY_PATTERN}') && "
+                        "quantity(self).compareTo(quantity('1')) >= 0 && "
+                        "quantity(self).compareTo(quantity('16Mi')) <= 0",
+                        "must be a size from 1 to 16Mi",
+                    )
+                ),
+            },
+        ),
+    ] = None
+    max_txn_ops: Annotated[int, Meta(ge=1, le=10_000)] | None = None
+    max_watchers: Annotated[int, Meta(ge=0, le=1_000_000)] | None = None
+    log_level: LogLevel | None = None
+    log_format: LogFormat | None = None
+
+
 class PodDisruptionBudgetSpec(_Value, frozen=True, kw_only=True):
     """Limits evictions so that the cluster keeps its quorum."""
 
@@ -246,7 +293,7 @@ _STORE_URL = Annotated[
 
 
 class StoreAccess(_Value, frozen=True, kw_only=True):
-    """Credentials for the backup storage."""
+    """Settings of the pods that use the backup storage."""
 
     secret_name: Annotated[
         str | None,
@@ -258,6 +305,16 @@ class StoreAccess(_Value, frozen=True, kw_only=True):
     service_account_name: Annotated[
         str | None, Meta(description="ServiceAccount of the pods, for workload identity.")
     ] = None
+    resources: Annotated[ResourcesSpec, Meta(description="Resources of these pods.")] = field(
+        default_factory=ResourcesSpec
+    )
+    pod_template: Annotated[
+        PodTemplateSpec,
+        Meta(
+            description="Additions to these pods. They also get the labels, annotations, "
+            "nodeSelector and tolerations of spec.podTemplate, unless overridden here."
+        ),
+    ] = field(default_factory=PodTemplateSpec)
 
 
 class BackupSpec(StoreAccess, frozen=True, kw_only=True):
@@ -289,6 +346,17 @@ class BackupSpec(StoreAccess, frozen=True, kw_only=True):
     keep: Annotated[
         int, Meta(ge=1, le=10_000, description="Number of verified backups to keep.")
     ] = 14
+    keep_for: Annotated[
+        Annotated[str, Meta(pattern=r"^[1-9][0-9]{0,4}[hd]$")] | None,
+        Meta(description="Also keep the backups needed to restore this period, such as 30d."),
+    ] = None
+    suspend: Annotated[
+        bool, Meta(description="Stop scheduled backups. Continuous archiving is not affected.")
+    ] = False
+    scratch_size: Annotated[
+        Size | None,
+        Meta(description="Size of the volume for the test restore. Defaults to storage.size."),
+    ] = None
     continuous: Annotated[
         bool,
         Meta(
@@ -315,6 +383,9 @@ class RestoreSpec(StoreAccess, frozen=True, kw_only=True):
             extra_json_schema={"format": "date-time"},
         ),
     ] = None
+    optional: Annotated[
+        bool, Meta(description="Start empty if the folder holds no backup, instead of failing.")
+    ] = False
     discard_newer: Annotated[
         Annotated[str, Meta(pattern=r"^[0-9a-f]{8,32}$")] | None,
         Meta(
@@ -346,6 +417,14 @@ class TlsSpec(_Value, frozen=True, kw_only=True):
             "has(self.mode) || !(has(self.secretName) || has(self.rotateAt))",
             "tls.secretName and tls.rotateAt need tls.mode: set it to Optional or Required",
         ),
+        Rule(
+            "has(self.mode) || !has(self.clientCA)",
+            "tls.clientCA needs tls.mode: set it to Optional or Required",
+        ),
+        Rule(
+            "has(self.secretName) || !has(self.secretForServices) || !self.secretForServices",
+            "tls.secretForServices needs tls.secretName",
+        ),
     )
 
     mode: Annotated[
@@ -365,6 +444,18 @@ class TlsSpec(_Value, frozen=True, kw_only=True):
             max_length=253,
         ),
     ] = ""
+    secret_for_services: Annotated[
+        bool | None,
+        Meta(description="Serve the certificate of secretName for the client Service's names too."),
+    ] = None
+    client_ca: Annotated[
+        str,
+        Meta(
+            description="The CA certificates, in PEM format, that verify client certificates.",
+            pattern="-----BEGIN CERTIFICATE-----",
+            max_length=65536,
+        ),
+    ] = field(default="", name="clientCA")
     rotate_at: Annotated[
         str,
         Meta(
@@ -383,12 +474,13 @@ class GrantRole(StrEnum):
 
 
 class Grant(_Value, frozen=True, kw_only=True):
-    """The permissions of one ServiceAccount or static token."""
+    """The permissions of one ServiceAccount, static token or client certificate."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
         Rule(
-            "has(self.serviceAccount) != has(self.tokenSHA256)",
-            "each grant in access needs either serviceAccount or tokenSHA256",
+            "[has(self.serviceAccount), has(self.tokenSHA256), has(self.commonName)]"
+            ".exists_one(x, x)",
+            "each grant in access needs either serviceAccount or tokenSHA256 or commonName",
         ),
         Rule(
             "self.role != 'admin' || !has(self.prefix) || size(self.prefix) == 0",
@@ -412,6 +504,14 @@ class Grant(_Value, frozen=True, kw_only=True):
             max_length=64,
         ),
     ] = field(default="", name="tokenSHA256")
+    common_name: Annotated[
+        str,
+        Meta(
+            description="The common name of a client certificate issued by tls.clientCA.",
+            min_length=1,
+            max_length=256,
+        ),
+    ] = ""
     role: GrantRole
     prefix: Annotated[
         str, Meta(description="Limits the grant to keys with this prefix.", max_length=1024)
@@ -434,6 +534,12 @@ class Spec(_Value, frozen=True, kw_only=True):
             "(has(self.tls) && has(self.tls.mode) && self.tls.mode != 'Disabled')",
             "access needs tls.mode Optional or Required, or tokens would be sent in clear text",
         ),
+        Rule(
+            "!has(self.access) || dyn(self.access) == null || "
+            "!self.access.exists(grant, has(grant.commonName)) || "
+            "(has(self.tls) && has(self.tls.clientCA))",
+            "a grant with commonName needs tls.clientCA",
+        ),
     )
 
     replicas: Annotated[
@@ -453,6 +559,8 @@ class Spec(_Value, frozen=True, kw_only=True):
     storage: StorageSpec = StorageSpec()
     resources: ResourcesSpec = field(default_factory=ResourcesSpec)
     raft: RaftSpec = RaftSpec()
+    settings: NodeSettings = NodeSettings()
+    inherited_metadata: InheritedMetadata = field(default_factory=InheritedMetadata)
     service: ServiceSpec = field(default_factory=ServiceSpec)
     pod_template: PodTemplateSpec = field(default_factory=PodTemplateSpec)
     restart_at: Annotated[
@@ -547,6 +655,10 @@ class CaRecord(_StatusValue, frozen=True, kw_only=True):
     secret: str
     certificate: str
     at: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
+    retained: Annotated[bool, Meta(description="The Secret outlives the cluster.")] = False
+    short_names: Annotated[
+        bool, Meta(description="The CA may also issue for POD.NAME-peers[.NAMESPACE].")
+    ] = False
     retired_at: Annotated[
         str | None,
         Meta(
@@ -655,6 +767,23 @@ class BackupStatus(_StatusValue, frozen=True, kw_only=True):
     last_verified: VerifiedBackup | None = None
     last_failure: BackupFailure | None = None
     archive_gap: ArchiveGap | None = None
+    restorable_from: Annotated[
+        str | None, Meta(description="The earliest time that is known to be restorable.")
+    ] = None
+    restorable_until: Annotated[
+        str | None,
+        Meta(description="The latest restorable time. Absent while archiving is up to date."),
+    ] = None
+
+
+class RestoreStatus(_StatusValue, frozen=True, kw_only=True):
+    """The backup that the cluster was restored from, or why the last attempt failed."""
+
+    url: str | None = None
+    source_cluster_id: str | None = field(default=None, name="sourceClusterID")
+    source_revision: int | None = None
+    restored_to: str | None = None
+    failure: str | None = None
 
 
 class RecoveryStatus(_StatusValue, frozen=True, kw_only=True):
@@ -731,6 +860,7 @@ class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
         Meta(description="Members replaced after a machine failure in the last hour."),
     ] = ()
     backup: BackupStatus | None = None
+    restore: RestoreStatus | None = None
     recovery: RecoveryStatus | None = None
     tls: TlsStatus | None = None
     operation: OperationStatus | None = None
@@ -791,6 +921,29 @@ class Cluster(Struct, frozen=True, kw_only=True):
     is_deleting: bool
     spec: Spec
     status: ClusterStatus
+
+    def metadata(
+        self, labels: Mapping[str, str], annotations: Mapping[str, str] | None = None
+    ) -> JsonObject:
+        """Merge ``labels`` and ``annotations`` over the inherited ones, omitting empty maps."""
+        inherited = self.spec.inherited_metadata
+        merged = {
+            "labels": {**inherited.labels, **labels},
+            "annotations": {**inherited.annotations, **(annotations or {})},
+        }
+        return {name: values for name, values in merged.items() if values}
+
+    @property
+    def retains_data(self) -> bool:
+        return self.spec.storage.when_deleted is Retention.RETAIN
+
+    @property
+    def issuing_ca(self) -> CaRecord | None:
+        """The CA whose Secret the pod template mounts."""
+        tls = self.tls
+        if tls is None:
+            return None
+        return next((item for item in tls.authorities if item.secret == tls.secret), None)
 
     @property
     def tls_mode(self) -> TlsMode:

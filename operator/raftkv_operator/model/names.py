@@ -21,6 +21,8 @@ ANNOTATION_TEMPLATE_HASH = f"{GROUP}/template-hash"
 ANNOTATION_RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
 # On claims and their template: the size and class that the spec had at creation.
 ANNOTATION_STORAGE = f"{GROUP}/storage"
+# On claims: the CA, which a cluster that is recreated on these claims keeps using.
+ANNOTATION_CA = f"{GROUP}/ca"
 # On claims: Argo CD prunes objects that have an application's instance label but are not in its
 # repository.
 ARGO_ANNOTATIONS = {
@@ -201,6 +203,11 @@ def peer_domains(cluster: str, namespace: str, cluster_domain: str) -> tuple[str
     """Return the suffixes of the pods' DNS names."""
     domain = f"{peer_service(cluster)}.{namespace}.svc"
     return domain, f"{domain}.{cluster_domain}"
+
+
+def short_peer_domains(cluster: str, namespace: str) -> tuple[str, ...]:
+    """Return the suffixes that resolve through a pod's DNS search path."""
+    return peer_service(cluster), f"{peer_service(cluster)}.{namespace}"
 
 
 def audience(cluster: str, namespace: str) -> str:

@@ -80,3 +80,9 @@ def seconds_of(time: str) -> float:
 def time_text(seconds: float) -> str:
     """Convert Unix time to an RFC 3339 timestamp."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def true_condition(item: JsonObject, *types: str) -> JsonObject | None:
+    """Return a status condition of one of these types that is True."""
+    conditions = (item.get("status") or {}).get("conditions") or ()
+    return next((c for c in conditions if c["type"] in types and c["status"] == "True"), None)

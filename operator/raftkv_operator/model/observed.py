@@ -5,7 +5,13 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from raftkv_operator.model import names
-from raftkv_operator.model.objects import JsonObject, ObjectKey, is_deleting
+from raftkv_operator.model.objects import (
+    JsonObject,
+    ObjectKey,
+    is_controlled_by,
+    is_deleting,
+    labels_of,
+)
 
 UNINITIALISED = "uninitialised"
 RUNNING = "running"
@@ -150,6 +156,8 @@ class Observed(Struct, frozen=True, kw_only=True):
     backup_pods: tuple[JsonObject, ...] = ()
     restore_pods: tuple[JsonObject, ...] = ()
     archive_pods: tuple[JsonObject, ...] = ()
+    jobs: tuple[JsonObject, ...] = ()  # backups and restores
+    stalled: Mapping[str, str] = {}  # why a Job or an archiver pod cannot start, by its UID
     claims: Mapping[str, JsonObject] = {}  # volume claims with our labels, by name
     cluster_domain: str = "cluster.local"
     tokens: TokenKeys | None = None  # None if unavailable in this pass
@@ -162,6 +170,13 @@ class Observed(Struct, frozen=True, kw_only=True):
 
     def stateful_set(self, cluster: str) -> JsonObject | None:
         return self.get("StatefulSet", names.stateful_set(cluster))
+
+    def jobs_of(self, component: str) -> list[JsonObject]:
+        return [job for job in self.jobs if labels_of(job).get(names.LABEL_COMPONENT) == component]
+
+    def pods_of(self, job: JsonObject) -> list[JsonObject]:
+        pods = (*self.backup_pods, *self.restore_pods)
+        return [pod for pod in pods if is_controlled_by(pod, job["metadata"]["uid"])]
 
     def is_claim_terminating(self, pod: str) -> bool:
         """Return whether the pod's claim is terminating, so its data is lost when it stops."""

@@ -64,6 +64,19 @@ def describe_exit(terminated: JsonObject) -> str:
     return f"exited with code {code}" + (f": {cause}" if cause else "")
 
 
+def termination(pod: JsonObject, *earlier: str) -> JsonObject | None:
+    """Return how a backup or restore container ended, also checking ``earlier`` states."""
+    # An injected sidecar may come first in the list, and its exit says nothing about the work.
+    for container in _containers(pod):
+        if container.get("name", "backup") not in ("backup", "restore"):
+            continue
+        for state in ("state", *earlier):
+            ended = container.get(state, {}).get("terminated")
+            if ended is not None:
+                return dict(ended)
+    return None
+
+
 def is_starting(pod: JsonObject) -> bool:
     """Return whether a container has yet to pass its startup probe."""
     return any(container.get("started") is False for container in _containers(pod))

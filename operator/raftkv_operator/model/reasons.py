@@ -87,5 +87,8 @@ class Reason(StrEnum):
     NOT_CONFIGURED = "NotConfigured"
     NONE_YET = "NoneYet"
     FAILED = "Failed"
+    STALLED = "Stalled"
+    INVALID_SCHEDULE = "InvalidSchedule"
+    SUSPENDED = "Suspended"
     OVERDUE = "Overdue"
     ARCHIVE_GAP = "ArchiveGap"

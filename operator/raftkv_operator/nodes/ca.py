@@ -40,6 +40,7 @@ def generate_ca(cluster: str, namespace: str, *, cluster_domain: str, now: datet
     hosts = [
         *names.service_hosts(cluster, namespace, cluster_domain),
         *names.peer_domains(cluster, namespace, cluster_domain),
+        *names.short_peer_domains(cluster, namespace),
         "localhost",
     ]
     # DNS names only: BoringSSL (gRPC's C core, Envoy) rejects constraints on IP addresses.
@@ -91,19 +92,19 @@ class Secrets:
 
     def __init__(self, kube: Kube) -> None:
         self._kube = kube
-        self._checks: dict[tuple[str, str], _Check] = {}  # by namespace and name
+        self._checks: dict[tuple[str, str], _Check] = {}  # by cluster UID and name
 
     async def is_gone(self, cluster: Cluster, now: datetime, *, is_awaited: bool) -> bool:
         """Return whether the CA's Secret was deleted. ``is_awaited``: a pod fails to start."""
         if cluster.tls is None or cluster.tls.secret is None:
             return False
-        key = (cluster.namespace, cluster.tls.secret)
+        key = (cluster.uid, cluster.tls.secret)
         known = self._checks.get(key)
         interval = timedelta(seconds=_CHECK_SOON_SECONDS if is_awaited else _CHECK_SECONDS)
         if known is not None and now - known.at < interval:
             return known.is_gone
         try:
-            is_gone = not await self._kube.is_taken(SECRET, *key)
+            is_gone = not await self._kube.is_taken(SECRET, cluster.namespace, cluster.tls.secret)
         except KubeError:
             return False  # a rejected dry run proves nothing
         old = now - timedelta(seconds=2 * _CHECK_SECONDS)

@@ -44,6 +44,9 @@ def access_problems(cluster: Cluster, observed: Observed) -> list[Fault]:
     if observed.tokens_refused and any(item.service_account for item in cluster.spec.access or ()):
         text = f"ServiceAccounts in spec.access cannot authenticate: {observed.tokens_refused}"
         problems.append(Fault(Reason.TOKENS_UNAVAILABLE, text))
+    if cluster.spec.tls.client_ca and access_config_map.client_ca(cluster) is None:
+        text = "spec.tls.clientCA is not a valid PEM certificate; client certificates are ignored"
+        problems.append(Fault(Reason.INVALID_SPEC, text))
     rejecting = [pod for pod in observed.pods if pod.rejection is not None]
     if rejecting:
         text = (

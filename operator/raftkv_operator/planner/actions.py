@@ -99,6 +99,22 @@ class StartRestore(Struct, frozen=True):
     job: JsonObject
 
 
+class CleanUp(Struct, frozen=True, kw_only=True):
+    """Delete a Job or pod of a backup or restore."""
+
+    point: ClassVar[str] = "clean-up"
+
+    kind: str
+    name: str
+    uid: str
+    why: str
+
+    @classmethod
+    def of(cls, item: JsonObject, why: str) -> "CleanUp":
+        metadata = item["metadata"]
+        return cls(kind=item["kind"], name=metadata["name"], uid=metadata["uid"], why=why)
+
+
 class RecordHibernation(Struct, frozen=True):
     """Record the members before their pods are stopped."""
 
@@ -263,7 +279,7 @@ class GrowClaim(Struct, frozen=True, kw_only=True):
 
 
 class OwnClaim(Struct, frozen=True, kw_only=True):
-    """Set a claim's owner references according to `whenDeleted`."""
+    """Set a claim's owner references, labels and annotations."""
 
     point: ClassVar[str] = "own-claim"
 
@@ -271,6 +287,7 @@ class OwnClaim(Struct, frozen=True, kw_only=True):
     uid: str
     owners: tuple[JsonObject, ...]  # the complete new list
     annotations: dict[str, str] = {}  # merged into the existing ones
+    labels: dict[str, str] = {}
 
 
 class OrphanStatefulSet(Struct, frozen=True, kw_only=True):
@@ -321,6 +338,7 @@ Action = (
     | SetDrain
     | StopPod
     | RefreshPod
+    | CleanUp
     | DiscardPod
     | DeleteClaim
     | GrowClaim
@@ -426,6 +444,7 @@ def _describe_pod(
     | SetDrain
     | StopPod
     | RefreshPod
+    | CleanUp
     | DiscardPod
     | DeleteClaim
     | GrowClaim
@@ -441,6 +460,8 @@ def _describe_pod(
             return f"restart {action.name}"
         case RefreshPod():
             return f"refresh the access file of {action.name}"
+        case CleanUp():
+            return f"delete {action.kind} {action.name}: {action.why}"
         case DiscardPod():
             return f"discard pod {action.name}"
         case DeleteClaim():
@@ -448,7 +469,7 @@ def _describe_pod(
         case GrowClaim():
             return f"grow claim {action.name} to {action.size}"
         case OwnClaim():
-            return f"{'own' if action.owners else 'disown'} claim {action.name}"
+            return f"update the metadata of claim {action.name}"
         case OrphanStatefulSet():
             return f"recreate StatefulSet {action.name}, keeping its pods"
         case _:

@@ -1,11 +1,11 @@
-"""Derive the state of backups and restores from their pods.
+"""Derive the state of backups from their Jobs and pods, and delete those that are in the way.
 
 Each pod writes a JSON report as its termination message. Finished pods are deleted after an hour,
 so their results are kept in the status. `resources/backup_job.py` builds the workloads.
 """
 
 import json
-import re
+from collections.abc import Iterable, Iterator
 
 from msgspec import Struct, structs
 
@@ -17,61 +17,126 @@ from raftkv_operator.model.api import (
     Cluster,
     VerifiedBackup,
 )
-from raftkv_operator.model.objects import JsonObject, seconds_of, time_text
+from raftkv_operator.model.objects import (
+    JsonObject,
+    is_deleting,
+    seconds_of,
+    time_text,
+    true_condition,
+)
 from raftkv_operator.model.observed import Observed
-from raftkv_operator.model.pod_status import describe_exit, is_ready, trouble
-from raftkv_operator.model.reasons import Reason
-from raftkv_operator.planner.led_cluster import Fault
+from raftkv_operator.model.pod_status import describe_exit, is_ready, termination, trouble
+from raftkv_operator.model.schedule import due_times, schedule_error
+from raftkv_operator.planner.actions import CleanUp
 from raftkv_operator.resources import backup_job
 
-_HOUR = 3600.0
-_MESSAGE_MAX = 1000
+_MESSAGE_MAX = 2000
+_USAGE_EXIT_CODE = 2
 # The archiver starts with a full backup and a test restore.
 _ARCHIVE_START_SECONDS = 600.0
-_MACROS = {
-    "@hourly": _HOUR,
-    "@daily": 24 * _HOUR,
-    "@midnight": 24 * _HOUR,
-    "@weekly": 7 * 24 * _HOUR,
-    "@monthly": 31 * 24 * _HOUR,
-}
+# A due backup counts as missed after this long, or after half the time until the next one.
+_GRACE_SECONDS = 3600.0
 
 
 class Freshness(Struct, frozen=True):
-    """The time of the latest verified backup, and the expected interval."""
+    """The latest verified backup, compared with the schedule."""
 
     verified_seconds: float  # Unix time; before the first backup, when backups were enabled
-    interval_seconds: float  # the longest gap between two scheduled runs
-
-    @property
-    def overdue_seconds(self) -> float:
-        """The age at which two backups have been missed."""
-        return 2 * self.interval_seconds
+    interval_seconds: float  # the longer of the waits for the next two backups
+    overdue_at: float  # Unix time at which two backups have been missed
 
 
 def backup_status(cluster: Cluster, observed: Observed) -> BackupStatus | None:
-    """Merge the reports of existing backup pods into the recorded status."""
-    if cluster.spec.backup is None:
+    """Merge the reports of existing backup Jobs and pods into the recorded status."""
+    backup = cluster.spec.backup
+    if backup is None:
         return None
     known = cluster.status.backup or BackupStatus()
-    for pod in observed.backup_pods:
-        ended = _ended(pod)
-        if ended is None:
-            continue
-        at, report = str(ended.get("finishedAt") or ""), _report(ended)
-        if ended.get("exitCode") == 0 and "url" in report:
-            if known.last_verified is None or at > known.last_verified.at:
-                verified = VerifiedBackup(
+    failures = list(_job_failures(observed))
+    for ended in filter(None, map(termination, observed.backup_pods)):
+        at, report = str(ended.get("finishedAt") or ""), read_report(ended)
+        if ended.get("exitCode") != 0 or "url" not in report:
+            message = backup_job.public_urls(backup.to, failure_message(ended))
+            failures.append(BackupFailure(at=at, message=message))
+        elif known.last_verified is None or at > known.last_verified.at:
+            known = structs.replace(
+                known,
+                last_verified=VerifiedBackup(
                     at=at,
-                    url=backup_job.public_urls(cluster.spec.backup.to, str(report["url"])),
+                    url=backup_job.public_urls(backup.to, str(report["url"])),
                     revision=int(report.get("revision", 0)),
                     size_bytes=int(report.get("size_bytes", 0)),
-                )
-                known = structs.replace(known, last_verified=verified)
-        elif known.last_failure is None or at > known.last_failure.at:
-            failure = BackupFailure(at=at, message=_reason(ended, report))
+                ),
+                restorable_from=report.get("restorable_from"),
+                restorable_until=report.get("restorable_until"),
+            )
+    for failure in failures:
+        if known.last_failure is None or failure.at > known.last_failure.at:
             known = structs.replace(known, last_failure=failure)
-    return structs.replace(known, archive_gap=_archive_gap(cluster, observed))
+    known = structs.replace(known, archive_gap=_archive_gap(cluster, observed))
+    return _with_archived_range(known, observed)
+
+
+def _job_failures(observed: Observed) -> Iterator[BackupFailure]:
+    """Yield the failures that no pod reports, such as an exceeded deadline."""
+    for job in observed.jobs_of(names.BACKUP_COMPONENT):
+        failed = true_condition(job, "Failed")
+        if failed is not None and failed.get("reason") != "BackoffLimitExceeded":
+            message = f"Job {job['metadata']['name']}: {failed.get('message')}"
+            yield BackupFailure(at=failed["lastTransitionTime"], message=message)
+
+
+def _with_archived_range(known: BackupStatus, observed: Observed) -> BackupStatus:
+    """Extend the range that the last backup reported by what the archiver has covered."""
+    ready = next(filter(None, (true_condition(p, "Ready") for p in observed.archive_pods)), None)
+    if ready is not None:
+        start = known.restorable_from or ready.get("lastTransitionTime")
+        return structs.replace(known, restorable_from=start, restorable_until=None)
+    if known.restorable_from is None:
+        return known
+    reports = (read_report(termination(pod, "lastState") or {}) for pod in observed.archive_pods)
+    times = [
+        known.restorable_until or known.restorable_from,
+        *(report.get("archived_until") for report in reports),
+    ]
+    if known.restorable_until is None and known.last_verified is not None:
+        times.append(known.last_verified.at)
+    return structs.replace(known, restorable_until=max(filter(None, times), key=seconds_of))
+
+
+def stalled_backup(observed: Observed) -> str | None:
+    """Return why a backup Job cannot start, if one cannot."""
+    for job in observed.jobs_of(names.BACKUP_COMPONENT):
+        reason = observed.stalled.get(job["metadata"]["uid"])
+        if reason is not None:
+            return f"Job {job['metadata']['name']} cannot start: {reason}"
+    return None
+
+
+def invalid_schedule(cluster: Cluster) -> str | None:
+    backup = cluster.spec.backup
+    return None if backup is None or backup.schedule is None else schedule_error(backup.schedule)
+
+
+def clean_up(cluster: Cluster, observed: Observed) -> Iterator[CleanUp]:
+    """Delete stalled Jobs of an earlier spec, which block the schedule, and failed pods.
+
+    A failed pod holds its scratch claim. It is deleted once the status has its message.
+    """
+    cron_job = observed.get("CronJob", names.backup_job(cluster.name))
+    if cron_job is None:
+        return
+    current = backup_job.job_hash(cron_job["spec"]["jobTemplate"])
+    for job in observed.jobs_of(names.BACKUP_COMPONENT):
+        is_stalled = job["metadata"]["uid"] in observed.stalled
+        if is_stalled and backup_job.job_hash(job) != current and not is_deleting(job):
+            yield CleanUp.of(job, "it cannot start, and the spec has changed")
+    recorded = (cluster.status.backup or BackupStatus()).last_failure
+    for pod in observed.backup_pods:
+        ended = termination(pod) or {}
+        is_recorded = recorded is not None and str(ended.get("finishedAt") or "") <= recorded.at
+        if pod["status"].get("phase") == "Failed" and is_recorded and not is_deleting(pod):
+            yield CleanUp.of(pod, "it failed, and holds a scratch claim")
 
 
 def is_archived(observed: Observed) -> bool:
@@ -85,18 +150,20 @@ def _archive_gap(cluster: Cluster, observed: Observed) -> ArchiveGap | None:
     if deployment is None or cluster.spec.replicas == 0 or is_archived(observed):
         return None
     known = cluster.status.backup and cluster.status.backup.archive_gap
-    ends = [ended for pod in observed.archive_pods if (ended := _ended(pod, "lastState"))]
-    last = max(ends, key=lambda ended: str(ended.get("finishedAt")), default=None)
     since = _unavailable_since(deployment) or time_text(observed.now_seconds)
+    is_starting = observed.now_seconds - seconds_of(since) < _ARCHIVE_START_SECONDS
+    since = known.since if known else since
+    last = last_termination(observed.archive_pods, "lastState")
     if last is not None:
-        report = _report(last)
-        since = report.get("archived_until") or (known.since if known else since)
-        return ArchiveGap(since=str(since), message=_reason(last, report))
-    if observed.now_seconds - seconds_of(since) < _ARCHIVE_START_SECONDS:
-        return None
-    reasons = filter(None, map(trouble, observed.archive_pods))
-    message = next(reasons, f"the pod of the Deployment {names.archive(cluster.name)} is not ready")
-    return ArchiveGap(since=known.since if known else since, message=message)
+        since = str(read_report(last).get("archived_until") or since)
+        return ArchiveGap(since=since, message=failure_message(last))
+    reasons = [observed.stalled.get(pod["metadata"]["uid"]) for pod in observed.archive_pods]
+    reasons.append((true_condition(deployment, "ReplicaFailure") or {}).get("message"))
+    if not is_starting:
+        reasons += map(trouble, observed.archive_pods)
+        reasons.append(f"the pod of the Deployment {names.archive(cluster.name)} is not ready")
+    message = next(filter(None, reasons), None)
+    return None if message is None else ArchiveGap(since=since, message=message)
 
 
 def _unavailable_since(deployment: JsonObject) -> str:
@@ -107,73 +174,31 @@ def _unavailable_since(deployment: JsonObject) -> str:
     return str(next(found, since))
 
 
-def is_restoring(cluster: Cluster, observed: Observed, *, is_formed: bool) -> bool:
-    """Return whether the restore Job needs the first member's admin port.
-
-    It does until its pod exits, which is after the cluster has formed.
-    """
-    if cluster.spec.restore is None:
-        return False
-    return not is_formed or any(_ended(pod) is None for pod in observed.restore_pods)
-
-
-def restore_problems(cluster: Cluster, observed: Observed) -> list[Fault]:
-    """Return the reason why the restore failed, if it did."""
-    if cluster.spec.restore is None:
-        text = "spec.restore was removed before the restore finished: put it back"
-        return [Fault(Reason.RESTORE_FAILED, text)]
-    ends = [ended for pod in observed.restore_pods if (ended := _ended(pod)) is not None]
-    last = max(ends, key=lambda ended: str(ended.get("finishedAt")), default=None)
-    if last is None or last.get("exitCode") == 0:
-        return []
-    text = backup_job.public_urls(cluster.spec.restore.source, _reason(last, _report(last)))
-    return [Fault(Reason.RESTORE_FAILED, text)]
-
-
 def freshness(cluster: Cluster, observed: Observed) -> Freshness | None:
-    """Return None if backups are disabled or the CronJob does not exist yet."""
+    """Return None if no backups are scheduled."""
     backup = cluster.spec.backup
     job = observed.get("CronJob", names.backup_job(cluster.name))
-    if backup is None or job is None or cluster.spec.replicas == 0:
+    if backup is None or backup.suspend or job is None or cluster.spec.replicas == 0:
         return None
     since = str(job["metadata"].get("creationTimestamp") or "")
     status = backup_status(cluster, observed)
     if status is not None and status.last_verified is not None:
         since = status.last_verified.at
-    seconds = seconds_of(since) if since else observed.now_seconds
-    return Freshness(seconds, longest_pause_seconds(backup_job.schedule(cluster, backup)))
+    verified = seconds_of(since) if since else observed.now_seconds
+    try:  # the live schedule, which stays in force while the spec's is invalid
+        first, second, third = due_times(job["spec"]["schedule"], verified, 3)
+    except ValueError:
+        return None
+    grace = min(_GRACE_SECONDS, (third - second) / 2)
+    return Freshness(verified, max(second - first, first - verified), second + grace)
 
 
-def longest_pause_seconds(schedule: str) -> float:
-    """No less than what lies between two runs of a CronJob's schedule, roughly."""
-    if schedule.startswith("@every "):
-        units = {"h": _HOUR, "m": 60.0, "s": 1.0}
-        parts = re.findall(r"([0-9.]+)([hms])", schedule)
-        return sum(float(number) * units[unit] for number, unit in parts) or _HOUR
-    if schedule.startswith("@"):
-        return _MACROS.get(schedule, 366 * 24 * _HOUR)
-    fields = [field.replace("?", "*") for field in schedule.split()]
-    _, hour, day, month, weekday = (*fields, *"*****")[:5]
-    if month != "*":
-        return 366 * 24 * _HOUR
-    if day != "*":
-        return 31 * 24 * _HOUR
-    if weekday != "*":
-        return 7 * 24 * _HOUR
-    return _HOUR if hour == "*" else 24 * _HOUR
+def last_termination(pods: Iterable[JsonObject], *earlier: str) -> JsonObject | None:
+    ends = filter(None, (termination(pod, *earlier) for pod in pods))
+    return max(ends, key=lambda ended: str(ended.get("finishedAt")), default=None)
 
 
-def _ended(pod: JsonObject, *earlier: str) -> JsonObject | None:
-    """Return the container's terminated state, also checking the states named in ``earlier``."""
-    for container in pod.get("status", {}).get("containerStatuses") or ():
-        for state in ("state", *earlier):
-            ended = container.get(state, {}).get("terminated")
-            if ended is not None:
-                return dict(ended)
-    return None
-
-
-def _report(ended: JsonObject) -> JsonObject:
+def read_report(ended: JsonObject) -> JsonObject:
     try:
         report = json.loads(ended.get("message") or "")
     except ValueError:
@@ -181,10 +206,15 @@ def _report(ended: JsonObject) -> JsonObject:
     return report if isinstance(report, dict) else {}
 
 
-def _reason(ended: JsonObject, report: JsonObject) -> str:
+def failure_message(ended: JsonObject) -> str:
     """Return the failure message from the report, the log tail or the exit code."""
-    text = str(report.get("error") or ended.get("message") or "").strip()
+    error = read_report(ended).get("error")
+    log = str(ended.get("message") or "").strip()
+    text = str(error)[:_MESSAGE_MAX] if error else log[-_MESSAGE_MAX:]
+    if not error and ended.get("exitCode") == _USAGE_EXIT_CODE and "No such " in text:
+        cause = text[text.index("No such ") :]
+        return f"spec.image is too old for these settings; set a newer image ({cause})"
     reason = ended.get("reason")
     if reason not in (None, "Error", "Completed"):
         text = f"{reason}: {text}" if text else str(reason)
-    return text[-_MESSAGE_MAX:] or describe_exit(ended)
+    return text or describe_exit(ended)

@@ -18,11 +18,14 @@ certificates, then drop the old CA from the members and, a day later, from the c
 import hashlib
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 
+import msgspec
 from msgspec import structs
 
+from raftkv_operator.model import names
 from raftkv_operator.model.api import CaRecord, Cluster, TlsMode, TlsStatus
-from raftkv_operator.model.objects import seconds_of, time_text
+from raftkv_operator.model.objects import annotations_of, seconds_of, time_text
 from raftkv_operator.model.observed import NodeTls, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import Action, CreateCa, RecordTls
@@ -126,10 +129,43 @@ def _initialize(cluster: Cluster, observed: Observed, ca: CreateCa | None) -> tu
         return () if is_plain else (_record(cluster, observed, PLAIN, "spec.tls.mode is Disabled"),)
     if ca is None:
         return ()
+    # If the retained CA's Secret turns out to be gone, the next pass creates a new one.
+    retained = _retained_ca(cluster, observed) if tls is None else None
     tls = _with_ca(cluster, observed, ca, only=True)
     step = CONNECT_BY_TLS if observed.tokens is None else TLS_ONLY
+    if retained is not None:
+        tls = structs.replace(tls, step=step, secret=retained.secret, authorities=(retained,))
+        return (RecordTls(tls, "the volumes' cluster keeps its CA"),)
     tls = structs.replace(tls, step=step, secret=ca.secret)
     return ca, RecordTls(tls, "the initial members start with TLS")
+
+
+class _RetainedCa(msgspec.Struct):
+    """The annotation that lets a recreated cluster find its CA. Secrets cannot be read."""
+
+    audience: str  # a claim copied to another name or namespace cannot use the CA
+    ca: CaRecord
+
+
+def ca_annotations(cluster: Cluster) -> dict[str, str]:
+    """Return the annotation for the cluster's claims, if its CA outlives it."""
+    ca = cluster.issuing_ca
+    if ca is None or not ca.retained:
+        return {}
+    value = _RetainedCa(names.audience(cluster.name, cluster.namespace), ca)
+    return {names.ANNOTATION_CA: msgspec.json.encode(value).decode()}
+
+
+def _retained_ca(cluster: Cluster, observed: Observed) -> CaRecord | None:
+    found = []
+    for claim in observed.claims.values():
+        text = annotations_of(claim).get(names.ANNOTATION_CA, "")
+        with suppress(ValueError):  # absent or edited
+            value = msgspec.json.decode(text, type=_RetainedCa)
+            fingerprint(value.ca)
+            if value.audience == names.audience(cluster.name, cluster.namespace):
+                found.append((seconds_of(value.ca.at), value.ca))
+    return max(found, key=lambda item: item[0])[1] if found else None
 
 
 def _rescue(cluster: Cluster, observed: Observed, ca: CreateCa | None) -> tuple[Action, ...]:
@@ -292,17 +328,17 @@ def _rotate(led: LedCluster, tls: TlsStatus, ca: CreateCa | None) -> Step | None
 
 def _blockers(led: LedCluster, is_ready: Callable[[NodeTls | None], bool]) -> str | None:
     """List the members that block the next step, or return None if there are none."""
-    names: list[str] = []
+    found: list[str] = []
     old = too_old(led.cluster, led.observed)
     for member in (*led.voters, *led.learners):
         pod = led.pod_of(member)
         if pod is None or pod.node is None:
             why = led.observed.why_unresponsive(member.name) or "another volume"
-            names.append(f"{member.name} ({why})")
+            found.append(f"{member.name} ({why})")
         elif not is_ready(pod.node.tls):
             is_old = member.name in old
-            names.append(f"{member.name} (its image is too old)" if is_old else member.name)
-    return ", ".join(names) or None
+            found.append(f"{member.name} (its image is too old)" if is_old else member.name)
+    return ", ".join(found) or None
 
 
 def _tls_of(pod: PodView) -> NodeTls | None:
@@ -332,7 +368,13 @@ def _with_ca(
     """Add a CA to the TLS state, replacing the others if ``only`` is set."""
     now = time_text(observed.now_seconds)
     tls = cluster.status.tls or TlsStatus(mode=cluster.tls_mode, step=PLAIN, since=now)
-    new = CaRecord(secret=ca.secret, certificate=ca.certificate, at=now)
+    new = CaRecord(
+        secret=ca.secret,
+        certificate=ca.certificate,
+        at=now,
+        retained=cluster.retains_data,
+        short_names=True,
+    )
     return structs.replace(
         tls,
         mode=cluster.tls_mode,

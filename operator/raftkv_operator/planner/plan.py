@@ -19,14 +19,14 @@ from raftkv_operator.planner.access import access_problems, not_enforced, refres
 from raftkv_operator.planner.actions import (
     Action,
     Bootstrap,
+    CleanUp,
     CreateCa,
     RecordBootstrap,
     ReplacePod,
     SetDrain,
-    StartRestore,
     describe,
 )
-from raftkv_operator.planner.backups import is_restoring, restore_problems
+from raftkv_operator.planner.backups import clean_up, invalid_schedule
 from raftkv_operator.planner.bootstrap import (
     Adoptable,
     Foreign,
@@ -53,6 +53,7 @@ from raftkv_operator.planner.led_cluster import (
 )
 from raftkv_operator.planner.recovery import discard_old_members, recover
 from raftkv_operator.planner.repairs import name_conflict, removals, repairs
+from raftkv_operator.planner.restore import is_restoring, restore_problems, restore_step
 from raftkv_operator.planner.rolling import WAIT_FOR_POD, cure, roll
 from raftkv_operator.planner.scaling import desired_pods, newcomers, scale_down, scale_up
 from raftkv_operator.planner.storage import (
@@ -65,7 +66,7 @@ from raftkv_operator.planner.storage import (
     resizes,
     unfinished,
 )
-from raftkv_operator.resources import Targets, access_config_map, backup_job, desired_objects
+from raftkv_operator.resources import Targets, access_config_map, desired_objects
 from raftkv_operator.resources.stateful_set import live_template_hash, template_hash
 
 FORMING_WAIT_SECONDS = 1.0
@@ -84,6 +85,11 @@ class Plan(Struct, frozen=True, kw_only=True):
     ahead: tuple[str, ...] = ()  # descriptions of the upcoming steps
     held: tuple[str, ...] = ()  # steps skipped because the cluster is paused
     growing: str | None = None  # describes volumes that are still smaller than the spec
+
+    @property
+    def changes(self) -> list[Action]:
+        """The actions that bring the cluster closer to its spec, which excludes housekeeping."""
+        return [action for action in self.actions if not isinstance(action, CleanUp)]
 
 
 def plan(
@@ -114,7 +120,7 @@ def plan(
         formation=unpaused.formation,
         led=led,
         problems=unpaused.problems,
-        held=unpaused.ahead or tuple(map(describe, unpaused.actions)),
+        held=unpaused.ahead or tuple(map(describe, unpaused.changes)),
         growing=unpaused.growing,
     )
 
@@ -159,6 +165,8 @@ def _plan_all(
         ObjectKey("Deployment", names.archive(cluster.name)),
     }
     due = [item for item in desired if is_formed or key_of(item) not in later]
+    if invalid_schedule(cluster):  # an existing CronJob keeps its schedule
+        due = [item for item in due if item["kind"] != "CronJob"]
     repaired = repairs(observed, due)
     template = None if is_formed or repaired else new_template(cluster, observed, led)
     recreated = empty_claims(cluster, observed) if template is None else (template,)
@@ -176,6 +184,7 @@ def _plan_all(
         *_forming_step(cluster, observed, formation, new_cluster_id),
         *(() if is_held else change.actions),
         *(() if repaired or change.actions else refreshes(cluster, observed)),
+        *clean_up(cluster, observed),
     ]
     problems = _problems(cluster, observed, led, formation)
     return Plan(
@@ -379,7 +388,7 @@ def _forming_step(
             record = BootstrapRecord(cluster_id=cluster_id, members=members, adopted=True)
             return (RecordBootstrap(record),)
         case Unconfirmed(record=record) if record.restored:
-            return _restore(cluster, observed, record)
+            return restore_step(cluster, observed, record)
         case Unconfirmed(record=record):
             founder = observed.pod(record.members[0].pod)
             assert founder is not None
@@ -387,16 +396,6 @@ def _forming_step(
             return (Bootstrap(record, founder.name, founder.ip),)
         case Waiting() | Foreign() | TargetLost() | Formed():
             return ()
-
-
-def _restore(cluster: Cluster, observed: Observed, record: BootstrapRecord) -> tuple[Action, ...]:
-    """Start the restore Job. A failed Job expires and is then created again."""
-    restore = cluster.spec.restore
-    if restore is None or observed.restore_pods:
-        return ()
-    assigns_users = observed.assigns_users
-    job = backup_job.build_restore(cluster, restore, record, assigns_users=assigns_users)
-    return (StartRestore(job),)
 
 
 def _wait(cluster: Cluster, observed: Observed, formation: Formation) -> Wait | None:
@@ -468,6 +467,8 @@ def _problems(
             if observed.is_stuck(pod.name)
         ]
     problems += access_problems(cluster, observed)
+    if error := invalid_schedule(cluster):
+        problems.append(Fault(Reason.INVALID_SPEC, error))
     if cluster.spec.monitoring.pod_monitor and not observed.has_pod_monitors:
         text = "monitoring.podMonitor is set, but the PodMonitor CRD is not installed"
         problems.append(Fault(Reason.POD_MONITOR_UNKNOWN, text))

@@ -9,7 +9,13 @@ from decimal import Decimal
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster, Retention
-from raftkv_operator.model.objects import JsonObject, annotations_of, is_deleting, quantity
+from raftkv_operator.model.objects import (
+    JsonObject,
+    annotations_of,
+    is_deleting,
+    labels_of,
+    quantity,
+)
 from raftkv_operator.model.observed import UNINITIALISED, Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import (
@@ -21,6 +27,7 @@ from raftkv_operator.planner.actions import (
     StopPod,
 )
 from raftkv_operator.planner.bootstrap import is_quorum
+from raftkv_operator.planner.encryption import ca_annotations
 from raftkv_operator.planner.led_cluster import Fault, LedCluster
 from raftkv_operator.planner.scaling import desired_pods
 
@@ -181,24 +188,29 @@ def _capacity(claim: JsonObject) -> Decimal | None:
 
 
 def ownership(cluster: Cluster, observed: Observed) -> Iterator[OwnClaim]:
-    """Set owner references according to `whenDeleted`, and stop Argo CD from pruning claims."""
+    """Keep the claims' owner (`whenDeleted`), labels and annotations up to date."""
     ours = {
         "apiVersion": names.CLUSTER_KIND.api_version,
         "kind": names.CLUSTER_KIND.name,
         "name": cluster.name,
         "uid": cluster.uid,
     }
-    is_deleted_too = cluster.spec.storage.when_deleted is Retention.DELETE
+    is_deleted_too = not cluster.retains_data
+    inherited = cluster.spec.inherited_metadata
+    labels = {k: v for k, v in inherited.labels.items() if k not in names.labels(cluster.name)}
+    annotations = {**inherited.annotations, **ca_annotations(cluster)}
     for name, claim in sorted(observed.claims.items()):
         owners = [dict(item) for item in claim["metadata"].get("ownerReferences") or ()]
         others = [item for item in owners if item.get("uid") != cluster.uid]
         is_owned = len(others) < len(owners)
         present = annotations_of(claim)
         missing = {key: text for key, text in names.ARGO_ANNOTATIONS.items() if key not in present}
-        if (is_owned != is_deleted_too or missing) and not is_deleting(claim):
+        missing |= {key: text for key, text in annotations.items() if present.get(key) != text}
+        is_labelled = labels.items() <= labels_of(claim).items()
+        if (is_owned != is_deleted_too or missing or not is_labelled) and not is_deleting(claim):
             desired = (*others, ours) if is_deleted_too else tuple(others)
             uid = claim["metadata"]["uid"]
-            yield OwnClaim(name=name, uid=uid, owners=desired, annotations=missing)
+            yield OwnClaim(name=name, uid=uid, owners=desired, annotations=missing, labels=labels)
 
 
 def leftover(led: LedCluster) -> DeleteClaim | None:

@@ -46,7 +46,7 @@ CLAIM = ResourceKind("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
 # EndpointSlices inherit their Service's labels, so the same selector matches them.
 ENDPOINT_SLICE = ResourceKind("discovery.k8s.io/v1", "EndpointSlice", "endpointslices")
 EVENT = ResourceKind("v1", "Event", "events")
-WATCHED_KINDS = (POD, CLAIM, ENDPOINT_SLICE)
+WATCHED_KINDS = (POD, CLAIM, ENDPOINT_SLICE, JOB)
 
 OWNED_KINDS = (
     SERVICE_ACCOUNT,
@@ -186,7 +186,7 @@ def _finish(cluster: Cluster, item: JsonObject) -> JsonObject:
     """Add the namespace, labels, owner and applied hash that all owned objects share."""
     metadata = dict(item["metadata"])
     metadata["namespace"] = cluster.namespace
-    metadata["labels"] = names.labels(cluster.name)
+    metadata |= cluster.metadata(names.labels(cluster.name), metadata.get("annotations"))
     metadata["ownerReferences"] = [names.owner_reference(cluster.name, cluster.uid)]
     built = {**item, "metadata": metadata}
     metadata["annotations"] = {

@@ -9,6 +9,8 @@ import hashlib
 import json
 
 import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Cluster, Grant, GrantRole, TlsMode, TlsStatus
@@ -40,6 +42,8 @@ def build(
         "authorities": "".join(item.certificate for item in cas if item.retired_at is None),
         "grants": None,
     }
+    if cluster.uses_tls and (bundle := client_ca(cluster)):
+        access["client_authorities"] = bundle
     if tokens is not None:
         access["tokens"] = {
             "issuer": tokens.issuer,
@@ -81,6 +85,18 @@ def name(cluster: Cluster) -> str:
     return names.access_config_map(cluster.name)
 
 
+def client_ca(cluster: Cluster) -> str | None:
+    """Return the certificates in `tls.clientCA`, or None if it is unset or invalid.
+
+    An invalid bundle must not reach the nodes, which would then refuse to start.
+    """
+    try:
+        certificates = x509.load_pem_x509_certificates(cluster.spec.tls.client_ca.encode())
+    except ValueError:
+        return None
+    return b"".join(item.public_bytes(Encoding.PEM) for item in certificates).decode()
+
+
 def digest(config_map: JsonObject) -> str:
     """Hash the access file as a node does for its status."""
     return hashlib.sha256(_text(config_map).encode()).hexdigest()
@@ -118,6 +134,8 @@ def _grant(namespace: str, grant: Grant) -> JsonObject:
     if grant.service_account:
         owner, _, account = grant.service_account.rpartition("/")
         principal = {"subject": _subject(owner or namespace, account)}
+    elif grant.common_name:
+        principal = {"subject": f"cn:{grant.common_name}"}
     prefix = {"prefix": grant.prefix} if grant.prefix else {}
     return {**principal, "role": grant.role.value, **prefix}
 

@@ -6,8 +6,10 @@ Only these pods receive the storage credentials; the nodes and the operator neve
 
 import hashlib
 import re
+from copy import copy
 
 import msgspec
+from msgspec import structs
 
 from raftkv_operator.model import names
 from raftkv_operator.model.api import (
@@ -38,7 +40,8 @@ _ACCESS_WAIT = {"name": "RAFTKV_ACCESS_WAIT", "value": "3m"}
 
 def build(cluster: Cluster, backup: BackupSpec, *, assigns_users: bool) -> JsonObject:
     """Build the backup CronJob."""
-    container = _backup_container(cluster, backup, "run", f"--keep={backup.keep}")
+    keep_for = [] if backup.keep_for is None else [f"--keep-for={backup.keep_for}"]
+    container = _backup_container(cluster, backup, "run", f"--keep={backup.keep}", *keep_for)
     pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users)
     return {
         "apiVersion": "batch/v1",
@@ -47,9 +50,11 @@ def build(cluster: Cluster, backup: BackupSpec, *, assigns_users: bool) -> JsonO
         "spec": {
             "schedule": schedule(cluster, backup),
             "timeZone": "Etc/UTC",
-            "suspend": cluster.spec.replicas == 0,
+            "suspend": backup.suspend or cluster.spec.replicas == 0,
             "concurrencyPolicy": "Forbid",
-            "jobTemplate": {"spec": _job(names.backup_labels(cluster.name), pod, _KEPT_SECONDS)},
+            "jobTemplate": _job(
+                cluster, backup, names.backup_labels(cluster.name), pod, _KEPT_SECONDS
+            ),
         },
     }
 
@@ -84,6 +89,7 @@ def build_archive(
     }
     labels = names.archive_labels(cluster.name)
     pod = _backup_pod(cluster, backup, container, assigns_users=assigns_users, is_legacy=is_legacy)
+    metadata = {"labels": labels} if is_legacy else _pod_metadata(cluster, backup, labels)
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -94,7 +100,7 @@ def build_archive(
         "spec": {
             "replicas": replicas,
             "selector": {"matchLabels": labels},
-            "template": {"metadata": {"labels": labels}, "spec": pod},
+            "template": {"metadata": metadata, "spec": pod},
         },
     }
 
@@ -114,7 +120,7 @@ def _backup_container(
             "--timeout=60s",  # long enough to outlast an election
         ],
         "env": [
-            _endpoint(cluster, names.service_url(cluster.name, cluster.namespace)),
+            _endpoint(cluster, _client_urls(cluster)),
             {"name": "TMPDIR", "value": _SCRATCH},
         ],
         "volumeMounts": [{"name": "scratch", "mountPath": _SCRATCH}],
@@ -133,7 +139,7 @@ def _backup_pod(
     pod = _pod(
         cluster, backup, backup.to, container, assigns_users=assigns_users, is_legacy=is_legacy
     )
-    pod["volumes"] = [_scratch(cluster), *pod.get("volumes", ())]
+    pod["volumes"] = [_scratch(cluster, backup), *pod.get("volumes", ())]
     return pod
 
 
@@ -154,6 +160,7 @@ def build_restore(
             f"--from={_in_pod(restore.source)}",
             *([] if restore.before is None else [f"--before={restore.before}"]),
             *([f"--discard-newer={restore.discard_newer}"] if restore.discard_newer else []),
+            *(["--if-present"] if restore.optional else []),
             f"--cluster-id={record.cluster_id}",
             f"--report={_REPORT}",
             "--timeout=60s",
@@ -165,31 +172,49 @@ def build_restore(
         # Lets the restore notice newer backups that it would discard.
         container["env"].append({"name": "RAFTKV_BACKUPS_TO", "value": _folder(cluster, backup)})
     pod = _pod(cluster, restore, restore.source, container, assigns_users=assigns_users)
-    labels = names.restore_labels(cluster.name)
+    # A short TTL, so that a failed Job is soon retried.
+    job = _job(cluster, restore, names.restore_labels(cluster.name), pod, _RESTORE_KEPT_SECONDS)
+    job["metadata"] |= {
+        "name": names.restore_job(cluster.name),
+        "namespace": cluster.namespace,
+        "ownerReferences": [names.owner_reference(cluster.name, cluster.uid)],
+    }
+    return {"apiVersion": "batch/v1", "kind": "Job", **job}
+
+
+def job_hash(job: JsonObject) -> str | None:
+    """Return the hash of the pod template that a Job or Job template was built with."""
+    annotations = (job.get("metadata") or {}).get("annotations") or {}
+    return annotations.get(names.ANNOTATION_TEMPLATE_HASH)
+
+
+def _job(
+    cluster: Cluster,
+    access: StoreAccess,
+    labels: dict[str, str],
+    pod: JsonObject,
+    kept_seconds: int,
+) -> JsonObject:
+    template = {
+        "metadata": _pod_metadata(cluster, access, labels),
+        "spec": {"restartPolicy": "Never", **pod},
+    }
     return {
-        "apiVersion": "batch/v1",
-        "kind": "Job",
-        "metadata": {
-            "name": names.restore_job(cluster.name),
-            "namespace": cluster.namespace,
-            "labels": labels,
-            "ownerReferences": [names.owner_reference(cluster.name, cluster.uid)],
+        "metadata": cluster.metadata(labels, {names.ANNOTATION_TEMPLATE_HASH: _digest(template)}),
+        "spec": {
+            "backoffLimit": 2,
+            "activeDeadlineSeconds": _SECONDS_MAX,
+            "ttlSecondsAfterFinished": kept_seconds,
+            "template": template,
         },
-        # A short TTL, so that a failed Job is soon retried.
-        "spec": _job(labels, pod, _RESTORE_KEPT_SECONDS),
     }
 
 
-def _job(labels: dict[str, str], pod: JsonObject, kept_seconds: int) -> JsonObject:
-    return {
-        "backoffLimit": 2,
-        "activeDeadlineSeconds": _SECONDS_MAX,
-        "ttlSecondsAfterFinished": kept_seconds,
-        "template": {
-            "metadata": {"labels": labels},
-            "spec": {"restartPolicy": "Never", **pod},
-        },
-    }
+def _pod_metadata(cluster: Cluster, access: StoreAccess, labels: dict[str, str]) -> JsonObject:
+    nodes, own = cluster.spec.pod_template, access.pod_template
+    return cluster.metadata(
+        {**nodes.labels, **own.labels, **labels}, {**nodes.annotations, **own.annotations}
+    )
 
 
 def _pod(
@@ -203,7 +228,7 @@ def _pod(
 ) -> JsonObject:
     """Build a single-container pod with access to the backup storage at ``url``."""
     user = {} if assigns_users else dict.fromkeys(_USER, names.USER_ID)
-    template = cluster.spec.pod_template
+    nodes, own = cluster.spec.pod_template, access.pod_template
     mounts: list[JsonObject] = list(container.get("volumeMounts", ()))
     volumes: list[JsonObject] = []
     container = {
@@ -211,7 +236,7 @@ def _pod(
         **container,
         # An outdated image or a killed container writes no report.
         "terminationMessagePolicy": "FallbackToLogsOnError",
-        "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}},
+        "resources": _non_empty(structs.asdict(access.resources)),
         "securityContext": {
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,
@@ -246,15 +271,20 @@ def _pod(
         },
         "containers": [container],
     }
-    if volumes:
-        pod["volumes"] = volumes
-    if cluster.spec.image_pull_secrets:
-        pod["imagePullSecrets"] = [{"name": item.name} for item in cluster.spec.image_pull_secrets]
-    if template.node_selector:
-        pod["nodeSelector"] = dict(template.node_selector)
-    if template.tolerations:
-        pod["tolerations"] = list(template.tolerations)
-    return pod
+    optional = {
+        "volumes": volumes,
+        "imagePullSecrets": [{"name": item.name} for item in cluster.spec.image_pull_secrets],
+        "nodeSelector": own.node_selector or nodes.node_selector,
+        "tolerations": own.tolerations or nodes.tolerations,
+        "affinity": own.affinity,
+        "topologySpreadConstraints": own.topology_spread_constraints,
+        "priorityClassName": own.priority_class_name,
+    }
+    return pod | _non_empty(optional)
+
+
+def _non_empty(values: JsonObject) -> JsonObject:
+    return {name: copy(value) for name, value in values.items() if value}
 
 
 def schedule(cluster: Cluster, backup: BackupSpec) -> str:
@@ -296,15 +326,24 @@ def _in_pod(url: str) -> str:
     return f"{_CLAIM}{slash}{folder}"
 
 
-def _scratch(cluster: Cluster) -> JsonObject:
+def _scratch(cluster: Cluster, backup: BackupSpec) -> JsonObject:
     storage = cluster.spec.storage
     claim: JsonObject = {
         "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": storage.size}},
+        "resources": {"requests": {"storage": backup.scratch_size or storage.size}},
     }
     if storage.storage_class_name is not None:
         claim["storageClassName"] = storage.storage_class_name
-    return {"name": "scratch", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}}
+    template = _non_empty({"metadata": cluster.metadata({}), "spec": claim})
+    return {"name": "scratch", "ephemeral": {"volumeClaimTemplate": template}}
+
+
+def _client_urls(cluster: Cluster) -> str:
+    """Return the Service, or the first pods if the Service has a certificate of another CA."""
+    if not cluster.spec.tls.secret_for_services:
+        return names.service_url(cluster.name, cluster.namespace)
+    pods = (names.pod(cluster.name, i) for i in range(min(max(cluster.spec.replicas, 1), 3)))
+    return ",".join(names.client_url(cluster.name, cluster.namespace, pod) for pod in pods)
 
 
 def _endpoint(cluster: Cluster, url: str) -> JsonObject:

@@ -16,10 +16,9 @@ def build(cluster: Cluster) -> JsonObject:
         "targetPort": "client",
         "protocol": "TCP",
     }
-    # A hint for service meshes. They must detect the protocol if the port accepts both.
-    protocol = {TlsMode.DISABLED: "http", TlsMode.REQUIRED: "https"}.get(cluster.tls_mode)
-    if protocol is not None:
-        port["appProtocol"] = protocol
+    # Otherwise a mesh must detect the protocol: "http" would make it treat gRPC as HTTP/1.1.
+    if cluster.tls_mode is TlsMode.REQUIRED:
+        port["appProtocol"] = "https"
     return {
         "apiVersion": "v1",
         "kind": "Service",

@@ -3,6 +3,8 @@
 The pod template references each key by name, so keys added by others never reach the nodes.
 """
 
+from msgspec import structs
+
 from raftkv_operator.model import names
 from raftkv_operator.model.api import Audit, Cluster, duration_seconds
 from raftkv_operator.model.objects import JsonObject, quantity
@@ -35,7 +37,12 @@ def choices(cluster: Cluster) -> dict[str, str]:
         found["RAFTKV_QUOTA_BYTES"] = str(int(quantity(storage.quota) or 0))
     if cluster.spec.audit is Audit.WRITES:
         found["RAFTKV_AUDIT"] = "writes"
-    return found
+    flags = structs.asdict(cluster.spec.settings)
+    if flags["max_value_bytes"] is not None:
+        flags["max_value_bytes"] = int(quantity(str(flags["max_value_bytes"])) or 0)
+    return found | {
+        f"RAFTKV_{name.upper()}": str(value) for name, value in flags.items() if value is not None
+    }
 
 
 def build(cluster: Cluster) -> JsonObject:

@@ -77,6 +77,10 @@ def template_hash(cluster: Cluster) -> str:
         **({"limits": choices} if (choices := config_map.choices(cluster)) else {}),
         **({} if cluster.tls is None else {"tls": [cluster.tls.secret, _certificate(cluster)]}),
     }
+    if inherited := _non_defaults(spec.inherited_metadata):
+        restart_relevant["inheritedMetadata"] = inherited
+    if _has_certificate_for_services(cluster):
+        restart_relevant["secretForServices"] = True
     text = json.dumps(restart_relevant, sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
@@ -150,10 +154,7 @@ def pod_template(
     if cluster.spec.image_pull_secrets:
         spec["imagePullSecrets"] = [{"name": item.name} for item in cluster.spec.image_pull_secrets]
     return {
-        "metadata": {
-            "labels": {**user.labels, **names.labels(cluster.name)},
-            "annotations": annotations,
-        },
+        "metadata": cluster.metadata({**user.labels, **names.labels(cluster.name)}, annotations),
         "spec": spec,
     }
 
@@ -166,6 +167,10 @@ def _certificate(cluster: Cluster) -> str:
     """
     is_known = cluster.uses_tls or cluster.tls_mode is TlsMode.DISABLED
     return cluster.spec.tls.secret_name if is_known else ""
+
+
+def _has_certificate_for_services(cluster: Cluster) -> bool:
+    return bool(cluster.tls and cluster.spec.tls.secret_for_services and _certificate(cluster))
 
 
 def _tls_volumes(cluster: Cluster) -> list[JsonObject]:
@@ -188,13 +193,13 @@ def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str]
     """Return the TLS environment variables and mounts. Older images ignore both."""
     if cluster.tls is None:
         return {}, {}
-    hosts = [
-        *names.service_hosts(cluster.name, cluster.namespace, cluster_domain),
-        *(
-            f"$(RAFTKV_ID).{domain}"
-            for domain in names.peer_domains(cluster.name, cluster.namespace, cluster_domain)
-        ),
-    ]
+    # A node serves its own certificate for these names, and the user's for all others.
+    domains = names.peer_domains(cluster.name, cluster.namespace, cluster_domain)
+    if cluster.issuing_ca is not None and cluster.issuing_ca.short_names:
+        domains += names.short_peer_domains(cluster.name, cluster.namespace)
+    hosts = [f"$(RAFTKV_ID).{domain}" for domain in domains]
+    if not _has_certificate_for_services(cluster):
+        hosts = [*names.service_hosts(cluster.name, cluster.namespace, cluster_domain), *hosts]
     settings = {
         "RAFTKV_AUTHORITY": names.CA_PATH,
         "RAFTKV_ACCESS_FILE": _ACCESS_FILE,
@@ -354,8 +359,10 @@ def _claim_template(cluster: Cluster) -> JsonObject:
         "kind": "PersistentVolumeClaim",
         "metadata": {
             "name": names.CLAIM_TEMPLATE,
-            "labels": names.labels(cluster.name),
-            "annotations": {**names.ARGO_ANNOTATIONS, names.ANNOTATION_STORAGE: created_for},
+            **cluster.metadata(
+                names.labels(cluster.name),
+                {**names.ARGO_ANNOTATIONS, names.ANNOTATION_STORAGE: created_for},
+            ),
         },
         "spec": spec,
     }

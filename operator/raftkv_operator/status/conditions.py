@@ -9,7 +9,13 @@ from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.access import not_enforced
 from raftkv_operator.planner.actions import Apply, describe
-from raftkv_operator.planner.backups import backup_status, freshness, is_archived
+from raftkv_operator.planner.backups import (
+    backup_status,
+    freshness,
+    invalid_schedule,
+    is_archived,
+    stalled_backup,
+)
 from raftkv_operator.planner.bootstrap import (
     Adoptable,
     Foreign,
@@ -71,6 +77,8 @@ def ready(
 ) -> Verdict:
     """Ready: the cluster matches its spec and is serving, or is hibernated as specified."""
     kind = ConditionType.READY
+    if is_degraded.reason is Reason.RESTORE_FAILED:
+        return _false(kind, is_degraded.reason, is_degraded.message)
     if is_available.status is ConditionStatus.FALSE and is_available.reason != Reason.HIBERNATED:
         return _false(kind, is_available.reason, is_available.message)
     if plan.held:
@@ -161,9 +169,9 @@ def progressing(cluster: Cluster, plan: Plan) -> Verdict:
         return _true(kind, plan.operation.type, (*plan.ahead, plan.operation.step)[0])
     if plan.wait is not None:
         return _true(kind, Reason.WAITING, plan.wait.reason)
-    if plan.actions:
+    if plan.changes:
         # These actions may lead to more, such as a rolling restart after a template change.
-        return _true(kind, Reason.APPLYING, "; ".join(describe(action) for action in plan.actions))
+        return _true(kind, Reason.APPLYING, "; ".join(map(describe, plan.changes)))
     return _false(kind, Reason.SETTLED, "no changes are pending")
 
 
@@ -326,11 +334,15 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
     status = backup_status(cluster, observed)
     if status is None:
         return _false(kind, Reason.NOT_CONFIGURED, "spec.backup is not set")
+    if error := invalid_schedule(cluster):
+        return _false(kind, Reason.INVALID_SCHEDULE, error)
+    if stalled := stalled_backup(observed):
+        return _false(kind, Reason.STALLED, stalled)
     verified, failure = status.last_verified, status.last_failure
     if failure is not None and (verified is None or failure.at > verified.at):
         return _false(kind, Reason.FAILED, failure.message)
     fresh = freshness(cluster, observed)
-    if fresh is not None and observed.now_seconds - fresh.verified_seconds > fresh.overdue_seconds:
+    if fresh is not None and observed.now_seconds > fresh.overdue_at:
         last = (
             "no backup was verified yet"
             if verified is None
@@ -341,6 +353,8 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
         gap = status.archive_gap
         text = f"changes since {gap.since} are not in the archive: {gap.message}"
         return _false(kind, Reason.ARCHIVE_GAP, text)
+    if cluster.spec.backup is not None and cluster.spec.backup.suspend:
+        return _false(kind, Reason.SUSPENDED, "spec.backup.suspend is true")
     before = cluster.status.condition(kind)
     was_archived = before is not None and before.status is ConditionStatus.TRUE
     if verified is None and (is_archived(observed) or was_archived):

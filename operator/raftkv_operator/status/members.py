@@ -126,7 +126,9 @@ def _long_leaderless(observed: Observed) -> set[str]:
     return {
         pod.node.member_id
         for pod in observed.pods
-        if pod.node is not None and pod.node.leaderless_seconds > _CUT_OFF_SECONDS
+        if pod.node is not None
+        and pod.node.cluster_id is not None  # a node that awaits a restore holds no election
+        and pod.node.leaderless_seconds > _CUT_OFF_SECONDS
     }
 
 

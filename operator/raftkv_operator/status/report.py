@@ -25,11 +25,13 @@ from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import PostEvent
 from raftkv_operator.planner.backups import backup_status
+from raftkv_operator.planner.bootstrap import Formed
 from raftkv_operator.planner.encryption import plain_clients
 from raftkv_operator.planner.healing import recent_replacements
 from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.recovery import recovery_status
+from raftkv_operator.planner.restore import restore_status
 from raftkv_operator.planner.storage import reached_size
 from raftkv_operator.status.conditions import Verdict, evaluate_all
 from raftkv_operator.status.members import Membership, assess_membership
@@ -56,6 +58,7 @@ def build_status(
         hibernated=_hibernated(cluster, plan),
         replacements=recent_replacements(cluster.status.replacements, observed.now_seconds),
         backup=backup_status(cluster, observed),
+        restore=restore_status(cluster, observed, is_formed=isinstance(plan.formation, Formed)),
         recovery=recovery_status(cluster, observed, is_led=plan.led is not None),
         tls=_tls(cluster, observed),
         operation=_operation(cluster, plan, now),
@@ -130,6 +133,9 @@ def events_between(uid: str, last: ClusterStatus, new: ClusterStatus) -> list[Po
         events.append(_event(uid, "Normal", "LeaderElected", text, f"{new.leader}/{new.term}"))
     events += _operation_events(uid, last, new)
     events += _backup_events(uid, last.backup or BackupStatus(), new.backup or BackupStatus())
+    if new.restore is not None and new.restore.url is not None and new.restore != last.restore:
+        text = f"restored from {new.restore.url}"
+        events.append(_event(uid, "Normal", "Restored", text, new.restore.url))
     recovery = new.recovery
     if recovery is not None and recovery != last.recovery:
         text = recovery.message
@@ -242,6 +248,8 @@ _EVENT_REASONS: dict[str, str] = {
     Reason.EXPIRES_SOON: "CertificateExpiring",
     Reason.EXPIRED: "CertificateExpired",
     Reason.NONE_EXPIRING: "CertificateRenewed",
+    Reason.STALLED: "BackupStalled",
+    Reason.OVERDUE: "BackupOverdue",
     Reason.CHANGING: "TLSChanging",
     Reason.OPTIONAL: "TLSOptional",
     Reason.REQUIRED: "TLSRequired",
@@ -286,6 +294,8 @@ def _event_type(condition: Condition, before: Condition | None) -> str | None:
         return "Warning" if is_true else ("Normal" if was_true else None)
     if kind is ConditionType.ENCRYPTED and before is not None:
         return "Warning" if condition.reason == Reason.IMAGE_TOO_OLD else "Normal"
+    if condition.reason in {Reason.STALLED, Reason.OVERDUE}:
+        return "Warning"
     if kind is ConditionType.PAUSED:
         return "Normal" if is_true or was_true else None
     return None

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from raftkv_operator.controller.failpoints import crash_points
-from tests.e2e.kubectl import E2EError, JsonObject
+from tests.e2e.kubectl import E2EError, JsonObject, wait_until
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.backups import RESTORE_POINTS
@@ -84,6 +84,16 @@ def _back_up(_: Suite, demo: RaftCluster) -> None:
     demo.patch_spec(backup=None if is_on else {"to": "pvc://backups", "continuous": True})
 
 
+def _stall_backup(suite: Suite, demo: RaftCluster) -> None:
+    """Start a backup to a missing claim, then change the spec."""
+    where = ("-n", demo.namespace)
+    suffix = demo.object()["metadata"]["generation"]
+    demo.patch_spec(backup={"to": f"pvc://missing-{suffix}"})
+    create = ("create", "job", "--from=cronjob/demo-backup", f"stalled-{suffix}", *where)
+    wait_until("the Job is created", lambda: suite.kubectl(*create), seconds=30)
+    demo.patch_spec(backup={"to": "pvc://backups"})
+
+
 def _delete(kind: str, name: str, suite: Suite, demo: RaftCluster) -> None:
     suite.kubectl("delete", kind, name, "-n", demo.namespace, "--cascade=orphan", "--wait=false")
 
@@ -134,6 +144,7 @@ _PROVOKED: dict[str, tuple[int, Provoke]] = {
     "apply-podmonitor": (3, partial(_switch, "monitoring", "podMonitor")),
     "apply-cronjob": (3, _back_up),
     "refresh-pod": (3, _back_up),
+    "clean-up": (3, _stall_backup),
     "delete-cronjob": (3, _back_up),
     "apply-deployment": (3, _back_up),
     "delete-deployment": (3, _back_up),

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from raftkv_operator.model.api import BackupSpec
-from raftkv_operator.model.objects import JsonObject
-from raftkv_operator.planner.backups import longest_pause_seconds
+from raftkv_operator.model.objects import JsonObject, seconds_of, time_text
+from raftkv_operator.model.schedule import due_times, schedule_error
 from raftkv_operator.resources import backup_job, network_policy
 from tests.operator.examples import cluster
+from tests.operator.scenarios import formed
 from tests.operator.world import World
 
-HOUR = 3600
 REPORT = {"url": "s3://backups/default/demo/c/1.backup", "revision": 7, "size_bytes": 9}
 
 
@@ -200,13 +200,13 @@ async def test_a_pod_without_a_report(world: World, ended: dict[str, str], repor
 
 
 async def test_a_backup_is_overdue_when_two_are_missing(world: World) -> None:
-    world.apply_cluster(backup={"to": "s3://backups"})
+    world.apply_cluster(backup={"to": "s3://backups", "schedule": "0 1 * * *"})
     operator = world.operator()
-    old = backup_pod("b-1", "2026-11-19T10:00:01Z", message=json.dumps(REPORT))
+    old = backup_pod("b-1", "2026-11-20T02:00:00Z", message=json.dumps(REPORT))
     world.kubernetes.put("pods", old)
     await world.settle(operator)
     assert world.condition("BackedUp") == ("True", "Verified")
-    world.apply_cluster(backup={"to": "s3://backups", "schedule": "*/15 * * * *"})
+    world.apply_cluster(backup={"to": "s3://backups", "schedule": "0 */6 * * *"})
     await world.settle(operator)
     assert world.condition("BackedUp") == ("False", "Overdue")
     assert world.condition("Degraded")[0] == "False"
@@ -220,21 +220,134 @@ async def test_a_backup_is_overdue_when_two_are_missing(world: World) -> None:
 
 
 @pytest.mark.parametrize(
-    ("schedule", "hours"),
+    ("schedule", "due"),
     [
-        ("17 3 * * *", 24),
-        ("*/15 * * * *", 1),
-        ("0 */6 * * *", 24),
-        ("0 0 * * 0", 7 * 24),
-        ("0 0 1 * ?", 31 * 24),
-        ("0 0 1 1 *", 366 * 24),
-        ("@hourly", 1),
-        ("@every 1h30m", 1.5),
-        ("@yearly", 366 * 24),
+        ("17 3 * * *", ["11-21T03:17", "11-22T03:17"]),
+        ("0 */6 * * *", ["11-20T12:00", "11-20T18:00"]),
+        ("0 2 * * mon-fri", ["11-23T02:00", "11-24T02:00"]),
+        ("0 0 1 * ?", ["12-01T00:00", "01-01T00:00"]),
+        ("0 0 */10 * 0", ["11-21T00:00", "11-22T00:00"]),  # either day field may match
+        ("@hourly", ["11-20T11:00", "11-20T12:00"]),
+        ("@every 1h30m", ["11-20T11:30", "11-20T13:00"]),
     ],
 )
-def test_how_far_apart_backups_are_at_most(schedule: str, hours: float) -> None:
-    assert longest_pause_seconds(schedule) == hours * HOUR
+def test_due_times_after_a_friday(schedule: str, due: list[str]) -> None:
+    times = due_times(schedule, seconds_of("2026-11-20T10:00:00Z"), 2)
+    assert [time_text(item)[5:16] for item in times] == due
+
+
+@pytest.mark.parametrize(
+    "schedule", ["0 25 * * *", "0 0 30 2 *", "0 0 L * *", "0 0 * * 7", "@often", "@every 5"]
+)
+def test_invalid_schedule_is_named(schedule: str) -> None:
+    assert schedule in schedule_error(schedule)
+
+
+async def test_invalid_schedule_is_reported_and_the_last_one_stays(world: World) -> None:
+    operator = await formed(world, backup={"to": "s3://backups", "schedule": "0 2 * * *"})
+    world.apply_cluster(backup={"to": "s3://backups", "schedule": "0 25 * * *"})
+    await world.settle(operator)
+    assert world.condition("BackedUp") == ("False", "InvalidSchedule")
+    assert world.condition("Degraded") == ("True", "InvalidSpec")
+    assert world.kubernetes.get("cronjobs", "demo-backup")["spec"]["schedule"] == "0 2 * * *"
+
+
+def missing_secret(world, job):
+    pod = world.kubernetes.get("pods", "now-x7k2p")
+    pod["spec"]["nodeName"] = "node1"
+    pod["status"]["containerStatuses"] = [{"state": {"waiting": {"reason": "ContainerCreating"}}}]
+    world.kubernetes.warn(pod, "FailedMount", 'secret "typo" not found')
+
+
+def unbound_claim(world, job):
+    claim = {"kind": "PersistentVolumeClaim", "metadata": {"name": "nas", "uid": "u"}}
+    world.kubernetes.warn(claim, "ProvisioningFailed", 'storageclass "typo" not found')
+
+
+def missing_claim(world, job):
+    condition = {"type": "PodScheduled", "status": "False", "message": 'claim "typo" not found'}
+    world.kubernetes.get("pods", "now-x7k2p")["status"]["conditions"].append(condition)
+
+
+def quota(world, job):
+    world.kubernetes.remove("pods", "now-x7k2p")
+    world.kubernetes.refused_pods["now"] = "exceeded quota: typo"
+
+
+@pytest.mark.parametrize("fault", [missing_secret, unbound_claim, missing_claim, quota])
+async def test_job_that_cannot_start_is_reported_and_replaced(world: World, fault) -> None:
+    operator = await formed(world, replicas=1, backup={"to": "pvc://nas"})
+    fault(world, world.kubernetes.start_backup())
+    world.now += timedelta(seconds=20)
+    await world.settle(operator)
+    assert world.condition("BackedUp") == ("False", "Stalled")
+    assert "typo" in message(world)
+    assert len(events(world, "BackupStalled")) == 1
+    assert world.kubernetes.get("jobs", "now") is not None
+    world.apply_cluster(backup={"to": "pvc://other"})
+    await world.settle(operator)
+    assert world.kubernetes.get("jobs", "now") is None
+    assert world.condition("BackedUp") == ("False", "NoneYet")
+
+
+async def test_slow_job_of_an_earlier_spec_may_finish(world: World) -> None:
+    operator = await formed(world, replicas=1, backup={"to": "pvc://nas"})
+    world.kubernetes.start_backup()
+    world.now += timedelta(minutes=10)
+    world.apply_cluster(backup={"to": "pvc://other"})
+    await world.settle(operator)
+    assert world.kubernetes.get("jobs", "now") is not None
+    assert world.condition("BackedUp") == ("False", "NoneYet")
+
+
+async def test_exceeded_deadline_is_a_failure(world: World) -> None:
+    operator = await formed(world, replicas=1, backup={"to": "pvc://nas"})
+    failed = {"type": "Failed", "status": "True", "reason": "DeadlineExceeded"}
+    failed |= {"message": "past its deadline", "lastTransitionTime": "2026-11-21T10:00:00Z"}
+    world.kubernetes.start_backup()["status"] = {"conditions": [failed]}
+    await world.settle(operator)
+    assert world.condition("BackedUp") == ("False", "Failed")
+    assert "past its deadline" in message(world)
+
+
+async def test_failed_pod_is_deleted_after_its_message_is_recorded(world: World) -> None:
+    operator = await formed(world, replicas=1, backup={"to": "pvc://nas"})
+    usage = "Usage: raftkv backup [OPTIONS] FILE\nError: No such option '--to'."
+    pod = backup_pod("b-1", "2026-11-21T09:00:00Z", code=2, message=usage)
+    pod["status"]["phase"] = "Failed"
+    world.kubernetes.put("pods", pod)
+    for _ in range(3):
+        await world.step(operator)
+        assert world.condition("Ready")[0] == "True"
+    assert world.kubernetes.get("pods", "b-1") is None
+    assert world.condition("BackedUp") == ("False", "Failed")
+    assert "spec.image" in message(world)
+
+
+async def test_suspended_backups_are_not_overdue(world: World) -> None:
+    operator = await formed(world, replicas=1, backup={"to": "s3://b", "suspend": True})
+    world.kubernetes.put(
+        "pods", backup_pod("b", "2026-01-01T00:00:00Z", message=json.dumps(REPORT))
+    )
+    await world.settle(operator)
+    assert world.condition("BackedUp") == ("False", "Suspended")
+    assert world.kubernetes.get("cronjobs", "demo-backup")["spec"]["suspend"]
+
+
+async def test_status_shows_the_restorable_range(world: World) -> None:
+    operator = await formed(world, replicas=1, backup={"to": "s3://b", "continuous": True})
+    start, end, archived = (f"2026-11-21T0{hour}:00:00Z" for hour in (1, 8, 9))
+    report = json.dumps({**REPORT, "restorable_from": start, "restorable_until": end})
+    stopped = archive_pod(code=1, message=json.dumps({"archived_until": archived, "error": "full"}))
+    for pod, until in [
+        (backup_pod("b", end, message=report), end),
+        (archive_pod(is_ready=True), None),
+        (stopped, archived),
+    ]:
+        world.kubernetes.put("pods", pod)
+        await world.settle(operator)
+        backup = world.status()["backup"]
+        assert (backup["restorableFrom"], backup.get("restorableUntil")) == (start, until)
 
 
 def test_claim_url_maps_to_a_directory_in_the_pod() -> None:

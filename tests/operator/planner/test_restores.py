@@ -1,6 +1,7 @@
 """Bootstrapping from a backup: a Job restores the first member, and the others join."""
 
 import json
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.nodes.client import BootstrapTarget
 from tests.operator.planner.test_backups import backup_pod
 from tests.operator.scenarios import DISABLED, OPTIONAL, TEN_MINUTES, encrypted
+from tests.operator.scenarios import message as message_of
 from tests.operator.world import CrashError, Operator, World
 
 SPEC: dict[str, Any] = {"restore": {"from": "s3://backups/default/demo", "secretName": "store"}}
@@ -153,6 +155,7 @@ async def test_failed_restore_is_reported_and_retried(world: World) -> None:
     world.kubernetes.remove("jobs", "demo-restore")
     await waits(world, operator)
     assert job(world) is not None
+    assert world.condition("Ready") == ("False", "RestoreFailed"), "also between attempts"
     await run_job(world)
     await world.settle(operator)
     restored(world)
@@ -188,3 +191,69 @@ async def test_crash_around_a_restore(world: World, point: str) -> None:
     await run_job(world)
     await world.settle(operator)
     restored(world)
+
+
+async def test_waiting_for_a_restore_is_not_a_network_problem(world: World) -> None:
+    world.nodes.leaderless_seconds = 300.0
+    world.apply_cluster(**SPEC)
+    await waits(world, world.operator())
+    assert world.condition("Degraded") == ("False", "Healthy")
+
+
+@pytest.mark.parametrize("is_stalled", [True, False])
+async def test_corrected_spec_replaces_the_job(world: World, is_stalled: bool) -> None:
+    world.apply_cluster(restore={"from": "pvc://typo/kv"})
+    operator = world.operator()
+    await waits(world, operator)
+    if is_stalled:
+        pending = {"type": "PodScheduled", "status": "False", "message": 'no claim "typo"'}
+        world.kubernetes.get("pods", "demo-restore-x7k2p")["status"]["conditions"].append(pending)
+        world.now += timedelta(seconds=20)
+    else:
+        end_pod(world, code=1, message=json.dumps({"error": "no backup in /backups/kv"}))
+    await world.settle(operator)
+    assert world.condition("Degraded") == ("True", "RestoreFailed")
+    assert "typo" in message_of(world, "Ready")
+    world.apply_cluster(restore={"from": "pvc://backups/kv"})
+    await waits(world, operator)
+    assert world.condition("Degraded") == ("False", "Healthy")
+    assert "typo" not in json.dumps(job(world))
+    await send(world)
+    report = {"restored": True, "url": "/backups/kv/c/1.backup", "source_revision": 7}
+    end_pod(world, message=json.dumps(report))
+    await world.settle(operator)
+    restored(world)
+    world.kubernetes.remove("jobs", "demo-restore")
+    await world.settle(operator)
+    assert world.status()["restore"] == {"url": "pvc://backups/kv/c/1.backup", "sourceRevision": 7}
+
+
+@pytest.mark.parametrize("is_optional", [True, False])
+async def test_cluster_starts_empty_without_a_backup_or_a_restore(
+    world: World, is_optional: bool
+) -> None:
+    world.apply_cluster(restore={**SPEC["restore"], "optional": is_optional})
+    operator = world.operator()
+    await waits(world, operator)
+    assert ("--if-present" in json.dumps(job(world))) is is_optional
+    cluster_id = world.status()["clusterID"]
+    if is_optional:
+        end_pod(world, message=json.dumps({"restored": False}))
+    else:
+        world.apply_cluster(restore=None)
+    await world.settle(operator)
+    assert world.condition("Ready") == ("True", "AsSpecified")
+    assert world.nodes.clusters() == {cluster_id}
+    assert "restored" not in world.status()["bootstrap"]
+    assert "restore" not in world.status()
+
+
+async def test_optional_restore_that_fails_does_not_start_empty(world: World) -> None:
+    world.apply_cluster(restore={**SPEC["restore"], "optional": True})
+    operator = world.operator()
+    await waits(world, operator)
+    error = "newer backups exist: set spec.restore.discardNewer"
+    end_pod(world, code=1, message=json.dumps({"restored": False, "error": error}))
+    await waits(world, operator)
+    assert error in message_of(world, "Degraded")
+    assert world.nodes.bootstraps == []

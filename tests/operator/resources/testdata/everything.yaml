@@ -463,13 +463,21 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: db537079da9b36d7
+    raftkv.io/applied-hash: a0842117f45cf7c3
 spec:
   schedule: '*/15 * * * *'
   timeZone: Etc/UTC
   suspend: false
   concurrencyPolicy: Forbid
   jobTemplate:
+    metadata:
+      labels:
+        app.kubernetes.io/name: raftkv
+        app.kubernetes.io/instance: demo
+        app.kubernetes.io/component: backup
+        app.kubernetes.io/managed-by: raftkv-operator
+      annotations:
+        raftkv.io/template-hash: e810255fa24e4217
     spec:
       backoffLimit: 2
       activeDeadlineSeconds: 14400
@@ -477,10 +485,13 @@ spec:
       template:
         metadata:
           labels:
+            team: storage
             app.kubernetes.io/name: raftkv
             app.kubernetes.io/instance: demo
             app.kubernetes.io/component: backup
             app.kubernetes.io/managed-by: raftkv-operator
+          annotations:
+            example.com/note: x
         spec:
           restartPolicy: Never
           serviceAccountName: backups
@@ -570,8 +581,8 @@ kind: Deployment
 metadata:
   name: demo-archive
   annotations:
-    raftkv.io/template-hash: 7165835e6632c2fe
-    raftkv.io/applied-hash: e13ea01da3782a1c
+    raftkv.io/template-hash: d9d3b3ca61868a31
+    raftkv.io/applied-hash: 0b1172bac0800278
   namespace: default
   labels:
     app.kubernetes.io/name: raftkv
@@ -588,14 +599,21 @@ metadata:
 spec:
   replicas: 1
   selector:
-    matchLabels: &id001
+    matchLabels:
       app.kubernetes.io/name: raftkv
       app.kubernetes.io/instance: demo
       app.kubernetes.io/component: archive
       app.kubernetes.io/managed-by: raftkv-operator
   template:
     metadata:
-      labels: *id001
+      labels:
+        team: storage
+        app.kubernetes.io/name: raftkv
+        app.kubernetes.io/instance: demo
+        app.kubernetes.io/component: archive
+        app.kubernetes.io/managed-by: raftkv-operator
+      annotations:
+        example.com/note: x
     spec:
       serviceAccountName: backups
       automountServiceAccountToken: false
