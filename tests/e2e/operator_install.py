@@ -40,7 +40,7 @@ class OperatorInstall:
 
     def upgrade_chart(self) -> None:
         """`helm upgrade` to the chart and image under test."""
-        self._install(_RELEASE, NAMESPACE, command="upgrade")
+        self._install(_RELEASE, NAMESPACE, "--reuse-values", command="upgrade")
         self.wait_running()
 
     def roll_back_chart(self) -> None:

@@ -56,10 +56,10 @@ class RaftCluster:
         wait_until("the pods are gone", self._require_no_pods, seconds=seconds)
 
     def discard(self) -> None:
-        """Delete the cluster and its claims without waiting."""
+        """Delete the cluster, its claims and its CA without waiting."""
         where = ("-n", self.namespace, "--wait=false")
         self.kubectl("delete", "raftkvcluster", self.name, *where)
-        self.kubectl("delete", "pvc", "-l", self.selector, *where)
+        self.kubectl("delete", "pvc,secret", "-l", self.selector, *where)
 
     def object(self) -> JsonObject:
         """The object as it is now."""

@@ -62,4 +62,5 @@ LONG_SCENARIOS: tuple[Scenario, ...] = (
     *recovery.LONG_SCENARIOS,
     *crashes.LONG_SCENARIOS,
     *encryption.LONG_SCENARIOS,
+    *upgrades.LONG_SCENARIOS,
 )

@@ -5,16 +5,17 @@ from pathlib import Path
 from time import gmtime, strftime, time
 
 from tests.e2e.environment import build_image
-from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, restricted_pod, wait_until
+from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, hold, restricted_pod, wait_until
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import require_event
-from tests.e2e.suite import CLUSTERS_NAMESPACE, Suite
+from tests.e2e.suite import CLUSTERS_NAMESPACE, LOST_NAMESPACE, Suite
 
 RESTORE_POINTS = ("before:start-restore", "after:start-restore")
 _CLAIM = "backups"
 _STORE = "raftkv-e2e-store"  # an S3 server
 _STORE_PORT = 9000
+_ARCHIVE_LAG_SECONDS = 15.0
 
 
 def operator_killed(suite: Suite, *, point: str) -> None:
@@ -108,6 +109,36 @@ def any_moment_restored(suite: Suite) -> None:
     suite.kubectl("delete", "pvc", _CLAIM, "-n", CLUSTERS_NAMESPACE, "--wait=false")
 
 
+def namespace_lost(suite: Suite) -> None:
+    """One unchanged manifest starts empty, then restores itself after each namespace loss."""
+    suite.need_operator()
+    if not _start_store(suite):
+        suite.row.notes.append("skipped: E2E_BUILD is not set, so there is no S3 server")
+        return
+    secret = suite.kubectl.get("secret", _STORE, "-n", CLUSTERS_NAMESPACE)
+    secret["metadata"] = {"name": _STORE, "namespace": LOST_NAMESPACE}
+    backup = {"to": "s3://backups/gitops", "continuous": True, "secretName": _STORE}
+    folder = f"s3://backups/gitops/{LOST_NAMESPACE}/gitops"
+    restore = {"from": folder, "optional": True, "secretName": _STORE}
+    for losses in range(4):
+        suite.create_namespace(LOST_NAMESPACE)
+        cluster = suite.cluster("gitops", LOST_NAMESPACE)
+        suite.kubectl.apply(secret)
+        cluster.apply(replicas=1, backup=backup, restore=restore)
+        cluster.wait_condition("Ready", "True", seconds=180)
+        found = [cluster.get(f"life/{number}") for number in range(4)]
+        if found != ["kept"] * losses + [None] * (4 - losses):
+            raise E2EError(f"after {losses} losses the keys are {found}")
+        cluster.wait_condition("BackedUp", "True", "Verified", seconds=180)
+        if bool(cluster.status().get("restore")) != bool(losses):
+            raise E2EError(f"status.restore is {cluster.status().get('restore')}")
+        cluster.put(f"life/{losses}", "kept")
+        hold(_ARCHIVE_LAG_SECONDS)
+        suite.kubectl.delete("namespace", LOST_NAMESPACE, seconds=180)
+    where = ("-n", CLUSTERS_NAMESPACE, "--wait=false")
+    suite.kubectl("delete", "pod,service,secret", _STORE, "--ignore-not-found", *where)
+
+
 def _require_later(seconds: float) -> None:
     if time() < seconds:
         raise NotYetError("not yet")
@@ -198,4 +229,5 @@ SCENARIOS = (_scenario("after:start-restore"),)
 LONG_SCENARIOS = (
     _scenario("before:start-restore"),
     Scenario("any-moment", "a cluster as it was between two backups", any_moment_restored),
+    Scenario("namespace-lost", "one manifest restores itself three times", namespace_lost),
 )

@@ -88,11 +88,8 @@ def tokens(suite: Suite) -> None:
     for verb in ("get", "list", "watch", "patch", "update", "delete"):
         _require_denied(suite.kubectl, verb)
     cluster.patch_spec(access=[])
-    wait_until(
-        "the removed grant counts",
-        lambda: run.require_failure("no grant", "get", "orders/1"),
-        seconds=120,
-    )
+    cluster.wait_condition("Ready", "True", seconds=120)
+    run.require_failure("no grant", "get", "orders/1")  # Ready means that every member enforces it
     cluster.discard()
 
 

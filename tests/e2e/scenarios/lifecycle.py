@@ -17,7 +17,7 @@ def delete_and_return(suite: Suite) -> None:
     """The object is deleted and applied again over kept claims: same cluster, same data."""
     demo = suite.need_demo()
     demo.put("kept", "through deletion")
-    cluster_id = demo.cluster_id()
+    cluster_id, ca = demo.cluster_id(), demo.status()["tls"]["secret"]
     # Includes the claims that earlier scale-downs kept.
     kept = _claims(suite, demo)
     began = time.monotonic()
@@ -29,6 +29,8 @@ def delete_and_return(suite: Suite) -> None:
     demo.wait_settled()
     if demo.cluster_id() != cluster_id:
         raise E2EError(f"came back as cluster {demo.cluster_id()}, not {cluster_id}")
+    if demo.status()["tls"]["secret"] != ca:
+        raise E2EError(f"the CA {ca} that clients trust was replaced")
     if demo.get("kept") != "through deletion":
         raise E2EError(f"came back with {demo.get('kept')!r}")
 

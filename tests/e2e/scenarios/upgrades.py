@@ -2,6 +2,7 @@
 
 import tarfile
 import tempfile
+from functools import partial
 from pathlib import Path
 
 from tests.e2e.environment import build_image
@@ -23,17 +24,18 @@ from tests.e2e.suite import Suite
 
 _ROOT = Path(__file__).parents[3]
 _RELEASED = "e7c7c8668910a182192893ceba352f5f556b02f5"
+_RELEASED_WITH_TLS = "5fe8548"
 _KEYS = 50
 
 
-def upgrade(suite: Suite) -> None:
+def upgrade(suite: Suite, release: str = _RELEASED) -> None:
     """The operator first, then the nodes: no pod is restarted without need, no request fails."""
     with tempfile.TemporaryDirectory() as folder:
         source = Path(folder)
-        if not _extract_released(source):
+        if not _extract_released(source, release):
             suite.row.notes.append("skipped: this is no clone with the released commit")
             return
-        image = build_image(f"{suite.image}-released", suite.kubectl, source)
+        image = build_image(f"{suite.image}-{release[:7]}", suite.kubectl, source)
         if image is None:
             suite.row.notes.append("skipped: without E2E_BUILD there is no released image")
             return
@@ -57,7 +59,8 @@ def upgrade(suite: Suite) -> None:
         wait_changed(cluster)
         if pods & pod_uids(cluster):
             raise E2EError("not all pods have the new image")
-        _require_formed_without_tls(suite.cluster("released"), image)
+        if release == _RELEASED:
+            _require_formed_without_tls(suite.cluster("released"), image)
         suite.client.wait_for_writes(WRITES_BETWEEN)
         pods = pod_uids(cluster)
         suite.operator.roll_back_chart()
@@ -73,11 +76,11 @@ def upgrade(suite: Suite) -> None:
     suite.uninstall_operator()
 
 
-def _extract_released(folder: Path) -> bool:
+def _extract_released(folder: Path, release: str) -> bool:
     """Check out the released source. Return False if git does not have it."""
     archive = folder / "released.tar"
     try:
-        run_command("git", "archive", f"--output={archive}", _RELEASED, cwd=_ROOT)
+        run_command("git", "archive", f"--output={archive}", release, cwd=_ROOT)
     except CommandError:
         return False
     with tarfile.open(archive) as files:
@@ -107,3 +110,12 @@ def _require_same_pods(cluster: RaftCluster, before: set[str], who: str) -> None
 
 
 SCENARIOS = (Scenario("upgrade", "the released version under load, and back", upgrade),)
+
+
+LONG_SCENARIOS = (
+    Scenario(
+        "upgrade-with-tls",
+        "the same from the release with TLS",
+        partial(upgrade, release=_RELEASED_WITH_TLS),
+    ),
+)
