@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: a7d6d5fdc67d170597453c424ffc35166a3b9f2289c273592ecc071291a0d8ef
+# Digest of the chart's sources: 27c1b2e981b6285fc2f8c2cc082b180d5098f6bd683cc6b107bc746dacd4cde8
 ---
 apiVersion: v1
 kind: Namespace

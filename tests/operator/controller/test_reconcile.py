@@ -49,7 +49,7 @@ async def test_settled_cluster_causes_no_write_at_all(world: World) -> None:
 def points_of_a_creation() -> list[str]:
     """Return the crash points of a creation. A test below checks that the list is complete."""
     result = {"record-bootstrap", "bootstrap", "post-event", "write-status"}
-    result |= {"create-authority", "record-tls"}
+    result |= {"create-authority", "record-tls", "own-claim"}
     result |= {f"apply-{kind.name.lower()}" for kind in OWNED_KINDS if kind not in OPTIONAL}
     return [point for point in crash_points() if point.split(":")[1] in result]
 
@@ -159,7 +159,7 @@ async def test_deletion_needs_no_operator_and_leaves_no_finalizer(world: World) 
     assert "finalizers" not in item["metadata"]
     world.kubernetes.remove("raftkvclusters", "demo")
     left = {plural for plural, _, _ in world.kubernetes.objects}
-    assert left == {"events", "persistentvolumeclaims"}
+    assert left == {"events", "secrets", "persistentvolumeclaims"}
 
 
 async def test_cluster_deleted_during_a_watch_outage_is_not_recreated(
