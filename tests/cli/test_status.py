@@ -1,4 +1,4 @@
-"""`raftkv status`: one line for each node, and whether any answered."""
+"""`raftkv status`: output formats and unreachable nodes."""
 
 import json
 import os
@@ -13,61 +13,59 @@ from tests.cli.conftest import in_a_thread
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
 from tests.server.http.harness import serving
 
-NOBODY = "http://127.0.0.1:9"
+UNREACHABLE = "http://127.0.0.1:9"
 
 
 def status(*arguments: str) -> Result:
     return CliRunner().invoke(main, ["status", *arguments], catch_exceptions=False)
 
 
-def test_through_a_pipe_a_line_of_fields_for_each_node(driver: FakeDriver) -> None:
+def test_piped_output_has_one_line_per_node(driver: FakeDriver) -> None:
     driver.change(role="follower", leader=LEADER_ID, leader_name=None)
     endpoint = os.environ["RAFTKV_ENDPOINTS"]
-    shown = status("--endpoint", endpoint, "--endpoint", NOBODY)
-    assert shown.exit_code == 0
-    first, second = shown.stdout.splitlines()
+    result = status("--endpoint", endpoint, "--endpoint", UNREACHABLE)
+    assert result.exit_code == 0
+    first, second = result.stdout.splitlines()
     assert first.split("\t") == [
         endpoint, "n1", "running", "follower", "7", "-", "12", "11", "13", "100",
     ]  # fmt: skip
-    assert second.split("\t") == [NOBODY, *"-" * 9]
+    assert second.split("\t") == [UNREACHABLE, *"-" * 9]
 
 
 def test_warnings_go_to_standard_error() -> None:
     warning = "tls: certificate 'CN=a' expires at 2030-01-01T00:00:00Z"
     settings = ApiSettings("n1", warnings=(warning,))
     with in_a_thread(lambda: serving(settings=settings)) as served:
-        shown = status("--endpoint", f"http://127.0.0.1:{served.port}")
-    assert shown.stderr == f"Warning: n1: {warning}\n"
-    assert len(shown.stdout.splitlines()) == 1
+        result = status("--endpoint", f"http://127.0.0.1:{served.port}")
+    assert result.stderr == f"Warning: n1: {warning}\n"
+    assert len(result.stdout.splitlines()) == 1
 
 
 def test_json(driver: FakeDriver) -> None:
     endpoint = os.environ["RAFTKV_ENDPOINTS"]
-    shown = status("-o", "json", "--endpoint", endpoint, "--endpoint", NOBODY)
-    first, second = json.loads(shown.stdout)
+    result = status("-o", "json", "--endpoint", endpoint, "--endpoint", UNREACHABLE)
+    first, second = json.loads(result.stdout)
     assert (first["endpoint"], first["name"], first["term"]) == (endpoint, "n1", 7)
     assert second == {
-        "endpoint": NOBODY,
-        "error": f"cannot connect to {NOBODY}: connection refused",
+        "endpoint": UNREACHABLE,
+        "error": f"cannot connect to {UNREACHABLE}: connection refused",
     }
 
 
-def test_a_table_for_people_fits_80_columns(
-    driver: FakeDriver, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_table_fits_80_columns(driver: FakeDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(common, "is_terminal", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")
     header, row, failed = status(
-        "--endpoint", os.environ["RAFTKV_ENDPOINTS"], "--endpoint", NOBODY
+        "--endpoint", os.environ["RAFTKV_ENDPOINTS"], "--endpoint", UNREACHABLE
     ).stdout.splitlines()
     assert header.split()[:5] == ["endpoint", "node", "state", "role", "term"]
     assert row.split()[1:] == [
         "n1", "running", "leader", "7", "n1", "12", "11", "13", "100",
     ]  # fmt: skip
-    assert "no answer" in failed
+    assert "no reply" in failed
 
 
-def test_when_no_node_answers_it_exits_with_1() -> None:
-    shown = status("--endpoint", NOBODY)
-    assert shown.exit_code == 1
-    assert shown.stderr == f"Error: cannot connect to {NOBODY}: connection refused\n"
+def test_exits_with_1_if_no_node_responds() -> None:
+    result = status("--endpoint", UNREACHABLE)
+    assert result.exit_code == 1
+    assert result.stderr == f"Error: cannot connect to {UNREACHABLE}: connection refused\n"

@@ -335,12 +335,12 @@ async def test_page_examples_print_the_documented_output(
 
 def test_election_winner_does_not_affect_normalized_tables() -> None:
     page = [
-        "127.0.0.1:7400 -    no answer ",
+        "127.0.0.1:7400 -    no reply ",
         "127.0.0.1:7410 n2   running   follower 3    n3     5      5 ",
         "127.0.0.1:7420 n3   running   leader   3    n3     5      5 ",
     ]
     other = [
-        "127.0.0.1:7400 -    no answer ",
+        "127.0.0.1:7400 -    no reply ",
         "127.0.0.1:7410 n2   running   leader   4    n2     6      6 ",
         "127.0.0.1:7420 n3   running   follower 4    n2     6      6 ",
     ]

@@ -13,13 +13,13 @@ from raftkv.client.model import JsonObject
 @click.command("snapshot")
 @client_options
 def snapshot_command(session: Session) -> None:
-    """Let each node write a snapshot of its state to its disk, so that its log can be cut.
+    """Make each node write a snapshot, so that it can truncate its log.
 
-    Nodes do that by themselves; this is for before maintenance. Exits with 1 if no node did.
+    Nodes also do this automatically; use it before maintenance. Exits with 1 if every node fails.
     """
 
     async def call(client: Client) -> list[JsonObject]:
-        async def ask(index: int) -> JsonObject:
+        async def snapshot_node(index: int) -> JsonObject:
             endpoint = client.endpoints[index]
             named: JsonObject = {"endpoint": str(endpoint.origin())}
             try:
@@ -27,30 +27,33 @@ def snapshot_command(session: Session) -> None:
             except ClientError as error:
                 return named | {"error": str(error)}
 
-        return await asyncio.gather(*(ask(index) for index in range(len(client.endpoints))))
+        return await asyncio.gather(
+            *(snapshot_node(index) for index in range(len(client.endpoints)))
+        )
 
-    answers = session.run(call)
+    results = session.run(call)
     names = ("endpoint", "index", "revision", "size_bytes", "error")
     rows: list[tuple[object, ...]] = [
-        tuple(answer.get(name) for name in names) for answer in answers
+        tuple(result.get(name) for name in names) for result in results
     ]
     header = ("endpoint", "log index", "revision", "bytes", "error")
-    print_results(session.form, answers, header, rows)
-    if all("error" in answer for answer in answers):
-        raise CommandError(f"{answers[0]['error']}{session.hint()}")
+    print_results(session.form, results, header, rows)
+    if all("error" in result for result in results):
+        raise CommandError(f"{results[0]['error']}{session.hint()}")
 
 
 @click.command("compact")
 @click.argument("revision", type=click.IntRange(min=1))
 @client_options
 def compact_command(session: Session, *, revision: int) -> None:
-    """Forget the history before REVISION; what is stored now stays.
+    """Permanently discard the history before REVISION. Current values are kept.
 
-    The cluster does that by itself for what is older than --history-keep of its nodes.
+    Earlier revisions can then no longer be read, and a watch or `raftkv backup follow` that has not
+    reached REVISION cannot resume. Nodes automatically compact history older than --history-keep.
     """
 
     async def call(client: Client) -> JsonObject:
         return await client.compact(revision)
 
-    answer = session.run(call)
-    print_answer(session.form, answer, f"no history from before revision {revision} is left")
+    result = session.run(call)
+    print_answer(session.form, result, f"compacted the history before revision {revision}")

@@ -1,4 +1,4 @@
-"""`raftkv status`: what each node says of itself."""
+"""`raftkv status`: the state that each node reports."""
 
 import asyncio
 from typing import Final, cast
@@ -26,50 +26,50 @@ _COLUMNS: Final = {
 @click.command("status")
 @client_options
 def status_command(session: Session) -> None:
-    """Show role, term, leader and log positions of each node.
+    """Show the role, term, leader and log positions of each node.
 
-    Exits with 1 when no node answers.
+    Exits with 1 if no node responds.
     """
 
     async def call(client: Client) -> list[JsonObject]:
         return await asyncio.gather(
-            *(_status(client, index) for index in range(len(client.endpoints)))
+            *(_fetch_status(client, index) for index in range(len(client.endpoints)))
         )
 
-    answers = session.run(call)
+    statuses = session.run(call)
     header = ("endpoint", *_COLUMNS.values())
-    rows = [(answer["endpoint"], *(answer.get(name) for name in _COLUMNS)) for answer in answers]
+    rows = [(status["endpoint"], *(status.get(name) for name in _COLUMNS)) for status in statuses]
     match session.form:
         case Form.JSON:
-            print_json(answers)
+            print_json(statuses)
         case Form.RAW:
             print_rows(rows)
-        case Form.TABLE if len(answers) > 1:
-            print_table(header, list(map(_short, rows, answers)), gap=" ")
-        case Form.TABLE if "error" not in answers[0]:
+        case Form.TABLE if len(statuses) > 1:
+            print_table(header, list(map(_compact_row, rows, statuses)), gap=" ")
+        case Form.TABLE if "error" not in statuses[0]:
             print_fields(header, rows[0])
         case Form.TABLE:
-            pass  # the error is said below
+            pass  # the error is raised below
     if session.form is not Form.JSON:
-        for answer in answers:
-            for warning in cast("list[str]", answer.get("warnings", [])):
-                click.echo(one_line(f"Warning: {answer['name']}: {warning}"), err=True)
-    if all("error" in answer for answer in answers):
-        raise CommandError(f"{answers[0]['error']}{session.hint()}")
+        for status in statuses:
+            for warning in cast("list[str]", status.get("warnings", [])):
+                click.echo(one_line(f"Warning: {status['name']}: {warning}"), err=True)
+    if all("error" in status for status in statuses):
+        raise CommandError(f"{statuses[0]['error']}{session.hint()}")
 
 
-async def _status(client: Client, index: int) -> JsonObject:
+async def _fetch_status(client: Client, index: int) -> JsonObject:
     endpoint = client.endpoints[index]
-    named: JsonObject = {"endpoint": str(endpoint.origin())}
+    fields: JsonObject = {"endpoint": str(endpoint.origin())}
     try:
-        return named | await client.status(endpoint)
+        return fields | await client.status(endpoint)
     except ClientError as error:
-        return named | {"error": str(error)}
+        return fields | {"error": str(error)}
 
 
-def _short(row: tuple[object, ...], answer: JsonObject) -> tuple[object, ...]:
-    """For a table for people: nine columns are to fit into 80 characters."""
-    endpoint = str(answer["endpoint"]).removeprefix("http://")
-    if "error" in answer:
-        return (endpoint, None, "no answer", *[""] * (len(row) - 3))
+def _compact_row(row: tuple[object, ...], status: JsonObject) -> tuple[object, ...]:
+    """Shorten a row so that the table fits 80 columns."""
+    endpoint = str(status["endpoint"]).removeprefix("http://")
+    if "error" in status:
+        return (endpoint, None, "no reply", *[""] * (len(row) - 3))
     return (endpoint, *row[1:])
