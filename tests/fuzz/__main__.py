@@ -1,11 +1,11 @@
-"""Fuzz every target under atheris, one after the other (`make fuzz`).
+"""Fuzz each target in turn with atheris (`make fuzz`).
 
     python -m tests.fuzz --seconds 60
     python -m tests.fuzz --only wal_recovery --seconds 600
 
-Corpora begin with `tests.fuzz.seeds` and are kept in build/fuzz, to go on from. An input that
-breaks a promise is left there as `NAME/crash-*`; `python -m tests.fuzz.one NAME FILE` tries it
-again. Needs the packages of requirements/fuzz.lock.
+Corpora start from `tests.fuzz.seeds` and are kept in build/fuzz for the next run. A failing input
+is saved there as `NAME/crash-*`, and `python -m tests.fuzz.one NAME FILE` reproduces it. This needs
+the packages in requirements/fuzz.lock.
 """
 
 import argparse
@@ -40,7 +40,7 @@ def fuzz(name: str, seconds: int, seed: int) -> int:
 
 
 def main() -> int:
-    """The exit code: 1 if any target broke a promise."""
+    """Return the exit code, which is 1 if any target failed."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--seconds", type=int, default=60, help="for all targets together")
     parser.add_argument("--only", choices=sorted(TARGETS), action="append")

@@ -1,4 +1,4 @@
-"""Fuzzed: what clients send. Heads and bodies, and the parsers behind them."""
+"""Fuzz targets for client input: HTTP headers and bodies, and the parsers behind them."""
 
 import asyncio
 import re
@@ -28,7 +28,7 @@ async def _serve(content: bytes, step: int) -> bytes:
         host="127.0.0.1",
         tokens=None,
     )
-    # Whoever speaks at first may hand the connection over to another protocol.
+    # The first protocol may hand the connection over to another.
     sink = Sink()
     sink.protocol = server()
     sink.protocol.connection_made(sink)
@@ -50,7 +50,7 @@ async def _serve(content: bytes, step: int) -> bytes:
         now().data_received(content[start : start + step])
         if start % (16 * step) == 0:
             await asyncio.sleep(0)
-    # Some turns of the loop for what was asked; nothing here waits for anything else.
+    # A few loop turns are enough, because nothing here waits for anything else.
     for _ in range(30):
         await asyncio.sleep(0)
     if not sink.is_closed:
@@ -66,7 +66,7 @@ async def _serve(content: bytes, step: int) -> bytes:
 
 
 def http_head(data: bytes) -> None:
-    """A connection to the client port: what comes back is HTTP, and never a bug of the server."""
+    """Feed a client connection. The response must be valid HTTP, and never a server error."""
     taken = Taken(data)
     step = taken.number(1) + 1
     with asyncio.Runner() as runner:
@@ -87,7 +87,7 @@ def _raise_later(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> N
 
 
 async def _answer_all(query: str, headers: CIMultiDict[str], body: bytes) -> None:
-    """Make every call with them. Who waits for something is left alone after some turns."""
+    """Send the input to every route, and abandon calls that still wait after a few turns."""
 
     async def read_body(_limit: int) -> bytes:
         return body
@@ -114,13 +114,13 @@ async def _answer_all(query: str, headers: CIMultiDict[str], body: bytes) -> Non
 
 
 def json_body(data: bytes) -> None:
-    """Every JSON body that a call takes: understood, or refused by name."""
+    """Every JSON body is either accepted or rejected with a specific error."""
     for query in ("", "token=1", "op=append"):
         asyncio.run(_answer_all(query, CIMultiDict(), data))
 
 
 def http_target(data: bytes) -> None:
-    """Targets, queries and header values: understood, or refused by name."""
+    """Every target, query and header value is either accepted or rejected with a specific error."""
     text = Taken(data).rest.decode("utf-8", "surrogateescape")
     query, _, value = text.partition("\n")
     headers = CIMultiDict[str](

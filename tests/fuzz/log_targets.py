@@ -1,4 +1,4 @@
-"""Fuzzed: what is on disk. Segments of the log, snapshots, the identity."""
+"""Fuzz targets for files: log segments, snapshots and the identity."""
 
 from functools import cache
 
@@ -36,7 +36,7 @@ from tests.storage.support import (
 
 
 def wal_frame(data: bytes) -> None:
-    """Frames and records: undamaged ones come out as they went in, others not at all."""
+    """Valid frames and records round-trip, and invalid ones are rejected."""
     taken = Taken(data)
     mode = taken.number(1)
     content = taken.rest
@@ -80,7 +80,7 @@ def _log() -> SimDisk:
 
 
 def wal_recovery(data: bytes) -> None:
-    """A directory with a made-up log: recovered, the same again a second time, or refused."""
+    """A generated log is either refused, or recovered identically twice."""
     disk = _log().clone()
     path = segment_path("00000001.active")
     content = bytearray(disk.read(path))
@@ -128,7 +128,7 @@ def _opens_or_refuses(disk: SimDisk) -> None:
 
 
 def identity(data: bytes) -> None:
-    """An identity file: what it says, or refused; what is read is written the same."""
+    """An identity file is either refused, or round-trips."""
     taken = Taken(data)
     mode = taken.number(1)
     content = taken.rest
@@ -144,7 +144,7 @@ def identity(data: bytes) -> None:
 
 
 def env_state(data: bytes) -> None:
-    """The file that vouches for the state machine: read, or taken for unreadable."""
+    """An env.state file is either decoded or treated as unreadable."""
     state = decode_state(data)
     assert state is None or decode_state(encode_state(state)) == state
 

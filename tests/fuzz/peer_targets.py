@@ -1,4 +1,4 @@
-"""Fuzzed: what peers send, from a connection's first byte to a message's content."""
+"""Fuzz targets for peer input, from a connection's first byte to a message's content."""
 
 from typing import Any, cast
 
@@ -27,7 +27,7 @@ from tests.fuzz.support import Sink, Taken, must
 
 
 class _Owner:
-    """The receiving side of peer connections: whoever knows our name may come in."""
+    """The receiving side of peer connections, which accepts any caller that knows our name."""
 
     incarnation = 7
 
@@ -54,7 +54,7 @@ class _Owner:
 
 
 def peer_stream(data: bytes) -> None:
-    """A connection to the peer port: frames are taken or the connection is cut, never more."""
+    """Feed a peer connection, which must either accept the frames or close."""
     taken = Taken(data)
     mode, step = taken.number(1), taken.number(1) + 1
     content = taken.rest
@@ -104,7 +104,7 @@ def peer_message(data: bytes) -> None:
 
 
 def configuration(data: bytes) -> None:
-    """The data of an entry with a configuration, and an order to change one."""
+    """Decode the data of a configuration entry, and a request to change one."""
     entry = Entry(1, 2, EntryType.CONFIG, data)
     message = AppendMessage(1, 2, 1, 1, 1, 1, 0, (entry,))
     if is_plausible(message, 2):

@@ -1,6 +1,6 @@
-"""What fuzzing begins with: sound inputs made by the product's own encoders, for each target.
+"""The initial corpus of each target: valid inputs built by the product's own encoders.
 
-Nothing is stored: `seeds_of` makes them anew, the same each time.
+Nothing is stored. `seeds_of` generates the same inputs each time.
 """
 
 from collections.abc import Iterator

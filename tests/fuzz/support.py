@@ -1,4 +1,4 @@
-"""What targets share: the fuzzer's bytes as choices, and a socket that keeps what is written."""
+"""Helpers for the targets: turning the fuzzer's bytes into choices, and a recording socket."""
 
 import asyncio
 from collections.abc import Callable
@@ -21,12 +21,12 @@ class Taken:
         return int.from_bytes(taken, "little")
 
     def pieces(self) -> list[bytes]:
-        """The rest, cut at every two bytes ``fe fd``: what a fuzzer finds and keeps."""
+        """Split the remaining bytes at each ``fe fd``, a separator that a fuzzer can discover."""
         return self.rest.split(b"\xfe\xfd")
 
 
 def must(promised: object) -> None:
-    """Of an error that was expected: what else must hold of it."""
+    """Check the properties that every expected error must have."""
     assert promised
 
 

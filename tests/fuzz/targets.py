@@ -1,11 +1,10 @@
-"""What is fuzzed: each target takes any bytes and raises only if a promise was broken.
+"""The fuzz targets. Each accepts any bytes, and raises only if it finds a bug.
 
-A target drives one decoder the way the product does, and lets through only the errors that the
-decoder's docstring names. Checksums would keep random bytes out, so most targets seal what they
-are given: the fuzzer then meets what lies behind the checksum. The first byte chooses how.
+A target drives one decoder as the product does, and tolerates only the errors that the decoder
+documents. Checksums would reject random bytes, so most targets add a valid one, which lets the
+fuzzer reach the code behind it. The first byte selects how.
 
-Run by `tests.fuzz` under atheris for as long as one likes, and by `test_targets.py` on the seeds
-and a few thousand changed ones.
+`tests.fuzz` runs them with atheris, and `test_targets.py` on the seeds and some mutations of them.
 """
 
 from collections.abc import Mapping

@@ -17,7 +17,7 @@ INPUTS = {
     "peer_stream": 600,
 }
 INPUTS_DEFAULT = 1500
-# Inputs that broke a promise once: each decoder met a text that is not UTF-8.
+# Regression inputs: in each, a decoder met text that is not UTF-8.
 FOUND = {
     "identity": [b'\1{"member_id":7,"cluster_id":"c\xff","founding":null}'],
     "env_state": [b'{"record_format":1,"is_clean":true,"circumstances":{"boot_id":"\xff"}}'],

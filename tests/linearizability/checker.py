@@ -1,4 +1,4 @@
-"""Is this history linearizable? An own Wing-Gong-Linden search, key by key.
+"""A linearizability checker: the Wing-Gong-Lowe search, key by key.
 
 Linearizability is a local property (Herlihy and Wing, theorem 1), so each key is searched alone.
 The search walks the calls and returns of a key in time order and keeps every *configuration* that
@@ -7,9 +7,9 @@ bit set) and the state they left. Pairs already seen are not searched again (Win
 "Testing for linearizability", 2017). An operation takes effect only when its return, or that of
 another, forces it; a configuration in which an operation cannot have taken effect before its
 return is dropped. When none is left the history is not linearizable, and that operation, with
-the states it could have met, is the counterexample.
+the states it could have seen, is the counterexample.
 
-The bit set covers open operations only, so every quiescent point is a cut by itself: the
+The bit set covers open operations only, so every quiescent point is a natural cut: the
 configurations there are just states. What would grow is the number of writes of *unknown*
 outcome, which stay open for ever. Three exact reductions keep it small:
 
@@ -17,13 +17,13 @@ outcome, which stay open for ever. Three exact reductions keep it small:
   unused one may always stay unused.
 - Unknown writes with the same effect are interchangeable, so the earliest unused one is taken;
   of two that leave the same state, the one that needs a precondition.
-- A value that no read of the history shows, nor begins with, can only be overwritten. All such
-  values are one (`_UNREAD`), so writes nobody read are interchangeable too.
+- A value that is neither read nor a prefix of a read value can only be overwritten. All such
+  values are one (`_UNREAD`), so unread writes are interchangeable too.
 
-Operations known not to have been committed are dropped, and so are reads without an answer.
-Revisions are believed only where the contract makes them part of the answer: a read's mod
+Operations known not to have been committed are dropped, and so are reads without a response.
+Revisions are trusted only where the contract makes them part of the result: a read's mod
 revision and a precondition, and that no two writes share one. `tests.linearizability.witness`
-checks the rest.
+checks everything else.
 """
 
 from bisect import bisect_left
@@ -36,12 +36,11 @@ from tests.linearizability.history import Certainty, Kind, Operation, describe
 from tests.linearizability.model import ABSENT, UNKNOWN_REVISION, State, apply
 
 _WINDOW_MAX = 24  # operations shown around a counterexample
-_UNREAD: Final = "\0unread"  # stands for every value that no read shows or begins with
+_UNREAD: Final = "\0unread"  # any value that is not a prefix of a read value
 _OVERWRITE: Final = ("overwrite", _UNREAD, 0)  # the effect of an unread put or append
 
-# An explanation of a key's history so far: bits of the open operations with an answer that have
-# taken effect, and the state. Its value in `_Frontier`: the minimal bit sets of unknown writes
-# used up on the way.
+# An explanation of a key's history so far: a bit set of the open, completed operations that have
+# taken effect, and the state. `_Frontier` maps it to the minimal sets of unknown writes used.
 _Configuration = tuple[int, State]
 _Frontier = dict[_Configuration, list[int]]
 
@@ -52,8 +51,8 @@ _Effect = tuple[str, str, int]  # kind, argument, expected revision
 class Violation:
     """A history that no order of effects explains, or that contradicts its own revisions.
 
-    ``culprits`` are the operations whose answers cannot be; ``window`` what happened on the key
-    around them, in order of the calls.
+    ``culprits`` are the operations with impossible results, and ``window`` the surrounding
+    operations on that key, in call order.
     """
 
     rule: str
@@ -63,7 +62,7 @@ class Violation:
     window: tuple[Operation, ...]
 
     def explain(self) -> str:
-        """The counterexample for a person, times in milliseconds from its first call."""
+        """Format the counterexample, with times in milliseconds from its first call."""
         origin_ns = min(operation.call_ns for operation in (*self.window, *self.culprits))
         lines = [f"{self.rule}, key {self.key!r}: {self.reason}", "  what cannot be:"]
         lines += [f"    {describe(operation, origin_ns)}" for operation in self.culprits]
@@ -75,9 +74,9 @@ class Violation:
 
 
 def find_violation(history: Iterable[Operation]) -> Violation | None:
-    """The first counterexample to linearizability, in the order of the keys; None: there is none.
+    """Return the first counterexample to linearizability in key order, or None.
 
-    Every key is taken not to exist at the start.
+    Every key is assumed not to exist at the start.
     """
     for key, operations in sorted(group_by_key(history).items()):
         violation = _KeySearch(key, operations).run()
@@ -282,7 +281,7 @@ def _is_minimal(frontier: _Frontier, configuration: _Configuration, used: int) -
 
 
 def _add_minimal(frontier: _Frontier, configuration: _Configuration, used: int) -> bool:
-    """Add unless a configuration that used up no more is there; drop those that used more."""
+    """Add a configuration unless it is dominated, and drop those that it dominates."""
     used_sets = frontier.get(configuration)
     if used_sets is None:
         frontier[configuration] = [used]

@@ -1,12 +1,11 @@
-"""What clients did and what they were told: the evidence that the checkers judge.
+"""Histories of client operations, which are the input of the checkers.
 
-A history is a list of `Operation`, one for each request, kept on disk as JSON lines so that a
-failed run can be looked at, cut down by hand and kept. Values are text; a recorder decodes bytes
-as Latin-1, which is one-to-one.
+A history is a list of `Operation`, one per request. It is stored as JSON lines, so that a failed
+run can be inspected, minimized and kept. Values are text: a recorder decodes bytes as Latin-1,
+which is one-to-one.
 
-Written by the load of `tests/process` and of `tests/e2e`; read by `checker` and `witness`. All
-times of a history must come from one monotonic clock, read just before a request is sent and just
-after its answer arrived: a wider interval only loses strength, a narrower one is a lie.
+All times must come from one monotonic clock, read just before a request is sent and just after its
+response arrives. A wider interval only weakens the check, but a narrower one is wrong.
 """
 
 from collections.abc import Iterable
@@ -17,8 +16,6 @@ import msgspec
 
 
 class Kind(StrEnum):
-    """What was asked for."""
-
     PUT = "put"
     GET = "get"
     DELETE = "delete"
@@ -29,18 +26,18 @@ class Kind(StrEnum):
 class Certainty(StrEnum):
     """What the client may conclude about its request."""
 
-    KNOWN = "known"  # answered: it took effect between its call and its return
+    KNOWN = "known"  # it took effect between its call and its return
     NOT_COMMITTED = "not_committed"  # it did not take effect and never will
     UNKNOWN = "unknown"  # it may take effect at any time after its call, or never
 
 
 class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One request and its answer. What an answer did not say is None.
+    """One request and its response. Fields that the response did not include are None.
 
-    ``existed``: whether the key existed just before (201 or 200 of a write, 200 or 404 of a read,
-    the count of a delete). ``mod_revision``: the key's, as a read or a failed precondition
-    reports it; 0 for a key that does not exist. ``revision``: the one a write took, or else the
-    store revision at which the answer was made.
+    ``existed`` says whether the key existed just before (201 or 200 for a write, 200 or 404 for a
+    read, the count for a delete). ``mod_revision`` is the key's, as reported by a read or a failed
+    precondition, and 0 for a missing key. ``revision`` is the one that a write took, or else the
+    store's revision at the time of the response.
     """
 
     client: int
@@ -70,7 +67,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def describe(operation: Operation, origin_ns: int = 0) -> str:
-    """One line for a person; times in milliseconds after ``origin_ns``."""
+    """Format the operation, with times in milliseconds after ``origin_ns``."""
     asked = operation.kind.value
     if operation.kind is Kind.CAS:
         asked += f" if @{operation.expected_revision}"

@@ -1,10 +1,10 @@
 """The sequential specification: one key as an atomic register with revisions.
 
-`apply` is the whole meaning of the API's writes and reads for one key. Both checkers use it, the
-brute-force one of the tests too, so that what they can disagree about is the search alone.
+`apply` defines the API's writes and reads on one key. Both checkers and the tests' brute-force
+checker use it, so they can disagree only about the search.
 
-The revision of a write whose answer was lost is not known. The state after it carries
-`UNKNOWN_REVISION`, which the next answer that names the key's mod revision makes known.
+A write whose response was lost has an unknown revision. The state after it carries
+`UNKNOWN_REVISION` until a later response reveals the key's mod revision.
 """
 
 from typing import Final, NamedTuple
@@ -25,10 +25,9 @@ ABSENT: Final = State(None, 0)
 
 
 def apply(state: State, operation: Operation) -> State | None:
-    """The state after ``operation``, or None if its answer contradicts ``state``.
+    """Return the state after ``operation``, or None if its result contradicts ``state``.
 
-    An operation of unknown outcome has no answer to contradict: it leaves the state it would
-    leave if it took effect here.
+    An operation with an unknown outcome has no result to contradict, and is assumed to take effect.
     """
     if operation.certainty is Certainty.KNOWN:
         known = _learn(state, operation)
@@ -37,7 +36,7 @@ def apply(state: State, operation: Operation) -> State | None:
 
 
 def _learn(state: State, operation: Operation) -> State | None:
-    """``state`` as the answer confirms it, with its revision filled in; None: contradicted."""
+    """Return ``state`` with the revision that the result reveals, or None on a contradiction."""
     exists = state.value is not None
     if operation.existed is not None and operation.existed != exists:
         return None

@@ -1,8 +1,7 @@
-"""Sends one request over HTTP and records it as an operation: what was asked, when, what came back.
+"""Sends one HTTP request and records it as an operation, with its times and result.
 
-Never sends a request twice, and claims no more than it knows: no connection, or an answer that
-says ``not_committed``, is known to have had no effect; anything else without an answer is
-unknown. Used by the loads of `tests.process`.
+It never sends a request twice, and claims no more than it knows. A failed connection or a
+``not_committed`` response means no effect. Any other failure is unknown.
 """
 
 from collections.abc import Mapping
@@ -23,8 +22,8 @@ _METHODS = {
 }
 
 
-class UnexpectedAnswerError(AssertionError):
-    """An answer that the contract does not know for this request."""
+class UnexpectedResponseError(AssertionError):
+    """A response that the API does not allow for this request."""
 
 
 class _Problem(msgspec.Struct):
@@ -37,11 +36,11 @@ class _Deleted(msgspec.Struct):
 
 
 def recording_session(timeout_seconds: float) -> aiohttp.ClientSession:
-    """A session for `attempt`: no request without an answer for longer than ``timeout_seconds``.
+    """Return a session for `attempt` that times out after ``timeout_seconds``.
 
-    aiohttp silently sends a PUT or DELETE again when the kept connection it chose turns out to be
-    broken: an effect that no history would know. There is no public switch; aiohttp's own test
-    client uses this one.
+    aiohttp silently resends a PUT or DELETE if a pooled connection turns out to be broken, which
+    would be an effect missing from the history. There is no public option to disable that, so this
+    uses the one that aiohttp's own test client does.
     """
     session = aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0),
@@ -54,11 +53,10 @@ def recording_session(timeout_seconds: float) -> aiohttp.ClientSession:
 async def attempt(
     session: aiohttp.ClientSession, url: str, asked: Operation, *, consistency: str | None = None
 ) -> Operation:
-    """Send ``asked`` to the node at ``url`` once; the operation with times and answer.
+    """Send ``asked`` to the node at ``url`` once, and return it with its times and result.
 
-    ``consistency`` of a read; None: the default, linearizable.
-
-    Raises UnexpectedAnswerError for an answer that no correct node gives.
+    ``consistency`` applies to reads, and defaults to linearizable. Raise UnexpectedResponseError
+    for a response that no correct node gives.
     """
     target = f"{url}/v1/kv/{quote(asked.key)}"
     if asked.kind is Kind.APPEND:
@@ -92,7 +90,7 @@ async def attempt(
 def _read_answer(
     asked: Operation, status: int, headers: Mapping[str, str], body: bytes
 ) -> dict[str, object]:
-    """What an answer says, as fields of the operation."""
+    """Convert a response to fields of the operation."""
     said: dict[str, object] = {"revision": int(headers.get("X-RaftKV-Revision", "0"))}
     match asked.kind, status:
         case Kind.GET, 200:
@@ -109,4 +107,4 @@ def _read_answer(
             current = headers.get("ETag", '"0"')
             return {**said, "succeeded": False, "mod_revision": int(current.strip('"'))}
         case _:
-            raise UnexpectedAnswerError(f"{asked.kind} was answered {status}: {body[:200]!r}")
+            raise UnexpectedResponseError(f"{asked.kind} was answered {status}: {body[:200]!r}")

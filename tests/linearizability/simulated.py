@@ -1,7 +1,7 @@
-"""Makes histories of a store that is linearizable by construction, for testing the checkers.
+"""Generates histories that are linearizable by construction, for testing the checkers.
 
-A simulated client calls, its operation takes effect at one instant on an atomic store, and it
-returns. Some answers are lost: then the effect happens late, or never, while the client goes on.
+Each operation takes effect on an atomic store at one instant between its call and its return. Some
+responses are lost; the effect then happens late or never, while the client continues.
 """
 
 from dataclasses import dataclass
@@ -87,7 +87,7 @@ class _Simulation:
                 self._history.append(answered)
 
     def _apply(self, operation: Operation) -> Operation:
-        """Change the store; the operation with its answer filled in."""
+        """Apply the operation, and return it with its result filled in."""
         key = operation.key
         value, mod_revision = self._store.get(key, (None, 0))
         existed = value is not None

@@ -57,10 +57,10 @@ def test_refuses_a_lost_append(random: Random, operations: int) -> None:
 
 
 @pytest.mark.parametrize(("unknown_share", "steps_max"), [(0.0, 100_000), (0.02, 1_200_000)])
-def test_judges_20_000_operations_in_few_steps(
+def test_checks_20_000_operations_in_few_steps(
     unknown_share: float, steps_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Counted, as seconds would measure the machine."""
+    """Steps are counted, because seconds would measure the machine."""
     steps = 0
 
     def counted(state: State, operation: Operation) -> State | None:
@@ -94,7 +94,7 @@ def test_finds_one_stale_read_in_20_000_operations() -> None:
 
 
 def doctor(random: Random, operation: Operation, history: Sequence[Operation]) -> Operation:
-    """Sometimes give the operation another's answer, or move its return."""
+    """Sometimes give the operation another's result, or move its return."""
     other = random.choice(history)
     match random.randrange(6):
         case 0 if operation.kind is Kind.GET:
@@ -113,7 +113,7 @@ def doctor(random: Random, operation: Operation, history: Sequence[Operation]) -
 
 
 def has_order(state: State, remaining: list[Operation]) -> bool:
-    """Whether some order of the operations explains every answer: tried one after the other."""
+    """Return whether any order of the operations explains every result, by brute force."""
     if all(operation.certainty is Certainty.UNKNOWN for operation in remaining):
         return True
     first_return_ns = min(o.return_ns for o in remaining if o.return_ns is not None)

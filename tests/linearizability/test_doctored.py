@@ -1,7 +1,6 @@
-"""Histories that cannot be, each wrong in one way: the checkers must refuse every one.
+"""Impossible histories, each wrong in one way, that the checkers must all reject.
 
-A file of `doctored/` is named after what is wrong with it and differs from a possible history in
-the marked respect only.
+Each file in `doctored/` is named after its flaw, and differs from a valid history only in that.
 """
 
 from pathlib import Path
@@ -14,7 +13,7 @@ from tests.linearizability.witness import find_revision_violation
 
 DOCTORED = Path(__file__).parent / "doctored"
 
-# Only a search sees these: their revisions are in order, their answers are not.
+# Only the search finds these: their revisions are in order, but their results are not.
 SEARCH_ONLY = {
     "created_twice",
     "delete_counted_twice",
@@ -24,7 +23,7 @@ SEARCH_ONLY = {
     "precondition_won_twice",
     "put_created_an_existing_key",
 }
-# Only revisions show these: key by key the answers are possible.
+# Only the revisions reveal these: the results of each single key are possible.
 WITNESS_ONLY = {
     "one_revision_two_values",
     "one_revision_two_writes",
@@ -49,7 +48,7 @@ BOTH = {
 }
 
 
-def test_every_doctored_file_is_judged() -> None:
+def test_every_doctored_file_is_checked() -> None:
     assert {path.stem for path in DOCTORED.glob("*.jsonl")} == SEARCH_ONLY | WITNESS_ONLY | BOTH
 
 
@@ -66,12 +65,12 @@ def test_witness_refuses(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(SEARCH_ONLY))
-def test_witness_alone_would_not_do(name: str) -> None:
+def test_witness_alone_is_insufficient(name: str) -> None:
     assert find_revision_violation(read_history(DOCTORED / f"{name}.jsonl")) is None
 
 
 @pytest.mark.parametrize("name", sorted(WITNESS_ONLY))
-def test_search_alone_would_not_do(name: str) -> None:
+def test_search_alone_is_insufficient(name: str) -> None:
     assert find_violation(read_history(DOCTORED / f"{name}.jsonl")) is None
 
 

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.linearizability.history import Certainty, Kind, Operation
-from tests.linearizability.recorder import UnexpectedAnswerError, attempt, recording_session
+from tests.linearizability.recorder import UnexpectedResponseError, attempt, recording_session
 
 PUT = Operation(1, "a/b", Kind.PUT, 0, argument="v1")
 
@@ -62,7 +62,7 @@ async def test_request_on_a_broken_kept_connection_is_not_sent_again(kind: Kind)
     assert len(seen) == 2
 
 
-async def test_answer_is_recorded() -> None:
+async def test_response_is_recorded() -> None:
     async with server(lambda _: CREATED) as (url, seen), recording_session(2.0) as session:
         done = await attempt(session, url, PUT)
     assert seen[0].startswith(b"PUT /v1/kv/a/b HTTP/1.1\r\n")
@@ -90,10 +90,10 @@ async def test_no_connection_is_no_effect() -> None:
         assert (await attempt(session, url, PUT)).certainty is Certainty.NOT_COMMITTED
 
 
-async def test_answer_outside_the_contract_is_not_recorded() -> None:
+async def test_response_outside_the_contract_is_not_recorded() -> None:
     async with (
         server(lambda _: response("500 Internal Server Error")) as (url, _),
         recording_session(2.0) as session,
     ):
-        with pytest.raises(UnexpectedAnswerError, match="500"):
+        with pytest.raises(UnexpectedResponseError, match="500"):
             await attempt(session, url, PUT)

@@ -1,17 +1,17 @@
-"""Do the revisions of a history bear witness to its order? O(n log n), all keys together.
+"""Checks a history's order against its revisions, across all keys, in O(n log n).
 
-Every write answers with the revision it took and every read with the store revision it was served
+Every write returns the revision it took and every read with the store revision it was served
 at, so the order the system claims can be checked against the order clients saw, without a search:
 
 1. Real time: if A returned before B was called, A's revision is not above B's, and below it if B
-   is a write. Per key the same holds for the mod revisions that answers show.
+   is a write. Per key the same holds for the mod revisions that results show.
 2. No two writes took the same revision.
 3. A read's (mod revision, value) was written by exactly that write; if no acknowledged write has
    this revision, by one of unknown outcome, always the same one.
 4. A read served at revision R shows the newest acknowledged write at or below R.
 
 It trusts what `checker` does not, and finds what that cannot: an order across keys, a revision
-given twice. It judges known outcomes only; an unknown write counts once a read shows it.
+used twice. It checks only known outcomes; an unknown write counts once a read shows it.
 """
 
 from bisect import bisect_right
@@ -52,7 +52,7 @@ def _violation(reason: str, culprits: Sequence[Operation], of: Sequence[Operatio
 
 
 def _shown_mod_revision(operation: Operation) -> int | None:
-    """The key's mod revision just after the operation, as its answer shows it."""
+    """Return the key's mod revision just after the operation, according to its result."""
     if operation.kind is not Kind.DELETE and operation.is_effective_write:
         return operation.revision
     return operation.mod_revision or None
@@ -66,7 +66,7 @@ def _find_disorder(
         (operation for operation in operations if operation.return_ns is not None),
         key=lambda operation: operation.return_ns or 0,
     )
-    highest: Operation | None = None  # of those returned before the call looked at
+    highest: Operation | None = None  # of those that returned before the current call
     highest_revision = 0
     place = 0
     for operation in operations:

@@ -290,7 +290,7 @@ def _token(script: Script, answers: list[Result]) -> int:
 
 def _release(script: Script, machine: Machine, token: int) -> None:
     data = encode_command(ReleaseLock(NAME, token))
-    answer = script.answer(machine, lambda rid, deadline: WriteRequest(rid, data, deadline))
+    answer = script.call(machine, lambda rid, deadline: WriteRequest(rid, data, deadline))
     assert isinstance(answer, LockReleased)
 
 
@@ -320,7 +320,7 @@ def test_draining_node_ends_its_lock_waits_and_leaves_the_queue() -> None:
     held = _token(script, _lock(script, leader, b"a", 1.0))
     answers = _lock(script, leaving, b"b", 600.0)
     script.until(lambda: _waiting(script, other) == 1, "its place")
-    script.answer(leaving, lambda rid, _deadline: DrainRequest(rid, draining=True))
+    script.call(leaving, lambda rid, _deadline: DrainRequest(rid, draining=True))
     script.until(lambda: bool(answers), "the end of the wait")
     assert isinstance(answers[0], LockQueued)
     script.until(lambda: _waiting(script, other) == 0, "the queue left")
@@ -377,7 +377,7 @@ def test_a_waiter_whose_node_was_sent_a_snapshot_gets_the_lock() -> None:
     _release(script, leader, held)
     data = encode_command(Put(b"key", bytes(4000)))
     for _ in range(40):
-        script.answer(leader, lambda rid, deadline: WriteRequest(rid, data, deadline))
+        script.call(leader, lambda rid, deadline: WriteRequest(rid, data, deadline))
     assert script.raft(leader).first_index > script.raft(follower).last_index + 1
     script.only_links(script.voters)
     assert _token(script, answers) > held

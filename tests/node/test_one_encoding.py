@@ -84,7 +84,7 @@ def test_a_command_keeps_its_bytes_from_the_client_to_every_log_and_store(
     encoder.encoded.clear()
     command = encode_command(COMMAND)
     deadline = script.world.now + STEP_SECONDS_MAX
-    answer = script.answer(follower, lambda rid, _: WriteRequest(rid, command, deadline))
+    answer = script.call(follower, lambda rid, _: WriteRequest(rid, command, deadline))
     assert isinstance(answer, Written)
     script.until(lambda: len(trail.applied) == 3, "all to apply it")
 

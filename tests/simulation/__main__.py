@@ -12,7 +12,7 @@ import click
 from tests.simulation.rare import never_reached
 from tests.simulation.run import LENGTHS, run_or_explain
 
-# From so many seeds on, of standard length, each rare path is to be taken at least once.
+# A campaign of at least this many standard seeds must take every rare path.
 ALL_REACHED_SEEDS = 200
 
 
@@ -26,10 +26,10 @@ ALL_REACHED_SEEDS = 200
     show_default=True,
     help="standard: at least 60 virtual seconds, 3 crashes and 500 operations.",
 )
-@click.option("--copies", is_flag=True, help="Let disks exist twice in every seed, not in some.")
+@click.option("--copies", is_flag=True, help="Duplicate disks in every seed, not only in some.")
 @click.option("--jobs", default=2, show_default=True, help="Processes.")
 def main(seeds: int, first: int, length: str, copies: bool, jobs: int) -> None:
-    """Run the whole node in virtual time under faults, and check every promise."""
+    """Run whole nodes in virtual time under faults, and check every invariant."""
     began = time.monotonic()
     reached: Counter[str] = Counter()
     failed: list[int] = []
@@ -80,7 +80,7 @@ def main(seeds: int, first: int, length: str, copies: bool, jobs: int) -> None:
     if missing:
         click.echo("never reached: " + ", ".join(missing))
     if short:
-        click.echo(f"fewer crashes or operations than a run is to have: {short}")
+        click.echo(f"fewer crashes or operations than required: {short}")
     click.echo(f"{seeds - len(failed)} passed, {len(failed)} failed")
     is_blind = bool(missing) and length == "standard" and seeds >= ALL_REACHED_SEEDS
     if failed or is_blind:

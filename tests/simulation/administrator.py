@@ -1,9 +1,9 @@
-"""A simulated administrator: moves leadership, adds, promotes, replaces and removes members.
+"""A simulated administrator that transfers leadership and adds, promotes and removes members.
 
-It asks any node, at any time, and believes only what it is told: a machine whose removal was
-confirmed is wiped and comes back as a new member, or keeps its disk and comes back as the old one.
-What the answers were worth is checked at the end against the configuration that all agree on:
-what was confirmed has happened, and what was refused has not.
+It sends requests to any node at any time, and relies only on the responses. A machine whose removal
+was confirmed is either wiped and added as a new member, or rejoins with its disk. At the end the
+responses are checked against the final configuration: every confirmed change has happened, and no
+refused one has.
 """
 
 from collections import Counter, defaultdict
@@ -27,23 +27,22 @@ PAUSE_SECONDS_MAX = 6.0
 
 
 class Administrator:
-    """One that does one thing after the other."""
+    """Sends one admin request at a time."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._world = cluster.world
-        self._random = Random(cluster.world.seed + 1)  # its own: it draws no weather
+        self._random = Random(cluster.world.seed + 1)  # does not affect the faults
         self.is_stopping = False
         self.is_done = False
-        self.repairs_only = False  # what is lost is replaced, and no more
+        self.repairs_only = False  # only replace lost members
         self.reached: Counter[str] = Counter()
-        # For every id that was asked to be added or removed: whether it is a member, by the last
-        # answer that was certain; and what it may have become since by orders of unknown outcome.
+        # For each id that was to be added or removed: whether it is a member according to the last
+        # definite response, and what requests with an unknown outcome may have made it since.
         self._is_member: dict[NodeId, bool] = {}
         self._may_be: defaultdict[NodeId, set[bool]] = defaultdict(set)
 
     def start(self) -> None:
-        """Begin."""
         self._pause()
 
     def _pause(self) -> None:
@@ -70,19 +69,19 @@ class Administrator:
             self._change(asked, self._random.choice(self._changes(conf)))
 
     def _whom_to_ask(self, alive: list[Machine], conf: ConfState) -> Machine:
-        """A member, but now and then a machine that belongs to no cluster."""
+        """Pick a member, or occasionally a machine that belongs to no cluster."""
         members = [machine for machine in alive if machine.member_id in conf.ids]
         is_choosy = self._random.random() < 0.9
         return self._random.choice(members if members and is_choosy else alive)
 
     def _lost(self, conf: ConfState) -> list[NodeId]:
-        """Members whose disk is no more: no machine will come back as one of them."""
+        """Return the members whose disk is gone, so that they can never return."""
         present = {machine.member_id for machine in self._cluster.machines}
         starting = any(machine.member_id is None for machine in self._cluster.machines)
         return [] if starting else [m for m in conf.ids if m not in present]
 
     def _repair(self, conf: ConfState) -> ConfigChange:
-        """The next step to replace one of them."""
+        """Take the next step towards replacing a lost member."""
         lost = self._random.choice(self._lost(conf))
         learners = [learner for learner in conf.learners if learner not in self._lost(conf)]
         if lost not in conf.voters:
@@ -95,7 +94,7 @@ class Administrator:
         return AddLearner(member_of(self._random.choice(new)))
 
     def _may_join(self, machine: Machine) -> bool:
-        """Whether it can be added now: where etcd's API is used, not with the older version."""
+        """Return whether it can be added now. An older version cannot once etcd's API is in use."""
         process = machine.process
         if process is None or not machine.is_started:
             return False
@@ -105,9 +104,10 @@ class Administrator:
         return machine.member_id not in (*conf.ids, *conf.removed)
 
     def _conf(self, alive: list[Machine]) -> ConfState | None:
-        """What the node with the newest log says the configuration is: mostly the leader's.
+        """Return the configuration of the node with the newest log, usually the leader.
 
-        Not the newest of all configurations: a learner may hold one that nobody else ever heard of.
+        This is not the newest configuration anywhere: a learner may hold one that no other node
+        has.
         """
         known = []
         for machine in alive:
@@ -125,12 +125,12 @@ class Administrator:
         self._ask(
             asked,
             lambda rid, until: TransferRequest(rid, target, until),
-            lambda answer: self._transferred(target, answer),
+            lambda result: self._transferred(target, result),
         )
 
-    def _transferred(self, target: NodeId | None, answer: Result | None) -> None:
-        if isinstance(answer, Transferred):
-            assert target in (None, answer.leader), "another leads than was asked for"
+    def _transferred(self, target: NodeId | None, result: Result | None) -> None:
+        if isinstance(result, Transferred):
+            assert target in (None, result.leader), "leadership went to the wrong member"
             self.reached["leadership transferred"] += 1
 
     # ---- members ----------------------------------------------------------------------------
@@ -141,7 +141,7 @@ class Administrator:
         self._ask(
             asked,
             lambda rid, until: ConfigChangeRequest(rid, change, None, until),
-            lambda answer: self._changed(change, answer),
+            lambda result: self._changed(change, result),
         )
 
     def _changes(self, conf: ConfState) -> list[ConfigChange]:
@@ -159,23 +159,23 @@ class Administrator:
             changes += [ReplaceMember(self._random.choice(conf.voters), learner)] * 8
         return changes
 
-    def _changed(self, change: ConfigChange, answer: Result | None) -> None:
-        if isinstance(answer, ConfigChanged):
+    def _changed(self, change: ConfigChange, result: Result | None) -> None:
+        if isinstance(result, ConfigChanged):
             is_back = isinstance(change, AddLearner) and change.rejoins
             name = "return of a removed member" if is_back else type(change).__name__
             self.reached[f"confirmed {name}"] += 1
             for member_id, joins in _concerned(change):
                 self._is_member[member_id] = joins
-                # Else it stays as it is, and may come back with its disk.
+                # Otherwise it is left alone, and may rejoin with its disk.
                 if not joins and self._random.random() < 0.6:
                     self._wipe(member_id)
-        elif not isinstance(answer, Failure) or answer.code is FailureCode.UNKNOWN:
-            # Perhaps now, perhaps later: a node that sleeps may hold it yet.
+        elif not isinstance(result, Failure) or result.code is FailureCode.UNKNOWN:
+            # It may still take effect later: a paused node may be holding the request.
             for member_id, joins in _concerned(change):
                 self._may_be[member_id].add(joins)
 
     def _wipe(self, member_id: NodeId) -> None:
-        """The machine of who left gets an empty disk, hence a new id."""
+        """Give a removed member's machine an empty disk, and therefore a new id."""
         for machine in self._cluster.machines:
             if machine.member_id == member_id:
                 if machine.process is not None:
@@ -184,7 +184,7 @@ class Administrator:
                 self._cluster.start(machine)
                 self.reached["machine wiped"] += 1
 
-    # ---- asking -----------------------------------------------------------------------------
+    # ---- requests ---------------------------------------------------------------------------
 
     def _ask(
         self,
@@ -198,11 +198,11 @@ class Administrator:
         deadline = self._cluster.clock(machine) + TIMEOUT_SECONDS
         over = False
 
-        def finish(answer: Result | None) -> None:
+        def finish(result: Result | None) -> None:
             nonlocal over
-            if not over and (answer is None or machine.process is process):
+            if not over and (result is None or machine.process is process):
                 over = True
-                answered(answer)
+                answered(result)
                 self._pause()
 
         self._cluster.request(machine, lambda rid: make(rid, deadline), finish)
@@ -215,31 +215,31 @@ class Administrator:
         until: float,
         finish: Callable[[Result | None], None],
     ) -> None:
-        """No answer comes from a process that died, or paused for long."""
+        """Time out a request to a process that has died or is paused."""
 
-        def look() -> None:
+        def inspect() -> None:
             if machine.process is not process or self._world.now > until:
                 finish(None)
             else:
-                self._world.after(0.1, look)
+                self._world.after(0.1, inspect)
 
-        self._world.after(0.1, look)
+        self._world.after(0.1, inspect)
 
-    # ---- in the end -------------------------------------------------------------------------
+    # ---- final check ------------------------------------------------------------------------
 
     def check(self, conf: ConfState) -> None:
-        """Compare what was told with the configuration in the end."""
+        """Compare the responses with the final configuration."""
         for member_id, is_member in self._is_member.items():
             known = "a member" if is_member else "no member"
             is_one = member_id in conf.ids
             is_possible = is_one == is_member or is_one in self._may_be[member_id]
             assert is_possible, (
-                f"membership: by all answers {member_id:x} is {known}, and it is not so"
+                f"membership: the responses imply that {member_id:x} is {known}, but it is not"
             )
 
 
 def _concerned(change: ConfigChange) -> list[tuple[NodeId, bool]]:
-    """Who becomes a member (True) or ceases to be one by a change."""
+    """Return the ids that a change adds (True) or removes (False)."""
     match change:
         case AddLearner(member=member):
             return [(member.id, True)]

@@ -1,9 +1,9 @@
-"""Faults that wait for a moment: where a rule of the core matters, something breaks just then.
+"""Targeted faults, which strike exactly when one of Raft's rules matters.
 
-What strikes at any time seldom strikes between two messages that it takes to break a rule. So these
-look at the nodes after each turn, and once they see such a state they strike with a probability
-that the seed draws (as FoundationDB's BUGGIFY does). Their draws are their own: a seed
-in which none strikes has the weather that it would have without them.
+Randomly timed faults rarely fall between the two messages that it takes to break a rule. These
+faults inspect the nodes after each turn, and strike in such a state with a probability drawn from
+the seed, like FoundationDB's BUGGIFY. They use their own random generator, so a seed in which none
+strikes runs exactly as it would without them.
 """
 
 from collections import Counter
@@ -21,7 +21,7 @@ from tests.simulation.cluster import Cluster, Machine, Process
 from tests.simulation.network_faults import NetworkFaults
 
 SLEEP_SECONDS_MAX = 3.0
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 # Some election timeouts of the slowest clock.
 CUT_SECONDS = (1.0, 2.5)
 # Until the leader has stepped down, another is elected, and two entries are on a majority.
@@ -33,13 +33,11 @@ class _Reign:
     """One leader in one term."""
 
     term: Term
-    commit: Index  # at its beginning
+    commit: Index  # at the start of its term
     awaits_majority: bool  # for an entry of an older term
 
 
 class AimedFaults:
-    """See the module docstring."""
-
     def __init__(self, cluster: Cluster, invariants: Invariants, network: NetworkFaults) -> None:
         self._cluster, self._world = cluster, cluster.world
         self._oracle = invariants.oracle
@@ -47,27 +45,27 @@ class AimedFaults:
         self.reached: Counter[str] = Counter()
         self.is_over = False
         random = self._random = Random(cluster.world.seed + 3)
-        # A cut through the members while a change of them is under way, and one that leaves each
-        # of two configurations its majority.
+        # A partition during a membership change, and one that leaves each of two configurations
+        # with its own majority.
         self._change_cut = random.choice((0.0, 0.4, 0.8))
         self._majority_cut = random.choice((0.0, 0.7, 1.0))
-        # Or one that only the voter that leaves can win an election under.
+        # Or one in which only the departing voter can win an election.
         self._leaver_random = Random(cluster.world.seed + 7)
         self._leaver_cut = self._leaver_random.choice((0.5, 1.0))
         self._change_seen: Index = 0
-        # New leaders that are alone with their first entry, one after the other, and one that
-        # spreads what an older one left (paper fig. 8).
+        # Successive new leaders that are isolated with their first entry, and one that replicates
+        # an older leader's entry (paper fig. 8).
         self._alone = random.choice((0.0, 0.0, 0.15, 0.4))
         self._alone_count = 0
         self._old_entry_cut = random.choice((0.0, 0.5, 0.9))
         self._reigns: dict[NodeId, _Reign] = {}
-        # Crashes amid a snapshot that is made or installed: a few operations of the disk.
+        # Crashes a few disk operations into creating or installing a snapshot.
         self._snapshot_random = Random(cluster.world.seed + 5)
         self._snapshot_crash = self._snapshot_random.choice((0.0, 0.1, 0.4))
         self._amid_a_snapshot: set[Machine] = set()
 
     def after_turn(self, machine: Machine, process: Process) -> None:
-        """To be called after every turn of a node."""
+        """Call this after every turn of a node."""
         snapshots = process.node.snapshots
         if not snapshots.is_installing and not snapshots._is_creating:
             self._amid_a_snapshot.discard(machine)
@@ -78,7 +76,7 @@ class AimedFaults:
                 disk.crash_at(disk.op_count + self._snapshot_random.randint(1, 8))
 
     def after_turn_of_leader(self, machine: Machine, raft: RawNode) -> None:
-        """To be called after every turn of a node that leads."""
+        """Call this after every turn of a leader."""
         if self.is_over or raft.is_bootstrapping:
             return
         reign = self._reigns.get(raft.id)
@@ -93,7 +91,7 @@ class AimedFaults:
     # ---- a change of members ----------------------------------------------------------------
 
     def _cut_amid_a_change(self, raft: RawNode) -> None:
-        """The entry was just appended, and nobody else has it."""
+        """Strike when a configuration has just been appended and no other node has it."""
         conf = raft.conf_state
         leaver = next((v for v in conf.voters_outgoing if v not in conf.voters), None)
         side = side_of_new_majority(conf, raft.id, self._random)
@@ -111,10 +109,10 @@ class AimedFaults:
     # ---- entries of old terms ---------------------------------------------------------------
 
     def _begin_reign(self, machine: Machine, raft: RawNode) -> _Reign:
-        """Perhaps cut the new leader off, whose first entry is nowhere else yet.
+        """Possibly isolate a new leader whose first entry has not been replicated.
 
-        Then the next one, too: two logs end with different entries at one index. The third may
-        bring its own, now old one to a majority.
+        The next leader is isolated too, so two logs end with different entries at one index. A
+        third leader may then replicate its own, now old, entry to a majority.
         """
         is_alone = self._random.random() < (0.8 if self._alone_count == 1 else self._alone)
         if self._alone and self._alone_count < 2 and is_alone:
@@ -128,9 +126,9 @@ class AimedFaults:
         return _Reign(raft.term, raft.commit_index, awaits)
 
     def _cut_over_an_old_entry(self, machine: Machine, raft: RawNode, reign: _Reign) -> None:
-        """Cut a leader off when a majority holds an entry of an older term, and none of its own.
+        """Isolate a leader when a majority has an entry of an older term but none of its own.
 
-        Who has another one of a later term at its index may win now, and replace it.
+        A node with a later-term entry at that index may now win, and overwrite it.
         """
         leader = raft.role
         assert isinstance(leader, Leader)
@@ -145,10 +143,11 @@ class AimedFaults:
     # ---- leaders that sleep -----------------------------------------------------------------
 
     def sleep_alone(self, leader: Machine) -> None:
-        """A leader sleeps, and wakes up where nobody can tell it what it missed.
+        """Pause a leader, and resume it where it cannot learn what it missed.
 
-        That is once a client was told of a write that it does not know, or after a while. Where
-        the others can elect without two, a follower may sleep with it: the two still agree.
+        It resumes once a client has seen a write that it lacks, or after a timeout. If the others
+        can elect a leader without two nodes, a follower may be paused with it, so that the two
+        still agree.
         """
         process = leader.process
         if process is None or process.is_paused:
@@ -169,15 +168,15 @@ class AimedFaults:
             self._cluster.pause(machine, SLEEP_SECONDS_MAX + 1.0)
         side = {machine.member_id for machine in sleepers}
         self._network.split(side, SLEEP_SECONDS_MAX + self._random.uniform(0.1, 1.0))
-        self._look(sleepers, self._world.now + SLEEP_SECONDS_MAX)
+        self._poll(sleepers, self._world.now + SLEEP_SECONDS_MAX)
 
-    def _look(self, sleepers: dict[Machine, Process], until: float) -> None:
+    def _poll(self, sleepers: dict[Machine, Process], until: float) -> None:
         if any(m.process is not each or not each.is_paused for m, each in sleepers.items()):
             return
         known = max(each.node.core.store.revision for each in sleepers.values())
         has_missed = self._oracle.acknowledged > known
         if not has_missed and self._world.now < until:
-            self._world.after(LOOK_SECONDS, lambda: self._look(sleepers, until))
+            self._world.after(POLL_SECONDS, lambda: self._poll(sleepers, until))
             return
         self.reached["leader that slept through a write"] += has_missed
         for machine, process in sleepers.items():
@@ -185,13 +184,13 @@ class AimedFaults:
             self._read_there(machine, process)
 
     def _read_there(self, machine: Machine, process: Process) -> None:
-        """A client reaches the node just as it wakes up, and wants to know how things are."""
+        """Send a read to the node just as it resumes."""
         oracle, query = self._oracle, Range()
         least = oracle.acknowledged
 
-        def answered(answer: Result) -> None:
+        def answered(result: Result) -> None:
             if machine.process is process:
-                oracle.read_answered(query, least, answer)
+                oracle.read_answered(query, least, result)
 
         until = self._cluster.clock(machine) + 1.0
         self._cluster.request(
@@ -202,8 +201,10 @@ class AimedFaults:
 
 
 def side_of_new_majority(conf: ConfState, leader: NodeId, random: Random) -> set[NodeId] | None:
-    """Who is to be with the leader so that these have a majority of the new voters, and all others
-    one of the old: two leaders, if one majority were enough. None if there is no such line.
+    """Return the leader's side of a partition that splits a joint configuration, or None.
+
+    That side has a majority of the new voters, and the other side a majority of the old. There
+    would be two leaders if one majority were enough.
     """
     new, old = set(conf.voters), set(conf.voters_outgoing)
     side = {leader, *(new - old)}

@@ -1,8 +1,8 @@
-"""Clients that use everything else: transactions, counters, ranges, history, compaction.
+"""Simulated clients of transactions, counters, ranges, history and compaction.
 
-Every command has bytes of its own, and every answer goes to the `Oracle`, which knows the right
-one. Some commands are sent once and never again, whatever comes of them; the others go under an
-idempotency key from node to node until they are answered.
+Every command has unique bytes, and every response is checked by the `Oracle`. Some commands are
+sent only once, whatever happens. The others carry an idempotency key, and are retried on any node
+until they get a response.
 """
 
 from collections import Counter
@@ -39,12 +39,10 @@ VALUE_BYTES_MAX = 1 << 20
 
 
 class Analysts:
-    """All of them."""
-
     def __init__(self, cluster: Cluster, oracle: Oracle, count: int) -> None:
         self.cluster, self.world = cluster, cluster.world
         self.oracle = oracle
-        self.random = Random(cluster.world.seed + 2)  # their own: they draw no weather
+        self.random = Random(cluster.world.seed + 2)  # does not affect the faults
         self.is_stopping = False
         self.done_count = 0
         self.reached: Counter[str] = Counter()
@@ -53,7 +51,6 @@ class Analysts:
         self._made = 0
 
     def start(self) -> None:
-        """Let everyone begin."""
         for _ in range(self._count):
             self.pause()
 
@@ -63,7 +60,7 @@ class Analysts:
         return self._idle_count == self._count
 
     def pause(self) -> None:
-        """Do the next thing after some time."""
+        """Schedule the next request."""
         seconds = self.random.uniform(0.0, self.random.choice((0.05, 0.05, 2.0)))
         self.world.after(seconds, self._next)
 
@@ -74,12 +71,12 @@ class Analysts:
         _Task(self).send()
 
     def new(self) -> bytes:
-        """Bytes that nobody used before."""
+        """Return unique bytes."""
         self._made += 1
         return b"%d;" % self._made
 
     def make(self) -> tuple[ClientCommand | None, Get | Range | None, bool]:
-        """What to ask next: a command or a query, and whether a command may be sent again."""
+        """Return the next command or query, and whether it may be retried."""
         roll = self.random.random()
         if roll < 0.4:
             return None, self._query(), True
@@ -88,7 +85,7 @@ class Analysts:
         command = self._command()
         if self.random.random() < 0.5:
             if isinstance(command, Increment | DeleteRange):
-                command = Put(self.random.choice(KEYS), self.new())  # whose bytes are its own
+                command = Put(self.random.choice(KEYS), self.new())  # has unique bytes
             return command, None, False
         is_short = self.random.random() < 0.2
         key = b"analyst" + self.new()
@@ -138,7 +135,7 @@ class Analysts:
 
 
 class _Task:
-    """One command or query on its way."""
+    """One command or query in flight."""
 
     def __init__(self, analysts: Analysts) -> None:
         self._analysts = analysts
@@ -146,13 +143,13 @@ class _Task:
         command, self._query, self._is_repeated = analysts.make()
         self._command = None if command is None else encode_command(command)
         self._least = self._oracle.acknowledged
-        self._try = 0  # answers to earlier ones come too late
+        self._attempt = 0  # responses to earlier attempts are ignored
         if self._command is not None and not self._is_repeated:
             self._oracle.sent_once(self._command)
 
     def send(self) -> None:
-        """Ask any node."""
-        self._try += 1
+        """Send the request to a random node."""
+        self._attempt += 1
         alive = [machine for machine in self._cluster.machines if machine.process is not None]
         if not alive:
             if self._analysts.is_stopping:
@@ -163,7 +160,7 @@ class _Task:
         machine = self._analysts.random.choice(alive)
         process = machine.process
         assert process is not None
-        answered = partial(self._answered, self._try, machine, process)
+        answered = partial(self._answered, self._attempt, machine, process)
         until = self._cluster.clock(machine) + TIMEOUT_SECONDS
         command, query = self._command, self._query
         if command is not None:
@@ -174,29 +171,29 @@ class _Task:
             self._cluster.request(
                 machine, lambda rid: ReadRequest(rid, query, linearizable, 0, until), answered
             )
-        self._world.after(TIMEOUT_SECONDS + 0.3, partial(self._give_up, self._try))
+        self._world.after(TIMEOUT_SECONDS + 0.3, partial(self._give_up, self._attempt))
 
-    def _answered(self, try_: int, machine: Machine, process: Process, answer: Result) -> None:
-        if try_ != self._try or machine.process is not process:
-            return  # an answer that a dead process never sent, or that nobody waits for
+    def _answered(self, try_: int, machine: Machine, process: Process, result: Result) -> None:
+        if try_ != self._attempt or machine.process is not process:
+            return  # from a dead process, or for an abandoned attempt
         if self._command is not None:
-            self._oracle.write_answered(self._command, self._least, answer)
+            self._oracle.write_answered(self._command, self._least, result)
         else:
             assert self._query is not None
-            self._oracle.read_answered(self._query, self._least, answer)
-        is_read_over = isinstance(answer, Failure) and answer.code in (
+            self._oracle.read_answered(self._query, self._least, result)
+        is_read_over = isinstance(result, Failure) and result.code in (
             FailureCode.COMPACTED,
             FailureCode.FUTURE_REVISION,
         )
-        if isinstance(answer, Failure) and not is_read_over:
+        if isinstance(result, Failure) and not is_read_over:
             self._give_up(try_)
         else:
             self._finish()
 
     def _give_up(self, try_: int) -> None:
-        if try_ != self._try:
+        if try_ != self._attempt:
             return
-        self._try += 1
+        self._attempt += 1
         if self._is_repeated and not self._analysts.is_stopping:
             self._analysts.reached["asked another node again"] += 1
             self._world.after(self._analysts.random.uniform(0.0, 0.05), self.send)
@@ -204,6 +201,6 @@ class _Task:
             self._finish()
 
     def _finish(self) -> None:
-        self._try += 1
+        self._attempt += 1
         self._analysts.done_count += 1
         self._analysts.pause()

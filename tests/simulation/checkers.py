@@ -1,4 +1,4 @@
-"""The invariants of a run. Those that name no module are checked here, after every turn of a node.
+"""The invariants of a run, checked here after every turn unless another module is named.
 
 A failure names the invariant that it broke. The first five are those of the paper's figure 3.
 
@@ -7,21 +7,21 @@ A failure names the invariant that it broke. The first five are those of the pap
 - log matching: index and term name one entry with one predecessor, everywhere.
 - leader completeness: a new leader has every entry that was ever committed.
 - state machine safety: nodes apply only what is committed, and agree after the same index.
-- linearizability: what clients saw is linearizable, and every answer is the model's (`oracle`).
-- durability: what a node called durable is there when it comes back.
-- at most once: a request is done once, and never if it was refused (`oracle`).
+- linearizability: what clients saw is linearizable, and responses match the model (`oracle`).
+- durability: what a node reported as durable is there after a restart.
+- at most once: a request takes effect at most once, and never if it was refused (`oracle`).
 - membership: a log holds at most one configuration that is not known to be committed, a joint
-  one needs both majorities, and the members are what the answers said (`administrator`).
-- rising terms: a node's term never goes back.
+  one needs both majorities, and the members match the responses (`administrator`).
+- rising terms: a node's term never decreases.
 - watch order: watchers see each change of their range once and in order, on any node (`followers`).
-- equal stores: the hashes of all replicas agree, and each store is the model's (`oracle`).
-- liveness: after the faults, a leader stands, every request ends and all replicas agree (`run`).
-- damage: a damaged disk is refused with the place of the damage, and never served (`damage`).
+- equal stores: the hashes of all replicas agree, and each store matches the model (`oracle`).
+- liveness: after the faults, a leader emerges, every request ends and replicas agree (`run`).
+- damage: a damaged disk is refused with the location of the damage, and never served (`damage`).
 - bounds: requests and files stay bounded.
 
-The checkers look into the nodes but never touch them. They keep what must stay true for the whole
-run outside of any node: who led which term, what was committed, what was acknowledged. They also
-count the rare paths inside the consensus core, so that a campaign can tell that it took them all.
+The checkers inspect the nodes but never modify them. They record, outside of any node, what must
+stay true for the whole run: each term's leader, and what was committed and acknowledged. They also
+count the rare paths in the consensus core, so that a campaign can prove that it took them all.
 """
 
 from collections import Counter
@@ -48,15 +48,15 @@ from tests.linearizability.witness import find_revision_violation
 from tests.simulation.cluster import Cluster, Machine, Process
 from tests.simulation.oracle import Oracle
 
-# What may lie on a disk at once. Snapshots: the newest, the one before, one that is made, one
-# that is received. Segments: those since the snapshot, with what gathers while one is made.
+# Limits on the files on one disk. Snapshots: the latest, the previous, one being created and one
+# being received. Segments: those since the snapshot, plus those written while creating one.
 SNAPSHOT_FILES_MAX = 4
 SEGMENT_FILES_MAX = 64
 PENDING_MAX = 2000
 
 
 class InvariantError(AssertionError):
-    """A promise was broken; the seed replays it."""
+    """An invariant was violated. The seed reproduces it."""
 
 
 class Invariants:
@@ -65,8 +65,8 @@ class Invariants:
     def __init__(self, cluster: Cluster) -> None:
         self.oracle = Oracle()
         self.reached: Counter[str] = Counter()
-        # What each member's log held when it was last seen: the configuration that was committed,
-        # and those after it; with their indexes.
+        # For each member, the committed configuration and the later ones in its log when it was
+        # last seen, with their indexes.
         self.configurations: dict[NodeId, list[tuple[Index, ConfState]]] = {}
         self.committed_config_index: Index = 0
         self._payloads: dict[tuple[Index, Term], Entry] = {}
@@ -82,8 +82,8 @@ class Invariants:
         self._committed: dict[Index, Term] = {}  # for leader completeness
         self._applied: dict[Index, bytes] = {}  # chain hash after each index
         self._seen_last: dict[NodeId, tuple[Index, Term]] = {}  # how far its log is checked
-        self._acknowledged: dict[NodeId, tuple[Index, Term]] = {}  # said to be durable
-        self._terms: dict[NodeId, Term] = {}  # the highest term each node spoke of
+        self._acknowledged: dict[NodeId, tuple[Index, Term]] = {}  # reported as durable
+        self._terms: dict[NodeId, Term] = {}  # the highest term in each node's messages
         self._looked_at: dict[Machine, tuple[object, ...]] = {}
         self._leaver_seen: tuple[NodeId, Term] | None = None
         self.elections = 0
@@ -94,7 +94,7 @@ class Invariants:
     # ---- hooks ------------------------------------------------------------------------------
 
     def after_turn(self, machine: Machine, effects: list[Effect]) -> None:
-        """Check everything that this turn can have broken."""
+        """Check everything that this turn could have violated."""
         process = machine.process
         assert process is not None
         for effect in effects:
@@ -105,15 +105,15 @@ class Invariants:
         if core is None:
             return
         if not self._is_as_it_was(machine, process, core):
-            self.look(process, core)
+            self.inspect(process, core)
         raft = core.raft
         spoken_for = self._acknowledged.get(raft.id)
         if spoken_for is not None and raft.last_index < spoken_for[0]:
             # A leader made it drop a suffix that was never committed.
             self._acknowledged[raft.id] = (raft.last_index, raft.last_term)
 
-    def look(self, process: Process, core: Core) -> None:
-        """Check what a node is, whether it changed or not."""
+    def inspect(self, process: Process, core: Core) -> None:
+        """Check a node's state, whether or not it has changed."""
         raft, store = core.raft, core.store
         self._last_ids[raft.id] = (raft.last_term, raft.last_index)
         self._note_payloads(raft)
@@ -125,7 +125,7 @@ class Invariants:
         self._check_applied(store.applied_index, store.chain_hash)
 
     def after_recovery(self, machine: Machine) -> None:
-        """What a node said was durable must be there when it comes back."""
+        """Check that a restarted node still has everything it reported as durable."""
         process = machine.process
         assert process is not None
         core = process.node.core
@@ -149,7 +149,7 @@ class Invariants:
             )
 
     def check_bounds(self, machine: Machine) -> None:
-        """At checkpoints: queues and files stay bounded whatever happened."""
+        """Check, at checkpoints, that queues and files stay bounded."""
         process = machine.process
         if process is None or process.node.core is None:
             return
@@ -163,13 +163,13 @@ class Invariants:
             raise InvariantError(f"bounds: {pending} requests are pending on {machine.name}")
 
     def _is_as_it_was(self, machine: Machine, process: Process, core: Core) -> bool:
-        """Whether nothing changed that `look` looks at, so that it cannot fail."""
-        # It compares a node with what it remembers. All that it reads of the node is in ``now``,
-        # and was the same after this process's last turn, which passed. What it remembers of all
-        # nodes only grows, and what is known of an index or a term is never replaced: if another
-        # node adds what this one contradicts, it is found in that node's turn. Only which of the
-        # node's configurations are known to be committed may change by others alone: who holds one
-        # that was not is looked at again after each commit. Turns in which reads wait are counted.
+        """Return whether nothing that `inspect` reads has changed, so that it can be skipped."""
+        # `inspect` compares a node with the checker's records. Everything it reads from the node is
+        # in ``now``, and was the same after this process's last turn, which passed. The records
+        # only grow, and what is known about an index or term is never replaced, so a contradiction
+        # added by another node is found in that node's turn. Other nodes can change only which of
+        # this node's configurations are known to be committed, so a node with an uncommitted one is
+        # inspected again after each commit. Turns with waiting reads are counted.
         raft = core.raft
         log, role, store = raft.log, raft.role, core.store
         is_leader = isinstance(role, Leader)
@@ -213,7 +213,7 @@ class Invariants:
                 pass
 
     def _note_payloads(self, raft: RawNode) -> None:
-        """Every entry of every log, durable or not, so that the oracle finds it once committed."""
+        """Record every log entry, durable or not, for the oracle to apply once committed."""
         seen_index, seen_term = self._payload_last.get(raft.id, (0, 0))
         last_index, last_term = raft.last_index, raft.last_term
         if (seen_index, seen_term) == (last_index, last_term):
@@ -229,7 +229,7 @@ class Invariants:
         self._payload_last[raft.id] = (last_index, last_term)
 
     def _note_what_memory_lacks(self, machine: Machine, process: Process) -> None:
-        """A log in memory may begin after entries that no turn has shown to be committed."""
+        """Handle a log that starts after entries that were never seen to be committed."""
         recovered = process.node.recovered
         assert recovered is not None
         found: list[Entry] = []
@@ -289,9 +289,10 @@ class Invariants:
                 )
 
     def _check_log_matching(self, raft: RawNode) -> None:
-        """An (index, term) names one entry with one predecessor, everywhere.
+        """Check that an (index, term) has the same entry and predecessor everywhere.
 
-        A leader's own entries count once they are durable: before, nobody may have seen them.
+        A leader's own entries count only once they are durable: until then no other node may have
+        them.
         """
         last_index = raft.durable_index if raft.role.kind is Role.LEADER else raft.last_index
         seen_index, seen_term = self._seen_last.get(raft.id, (0, 0))
@@ -299,7 +300,7 @@ class Invariants:
         if seen_index > last_index or (
             seen_index >= raft.first_index and raft.term_of(seen_index) != seen_term
         ):
-            start = raft.first_index  # the log was cut: look at all of it again
+            start = raft.first_index  # the log was truncated: check all of it again
         for entry in raft.log.entries(max(start, raft.first_index), last_index + 1):
             previous = raft.term_of(entry.index - 1)
             found = (previous, entry.type, entry.data)
@@ -337,7 +338,7 @@ class Invariants:
             following += 1
 
     def _check_configurations(self, raft: RawNode, process: Process) -> None:
-        """A log holds at most one configuration that nobody knows to be committed."""
+        """Check that a log has at most one configuration that is not known to be committed."""
         index, conf = raft.log.conf_at(raft.last_index)
         of_process, before = self._config_seen.get(raft.id, (process, index))
         if of_process is process and index < before:
@@ -345,7 +346,7 @@ class Invariants:
         self._config_seen[raft.id] = (process, index)
         self._config_holders.setdefault(index, set()).add(raft.id)
         held = [(index, conf)]
-        # By name: another entry may be committed at this index, and this one is to go.
+        # Compare by id: another entry may be committed at this index, and overwrite this one.
         while index >= raft.first_index and self._committed.get(index) != raft.term_of(index):
             index, conf = raft.log.conf_at(index - 1)
             held.append((index, conf))
@@ -357,7 +358,7 @@ class Invariants:
             raise InvariantError(f"membership: {raft.id:x} holds {len(held) - 1} uncommitted ones")
 
     def _check_both_majorities(self, index: Index, conf: ConfState) -> None:
-        """A joint configuration was committed: most old and most new voters have held it."""
+        """Check that a committed joint configuration was held by both majorities."""
         holders = self._config_holders[index]
         for voters in (conf.voters, conf.voters_outgoing):
             if 2 * len(holders.intersection(voters)) <= len(voters):
@@ -369,7 +370,7 @@ class Invariants:
 
 
 def check_history(history: list[Operation]) -> None:
-    """What clients saw is linearizable; by search, and by the revisions themselves."""
+    """Check that the clients' history is linearizable, by search and by its revisions."""
     for find in (find_revision_violation, find_violation):
         violation = find(history)
         if violation is not None:

@@ -52,22 +52,22 @@ MIXED_EVERY = 7  # seeds of which one mixes versions
 
 @dataclass(frozen=True)
 class Climate:
-    """What a seed makes difficult; a random subset of faults is switched off (swarm testing)."""
+    """The fault rates of one seed. A random subset of faults is disabled (swarm testing)."""
 
     weather: Weather
     disk_seconds_max: float = 0.002
     disk_stall: float = 0.0  # probability that a submission takes up to two seconds
     tick_skew: float = 0.0  # a node's ticks are up to this share faster or slower
-    # A node's monotonic clock runs up to this share faster or slower, from another beginning in
-    # each of its lives; 0: all clocks are the world's.
+    # A node's monotonic clock runs up to this share faster or slower, from a new origin in each
+    # process. With 0, all clocks show the world's time.
     clock_skew: float = 0.0
     append_bytes_max: int = 1 << 20  # tiny: every entry travels alone
     snapshot_bytes_min: int = 1 << 40  # tiny: a snapshot every few writes
-    log_bytes_max: int = 1 << 40  # tiny: who lags at all needs a snapshot
+    log_bytes_max: int = 1 << 40  # tiny: any lagging follower needs a snapshot
 
 
 class SimulatedNode(Node):
-    """The node itself; only says more of its recovery, and of what it knows to be committed."""
+    """The real node, instrumented to report its recovery and its committed entries."""
 
     recovered: Recovered | None = None
     on_committed: Callable[[list[Entry]], None] = staticmethod(lambda _entries: None)
@@ -85,10 +85,10 @@ class SimulatedNode(Node):
 
 @dataclass(eq=False)
 class Process:
-    """One life of a node; a restart makes a new one on the same disk."""
+    """One run of a node. A restart creates a new process on the same disk."""
 
     node: SimulatedNode
-    clock_offset_seconds: float = 0.0  # what its clock showed when the world began
+    clock_offset_seconds: float = 0.0  # its clock at world time 0
     requests: dict[RequestId, Callable[[Result], None]] = field(default_factory=dict)
     inbox: list[Event] = field(default_factory=list)
     is_turn_due: bool = False
@@ -96,8 +96,8 @@ class Process:
     stopped: str | None = None
     pending_disk: dict[int, SubmitDisk] = field(default_factory=dict)
     is_older: bool = False  # a version that writes its files as `old_formats` says
-    life: int = 0  # of a copy: as the network knows it
-    news_told: int = 0  # how often it asked for a `CommitTimerExpired`; only the last one counts
+    life: int = 0  # for a disk copy: its process number in the network
+    commit_timers: int = 0  # commit timers set so far; only the last one fires
 
 
 class Machine:
@@ -114,9 +114,9 @@ class Machine:
         self.disk_seconds_max: float | None = None  # slower than the climate says
         # Submissions that wait for a disk that hangs; None: it does not.
         self.hung: list[Callable[[], None]] | None = None
-        self.harm: Harm | None = None  # what was done to its disk behind its back
-        self.ran_older = False  # its last life was of an older version
-        self.is_copy = False  # its disk is a copy of a member's, and it is in another place
+        self.harm: Harm | None = None  # damage done to its disk while it was down
+        self.ran_older = False  # its last process ran an older version
+        self.is_copy = False  # its disk is a copy of a member's, at another address
 
     @property
     def is_started(self) -> bool:
@@ -138,24 +138,24 @@ class Cluster:
         self.machines = [self._make_machine(number) for number in range(size)]
         # Called after every turn of a node, with the effects it returned.
         self.on_turn: Callable[[Machine, list[Effect]], None] = lambda _machine, _effects: None
-        # Called after every effect of a turn, amid it; whether it ended the process.
+        # Called after every effect within a turn. Returns whether it killed the process.
         self.on_effect: Callable[[Machine], bool] = lambda _machine: False
         self.on_role_changed: Callable[[Machine], None] = lambda _machine: None
         self.on_recovered: Callable[[Machine], None] = lambda _machine: None
-        # Entries that a node is about to apply, and may forget in the same turn.
+        # Called with entries that a node is about to apply, and may compact in the same turn.
         self.on_committed: Callable[[list[Entry]], None] = lambda _entries: None
-        # A node gave up, and its process will not do anything any more.
+        # Called when a node stops itself.
         self.on_stopped: Callable[[Machine, str], None] = lambda _machine, _reason: None
-        # The process ended, or the machine went dark, within an operation of the disk.
+        # Called when a crash or power loss strikes during a disk operation.
         self.on_crash: Callable[[Machine], None] = self.kill
         self.reached: Counter[str] = Counter()  # rare paths inside the nodes
         self._request_id = 0
         self._wipe_count = 0
-        # In some seeds machines are rolled up and down between two versions. Drawn apart, so that
-        # the others are what they were without.
+        # Some seeds upgrade and downgrade machines between two versions. This uses a separate
+        # generator, so that other seeds are unaffected.
         is_mixed = world.seed % MIXED_EVERY == MIXED_EVERY - 2
         self._versions = Random(world.seed + 17) if is_mixed else None
-        # Somebody uses etcd's API, or waits for it: nobody goes back to the older version any more.
+        # Once etcd's API is used or requested, no machine is downgraded any more.
         self.is_etcd_wanted = False
 
     def _make_machine(self, number: int) -> Machine:
@@ -168,7 +168,7 @@ class Cluster:
         return machine
 
     def clock(self, machine: Machine) -> float:
-        """What the monotonic clock of the machine's process shows; it must be running."""
+        """Return the monotonic clock of the machine's running process."""
         process = machine.process
         assert process is not None
         return process.clock_offset_seconds + self.world.now * machine.clock_rate
@@ -207,7 +207,7 @@ class Cluster:
         self._tick(machine, process)
 
     def kill(self, machine: Machine) -> None:
-        """SIGKILL: what was written stays, what was under way is cut somewhere."""
+        """SIGKILL: completed writes stay, and operations in flight stop at a random point."""
         self._end(machine)
         machine.disk.kill()
         self.world.trace(f"{machine.name} kill")
@@ -220,7 +220,7 @@ class Cluster:
         self.world.trace(f"{machine.name} power loss")
 
     def wipe(self, machine: Machine) -> None:
-        """The machine, which is down, gets an empty disk: it will be nobody yet."""
+        """Give a stopped machine an empty disk, and therefore no identity."""
         assert machine.process is None
         self._wipe_count += 1
         machine.disk = SimDisk()
@@ -230,7 +230,7 @@ class Cluster:
         self.world.trace(f"{machine.name} wipe")
 
     def pause(self, machine: Machine, seconds: float) -> None:
-        """SIGSTOP, and SIGCONT after a while: inputs pile up meanwhile."""
+        """SIGSTOP, and SIGCONT after a while. Inputs queue up in between."""
         process = machine.process
         if process is None or process.is_paused:
             return
@@ -240,7 +240,7 @@ class Cluster:
         self.world.after(seconds, partial(self.resume, machine))
 
     def resume(self, machine: Machine) -> None:
-        """SIGCONT: what piled up is taken."""
+        """SIGCONT: process the queued inputs."""
         process = machine.process
         if process is not None and process.is_paused:
             process.is_paused = False
@@ -254,7 +254,7 @@ class Cluster:
         machine.disk.cancel_faults()
         machine.hung = None if machine.hung is None else []
         self.note_reached(process)
-        # A submission under way got somewhere: any prefix of its operations happened.
+        # Any prefix of the operations in flight may have happened.
         for submission in process.pending_disk.values():
             count = self.world.rng.randint(0, len(submission.ops))
             with contextlib.suppress(DiskError):
@@ -263,7 +263,7 @@ class Cluster:
             self.network.detach(machine.member_id)
 
     def note_reached(self, process: Process) -> None:
-        """Count what the process lived through, at its end."""
+        """Collect the counters of a process that has ended."""
         snapshots = process.node.snapshots
         self.reached["snapshot made"] += snapshots.made_count
         self.reached["snapshot installed"] += snapshots.installed_count
@@ -271,7 +271,7 @@ class Cluster:
     # ---- turns ------------------------------------------------------------------------------
 
     def deliver(self, machine: Machine, process: Process, event: Event) -> None:
-        """Put an input into the process's inbox; a turn follows, if anything follows from it."""
+        """Queue an input for the process, and schedule a turn unless the input can wait."""
         if machine.process is process:
             process.inbox.append(event)
             if len(process.inbox) > 1 or not process.node.may_wait(event):
@@ -283,7 +283,7 @@ class Cluster:
         make: Callable[[RequestId], Event],
         answered: Callable[[Result], None],
     ) -> RequestId:
-        """Give a client's request to the machine's process, which must be running; its id."""
+        """Submit a client's request to the machine's running process, and return its id."""
         process = machine.process
         assert process is not None
         self._request_id += 1
@@ -301,7 +301,7 @@ class Cluster:
         process.is_turn_due = False
         if machine.process is not process or process.is_paused:
             return
-        # Sockets are not read all at once: sometimes a turn sees only a part of what is there.
+        # As with real sockets, a turn sometimes sees only part of the available input.
         taken = len(process.inbox)
         if taken > 1 and self.world.chance(0.1):
             taken = self.world.rng.randint(1, taken - 1)
@@ -355,15 +355,15 @@ class Cluster:
     def _perform(self, machine: Machine, process: Process, effect: Effect) -> None:
         match effect:
             case RoleChanged() | Diverged() | Stop() if machine.is_copy:
-                pass  # nobody's but its own
+                pass  # affects only this node
             case Send(frame=frame) if machine.is_copy:
                 self.network.send_from_copy(frame, process.life)
             case Send(frame=frame):
                 self.network.send(frame)
             case SubmitDisk():
                 self._submit(machine, process, effect)
-            case Reply(id=request_id, result=answer):
-                process.requests.pop(request_id)(answer)
+            case Reply(id=request_id, result=result):
+                process.requests.pop(request_id)(result)
             case RoleChanged(role=role, term=term, leader=leader):
                 self.on_role_changed(machine)
                 self.world.trace(f"{machine.name} {role} @{term} leader={leader}")
@@ -376,20 +376,20 @@ class Cluster:
                     f"equal stores: {machine.name} and {peer:x} differ after {index}"
                 )
             case Stop(reason=reason):
-                # It may be down for long: what the kernel knew of the file goes from the cache.
+                # It may be down for long enough that the kernel evicts the file's cached state.
                 machine.engines.forget_errors()
                 self.world.trace(f"{machine.name} stop: {reason}")
                 process.stopped = reason
                 self.on_stopped(machine, reason)
             case PeersChanged() | Advanced() | UsersKnown():
-                pass  # the network connects everybody; nobody watches
+                pass  # the network connects all nodes, and there are no watchers
 
     def _tell_commit_soon(self, machine: Machine, process: Process, seconds: float) -> None:
-        process.news_told += 1
-        number = process.news_told
+        process.commit_timers += 1
+        number = process.commit_timers
 
         def over() -> None:
-            if machine.process is process and process.news_told == number:
+            if machine.process is process and process.commit_timers == number:
                 self.deliver(machine, process, CommitTimerExpired())
 
         self.world.after(seconds, over)
@@ -424,7 +424,7 @@ class Cluster:
         self.world.after(delay, complete)
 
     def _note_crash(self, process: Process, ops: DiskOps) -> None:
-        """What the process was about when an operation of the disk ended it."""
+        """Record what the process was doing when it crashed in a disk operation."""
         core, snapshots = process.node.core, process.node.snapshots
         if core is None:
             self.reached["crash in recovery"] += 1
@@ -442,12 +442,12 @@ class Cluster:
             self.world.trace(f"{machine.name} disk hangs")
 
     def free_disk(self, machine: Machine) -> None:
-        """It finishes what it was given, and works again."""
+        """Complete the disk's queued operations, and resume normal operation."""
         waiting, machine.hung = machine.hung or [], None
         for complete in waiting:
             complete()
 
-    # ---- founding ---------------------------------------------------------------------------
+    # ---- bootstrap --------------------------------------------------------------------------
 
     def found(
         self,
@@ -455,7 +455,7 @@ class Cluster:
         answered: Callable[[Result], None],
         founders: list[Machine] | None = None,
     ) -> None:
-        """Call bootstrap on the first machine with the list of all, or of ``founders``.
+        """Bootstrap the cluster on the first machine, with ``founders`` or all as members.
 
         They must have started.
         """
@@ -468,12 +468,12 @@ class Cluster:
 
 
 def member_of(machine: Machine) -> Member:
-    """As whom the machine would be a member; it has started."""
+    """Return a started machine as a member of a configuration."""
     assert machine.member_id is not None
     name = machine.name
     return Member(machine.member_id, name, f"{name}:1", f"http://{name}")
 
 
 def _version(process: Process) -> contextlib.AbstractContextManager[None]:
-    """In which the process does its work, for what it writes to be of its version."""
+    """Return the context in which the process writes files in its version's format."""
     return older_version() if process.is_older else contextlib.nullcontext()

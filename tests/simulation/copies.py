@@ -1,8 +1,8 @@
-"""Disks that exist twice: a cloned volume, or one that was restored beside the member it is of.
+"""Duplicated disks: a cloned volume, or one restored while the original member still exists.
 
-The copy comes up in another place with the member's ids, log and votes, while the member lives, or
-is down, or before it comes back. It may try whatever it likes: nobody believes it, and nobody
-speaks with it. Whom a node believes is the product's to say (`raftkv.server.peers.address_book`).
+The copy starts at another address with the member's ids, log and votes, whether the member is up or
+down. Whatever it tries, no peer may accept its messages or send to it. The production code decides
+which callers to accept (`raftkv.server.peers.address_book`).
 """
 
 from collections import Counter
@@ -13,13 +13,13 @@ from raftkv.raft.roles import Role
 from tests.simulation.cluster import Cluster, Machine
 from tests.simulation.engines import make_engines
 
-EVERY = 5  # seeds of which one has copies, unless all are to have them
+EVERY = 5  # one seed in this many has copies
 COPIES_MAX = 3
-SECONDS = (3.0, 25.0)  # from the beginning, or the last copy, to the next one
+SECONDS = (3.0, 25.0)  # between copies
 
 
 class Copies:
-    """See the module docstring. Draws for itself: seeds without copies are as they were."""
+    """Starts the copies. It has its own random generator, so other seeds are unaffected."""
 
     def __init__(self, cluster: Cluster, *, always: bool) -> None:
         self._cluster = cluster
@@ -30,7 +30,6 @@ class Copies:
         self.reached: Counter[str] = Counter()
 
     def start(self) -> None:
-        """Begin after a while."""
         if self._is_on and len(self._cluster.machines) > 1:
             self._cluster.world.after(self._random.uniform(*SECONDS), self._copy)
 
@@ -53,12 +52,12 @@ class Copies:
             self._cluster.world.after(self._random.uniform(*SECONDS), partial(self._copy))
 
     def check(self) -> None:
-        """None of them came to lead, or heard of anything."""
+        """Check that no copy became leader or received anything."""
         for machine in self._machines:
             assert machine.process is not None
             core = machine.process.node.core
-            # The only voter needs nobody's vote, and no copy of it does. A founder leads term 1 by
-            # construction, and commits nothing until others have answered it.
+            # A sole voter needs no votes, and neither does its copy. A bootstrap node leads term 1
+            # without an election, but commits nothing until others respond.
             if core is None or core.raft.conf_state.voters == (core.raft.id,):
                 continue
             if not core.raft.is_bootstrapping:

@@ -1,9 +1,8 @@
-"""Harm to what lies on a disk while its machine is down.
+"""Damage to a disk while its machine is down.
 
-Each kind changes durable bytes behind the node's back, and says what it did. The node must then
-refuse to start, with the place, or come back as if nothing had happened, because the bytes did not
-matter. One case is left out, since nobody can tell it from a write that a crash cut short: damage
-to the last frame of a log (docs/file-formats.md).
+Each kind changes durable bytes, and reports what it did. The node must then either refuse to start
+and name the location, or start normally because the bytes did not matter. Damage to the last frame
+of the log is excluded, because it is indistinguishable from a torn write (docs/file-formats.md).
 """
 
 from collections.abc import Callable
@@ -15,16 +14,16 @@ from tests.simulation.disk import SimDisk
 
 
 class Harm(NamedTuple):
-    """What was done to a file."""
+    """One instance of damage to a file."""
 
-    what: str  # with the path; of a fatal one with the place, as the node has to name it
+    what: str  # the path and, if fatal, the location that the node must report
     kind: str
-    mend: Callable[[], None]  # undoes it, while the node is down
+    repair: Callable[[], None]  # undoes it, while the node is down
     is_fatal: bool = False  # no node may start with it
 
 
 def harm(disk: SimDisk, rng: Random) -> Harm | None:
-    """Do something to one file; None if there is nothing to harm."""
+    """Damage one file, or return None if there is none."""
     kinds: tuple[tuple[str, Callable[[SimDisk, Random], str | None]], ...] = (
         ("flip in the log", _flip_in_the_log),
         ("flip in the log", _flip_in_the_log),
@@ -59,14 +58,14 @@ def _flip(disk: SimDisk, path: str, offset: int, rng: Random) -> str:
 
 
 def rot(disk: SimDisk, rng: Random) -> Harm | None:
-    """Flip a bit in a frame of the log that is durable for sure, as others follow it.
+    """Flip a bit in a frame that is certainly durable, because others follow it.
 
-    A node that cut its log there would be without what it acknowledged, and would not know. None
-    if there is no such frame. Nothing may be under way on the disk: its power was lost.
+    A node that truncated its log there would silently lose acknowledged entries. Return None if
+    there is no such frame. The disk must be idle, as after a power loss.
     """
     active = [path for path in _segments(disk) if path.endswith(".active")]
     frames = _frames(disk.read(active[-1])) if active else []
-    if len(frames) < 3:  # the first names the segment, and nobody follows the last
+    if len(frames) < 3:  # the first is the start record, and the last is excluded
         return None
     path, content = active[-1], disk.read(active[-1])
     frame = rng.choice(frames[1:-1])
@@ -74,11 +73,13 @@ def rot(disk: SimDisk, rng: Random) -> Harm | None:
     disk.flip_bit(path, frame.offset + rng.randrange(size), rng.randrange(8))
     damaged = disk.read(path)
 
-    def mend() -> None:
+    def repair() -> None:
         assert disk.read(path) == damaged, "damage: a node that refuses its disk changes nothing"
         disk.write(path, content)
 
-    return Harm(f"{path} at offset {frame.offset}", "flip in what is durable", mend, is_fatal=True)
+    return Harm(
+        f"{path} at offset {frame.offset}", "flip in what is durable", repair, is_fatal=True
+    )
 
 
 def _frames(content: bytes) -> list[Frame]:
@@ -92,14 +93,14 @@ def _frames(content: bytes) -> list[Frame]:
 
 
 def _vulnerable(disk: SimDisk, rng: Random) -> tuple[str, int] | None:
-    """A segment, and where its frames end that damage cannot pass for a torn tail of."""
+    """Pick a segment, and the offset up to which damage cannot pass for a torn write."""
     paths = _segments(disk)
     if not paths:
         return None
     path = rng.choice(paths)
     frames = _frames(disk.read(path))
-    # The last frame of the log is the one that is left alone; those of a sealed segment are
-    # followed by another segment.
+    # Only the last frame of the whole log is excluded. A sealed segment's last frame is followed by
+    # another segment.
     end = frames[-1].offset if frames and path.endswith(".active") else 0
     if frames and path.endswith(".sealed"):
         end = frames[-1].end
@@ -119,7 +120,7 @@ def _overwrite(disk: SimDisk, path: str, sector: int, data: bytes) -> None:
 
 
 def _lose_a_write(disk: SimDisk, rng: Random) -> str | None:
-    """Some sectors were never written, though the disk said so."""
+    """A lost write: some sectors were acknowledged but never written."""
     found = _vulnerable(disk, rng)
     if found is None:
         return None
@@ -131,7 +132,7 @@ def _lose_a_write(disk: SimDisk, rng: Random) -> str | None:
 
 
 def _misdirect_a_write(disk: SimDisk, rng: Random) -> str | None:
-    """What belongs to one place lies in another."""
+    """A misdirected write: data ends up at the wrong offset."""
     found = _vulnerable(disk, rng)
     if found is None:
         return None
@@ -162,7 +163,7 @@ def _remove_a_segment(disk: SimDisk, rng: Random) -> str | None:
 
 
 def _flip_elsewhere(disk: SimDisk, rng: Random) -> str | None:
-    """In an identity or a snapshot."""
+    """Flip a bit in an identity or a snapshot."""
     paths = [p for p in disk.paths() if p == "identity" or p.endswith(".snapshot")]
     paths = [path for path in paths if disk.read(path)]
     if not paths:

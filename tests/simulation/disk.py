@@ -1,21 +1,19 @@
-"""A disk in memory that forgets: what a process wrote, what the cache holds, what is durable.
+"""An in-memory disk that distinguishes cached from durable data.
 
-Performs the same operations as `raftkv.storage.os_disk.OsDisk`, and adds what a real disk does
-rarely: it stops at any operation, loses power, fails, fills up, rots. Used by the storage tests
-and by the simulation of the whole node. Deterministic: the only source of chance is the
-`random.Random` handed to `power_loss`.
+It runs the same operations as `raftkv.storage.os_disk.OsDisk`, and adds what a real disk does only
+rarely: it crashes at any operation, loses power, fails, fills up and corrupts data. It is
+deterministic: its only randomness is the `random.Random` passed to `power_loss`.
 
-The model, after what POSIX promises and no more:
+The model guarantees what POSIX does, and no more:
 
-- A write is visible at once and durable after `Fdatasync`. Until then a power loss leaves every
-  512-byte sector of it old, new or garbage, each on its own.
-- Creating, renaming and removing is visible at once and durable after `FsyncDir`. Until then a
-  power loss keeps any subset of these operations, each of them whole.
-- A file's new size is durable after `Fdatasync`; until then a power loss leaves the old or the
-  new one.
-- After a failed `Fdatasync` the cache shows the new bytes and calls them clean: a later, successful
-  `Fdatasync` does not write them (Rebello et al., ATC 2020).
-- `kill` ends the process: handles die, everything else stays as it is.
+- A write is visible immediately and durable after `Fdatasync`. Until then, a power loss leaves each
+  of its 512-byte sectors independently old, new or garbage.
+- Creations, renames and removals are visible immediately and durable after `FsyncDir`. Until then,
+  a power loss keeps any subset of them, each atomically.
+- A file's new size is durable after `Fdatasync`. Until then, a power loss leaves either size.
+- After a failed `Fdatasync`, the cache shows the new bytes but marks them clean, so a later
+  successful `Fdatasync` does not write them (Rebello et al., ATC 2020).
+- `kill` ends the process: handles are closed, and everything else is unchanged.
 """
 
 import copy
@@ -55,9 +53,9 @@ SECTOR_BYTES: Final = 512
 
 
 class Crash(BaseException):
-    """The process ended, or the power went, instead of the operation.
+    """The process died, or the power failed, at this operation.
 
-    Not an `Exception`: no code under test may catch it.
+    It is not an `Exception`, so that the code under test cannot catch it.
     """
 
 
@@ -66,14 +64,14 @@ class File:
     """A file, with or without a name."""
 
     content: bytearray = field(default_factory=bytearray)  # what a reader sees
-    durable: bytearray = field(default_factory=bytearray)  # what a power loss leaves for sure
+    durable: bytearray = field(default_factory=bytearray)  # guaranteed to survive a power loss
     # Sectors of ``content`` that may differ from ``durable``, and that the next fdatasync writes.
     dirty: set[int] = field(default_factory=set)
     # Sectors whose fdatasync failed: they differ too, and no fdatasync writes them any more.
     dropped: set[int] = field(default_factory=set)
 
     def write(self, offset: int, data: bytes) -> None:
-        """Overwrite from ``offset`` on; a gap behind the end is filled with zeros."""
+        """Write at ``offset``, filling any gap after the end with zeros."""
         if not data:
             return
         self.resize(max(len(self.content), offset + len(data)))
@@ -81,7 +79,7 @@ class File:
         self.dirty.update(range(offset // SECTOR_BYTES, -(-(offset + len(data)) // SECTOR_BYTES)))
 
     def resize(self, size: int) -> None:
-        """Cut, or extend with zeros."""
+        """Truncate, or extend with zeros."""
         old_size = len(self.content)
         if size < old_size:
             del self.content[size:]
@@ -91,7 +89,7 @@ class File:
         self.dirty.update(range(*edges))
 
     def sync(self) -> None:
-        """Fdatasync that worked."""
+        """Complete an fdatasync successfully."""
         self._resize_durable(len(self.content))
         for sector in self.dirty:
             _copy_sector(self.content, self.durable, sector)
@@ -99,12 +97,12 @@ class File:
         self.dirty.clear()
 
     def fail_sync(self) -> None:
-        """Fdatasync that failed."""
+        """Fail an fdatasync."""
         self.dropped |= self.dirty
         self.dirty.clear()
 
     def lose_power(self, rng: Random) -> None:
-        """Leave of what was not durable what chance leaves."""
+        """Keep a random part of what was not durable."""
         if rng.random() < 0.5:
             self._resize_durable(len(self.content))
         for sector in sorted(self.dirty | self.dropped):
@@ -132,15 +130,15 @@ def _copy_sector(source: bytearray, target: bytearray, sector: int) -> None:
 
 @dataclass(slots=True)
 class Directory:
-    """A directory: names as they are seen, as they are durable, and the steps in between."""
+    """A directory: its visible names, its durable names, and the operations in between."""
 
     names: dict[str, "File | Directory"] = field(default_factory=dict)
     durable: dict[str, "File | Directory"] = field(default_factory=dict)
-    # Each step changes a dictionary of names; whole or not at all.
+    # Each step changes the names atomically.
     pending: list["_Link | _Unlink | _Rename"] = field(default_factory=list)
 
     def do(self, step: "_Link | _Unlink | _Rename") -> None:
-        """Take a step, visible at once, durable later."""
+        """Apply a step, which is visible immediately and durable later."""
         step.apply(self.names)
         self.pending.append(step)
 
@@ -150,7 +148,7 @@ class Directory:
         self.pending.clear()
 
     def lose_power(self, rng: Random) -> None:
-        """Keep some of the steps, here and below."""
+        """Keep a random subset of the steps, recursively."""
         for step in self.pending:
             if rng.random() < 0.5:
                 step.apply(self.durable)
@@ -194,7 +192,7 @@ class SimDisk:
 
     def __init__(self, capacity_bytes: int | None = None) -> None:
         self.capacity_bytes = capacity_bytes
-        self.op_count = 0  # operations begun since the disk was made
+        self.op_count = 0  # operations started so far
         self.failed_syncs = 0  # of those that `fail_next_sync` asked for
         self._next_sync_errno: int | None = None
         self._root = Directory()
@@ -233,16 +231,16 @@ class SimDisk:
         self._faults[op_number] = crash
 
     def cancel_faults(self) -> None:
-        """Forget what `fail_at`, `fail_next_sync` and `crash_at` planned."""
+        """Cancel the faults planned by `fail_at`, `fail_next_sync` and `crash_at`."""
         self._faults.clear()
         self._next_sync_errno = None
 
     def kill(self) -> None:
-        """The process ends."""
+        """Simulate the death of the process."""
         self._handles.clear()
 
     def power_loss(self, rng: Random) -> None:
-        """The machine ends, and with it what was not durable."""
+        """Simulate a power loss, which may lose anything that is not durable."""
         self.kill()
         self._root.lose_power(rng)
 
@@ -254,12 +252,12 @@ class SimDisk:
         return other
 
     def onlooker(self) -> "SimDisk":
-        """The same files, for a process that only looks: without planned faults, not counted."""
+        """Return a view of the same files that has no planned faults and counts no operations."""
         other = SimDisk(self.capacity_bytes)
         other._root = self._root
         return other
 
-    # ---- inspection and decay: what a test does to a disk behind the node's back -------------
+    # ---- inspection and damage, for tests ----------------------------------------------------
 
     def paths(self) -> list[str]:
         """All files, as they are seen, sorted."""
@@ -410,7 +408,7 @@ class SimDisk:
             raise _error(op, errnos.EEXIST)
         if isinstance(node, Directory):
             raise _error(op, errnos.EISDIR)
-        # The least that is free, as a system does: what was closed may soon be another file.
+        # The lowest free number, as in POSIX, so that a closed handle may soon be another file.
         handle = next(number for number in count(1) if number not in self._handles)
         self._handles[handle] = node
         return handle

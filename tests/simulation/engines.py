@@ -1,7 +1,7 @@
-"""State machine stores that survive a kill and not a power loss.
+"""Storage engines that survive a kill but not a power loss.
 
-Most runs keep it in memory, since that is fast; a share of the seeds runs the real LMDB adapter,
-with its own decision what to reuse after which end.
+Most runs use the memory engine, which is fast. Some seeds use the real LMDB adapter, including its
+decision whether to reuse an environment.
 """
 
 import errno
@@ -23,24 +23,24 @@ class SimulatedEngines(EngineFactory, Protocol):
     """An `EngineFactory` whose machine can lose power."""
 
     def power_loss(self) -> None:
-        """What was not synced is gone, and nobody knows what is left."""
+        """Lose an unknown part of what was not synced."""
         ...
 
     def kill(self) -> None:
-        """The process is gone, and with it what only its memory held."""
+        """Lose what only the process's memory held."""
         ...
 
     def lose_pages(self) -> None:
-        """The disk did not take what was written: the cache drops it, and older pages come back."""
+        """Fail a write-back: the cache drops the new pages, and reads return older ones."""
         ...
 
     def forget_errors(self) -> None:
-        """The kernel has nothing more to tell of the pages that were lost."""
+        """Drop the kernel's record of the write-back error."""
         ...
 
 
 class _Files(Files):
-    """The real file system under a kernel that may be booted anew; syncs are left out for speed."""
+    """The real file system with a simulated boot id. Syncs are skipped for speed."""
 
     def __init__(self) -> None:
         self.boots = 1
@@ -74,14 +74,14 @@ class LmdbEngines(LmdbEngineFactory):
         self._kernel.boots += 1
 
     def kill(self) -> None:
-        """An installation that was under way belongs to nobody any more."""
+        """Abandon the install in progress, if any."""
         self._install = None
 
     def lose_pages(self) -> None:
-        """Not here: the file is real, and so is its page cache."""
+        """Do nothing: the file and its page cache are real."""
 
     def forget_errors(self) -> None:
-        """See `lose_pages`."""
+        """Do nothing, as in `lose_pages`."""
 
 
 class MemoryEngines(MemoryEngineFactory):
@@ -90,46 +90,44 @@ class MemoryEngines(MemoryEngineFactory):
     def __init__(self) -> None:
         super().__init__()
         self._has_lost_pages = False
-        self._was_told = False  # by the kernel, which says it once
+        self._was_reported = False  # the kernel reports the error only once
 
     def kill(self) -> None:
         """Nothing but the tables is kept."""
 
     def lose_pages(self) -> None:
-        """See `SimulatedEngines`."""
         self._has_lost_pages = True
 
     def forget_errors(self) -> None:
-        """See `SimulatedEngines`."""
-        self._was_told = True
+        self._was_reported = True
 
     @override
     def check_written(self) -> None:
-        if self._has_lost_pages and not self._was_told:
-            self._was_told = True
-            raise EngineError(f"the disk did not take what was written: {os.strerror(errno.EIO)}")
+        if self._has_lost_pages and not self._was_reported:
+            self._was_reported = True
+            raise EngineError(f"write-back failed: {os.strerror(errno.EIO)}")
 
     @override
     def open(self) -> MemoryEngine:
         has_lost_pages, self._has_lost_pages = self._has_lost_pages, False
-        was_told, self._was_told = self._was_told, False
+        was_told, self._was_reported = self._was_reported, False
         self._tables.roll_back()
         if has_lost_pages and not was_told:
-            self._tables = Tables()  # who opens it is told
+            self._tables = Tables()  # the next process to open it sees the error
         elif has_lost_pages and (data := self._tables.tables[Table.META].get(META_KEY)):
-            # Nobody tells any more. What is read is not what was committed: a hash of all shows it.
+            # The error is gone, but the data is not what was committed, which the hash reveals.
             lost = msgspec.structs.replace(decode_meta(data), chain_hash=bytes(CHAIN_HASH_BYTES))
             self._tables.tables[Table.META][META_KEY] = encode_meta(lost)
         return super().open()
 
     @override
     def distrust(self) -> None:
-        self._has_lost_pages = self._was_told = False
+        self._has_lost_pages = self._was_reported = False
         super().distrust()
 
     @override
     def power_loss(self) -> None:
-        self._has_lost_pages = self._was_told = False
+        self._has_lost_pages = self._was_reported = False
         super().power_loss()
 
 

@@ -1,10 +1,8 @@
-"""What goes wrong in a run: to processes and disks.
+"""Process and disk faults. See also `network_faults` and `aimed_faults`.
 
-`network_faults` has the network, `aimed_faults` what waits for a moment to strike.
-
-Each seed draws some kinds (swarm testing, so that what remains gets further) and a pace. Whatever
-they do is survivable by contract: the *atlas* lets a disk be lost or damaged only while, of every
-configuration that may still decide anything, a majority of the voters keeps what it promised.
+Each seed picks a pace and a subset of the fault types (swarm testing, which lets the remaining ones
+reach deeper). All faults are survivable by design: the *atlas* allows a disk to be lost or damaged
+only while every configuration that can still decide anything keeps an intact majority.
 """
 
 import errno
@@ -25,7 +23,7 @@ from tests.simulation.damage import Harm, harm, rot
 from tests.simulation.network_faults import NetworkFaults
 
 HANG_SECONDS = (1.0, 4.0, 10.0, 25.0)  # a hand-over after 3 s, the end after 20 s
-# How often a fault is followed by a calm: what only a cluster that works does is to be hit, too.
+# How often a fault is followed by a quiet period, so that faults also hit a working cluster.
 LULL = 0.3
 LULL_SECONDS = (1.0, 4.0)
 PLACES = ("wal", "snapshots", "identity", "no identity file")
@@ -35,11 +33,11 @@ class Faults:
     """All faults of a run."""
 
     def __init__(self, cluster: Cluster, invariants: Invariants, *, can_replace: bool) -> None:
-        """``can_replace``: somebody replaces members that lost their disks."""
+        """``can_replace`` says whether an administrator replaces members that lose their disks."""
         self.cluster, self.world = cluster, cluster.world
         self.invariants = invariants
         self.reached: Counter[str] = Counter()
-        self.crash_count = 0  # processes that ended other than by their own choice
+        self.crash_count = 0  # processes that were killed, as opposed to stopping themselves
         self.is_over = False
         self._can_replace = can_replace
         self.network = NetworkFaults(cluster, self.leads)
@@ -63,13 +61,13 @@ class Faults:
             *(kind for kind in (*crashes, *others) if cluster.world.chance(0.5)),
         ]
         self._pause_seconds_max = rng.choice((0.5, 1.5, 5.0))
-        # Crashes while votes are on their way: where a lost vote or a lost tail does its harm.
+        # Crashes while votes are in flight, where a lost vote or log tail does harm.
         self._election_crash = rng.choice((0.0, 0.2, 0.8))
         # And in each turn of a leader that has not committed in its term yet.
         self._fragile_leaders = rng.choice((0.0, 0.15, 0.3))
         # A restart that is cut short, perhaps again and again.
         self._recovery_crash = rng.choice((0.0, 0.1, 0.5))
-        # And one amid a turn, of which peers and disk were told, before it applies anything.
+        # And a crash within a turn, after sending and writing but before applying.
         self._turn_random = Random(cluster.world.seed + 11)
         self._turn_crash = self._turn_random.choice((0.0, 0.0, 0.001))
         cluster.on_effect = self._crash_amid_a_turn
@@ -78,7 +76,6 @@ class Faults:
         cluster.on_crash = self._end
 
     def start(self) -> None:
-        """Begin after a moment."""
         self.world.after(1.0, self._next)
 
     def _next(self) -> None:
@@ -91,7 +88,7 @@ class Faults:
         self.world.after(pause, self._next)
 
     def end(self) -> None:
-        """No more faults; all machines come back, and all links and disks work."""
+        """Stop injecting faults, restart all machines, and repair all links and disks."""
         self.is_over = True
         self.aimed.is_over = True
         self.network.end()
@@ -102,7 +99,7 @@ class Faults:
             self.cluster.resume(machine)
             self._restart(machine)
 
-    # ---- whom -------------------------------------------------------------------------------
+    # ---- targets ----------------------------------------------------------------------------
 
     def leads(self, machine: Machine) -> bool:
         """Whether the machine runs a leader."""
@@ -122,7 +119,7 @@ class Faults:
     # ---- processes --------------------------------------------------------------------------
 
     def _end(self, machine: Machine) -> None:
-        """The process ends at once, the machine perhaps with it; it starts again by itself."""
+        """Kill the process, possibly with a power loss, and schedule its restart."""
         self.crash_count += 1
         if self.world.chance(0.5):
             self.cluster.kill(machine)
@@ -177,7 +174,7 @@ class Faults:
             self.cluster.pause(victim, self.world.rng.uniform(0.3, 2.0))
 
     def _sleep_alone(self) -> None:
-        """A leader sleeps where nobody can reach it."""
+        """Pause and isolate a leader."""
         leaders = [machine for machine in self._alive() if self.leads(machine)]
         if leaders:
             self.aimed.sleep_alone(leaders[0])
@@ -185,12 +182,12 @@ class Faults:
     def _crash_in_an_operation(self) -> None:
         victim = self._victim()
         if victim is not None:
-            # Somewhere in what it does next with its disk, be that a write of the log, a snapshot,
-            # an installation or the removal of what they replace.
+            # Crash within its next disk operations, whether they write the log, create or install a
+            # snapshot, or remove old files.
             victim.disk.crash_at(victim.disk.op_count + self.world.rng.randint(1, 40))
 
     def _crash_around_election(self, machine: Machine) -> None:
-        """Crash a node, rather a leader, while the messages of a role change are on their way."""
+        """Crash a node, preferably a leader, while the messages of a role change are in flight."""
         probability = self._election_crash if self.leads(machine) else self._election_crash / 8
         if self.is_over or not self.world.chance(probability):
             return
@@ -221,10 +218,10 @@ class Faults:
         return True
 
     def after_turn(self, machine: Machine, effects: list[Effect]) -> None:
-        """To be called after every turn: leaders that die before their first entry is everywhere.
+        """Kill leaders before their first entry is everywhere. Call this after every turn.
 
-        One after the other, they are what the rule about commits of old terms exists for (paper
-        fig. 8).
+        A sequence of such leaders is the reason for the rule on committing old terms (paper fig.
+        8).
         """
         del effects
         assert machine.process is not None
@@ -274,29 +271,29 @@ class Faults:
         victim.disk_seconds_max = self.world.rng.choice((0.05, 0.2))
 
     def _may_lose(self, machine: Machine) -> bool:
-        """Whether the machine, which is down, is not needed, and will not be.
+        """Return whether a stopped machine is not needed, now or later.
 
-        A leader that counts on it could still append a configuration that needs it.
+        A leader that still counts on it could append a configuration that needs it.
         """
         member = machine.member_id
         return member is not None and not self._is_counted_on(member) and self._is_spare(machine)
 
     def _is_spare(self, machine: Machine) -> bool:
-        """The atlas: whether a majority of every configuration would still be whole."""
+        """The atlas: return whether every configuration would keep an intact majority."""
         others = [other for other in self.cluster.machines if other is not machine]
         present = {other.member_id for other in others if other.harm is None}
         known = self.invariants.configurations
-        # A founding member that the founder has not reached holds nothing yet, and does not vote.
+        # An initial member that has not received the first entry does not vote yet.
         present = {m for m in present if m is not None and known.get(m, ((0, None),))[0][0] > 0}
         committed_index = self.invariants.committed_config_index
-        # Also what those knew that are down or lost: perhaps nobody else knows it yet.
+        # Include configurations on stopped or lost machines, which may have the only copy.
         for held in known.values():
             for index, conf in held:
                 halves = [half for half in (conf.voters, conf.voters_outgoing) if half]
                 if index < committed_index:
                     continue
                 if machine.member_id in conf.learners:
-                    # It may be promoted before anybody notices.
+                    # It may be promoted before its loss is noticed.
                     halves = [(*half, machine.member_id) for half in halves]
                 for half in halves:
                     missing = [voter for voter in half if voter not in present]
@@ -305,7 +302,7 @@ class Faults:
         return True
 
     def _is_counted_on(self, member: NodeId) -> bool:
-        """Whether some leader heard of it within its election timeout, perhaps before it slept."""
+        """Return whether any leader, even a paused one, has recently heard from it."""
         for machine in self._alive():
             process = machine.process
             core = None if process is None else process.node.core
@@ -316,7 +313,7 @@ class Faults:
         return False
 
     def _damage(self) -> None:
-        """Harm to a file while the machine is down."""
+        """Damage a file while the machine is down."""
         victim = self._victim()
         if victim is None or victim.harm is not None:
             return
@@ -335,7 +332,7 @@ class Faults:
             self.world.trace(f"{machine.name} harm: {done.what}")
 
     def _rot(self) -> None:
-        """A bit of what was acknowledged turns while the machine is down: until that is mended."""
+        """Flip a bit in acknowledged data while the machine is down, until it is repaired."""
         victim = self._victim()
         if victim is not None and victim.harm is None:
             self.crash_count += 1
@@ -344,7 +341,7 @@ class Faults:
             self._restart_later(victim)
 
     def _lose_disk(self) -> None:
-        """The machine comes back with an empty disk, if the others can do without."""
+        """Restart the machine with an empty disk, if the others can do without it."""
         victim = self._victim()
         if victim is None or victim.harm is not None:
             return
@@ -368,10 +365,10 @@ class Faults:
             self.cluster.network.forget(machine.member_id)
         self.cluster.wipe(machine)
 
-    # ---- nodes that give up -----------------------------------------------------------------
+    # ---- nodes that stop themselves ---------------------------------------------------------
 
     def _on_stopped(self, machine: Machine, reason: str) -> None:
-        """A node may give up only for what was done to it, and must say so."""
+        """Check that a node stopped only because of an injected fault, and named it."""
         if os.strerror(errno.EIO) in reason:
             self.reached["stop after a failed sync"] += 1
         elif "the disk has not finished a write for" in reason:
@@ -393,10 +390,10 @@ class Faults:
             self._restart_later(machine)
 
     def _repair(self, machine: Machine, process: Process | None) -> None:
-        """Replace a volume that its node refuses, as an operator does.
+        """Replace a volume that its node refuses, as an operator would.
 
-        If the others cannot do without, or nobody replaces members any more, what it held is found
-        after all, say on its mirror.
+        If the others cannot do without it, or members are no longer being replaced, its data is
+        restored instead, as if from a mirror.
         """
         if machine.process is not process or process is None:
             return
@@ -407,12 +404,12 @@ class Faults:
             self._wipe(machine)
         else:
             self.reached["damage mended"] += 1
-            machine.harm.mend()
+            machine.harm.repair()
             machine.harm = None
         self._restart(machine)
 
     def settle_harm(self) -> None:
-        """To be called now and then: harm to a file that is no more cannot be noticed any more."""
+        """Periodically drop the records of damage to files that no longer exist."""
         for machine in self.cluster.machines:
             if machine.harm is None or not machine.is_started:
                 continue

@@ -1,10 +1,9 @@
-"""Simulated watchers: each follows the changes from some revision on, from node to node.
+"""Simulated watchers, which follow the changes from some revision on, across nodes.
 
-As `raftkv.server.api.service` does, a follower begins at the revision of a linearizable read
-and then asks for what came after, now this node, now that one, whatever they have lived through.
-At the end it must have been told the history: all of it since its beginning, in order, each change
-once, and nothing that was acknowledged before it asked may be missing from its beginning.
-Some follow a range of keys. What happened is what the applied list says, and what a store tells.
+Like `raftkv.server.api.service`, a watcher starts at the revision of a linearizable read and then
+queries random nodes for later changes. By the end it must have received every change since its
+start, in order and exactly once. Its start must include everything acknowledged before it asked.
+Some watch only a range of keys. They are checked against both the applied commands and a store.
 """
 
 from collections import Counter
@@ -29,7 +28,7 @@ class Followers:
 
     def __init__(self, cluster: Cluster, oracle: Oracle, count: int) -> None:
         self._oracle = oracle
-        self.random = Random(cluster.world.seed + 1)  # their own: they draw no weather
+        self.random = Random(cluster.world.seed + 1)  # does not affect the faults
         self.reached: Counter[str] = Counter()
         self.followers = [
             _Follower(self, cluster, lambda: oracle.acknowledged, RANGES[number % len(RANGES)])
@@ -37,20 +36,15 @@ class Followers:
         ]
 
     def start(self) -> None:
-        """Let every follower begin."""
         for follower in self.followers:
             follower.pause()
 
     def have_reached(self, revision: int) -> bool:
-        """Whether all have been told everything up to ``revision``."""
+        """Return whether all watchers have received everything up to ``revision``."""
         return all(follower.after == revision for follower in self.followers)
 
     def check(self, store: Store) -> None:
-        """Whether all were told what ``store`` says has happened.
-
-        Raises:
-            AssertionError: something was left out, doubled, or told in another order.
-        """
+        """Assert that no watcher missed, repeated or reordered a change in ``store``."""
         for follower in self.followers:
             start = max(follower.start or 0, store.compacted_revision)
             first, last = follower.keys
@@ -58,13 +52,13 @@ class Followers:
             history = read_changes(store.engine, store.revision, wanted).changes
             assert follower.after is not None
             end = min(follower.after, store.revision)
-            told = [change for change in follower.told if start < change.revision <= end]
+            received = [change for change in follower.received if start < change.revision <= end]
             happened = [change for change in history if change.revision <= end]
-            assert told == happened, (
-                f"watch order: a follower from {start} to {end} was told otherwise"
+            assert received == happened, (
+                f"watch order: a watcher from {start} to {end} received other changes"
             )
             if follower.start is not None:
-                self._oracle.check_told(follower.told, follower.start, end, first, last)
+                self._oracle.check_told(follower.received, follower.start, end, first, last)
 
 
 class _Follower:
@@ -81,31 +75,31 @@ class _Follower:
         self._followers = followers
         self._cluster, self._world = cluster, cluster.world
         self._acknowledged = acknowledged
-        self._try = 0  # answers to earlier ones come too late
-        self._least = 0  # what the beginning must have seen
-        self.start: int | None = None  # None: it has not begun
-        self.after: int | None = None  # it was told everything up to here
-        self.told: list[KeyChange] = []
+        self._attempt = 0  # responses to earlier attempts are ignored
+        self._least = 0  # the lowest acceptable start revision
+        self.start: int | None = None  # None until it has started
+        self.after: int | None = None  # it has received everything up to here
+        self.received: list[KeyChange] = []
 
     def pause(self) -> None:
         """Ask again after some time."""
-        self._try += 1
+        self._attempt += 1
         seconds = self._followers.random.uniform(0.0, PAUSE_SECONDS_MAX)
         self._world.after(seconds, self._ask)
 
     def _ask(self) -> None:
-        self._try += 1
+        self._attempt += 1
         alive = [machine for machine in self._cluster.machines if machine.process is not None]
         if not alive:
             self.pause()
             return
-        machine, try_ = self._followers.random.choice(alive), self._try
+        machine, try_ = self._followers.random.choice(alive), self._attempt
         self._least = self._acknowledged()
         until = self._cluster.clock(machine) + PATIENCE_SECONDS
         self._cluster.request(
             machine,
             lambda rid: self._request(rid, until),
-            lambda answer: self._answered(try_, answer),
+            lambda result: self._answered(try_, result),
         )
         self._world.after(PATIENCE_SECONDS, lambda: self._give_up(try_))
 
@@ -119,27 +113,27 @@ class _Follower:
         return ReadRequest(request_id, wanted, Consistency.LOCAL, 0, deadline)
 
     def _give_up(self, try_: int) -> None:
-        if try_ == self._try:
+        if try_ == self._attempt:
             self.pause()
 
-    def _answered(self, try_: int, answer: Result) -> None:
-        if try_ != self._try:
+    def _answered(self, try_: int, result: Result) -> None:
+        if try_ != self._attempt:
             return
-        found = answer.found if isinstance(answer, Stale) else answer
+        found = result.found if isinstance(result, Stale) else result
         match found:
             case Page():
                 assert found.revision >= self._least, (
-                    "watch order: it began before what was acknowledged"
+                    "watch order: a watcher started before an acknowledged revision"
                 )
                 self.start = self.after = found.revision
             case Changes():
                 assert self.after is not None
-                self.told += found.changes
+                self.received += found.changes
                 self.after = found.revision
             case Failure(code=FailureCode.COMPACTED):
                 self._followers.reached["compacted under a follower"] += 1
                 self.start = self.after = found.revision
-                self.told.clear()
+                self.received.clear()
             case Failure(code=FailureCode.FUTURE_REVISION):
                 self._followers.reached["follower ahead of a node"] += 1
             case _:

@@ -1,8 +1,8 @@
-"""Seeded bugs that the simulation must find: proof that its checkers can fail.
+"""Deliberate bugs that the simulation must find, to prove that its checkers can fail.
 
-Each mutant is the real code with one rule broken, the way a hasty change would break it. `make
-mutants` runs random seeds of standard length until every mutant is dead, and prints which seed
-killed it. None may outlive 200 seeds.
+Each mutant is the real code with one rule broken, as a hasty change might break it. `make mutants`
+runs seeds of standard length until every mutant is killed, and prints the seed that killed it. None
+may survive 200 seeds.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -65,7 +65,7 @@ def vote_not_persisted() -> Iterator[None]:
     original = Wal.append
 
     def append(self: Wal, hard_state: HardState | None, entries: Sequence[Entry]) -> DiskTask[None]:
-        if hard_state is not None and hard_state.term > 1:  # a founder needs its own vote
+        if hard_state is not None and hard_state.term > 1:  # bootstrap needs its own vote
             hard_state = HardState(hard_state.term, None, hard_state.commit)
         return original(self, hard_state, entries)
 
@@ -74,7 +74,7 @@ def vote_not_persisted() -> Iterator[None]:
 
 
 @contextmanager
-def answer_before_fsync() -> Iterator[None]:
+def acknowledged_before_fsync() -> Iterator[None]:
     """Votes and acknowledgements leave when the write starts instead of when it is durable."""
     original = Node._start_write
 
@@ -123,7 +123,7 @@ def applied_before_it_is_committed() -> Iterator[None]:
 
 @contextmanager
 def late_append_truncates() -> Iterator[None]:
-    """A follower takes every Append at its word, also below what is committed."""
+    """A follower truncates its log for every Append, even below the commit index."""
 
     def on_append(raft: RaftState, message: Append) -> None:
         log = raft.log
@@ -147,7 +147,7 @@ def late_append_truncates() -> Iterator[None]:
 
 
 def _quorum_of(halves: Callable[[ConfState], tuple[tuple[NodeId, ...], ...]]) -> Mutant:
-    """A quorum that is counted otherwise."""
+    """Return a mutant that counts the quorum differently."""
 
     @contextmanager
     def mutant() -> Iterator[None]:
@@ -176,7 +176,7 @@ def configuration_applied_twice() -> Iterator[None]:
 
 @contextmanager
 def snapshot_without_the_configuration() -> Iterator[None]:
-    """A snapshot holds the state and forgets who the members are."""
+    """A snapshot includes the state but not the members."""
 
     def make(**values: Any) -> SnapshotMeta:
         return SnapshotMeta(**values | {"config_index": 0, "conf": ConfState()})
@@ -187,7 +187,7 @@ def snapshot_without_the_configuration() -> Iterator[None]:
 
 @contextmanager
 def snapshot_without_idempotency_records() -> Iterator[None]:
-    """A snapshot holds all tables but those that say what was done already."""
+    """A snapshot includes every table except the idempotency records."""
     original = Tables.encode
 
     def encode(self: Tables) -> bytes:
@@ -204,7 +204,7 @@ def snapshot_without_idempotency_records() -> Iterator[None]:
 
 @contextmanager
 def tokens_repeat_after_a_snapshot() -> Iterator[None]:
-    """Who installs a snapshot gives revisions, and so fencing tokens, that were given before."""
+    """Installing a snapshot makes a node reuse revisions, and therefore fencing tokens."""
     original = Tables.decode
 
     def decode(data: bytes) -> Tables:
@@ -235,7 +235,7 @@ def forwarded_write_sent_again() -> Iterator[None]:
 
 @contextmanager
 def read_before_it_is_applied() -> Iterator[None]:
-    """A confirmed read is answered at once, whatever this node has applied."""
+    """A confirmed read is served immediately, whatever this node has applied."""
     original = Reads.take_ready
 
     def take_ready(self: Reads, _applied: Index, revision: int) -> list[ReadRequest]:
@@ -247,11 +247,11 @@ def read_before_it_is_applied() -> Iterator[None]:
 
 @contextmanager
 def watch_resumes_one_late() -> Iterator[None]:
-    """Who follows the changes from a revision on misses the first one."""
+    """A watcher that resumes at a revision misses the first change."""
 
-    def read(engine: Engine, store_revision: int, wanted: ChangesAfter) -> Changes:
-        after = min(wanted.revision + 1, store_revision)
-        return read_changes(engine, store_revision, replace(wanted, revision=after))
+    def read(engine: Engine, store_revision: int, query: ChangesAfter) -> Changes:
+        after = min(query.revision + 1, store_revision)
+        return read_changes(engine, store_revision, replace(query, revision=after))
 
     with patch.object(reads, "read_changes", read):
         yield
@@ -275,7 +275,7 @@ def lease_ends_early_after_an_election() -> Iterator[None]:
 
 @contextmanager
 def failed_sync_taken_for_done() -> Iterator[None]:
-    """A disk that says EIO is believed to have written all the same."""
+    """An fsync that fails with EIO is treated as successful."""
     original = DiskTasks.complete
 
     def complete(self: DiskTasks, event: DiskDone) -> None:
@@ -290,14 +290,14 @@ def failed_sync_taken_for_done() -> Iterator[None]:
 
 @contextmanager
 def store_trusted_after_a_failed_sync() -> Iterator[None]:
-    """Who ends because the disk failed does not say so to the next process."""
+    """A node that stops after a disk failure does not invalidate its store."""
     with patch.object(MemoryEngines, "distrust", lambda _: None):
         yield
 
 
 @contextmanager
 def damage_cut_as_a_torn_tail() -> Iterator[None]:
-    """Recovery ends the log at the first bad frame, and does not look behind it."""
+    """Recovery ends the log at the first bad frame, without checking for later ones."""
 
     def skip(*_: object, **__: object) -> DiskTask[tuple[None, int]]:
         yield ()
@@ -309,9 +309,9 @@ def damage_cut_as_a_torn_tail() -> Iterator[None]:
 
 @contextmanager
 def stale_read() -> Iterator[None]:
-    """A leader answers reads without asking a quorum whether it still leads."""
+    """A leader serves reads without confirming its leadership with a quorum."""
 
-    def answer_at_once(raft: RaftState, leader: Leader) -> tuple[NodeId, ...]:
+    def confirm_immediately(raft: RaftState, leader: Leader) -> tuple[NodeId, ...]:
         raft.read_states += [
             ReadState(read.context, raft.log.commit)
             for read in leader.reads.waiting
@@ -320,7 +320,7 @@ def stale_read() -> Iterator[None]:
         leader.reads.waiting.clear()
         return ()
 
-    with patch.object(reading, "start_round", answer_at_once):
+    with patch.object(reading, "start_round", confirm_immediately):
         yield
 
 
@@ -342,14 +342,14 @@ def applied_index_outside_the_transaction() -> Iterator[None]:
 
 @contextmanager
 def retry_done_again() -> Iterator[None]:
-    """An idempotency key is stored, but nobody looks."""
+    """Idempotency keys are stored but never checked."""
     with patch.object(idempotency, "recall", lambda _slice, _once: None):
         yield
 
 
 @contextmanager
 def fence_without_a_lock() -> Iterator[None]:
-    """A write fenced by any token is done."""
+    """A fenced write succeeds with any token."""
     with patch.object(locks, "is_held", lambda _slice, _name, _token: True):
         yield
 
@@ -379,7 +379,7 @@ def log_time_runs_ahead() -> Iterator[None]:
 
 
 @contextmanager
-def change_answered_when_appended() -> Iterator[None]:
+def change_confirmed_when_appended() -> Iterator[None]:
     """A membership change is confirmed before it is committed."""
 
     def follow(self: AdminRequests, change: _RunningChange, _raft: RawNode) -> None:
@@ -390,22 +390,22 @@ def change_answered_when_appended() -> Iterator[None]:
 
 
 @contextmanager
-def question_is_always_enough() -> Iterator[None]:
-    """A leader answers a follower without a round, also where the two are no quorum."""
+def follower_read_skips_the_round() -> Iterator[None]:
+    """A leader confirms a follower's read without a round, even if the two are no quorum."""
     with patch.object(reading, "_are_quorum", lambda raft, _: raft.has_committed_in_term):
         yield
 
 
 @contextmanager
 def copy_is_heard() -> Iterator[None]:
-    """Whoever has a member's ids is taken for it, wherever it calls from."""
+    """Any caller with a member's ids is accepted, whatever its address."""
     with patch.object(AddressBook, "who_calls", lambda *_: Caller.MEMBER):
         yield
 
 
 @contextmanager
 def etcd_before_all_know_it() -> Iterator[None]:
-    """A leader lets commands come that a member of an older version cannot apply."""
+    """A leader enables commands that a member of an older version cannot apply."""
 
     def can_enable_etcd(self: Reports, _raft: RawNode, now: float) -> bool:
         return now - self._etcd_requested_at < 1
@@ -416,7 +416,7 @@ def etcd_before_all_know_it() -> Iterator[None]:
 
 @contextmanager
 def last_change_of_users_wins() -> Iterator[None]:
-    """Users are changed by who does not know them as they are."""
+    """A change of users is applied even if it is based on a stale revision."""
     original = etcd.change_users
 
     def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
@@ -451,7 +451,7 @@ MUTANTS: dict[str, Mutant] = {
     mutant.__name__: mutant
     for mutant in (
         vote_not_persisted,
-        answer_before_fsync,
+        acknowledged_before_fsync,
         commit_of_old_term,
         applied_before_it_is_committed,
         late_append_truncates,
@@ -478,8 +478,8 @@ MUTANTS: dict[str, Mutant] = {
         fence_without_a_lock,
         lock_outlives_its_lease,
         log_time_runs_ahead,
-        change_answered_when_appended,
-        question_is_always_enough,
+        change_confirmed_when_appended,
+        follower_read_skips_the_round,
     )
 } | {
     "learner_counts_in_the_quorum": _quorum_of(
@@ -492,13 +492,13 @@ MUTANTS: dict[str, Mutant] = {
 def hunt(
     mutant: Mutant, seeds_max: int = SEEDS_MAX, first_seed: int = 1, length: Length = STANDARD
 ) -> str | None:
-    """What the first random seed says that finds the bug; None if it survives them all."""
+    """Return the failure of the first seed that finds the bug, or None if it survives."""
     with mutant():
         for seed in range(first_seed, first_seed + seeds_max):
             try:
                 run(seed, length)
             except InvariantError as error:
-                # Not found by a checker: the mutant names what the code does not have any more.
+                # Not found by a checker: the mutant refers to code that no longer exists.
                 if isinstance(error.__cause__, AttributeError | TypeError):
                     raise
                 return str(error).splitlines()[0]
@@ -510,7 +510,7 @@ def _hunt_named(name: str, first: int, length: str) -> str | None:
 
 
 @click.command()
-@click.option("--only", default="", help="Some of them, by their names, with commas in between.")
+@click.option("--only", default="", help="Comma-separated names of the mutants to run.")
 @click.option("--first", default=1, show_default=True, help="The first seed.")
 @click.option("--length", type=click.Choice(list(LENGTHS)), default="standard", show_default=True)
 @click.option("--jobs", default=2, show_default=True, help="Processes.")

@@ -1,14 +1,14 @@
-"""The simulated network: frames that are late, lost, doubled, reordered or cut off.
+"""The simulated network, which delays, drops, duplicates and reorders frames, and cuts links.
 
-Frames cross it as bytes, through the real codec. A link is directed, so that a cut may be
-one-sided. Like TCP, a link tells its sender when it broke, sooner or later, and when it is back.
+Frames cross it as bytes, through the real codec. Links are directed, so a partition may be one-way.
+As with TCP, a sender eventually learns that its link has broken, and that it is back.
 
-Consensus messages get worse weather than TCP ever makes: they may be doubled, and arrive after
-the link broke, even in the receiver's next life, or long after they were sent. What is forwarded
-relies on what TCP promises: once at most, and only over the connection it was sent on.
+Consensus messages are treated worse than TCP ever would: they may be duplicated, and may arrive
+long after they were sent, even after the link broke or the receiver restarted. Forwarded requests
+rely on TCP's guarantees: at most once, and only on the connection they were sent on.
 
-A member is reached at its address. Who calls from elsewhere in its name, a copy of its disk, is
-heard only if the receiver's address book takes it for the member.
+A member is reached at its address. A copy of its disk that calls from elsewhere is heard only if
+the receiver's address book accepts it as the member.
 """
 
 from collections.abc import Callable
@@ -29,7 +29,7 @@ _ENCODER = msgspec.msgpack.Encoder()
 _DECODER: msgspec.msgpack.Decoder[PeerFrame] = msgspec.msgpack.Decoder(PeerFrame)
 
 
-_KEPT_MAX = 40  # frames that may come again
+_KEPT_MAX = 40  # frames kept for redelivery
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Weather:
     delay_min_seconds: float = 0.0001
     delay_max_seconds: float = 0.002
     clog: float = 0.0  # a frame that takes up to a second
-    ancient: float = 0.0  # with a frame comes another one, from any time before
+    ancient: float = 0.0  # an arbitrarily old frame is redelivered along with this one
 
 
 class Network:
@@ -58,19 +58,21 @@ class Network:
         self._slow: NodeId | None = None
         self._thin_bytes_per_second: dict[NodeId, float] = {}
         self._busy_until: dict[tuple[NodeId, NodeId], float] = {}  # links of a thin pipe
-        # What a member sent until then and is not there yet went with its machine.
+        # Frames that a member sent before this time, and that are still in flight, were lost with
+        # it.
         self._lost_until: dict[NodeId, float] = {}
         self._kept: list[tuple[tuple[NodeId, NodeId], bytes]] = []
-        self.ancient_count = 0  # frames that came again, however old
+        self.ancient_count = 0  # old frames redelivered
         self._generation = 0
         self._life = 0  # of the process that came up last
         self._lives: dict[NodeId, int] = {}  # of the processes at the members' addresses
         self._books: dict[NodeId, AddressBook] = {}  # and what each has found at the others'
         self._copies: dict[int, Callable[[Event], None]] = {}
-        self._heard_copies: dict[tuple[NodeId, NodeId], int] = {}  # who heard a copy of whom
+        # (receiver, member) pairs that accepted a copy
+        self._heard_copies: dict[tuple[NodeId, NodeId], int] = {}
 
     def attach(self, member: NodeId, deliver: Callable[[Event], None]) -> None:
-        """A process came up under this id."""
+        """Attach a process under this id."""
         self._deliver[member] = deliver
         self._life += 1
         self._lives[member] = self._life
@@ -81,7 +83,7 @@ class Network:
                 self._connect(other, member)
 
     def attach_copy(self, member: NodeId, deliver: Callable[[Event], None]) -> int:
-        """A process came up in another place that takes itself for ``member``; its life."""
+        """Attach a copy of ``member`` at another address, and return its process number."""
         self._life += 1
         self._copies[self._life] = deliver
         for other in sorted(self._deliver):
@@ -90,7 +92,7 @@ class Network:
         return self._life
 
     def send_from_copy(self, frame: PeerFrame, life: int) -> None:
-        """Carry a frame of such a process to whoever believes it."""
+        """Deliver a copy's frame, if its receiver accepts it."""
         data = _ENCODER.encode(frame)
 
         def arrive() -> None:
@@ -104,7 +106,7 @@ class Network:
         self._world.after(self.weather.delay_max_seconds, arrive)
 
     def _answer_copy(self, frame: PeerFrame) -> None:
-        """Nobody is at the receiver's address: who was heard in its name gets the answer."""
+        """Route a frame to the copy that was accepted in place of an absent receiver."""
         life = self._heard_copies.get((frame.sender, frame.receiver))
         if life is not None:
             event = FrameReceived(_DECODER.decode(_ENCODER.encode(frame)))
@@ -113,7 +115,7 @@ class Network:
     def detach(self, member: NodeId) -> None:
         """The process is gone, perhaps with what it had sent; connections to it are reset."""
         if self._deliver.pop(member, None) is None:
-            return  # it never got so far as to be attached
+            return  # it was never attached
         del self._books[member]
         if self._world.chance(0.5):
             self._lost_until[member] = self._world.now
@@ -122,7 +124,7 @@ class Network:
                 self._break(link)
 
     def forget(self, member: NodeId) -> None:
-        """What it sent went with its machine, which is lost for good."""
+        """Drop a permanently lost machine's frames that are still in flight."""
         self._lost_until[member] = self._world.now
         self._kept = [kept for kept in self._kept if kept[0][0] != member]
 
@@ -138,24 +140,24 @@ class Network:
                     self._connect(sender, receiver)
 
     def clog(self, link: tuple[NodeId, NodeId], seconds: float) -> None:
-        """Hold back what this directed pair says, for so long; not once all was cleared."""
+        """Delay the frames of this directed pair for a while, unless faults have ended."""
         if self._is_cleared:
             return
         self._clogged_until[link] = self._world.now + seconds
 
     def slow_down(self, member: NodeId | None) -> None:
-        """Let all frames from and to one member (None: nobody) take 25 to 125 ms longer."""
+        """Add 25 to 125 ms to all frames from and to one member, or to none."""
         self._slow = member
 
     def narrow(self, member: NodeId, bytes_per_second: float | None) -> None:
-        """Bound what each link of a member carries; None: not any more."""
+        """Limit the bandwidth of a member's links. None removes the limit."""
         if bytes_per_second is None:
             self._thin_bytes_per_second.pop(member, None)
         else:
             self._thin_bytes_per_second[member] = bytes_per_second
 
     def clear(self, weather: Weather) -> None:
-        """End all cuts, clogs and bottlenecks, and forget what could come again."""
+        """End all partitions, clogs and bottlenecks, and drop the frames kept for redelivery."""
         self.weather = weather
         self._is_cleared = True
         self._clogged_until.clear()
@@ -203,7 +205,7 @@ class Network:
         return max(delay, self._clogged_until.get(link, 0.0) - world.now)
 
     def _repeat(self, link: tuple[NodeId, NodeId], data: bytes) -> None:
-        """Let some earlier frame arrive once more, and remember this one."""
+        """Redeliver some earlier frame, and keep this one for later."""
         world = self._world
         if self._kept:
             place = world.rng.randrange(len(self._kept))
@@ -222,7 +224,7 @@ class Network:
         data: bytes,
         sent_at: float = float("inf"),
     ) -> None:
-        """``connection``: the only one this may arrive on; None: on whatever is there."""
+        """Deliver a frame, only on ``connection`` unless that is None."""
         if sent_at <= self._lost_until.get(link[0], -1.0):
             return
         if connection is not None and self._links.get(link) != connection:
@@ -255,5 +257,5 @@ class Network:
             if sender in self._deliver and link not in self._links:
                 self._deliver[sender](PeerDown(receiver))
 
-        # A reset is seen at once, a silent cut only after a while.
+        # A reset is noticed immediately, and a silent partition only after a while.
         self._world.after(self._world.rng.uniform(0.0, 1.0), down)

@@ -14,8 +14,6 @@ SHAPES = ("split", "isolate", "isolate", "mute", "deaf", "bridge", "scattered")
 
 
 class NetworkFaults:
-    """See the module docstring."""
-
     def __init__(self, cluster: Cluster, leads: Callable[[Machine], bool]) -> None:
         self._cluster, self._world = cluster, cluster.world
         self._leads = leads
@@ -30,7 +28,7 @@ class NetworkFaults:
         ]
 
     def end(self) -> None:
-        """All is well again."""
+        """End all network faults."""
         if self._cluster.network.ancient_count:
             self.reached["ancient message"] += self._cluster.network.ancient_count
         self._cluster.network.clear(Weather())
@@ -59,12 +57,12 @@ class NetworkFaults:
         self._world.after(seconds, heal)
 
     def split(self, side: set[NodeId], seconds: float) -> None:
-        """These on one side, all others on the other: they do not hear of each other."""
+        """Partition these members from all others."""
         ids = self._ids()
         self._cut({(a, b) for a in ids for b in ids if (a in side) is not (b in side)}, seconds)
 
     def star(self, hub: NodeId, seconds: float) -> None:
-        """All talk to this one, and nobody to anybody else."""
+        """Let the members talk only to this one."""
         self._cut({pair for pair in permutations(self._ids(), 2) if hub not in pair}, seconds)
 
     def split_near(self, leader: NodeId, random: Random) -> None:
@@ -74,7 +72,7 @@ class NetworkFaults:
         self.split({leader, *near}, random.uniform(0.5, 2.5))
 
     def isolate(self, machine: Machine, seconds: float) -> None:
-        """Let this one talk to nobody, for so long."""
+        """Isolate this member for a while."""
         if machine.member_id is not None:
             self.split({machine.member_id}, seconds)
 

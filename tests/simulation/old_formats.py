@@ -1,8 +1,8 @@
-"""A node of an older version: its files, and the commands that it knows.
+"""Emulates a node of an older version: its file formats and the commands it supports.
 
-Its arrays are without what was added at their ends; docs/file-formats.md says what may be missing.
-So one log holds records of several versions, written by one life after the other, or by the leader
-that a member had before. Of etcd's API it has never heard: an entry with such a command stops it.
+Its arrays lack the fields that were added later (docs/file-formats.md). One log can therefore hold
+records of several versions, written by successive processes or leaders. It does not support etcd's
+API, and stops at an entry with such a command.
 """
 
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ from raftkv.raft import messages as raft_messages
 from raftkv.storage import wal as wal_records
 from raftkv.storage.wal import SegmentStart
 
-# What came later, in order; nothing is left out that says anything.
+# The fields added later, in order. They are omitted only when they hold their default.
 _LATER: Final[dict[type, tuple[str, ...]]] = {
     ConfState: ("auto_promote", "removed"),
     SegmentStart: ("snapshot",),
@@ -29,7 +29,7 @@ _LATER: Final[dict[type, tuple[str, ...]]] = {
 
 
 class OlderEncoder:
-    """In the place of an encoder of records."""
+    """Replaces the record encoder."""
 
     def encode(self, value: object) -> bytes:
         """As `msgspec.msgpack.Encoder.encode`, with the shorter arrays."""
@@ -61,7 +61,7 @@ _received = reports.Reports.received
 
 
 def _received_by_older(self: reports.Reports, sender: int, message: Any, *args: Any) -> None:
-    """It reads no field that it does not know."""
+    """Drop the fields that the older version does not know."""
     if isinstance(message, ReportRequest):
         message = ReportRequest()
     _received(self, sender, message, *args)
@@ -69,7 +69,7 @@ def _received_by_older(self: reports.Reports, sender: int, message: Any, *args: 
 
 @contextmanager
 def older_version() -> Iterator[None]:
-    """What is done within is done by the older version."""
+    """Run the enclosed code as the older version."""
     with (
         patch.object(store, "decode_batch", _decode_batch),
         patch.object(reports.Reports, "received", _received_by_older),

@@ -1,14 +1,14 @@
-"""The applied list, and what it means: a dumb model is given every committed command, once.
+"""The oracle: a reference model that applies every committed command exactly once.
 
-The checkers hand over each entry as soon as any node knows it to be committed. So the model says,
-apart from the nodes' code, what each command was answered, what the store held at each revision,
-and what watchers were to be told. Clients note what they asked and were told, and `check` compares:
+The checkers pass it each entry as soon as any node knows that it is committed. Independently of the
+nodes' code, it therefore knows each command's outcome, the store at each revision, and the changes
+that watchers must see. Clients record their requests and responses, and `check` verifies that:
 
-- an answer is the model's to the same bytes; of a request that was refused for good, or that was
-  sent once and never again, the list holds none, or one
-- a read shows exactly what there was at the revision that it names
-- real time: an answer's revision is not below one that some client knew before it asked
-- the store of a node is the model's, key for key
+- each response equals the model's outcome for the same bytes. A definitely refused request was
+  never applied, and one that was sent once was applied at most once
+- a read shows exactly the state at the revision it reports
+- a response's revision is at least any revision that a client knew before the request
+- a node's store matches the model, key for key
 """
 
 from collections import Counter, defaultdict
@@ -30,21 +30,21 @@ from tests.kv.model import Model
 
 
 class Oracle:
-    """The model, and what clients were told."""
+    """The model, and the responses that clients received."""
 
     def __init__(self) -> None:
         self.model = Model()
         self.applied_index: Index = 0
-        self.acknowledged = 0  # the greatest revision that some client was told
+        self.acknowledged = 0  # the highest revision that any client has seen
         self.reached: Counter[str] = Counter()
         self.on_command: Callable[[Command], None] = lambda _: None  # after the model applied it
         self._outcomes: defaultdict[bytes, list[Outcome]] = defaultdict(list)
         self._answers: list[tuple[bytes, Outcome]] = []
-        self._single: dict[bytes, bool] = {}  # sent once; True: and was refused for good
+        self._single: dict[bytes, bool] = {}  # sent only once; True if definitely refused
         self._reads: list[tuple[Get | Range, ReadResult | Page]] = []
 
     def feed(self, entry: Entry) -> None:
-        """The next committed entry."""
+        """Apply the next committed entry."""
         assert entry.index == self.applied_index + 1
         self.applied_index = entry.index
         if entry.type is not EntryType.NORMAL:
@@ -60,119 +60,118 @@ class Oracle:
     # ---- what clients did -------------------------------------------------------------------
 
     def sent_once(self, command: bytes) -> None:
-        """These bytes go to a node once, and to no other."""
+        """Record that this command is sent once, to one node."""
         assert command not in self._single, "no other request has the same bytes"
         self._single[command] = False
 
-    def write_answered(self, command: bytes, least: int, answer: Result) -> None:
-        """What a client was told of a write; ``least``: `acknowledged` when it asked."""
-        if isinstance(answer, Failure):
-            if answer.code is not FailureCode.UNKNOWN and command in self._single:
+    def write_answered(self, command: bytes, least: int, result: Result) -> None:
+        """Record the response to a write. ``least`` is `acknowledged` when it was sent."""
+        if isinstance(result, Failure):
+            if result.code is not FailureCode.UNKNOWN and command in self._single:
                 self._single[command] = True
             return
-        assert isinstance(answer, Outcome), answer
-        self._answers.append((command, answer))
-        self._acknowledge(answer, least)
+        assert isinstance(result, Outcome), result
+        self._answers.append((command, result))
+        self._acknowledge(result, least)
 
-    def read_answered(self, query: Get | Range, least: int, answer: Result) -> None:
-        """The same of a linearizable read."""
-        if isinstance(answer, Failure):
-            is_early = answer.code is FailureCode.FUTURE_REVISION and query.revision <= least
+    def read_answered(self, query: Get | Range, least: int, result: Result) -> None:
+        """Record the response to a linearizable read."""
+        if isinstance(result, Failure):
+            is_early = result.code is FailureCode.FUTURE_REVISION and query.revision <= least
             assert not is_early, (
-                f"linearizability: revision {least} was known, and is the future: {answer}"
+                f"linearizability: revision {least} was known, but is reported as future: {result}"
             )
-            if answer.code is FailureCode.COMPACTED:
+            if result.code is FailureCode.COMPACTED:
                 self.reached["history compacted"] += 1
-                assert query.revision < answer.revision, answer
+                assert query.revision < result.revision, result
             return
-        assert isinstance(answer, ReadResult | Page), answer
-        self._reads.append((query, answer))
+        assert isinstance(result, ReadResult | Page), result
+        self._reads.append((query, result))
         if not query.revision:
-            self._acknowledge(answer, least)
+            self._acknowledge(result, least)
         else:
             self.reached["read of history"] += 1
 
-    def _acknowledge(self, answer: Outcome | ReadResult | Page, least: int) -> None:
-        revision = (answer.outcome if isinstance(answer, Returned) else answer).revision
-        assert revision >= least, f"linearizability: {answer} after revision {least} was known"
+    def _acknowledge(self, result: Outcome | ReadResult | Page, least: int) -> None:
+        revision = (result.outcome if isinstance(result, Returned) else result).revision
+        assert revision >= least, f"linearizability: {result} after revision {least} was known"
         self.acknowledged = max(self.acknowledged, revision)
 
-    # ---- judgement --------------------------------------------------------------------------
+    # ---- checks -----------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Whether all answers were the model's.
-
-        Raises:
-            AssertionError: one was not.
-        """
-        for command, answer in self._answers:
-            assert answer in self._outcomes[command], (
-                f"state machine safety: answered {answer}, but applied {self._outcomes[command]}"
+        """Assert that all responses match the model."""
+        for command, result in self._answers:
+            assert result in self._outcomes[command], (
+                f"state machine safety: returned {result}, but applied {self._outcomes[command]}"
             )
         for command, is_refused in self._single.items():
             count = len(self._outcomes.get(command, ()))
-            assert count <= 1, (
-                f"at most once: {command!r} was sent once, and was done {count} times"
-            )
+            assert count <= 1, f"at most once: {command!r} was sent once, but applied {count} times"
             assert not (is_refused and count), (
-                f"linearizability: {command!r} was refused, and was done"
+                f"linearizability: {command!r} was refused, but applied"
             )
         for query, found in self._reads:
             self._check_read(query, found)
 
-    def _check_read(self, query: Get | Range, answer: ReadResult | Page) -> None:
-        revision = query.revision or answer.revision
+    def _check_read(self, query: Get | Range, result: ReadResult | Page) -> None:
+        revision = query.revision or result.revision
         assert revision <= self.model.revision, (
-            f"durability: {answer} shows what was never committed"
+            f"durability: {result} shows what was never committed"
         )
         state = self.model.states[revision]
         if isinstance(query, Get):
-            assert isinstance(answer, ReadResult)
+            assert isinstance(result, ReadResult)
             known = state.get(query.key)
-            assert answer.item == known, f"linearizability: read {answer}, and there was {known}"
+            assert result.item == known, f"linearizability: read {result}, expected {known}"
             return
-        assert isinstance(answer, Page)
+        assert isinstance(result, Page)
         end = query.end
         keys = sorted(key for key in state if query.start <= key and (end is None or key < end))
         if query.is_descending:
             keys.reverse()
         if query.count_only:
-            assert (answer.count, answer.resume) == (len(keys), None), (
-                f"linearizability: {answer}: {keys}"
+            assert (result.count, result.resume) == (len(keys), None), (
+                f"linearizability: {result}: {keys}"
             )
             return
         items = tuple(state[key] for key in keys[: query.limit])
-        assert answer.items == items, (
-            f"linearizability: a range shows {answer.items}, and there was {items}"
+        assert result.items == items, (
+            f"linearizability: a range shows {result.items}, expected {items}"
         )
-        assert (answer.resume is None) is (len(keys) <= query.limit), answer
+        assert (result.resume is None) is (len(keys) <= query.limit), result
 
     def check_store(self, store: Store) -> None:
-        """Whether a node's store, that has applied as much, holds what the model does."""
+        """Assert that a store at the same applied index matches the model."""
         assert store.applied_index == self.applied_index
         assert store.revision == self.model.revision, (
-            "equal stores: another revision than the model's"
+            "equal stores: the revision differs from the model"
         )
         assert store.log_time_ms == self.model.log_time_ms
-        assert store.users == Users(*self.model.users), "equal stores: other users than the model's"
+        assert store.users == Users(*self.model.users), (
+            "equal stores: the users differ from the model"
+        )
         with store.engine.read() as reader:
             keys = [key for key, _ in reader.scan(Table.CUR, b"", None)]
-        assert keys == sorted(self.model.items), "equal stores: other keys than the model's"
+        assert keys == sorted(self.model.items), "equal stores: the keys differ from the model"
         for key in keys:
             found, known = store.get(key), self.model.items[key]
             assert found == known, f"equal stores: {found}, and the model has {known}"
 
     def check_told(
-        self, told: Iterable[KeyChange], start: int, end: int, first: bytes, last: bytes | None
+        self, received: Iterable[KeyChange], start: int, end: int, first: bytes, last: bytes | None
     ) -> None:
-        """Whether these were the changes of a range of keys after ``start`` up to ``end``.
+        """Assert that these are the changes of a key range after ``start``, up to ``end``.
 
-        Ordered, unique, reliable and atomic; of what changed within one revision the last counts.
+        They must be ordered, unique, complete and atomic. Within one revision, the last change
+        counts.
         """
         by_revision: dict[int, dict[bytes, KeyChange]] = {}
         before = start
-        for change in told:
-            assert before <= change.revision <= end, f"watch order: told {change} after {before}"
+        for change in received:
+            assert before <= change.revision <= end, (
+                f"watch order: received {change} after {before}"
+            )
             before = change.revision
             by_revision.setdefault(change.revision, {})[change.key] = change
         for revision in range(start + 1, end + 1):
@@ -191,11 +190,11 @@ class Oracle:
                     f"watch order: {change} was {old.get(key)} before"
                 )
             assert found == expected, (
-                f"watch order: at {revision} told {found}, and it was {expected}"
+                f"watch order: at {revision} received {found}, expected {expected}"
             )
         assert not by_revision
 
 
 def describe(command: bytes) -> str:
-    """A command for a person."""
+    """Describe a command for an error message."""
     return str(msgspec.msgpack.decode(command))

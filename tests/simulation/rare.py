@@ -1,4 +1,4 @@
-"""The rare paths that a campaign must have taken: else it proves less than it says."""
+"""The rare paths that a campaign must take, or it would prove less than it claims."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -99,5 +99,5 @@ RARE: Final = frozenset(
 
 
 def never_reached(reached: Mapping[str, int]) -> list[str]:
-    """Those that stayed at zero, sorted."""
+    """Return the paths that were never taken, sorted."""
     return sorted(name for name in RARE if not reached.get(name))

@@ -1,8 +1,8 @@
-"""One simulated run: a seed decides cluster, faults and load; the checkers watch it.
+"""One simulated run, in which a seed determines the cluster, the faults and the load.
 
-Two modes in one run: first *safety* under everything the seed's climate holds, then *liveness*:
-all machines come back, the network heals, lost members are replaced, and every client's operation
-must end well, a leader must stand, and all replicas must reach the same state and stay there.
+A run has two phases. The first checks *safety* under all of the seed's faults. The second checks
+*liveness*: all machines restart, the network heals, and lost members are replaced. Then every
+operation must succeed, a leader must emerge, and all replicas must reach and keep the same state.
 """
 
 import tempfile
@@ -46,8 +46,7 @@ STABLE_SECONDS = 2.0
 CHECKPOINT_SECONDS = 5.0
 
 
-# What a run may end with: a checker's or the product's own assertion, or an error that nobody
-# expected.
+# The ways a run can fail: an assertion in a checker or in the product, or an unexpected error.
 BROKEN: Final = (
     AssertionError,
     ArithmeticError,
@@ -67,7 +66,7 @@ BROKEN: Final = (
 
 @dataclass(frozen=True)
 class Length:
-    """What a run holds at least, before it heals."""
+    """The minimum extent of a run's safety phase."""
 
     seconds: float  # of virtual time
     crashes: int
@@ -81,7 +80,7 @@ LENGTHS: Final = {"standard": STANDARD, "short": SHORT}
 
 @dataclass
 class Report:
-    """What a run did, for the person and for the reached-counters."""
+    """A summary of a run, including the rare paths it took."""
 
     seed: int
     events: int = 0
@@ -94,9 +93,9 @@ class Report:
 
 
 def run(seed: int, length: Length = STANDARD, *, copies: bool = False) -> Report:
-    """Run one seed. Raises `InvariantError`, with the end of the trace, when a promise breaks.
+    """Run one seed. On a violation, raise `InvariantError` with the end of the trace.
 
-    ``copies``: disks exist twice in this seed, whichever it is.
+    ``copies`` enables duplicated disks regardless of the seed.
     """
     world = World(seed)
     with tempfile.TemporaryDirectory(prefix="raftkv-simulation-") as directory:
@@ -214,7 +213,7 @@ class _Run:
         is_enough = (
             self.faults.crash_count >= length.crashes and self._operations >= length.operations
         )
-        # In some seeds hardly anything can be done; they end, too.
+        # Some seeds allow almost no progress, and must end too.
         return is_enough or world.now > 4 * length.seconds
 
     def _report(self) -> Report:
@@ -256,21 +255,23 @@ class _Run:
             lambda: all(machine.is_started for machine in self.cluster.machines),
             "all nodes to start",
         )
-        answers: list[Result] = []
-        while not answers:
-            self._call_bootstrap(answers)
-        assert isinstance(answers[0], Bootstrapped), answers[0]
+        results: list[Result] = []
+        while not results:
+            self._call_bootstrap(results)
+        assert isinstance(results[0], Bootstrapped), results[0]
 
-    def _call_bootstrap(self, answers: list[Result]) -> None:
-        """Make the call, and wait until it is answered or the founder dies over it."""
+    def _call_bootstrap(self, results: list[Result]) -> None:
+        """Request the bootstrap, and wait for the response or for the node to crash."""
         first = self.cluster.machines[0]
         self._until(lambda: first.is_started, "the founder to start")
         process = first.process
-        self.cluster.found("c0ffee", answers.append, self.founders)
-        self._until(lambda: bool(answers) or first.process is not process, "an answer to bootstrap")
+        self.cluster.found("c0ffee", results.append, self.founders)
+        self._until(
+            lambda: bool(results) or first.process is not process, "the response to bootstrap"
+        )
 
     def _checkpoint(self) -> None:
-        """What is too much for every step: tables, bounds, and the state itself."""
+        """Run the checks that are too slow for every step: tables, bounds and the state."""
         self.faults.settle_harm()
         for machine in self.cluster.machines:
             self.invariants.check_bounds(machine)
@@ -315,14 +316,14 @@ class _Run:
         until = self.world.now + STABLE_SECONDS
         self._until(lambda: self.world.now > until, "time to pass")
         assert terms == [core.raft.term for core in self._members()], (
-            "liveness: a term in calm weather"
+            "liveness: the term changed without faults"
         )
-        # Both at once: while the one is waited for, a lease may end.
+        # Wait for both together, because a lease may expire while waiting for either.
         self._until(
             lambda: (
                 self.followers.have_reached(self._stores()[0].revision) and self._is_converged()
             ),
-            "all replicas to be alike again, and all watchers to be told",
+            "all replicas to agree again, and all watchers to catch up",
         )
 
     def _is_converged(self) -> bool:
@@ -343,9 +344,9 @@ class _Run:
         return [core for core in running if core is not None]
 
     def _members(self) -> list[Core]:
-        """The nodes that the newest committed configuration lists, of those that run.
+        """Return the running nodes that the newest committed configuration lists.
 
-        Not the newest in any log: a learner may hold one that nobody else ever heard of.
+        This is not the newest in any log: a learner may hold one that no other node has.
         """
         cores = self._running()
         if not cores:
@@ -360,7 +361,9 @@ class _Run:
         deadline = self.world.now + seconds
         while not condition():
             if self.world.now > deadline or not self.world.step():
-                raise InvariantError(f"liveness: waited {seconds:.0f} s in vain for {what}")
+                raise InvariantError(
+                    f"liveness: timed out after {seconds:.0f} s waiting for {what}"
+                )
 
     def _stores(self) -> list[Store]:
         return [core.store for core in self._members()]

@@ -1,6 +1,6 @@
-"""Scenarios written by hand: what random schedules reach too rarely.
+"""Scripted scenarios for situations that random schedules reach too rarely.
 
-Each is a short script over the same simulated cluster, checked by the same invariants as a seed.
+Each is a short script on the same simulated cluster, checked by the same invariants as a seed.
 """
 
 from collections.abc import Callable
@@ -34,12 +34,12 @@ STEP_SECONDS_MAX = 10.0
 
 
 class Script:
-    """A founded cluster in fair weather, and the verbs of a script."""
+    """A bootstrapped, fault-free cluster, and the steps that scripts are made of."""
 
     def __init__(
         self, seed: int, size: int, climate: Climate | None = None, *, spare: int = 0
     ) -> None:
-        """``spare`` machines more run, and belong to no cluster."""
+        """Also start ``spare`` machines that belong to no cluster."""
         self.world = World(seed)
         # Every entry travels alone, so that a script can stop between two.
         climate = climate or Climate(Weather(), append_bytes_max=1)
@@ -49,10 +49,10 @@ class Script:
         for machine in self.cluster.machines:
             self.cluster.start(machine)
         self.until(lambda: all(m.is_started for m in self.cluster.machines), "all to start")
-        answers: list[Result] = []
-        self.cluster.found("c0ffee", answers.append, self.voters)
-        self.until(lambda: bool(answers), "an answer to bootstrap")
-        assert isinstance(answers[0], Bootstrapped)
+        results: list[Result] = []
+        self.cluster.found("c0ffee", results.append, self.voters)
+        self.until(lambda: bool(results), "the response to bootstrap")
+        assert isinstance(results[0], Bootstrapped)
         # 1@1 is the configuration, 2@2 the first entry of the first elected leader.
         self.until(lambda: all(self.raft(m).applied_index == 2 for m in self.voters), "calm")
 
@@ -61,7 +61,7 @@ class Script:
         deadline = self.world.now + STEP_SECONDS_MAX
         while not condition():
             if self.world.now > deadline or not self.world.step():
-                raise InvariantError(f"seed {self.world.seed}: waited in vain for {what}")
+                raise InvariantError(f"seed {self.world.seed}: timed out waiting for {what}")
 
     def raft(self, machine: Machine) -> RawNode:
         """The machine's core; its process has recovered."""
@@ -69,12 +69,12 @@ class Script:
         assert machine.process.node.core is not None
         return machine.process.node.core.raft
 
-    def look(self, machine: Machine) -> None:
-        """Check the machine's node, which has recovered, though nothing happened to it."""
+    def inspect(self, machine: Machine) -> None:
+        """Check the invariants of a recovered node, even if nothing has happened to it."""
         process = machine.process
         assert process is not None
         assert process.node.core is not None
-        self.invariants.look(process, process.node.core)
+        self.invariants.inspect(process, process.node.core)
 
     def leader(self, among: list[Machine] | None = None) -> Machine | None:
         """A leader among these machines that have recovered, or all."""
@@ -91,7 +91,7 @@ class Script:
         return leader
 
     def only_links(self, *groups: list[Machine]) -> None:
-        """Let the machines of each group talk to each other, and to nobody else."""
+        """Partition the machines into these groups."""
         ids = [member_id(machine) for machine in self.cluster.machines]
         inside = {(member_id(a), member_id(b)) for group in groups for a in group for b in group}
         self.cluster.network.cut({(a, b) for a in ids for b in ids if a != b} - inside)
@@ -101,32 +101,32 @@ class Script:
         self.cluster.network.cut({(member_id(machine), member_id(other)) for other in towards})
 
     def ask(self, machine: Machine, make: Callable[[RequestId, float], Event]) -> list[Result]:
-        """Give a request to the machine: its id and deadline; the list gets the answer."""
-        answers: list[Result] = []
+        """Submit a request built from an id and a deadline. The returned list gets the result."""
+        results: list[Result] = []
         deadline = self.world.now + STEP_SECONDS_MAX / 2
-        self.cluster.request(machine, lambda rid: make(rid, deadline), answers.append)
-        return answers
+        self.cluster.request(machine, lambda rid: make(rid, deadline), results.append)
+        return results
 
-    def answer(self, machine: Machine, make: Callable[[RequestId, float], Event]) -> Result:
-        """The same, and wait for the answer."""
-        answers = self.ask(machine, make)
-        self.until(lambda: bool(answers), "an answer")
-        return answers[0]
+    def call(self, machine: Machine, make: Callable[[RequestId, float], Event]) -> Result:
+        """Submit a request and wait for its result."""
+        results = self.ask(machine, make)
+        self.until(lambda: bool(results), "a response")
+        return results[0]
 
     def change(
         self, machine: Machine, change: ConfigChange, config_index: int | None = None
     ) -> Result:
-        """The answer to a change of the membership, asked of the machine."""
-        return self.answer(
+        """Request a membership change from the machine, and return the result."""
+        return self.call(
             machine, lambda rid, until: ConfigChangeRequest(rid, change, config_index, until)
         )
 
     def transfer(self, machine: Machine, target: NodeId | None) -> Result:
-        """The answer to a transfer, asked of the machine."""
-        return self.answer(machine, lambda rid, until: TransferRequest(rid, target, until))
+        """Request a leadership transfer from the machine, and return the result."""
+        return self.call(machine, lambda rid, until: TransferRequest(rid, target, until))
 
     def write(self, machine: Machine) -> None:
-        """Ask for a write there; the answer does not matter."""
+        """Submit a write and ignore its result."""
         command = encode_command(Put(b"k", b"v"))
         deadline = self.world.now + STEP_SECONDS_MAX
         self.cluster.request(
@@ -176,7 +176,7 @@ def figure_8(seed: int) -> None:
     assert third_leader in (first, second), "only these two hold the entry"
     holders = [m for m in (first, second) if m is not third_leader]
     while len(holders) < 1 + len(rest):
-        # Whoever has got it hears no more of this leader, but may still acknowledge.
+        # A node that has the entry hears no more from this leader, but can still acknowledge.
         missing = [m for m in rest if m not in holders]
         script.until(partial(_any_ends_at, script, missing, index), "the entry on a majority")
         holders += [m for m in missing if script.raft(m).last_index == index]
@@ -207,14 +207,14 @@ def figure_8(seed: int) -> None:
 
 
 def paused_leader(seed: int) -> None:
-    """A leader that slept through its deposition must not answer a read (thesis 6.4)."""
+    """A leader that was deposed while paused must not serve a read (thesis 6.4)."""
     script = Script(seed, size=3)
     old = script.elected(script.voters)
     _read_after_a_sleep(script, [old], old)
 
 
 def paused_minority(seed: int) -> None:
-    """A follower that slept with its leader is no quorum with it: it must not get an answer."""
+    """A follower paused with its leader forms no quorum with it, and must not serve a read."""
     script = Script(seed, size=5)
     old = script.elected(script.voters)
     follower = next(machine for machine in script.voters if machine is not old)
@@ -222,7 +222,7 @@ def paused_minority(seed: int) -> None:
 
 
 def _read_after_a_sleep(script: Script, sleepers: list[Machine], asked: Machine) -> None:
-    """Read at ``asked`` what the others wrote under a new leader while ``sleepers`` slept."""
+    """Read at ``asked`` what a new leader wrote while ``sleepers`` were paused."""
     cluster = script.cluster
     others = [m for m in cluster.machines if m not in sleepers]
     for machine in sleepers:
@@ -233,19 +233,19 @@ def _read_after_a_sleep(script: Script, sleepers: list[Machine], asked: Machine)
     script.write(new)
     script.until(lambda: _revision(new) == 1, "the write")
 
-    answers: list[Result] = []
+    results: list[Result] = []
     deadline = script.world.now + 1.0
     cluster.request(
         asked,
         lambda rid: ReadRequest(rid, Get(b"k"), Consistency.LINEARIZABLE, 0, deadline),
-        answers.append,
+        results.append,
     )
     for machine in sleepers:
         cluster.resume(machine)
-    script.until(lambda: bool(answers), "an answer")
-    if isinstance(answers[0], ReadResult):
+    script.until(lambda: bool(results), "a response")
+    if isinstance(results[0], ReadResult):
         raise InvariantError(
-            f"seed {script.world.seed}: linearizability: a deposed leader answered {answers[0]}"
+            f"seed {script.world.seed}: linearizability: a deposed leader answered {results[0]}"
         )
 
 
@@ -256,15 +256,15 @@ def _revision(machine: Machine) -> int:
 
 
 def learner_that_was_away(seed: int) -> None:
-    """A new member that nobody reached before the log was compacted must still join."""
+    """A new member that was unreachable until the log was compacted must still join."""
     climate = Climate(Weather(), append_bytes_max=1, log_bytes_max=1 << 8)
     script = Script(seed, size=3, climate=climate, spare=1)
     leader = script.elected(script.voters)
     (spare,) = script.spares
     script.only_links(script.voters, [spare])
-    answer = script.change(leader, AddLearner(member_of(spare)))
-    assert isinstance(answer, ConfigChanged), answer
-    raft, added = script.raft(leader), answer.config_index
+    result = script.change(leader, AddLearner(member_of(spare)))
+    assert isinstance(result, ConfigChanged), result
+    raft, added = script.raft(leader), result.config_index
     while raft.first_index <= added + 1:
         written = raft.last_index + 1
         script.write(leader)
@@ -276,7 +276,7 @@ def learner_that_was_away(seed: int) -> None:
 
 
 def _amid_a_replacement(script: Script) -> tuple[Machine, Machine, Machine, Machine]:
-    """A leader that just appended a joint configuration, who leaves, who stays, who comes."""
+    """Append a joint configuration. Return the leader and the leaving, staying and new nodes."""
     leader = script.elected(script.voters)
     old, other = (machine for machine in script.voters if machine is not leader)
     (new,) = script.spares
@@ -307,27 +307,27 @@ def two_majorities(seed: int) -> None:
 
 
 def change_that_is_lost(seed: int) -> None:
-    """A change of the members that only its leader heard of is never confirmed."""
+    """A membership change that only its leader has is never confirmed."""
     script = Script(seed, size=3, spare=1)
     first = script.elected(script.voters)
     others = [machine for machine in script.voters if machine is not first]
     (spare,) = script.spares
     change = AddLearner(member_of(spare))
     script.only_links([first], others)
-    answers = script.ask(first, lambda rid, until: ConfigChangeRequest(rid, change, None, until))
+    results = script.ask(first, lambda rid, until: ConfigChangeRequest(rid, change, None, until))
     script.until(lambda: member_id(spare) in script.raft(first).conf_state.ids, "the change")
     second = script.raft(script.elected(others))
 
     script.only_links(script.cluster.machines)
     script.until(lambda: script.raft(first).applied_index == second.last_index, "it to be lost")
     assert member_id(spare) not in script.raft(first).conf_state.ids
-    script.until(lambda: bool(answers), "an answer")
-    if isinstance(answers[0], ConfigChanged):
-        raise InvariantError(f"seed {seed}: a lost change was confirmed: {answers[0]}")
+    script.until(lambda: bool(results), "a response")
+    if isinstance(results[0], ConfigChanged):
+        raise InvariantError(f"seed {seed}: a lost change was confirmed: {results[0]}")
 
 
 def member_of_an_older_version(seed: int) -> None:
-    """Commands of etcd's API wait for the last member that would not know them."""
+    """etcd's API stays disabled until the last member of an older version is upgraded."""
     script = Script(seed, size=3)
     leader = script.elected(script.voters)
     late = next(machine for machine in script.voters if machine is not leader)
@@ -335,7 +335,7 @@ def member_of_an_older_version(seed: int) -> None:
     assert late.process is not None
 
     def wait_for_etcd(seconds: float) -> bool:
-        """As a client does, that asks again and again."""
+        """Keep requesting etcd's API, as a retrying client does."""
         assert leader.process is not None
         deadline = script.world.now + seconds
         while script.world.now < deadline and not leader.process.node.etcd_enabled:
@@ -346,7 +346,7 @@ def member_of_an_older_version(seed: int) -> None:
 
     late.process.is_older = True
     if wait_for_etcd(2.0):
-        raise InvariantError(f"seed {seed}: {late.name} does not know the commands that may come")
+        raise InvariantError(f"seed {seed}: {late.name} does not support the enabled commands")
     late.process.is_older = False
     assert wait_for_etcd(2.0)
 
@@ -362,7 +362,7 @@ def voter_that_leaves_leads(seed: int) -> None:
     script.elected([old])
     leaver = script.raft(old)
     script.until(lambda: leaver.id not in leaver.conf_state.ids, "it to leave the joint one")
-    assert leaver.role.kind is Role.LEADER, "nobody else was told of that yet"
+    assert leaver.role.kind is Role.LEADER, "no other node knows of that yet"
     script.until(lambda: leaver.role.kind is not Role.LEADER, "it to hand over")
     assert leaver.commit_index == leaver.config_index == leaver.last_index
 
@@ -371,7 +371,7 @@ def voter_that_leaves_leads(seed: int) -> None:
     script.elected(stay)
     script.until(
         lambda: all(script.raft(m).applied_index > leaver.config_index for m in stay),
-        "the others to go on",
+        "the others to continue",
     )
 
 

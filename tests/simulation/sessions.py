@@ -1,8 +1,8 @@
-"""Simulated clients that never give up: idempotency keys, locks with fencing, leases.
+"""Simulated clients that retry forever, using idempotency keys, fenced locks and leases.
 
-Beside those of `tests.simulation.workload`, whose history is checked for linearizability, these
-send a request again, to any node, until somebody answers it for good. What that is worth shows in
-the store at the end: `Sessions.check` compares it with what each client was told.
+Unlike the clients of `tests.simulation.workload`, whose history is checked for linearizability,
+these resend a request to any node until it gets a final response. At the end, `Sessions.check`
+compares the store with the responses.
 """
 
 from collections import Counter
@@ -60,25 +60,25 @@ TTL_MS = 400
 TRY_SECONDS = 0.8
 PAUSE_SECONDS_MAX = 2.0  # now and then, between two errands
 
-# What a client does: it yields commands, and gets back what came of each; None: it is to stop.
+# A client's script. It yields commands and receives each outcome, or None if it must stop.
 Errand = Generator[ClientCommand, PlainOutcome | None, None]
 
 
 class Sessions:
-    """All clients of a run, and what they were told."""
+    """All such clients of a run, and the responses they received."""
 
     def __init__(self, cluster: Cluster, oracle: Oracle, count: int) -> None:
         self.cluster = cluster
         self.oracle = oracle
         self.world = cluster.world
-        self.random = Random(cluster.world.seed)  # its own: these clients draw no weather
+        self.random = Random(cluster.world.seed)  # does not affect the faults
         self.is_stopping = False
         self._count = count
         self._idle_count = 0
         self._made = 0
         self.done_count = 0
         self.reached: Counter[str] = Counter()
-        # As real time sees it, a lease may end so much earlier as its leader's clock was fast.
+        # In real time, a lease may end early by as much as its leader's clock ran fast.
         self._ttl_ms_min = TTL_MS / (1 + cluster.climate.clock_skew)
         # Appended words: those that were acknowledged, with the revision; all that were sent.
         self._appended: dict[bytes, int] = {}
@@ -88,7 +88,6 @@ class Sessions:
         self._revoked_keys: set[bytes] = set()  # of leases that were revoked
 
     def start(self) -> None:
-        """Let every client begin."""
         for client in range(self._count):
             self.world.after(self.random.uniform(0.0, 0.5), partial(self._next, client))
 
@@ -130,7 +129,7 @@ class Sessions:
     # ---- errands ----------------------------------------------------------------------------
 
     def _append(self) -> Errand:
-        """Append a word to a key that everybody appends to: once, however often it is asked."""
+        """Append a word to a shared key, exactly once however often the request is retried."""
         word = self._new(b"word") + b";"
         self._sent.add(word)
         outcome = yield self.once(Append(SUM_KEY, word, VALUE_BYTES_MAX))
@@ -139,13 +138,13 @@ class Sessions:
             self._appended[word] = outcome.revision
 
     def _lock(self) -> Errand:
-        """Take a lock, write under its protection, give it back, or die with it in the hand."""
+        """Take a lock, make fenced writes, and then release it or die while holding it."""
         name, owner = self.random.choice(LOCKS), self._new(b"owner")
         acquire = AcquireLock(name, owner, TTL_MS, self.random.choice((0, 200, 1000)), 3)
         ticket = 0
         tries = self.random.randrange(1, 8)
         while True:
-            kept_at = self.world.now  # or later: until when it may not be lost
+            kept_at = self.world.now  # a lower bound on the last renewal
             outcome = yield acquire
             tries -= 1
             if isinstance(outcome, LockQueued):
@@ -184,7 +183,7 @@ class Sessions:
             assert outcome is None or isinstance(outcome, LockReleased | LockLost), outcome
 
     def _note_loss(self, token: int, kept_at: float, outcome: PlainOutcome | None) -> None:
-        """Nobody loses a lock before its ttl is over, unless it was stolen."""
+        """Check that a lock was not lost before its TTL, unless it was stolen."""
         if outcome is None:
             return
         self.reached["lock lost"] += 1
@@ -199,7 +198,7 @@ class Sessions:
         )
 
     def _steal(self) -> Errand:
-        """As an operator would: end the lease of a lock, whose holder does not know it yet."""
+        """Revoke a lock's lease without its holder knowing, as an administrator might."""
         name = self.random.choice(LOCKS)
         tokens = [token for lock, token in self._holders if lock == name]
         if not tokens:
@@ -211,8 +210,8 @@ class Sessions:
         assert outcome is None or isinstance(outcome, LeaseRevoked | LeaseNotFound), outcome
 
     def _lease(self) -> Errand:
-        """Make a lease and keys of it, which are gone when it is revoked or expired."""
-        kept_at = self.world.now  # or later: until when it may not end
+        """Create a lease with keys, which must be gone once it is revoked or has expired."""
+        kept_at = self.world.now  # a lower bound on the last renewal
         outcome = yield self.once(GrantLease(TTL_MS, 10))
         if outcome is None:
             return
@@ -243,11 +242,7 @@ class Sessions:
     # ---- the end ----------------------------------------------------------------------------
 
     def check(self, store: Store) -> None:
-        """Whether the store is what the clients were told.
-
-        Raises:
-            AssertionError: it is not.
-        """
+        """Assert that the store matches the responses that the clients received."""
         check_tables(store)
         self._check_words(store, SUM_KEY)
         for name in LOCKS:
@@ -261,7 +256,7 @@ class Sessions:
         item = store.get(key)
         words = [] if item is None else [word + b";" for word in item.value.split(b";")[:-1]]
         assert len(words) == len(set(words)), f"a word was appended to {key!r} twice"
-        assert set(words) <= self._sent, f"{key!r} has words that nobody sent"
+        assert set(words) <= self._sent, f"{key!r} has words that no client sent"
         is_sum = key == SUM_KEY
         expected = {
             word
@@ -280,7 +275,7 @@ class Sessions:
 
 
 class _Walk:
-    """One errand on its way: the present command is sent again until somebody answers it."""
+    """One running script, whose current command is retried until it gets a response."""
 
     def __init__(self, sessions: Sessions, errand: Errand, is_over: Callable[[], None]) -> None:
         self._sessions = sessions
@@ -288,18 +283,18 @@ class _Walk:
         self._errand = errand
         self._is_over = is_over
         self._command: ClientCommand | None = None
-        self._machine: Machine | None = None  # that is asked
-        self._least = 0  # the revision that was known when it was asked first
-        self._try = 0  # answers to earlier ones come too late
+        self._machine: Machine | None = None  # the target of the current attempt
+        self._least = 0  # the highest revision known before the first attempt
+        self._attempt = 0  # responses to earlier attempts are ignored
 
     def go_on(self, command: ClientCommand) -> None:
-        """Begin to ask for the next command."""
+        """Start the next command."""
         self._command = command
         self._least = self._sessions.oracle.acknowledged
         self._send()
 
     def _send(self) -> None:
-        self._try += 1
+        self._attempt += 1
         if self._sessions.is_stopping:
             self._continue(None)
             return
@@ -310,14 +305,14 @@ class _Walk:
         machine = self._machine = self._sessions.random.choice(alive)
         process = machine.process
         assert process is not None
-        answered = partial(self._answered, self._try, machine, process)
+        answered = partial(self._answered, self._attempt, machine, process)
         cancel = CancelRequest(self._cluster.request(machine, self._request, answered))
-        # A paused or killed node never answers; a client may also be too hasty.
+        # A paused or killed node never responds, and a client may also time out early.
         patience = self._sessions.random.choice((0.05, TRY_SECONDS + 0.2))
-        self._world.after(patience, partial(self._give_up, self._try, machine, process, cancel))
+        self._world.after(patience, partial(self._give_up, self._attempt, machine, process, cancel))
 
     def _request(self, request_id: RequestId) -> WriteRequest | LockRequest:
-        """The present command; for a lock the node waits, or the client itself, by asking again."""
+        """Send the current command. For a lock, either the node waits or the client polls."""
         assert self._command is not None
         machine = self._machine
         assert machine is not None
@@ -333,10 +328,10 @@ class _Walk:
     def _give_up(
         self, try_: int, machine: Machine, process: Process, cancel: CancelRequest
     ) -> None:
-        if try_ != self._try:
+        if try_ != self._attempt:
             return
         if self._sessions.random.random() < 0.5:
-            # At once or late: the node notices that the connection is gone when it does.
+            # The node may notice the closed connection immediately or much later.
             pause = self._sessions.random.choice((0.0, 0.0, 0.5))
             self._world.after(pause, partial(self._cancel, machine, process, cancel))
         self._again()
@@ -346,28 +341,28 @@ class _Walk:
             self._cluster.deliver(machine, process, cancel)
 
     def _again(self) -> None:
-        self._try += 1
+        self._attempt += 1
         self._world.after(self._sessions.random.uniform(0.0, 0.05), self._send)
 
     def _answered(
-        self, try_: int, machine: Machine, process: Process | None, answer: Result
+        self, try_: int, machine: Machine, process: Process | None, result: Result
     ) -> None:
-        if try_ != self._try or machine.process is not process:
+        if try_ != self._attempt or machine.process is not process:
             return
-        if isinstance(answer, Failure):
+        if isinstance(result, Failure):
             self._again()
             return
-        self._try += 1
-        assert isinstance(answer, Outcome), answer
+        self._attempt += 1
+        assert isinstance(result, Outcome), result
         command = self._command
-        # A lock that was waited for is granted by somebody else's command.
+        # A queued lock is granted by another client's command.
         if not isinstance(command, AcquireLock):
             assert command is not None
-            self._sessions.oracle.write_answered(encode_command(command), self._least, answer)
-        if isinstance(answer, Replayed):
+            self._sessions.oracle.write_answered(encode_command(command), self._least, result)
+        if isinstance(result, Replayed):
             self._sessions.reached["idempotent replay"] += 1
-            answer = answer.outcome
-        self._continue(answer)
+            result = result.outcome
+        self._continue(result)
 
     def _continue(self, outcome: PlainOutcome | None) -> None:
         try:
@@ -380,11 +375,7 @@ class _Walk:
 
 
 def check_tables(store: Store) -> None:
-    """Whether the tables of a store agree with each other.
-
-    Raises:
-        AssertionError: they do not.
-    """
+    """Assert that the tables of a store are consistent with each other."""
     with store.engine.read() as reader:
         tables = {table: dict(reader.scan(table, b"", None)) for table in Table}
     keys = {key: decode_current(data) for key, data in tables[Table.CUR].items()}
@@ -402,7 +393,7 @@ def check_tables(store: Store) -> None:
     assert tokens <= set(tables[Table.LEASE])
     assert store.lock_count == len(tokens) == len(tables[Table.LOCK])
     records = len(tables[Table.ONCE]), len(tables[Table.ONCE_END])
-    assert records == (store.once_count,) * 2, f"{store.once_count} answers kept: {records}"
+    assert records == (store.once_count,) * 2, f"{store.once_count} idempotency records: {records}"
     counted = sum(
         len(key) + len(value)
         for table in Table

@@ -72,8 +72,8 @@ class Tenants:
         toggled = {} if name == "anonymous" else {name: None if name in users.users else User()}
         change = ChangeUsers(users.revision, self._random.random() < 0.8, toggled)
 
-        def done(answer: Result) -> None:
-            if isinstance(answer, Swept):
+        def done(result: Result) -> None:
+            if isinstance(result, Swept):
                 self._acknowledged = max(self._acknowledged, change.revision + 1)
 
         command, deadline = encode_command(change), self._deadline(machine)
@@ -85,9 +85,9 @@ class Tenants:
         deadline, least = self._deadline(machine), self._oracle.acknowledged
         self._oracle.sent_once(command)
 
-        def done(answer: Result) -> None:
-            self._oracle.write_answered(command, least, answer)
-            if isinstance(answer, Failure) and answer.code is FailureCode.UNAUTHENTICATED:
+        def done(result: Result) -> None:
+            self._oracle.write_answered(command, least, result)
+            if isinstance(result, Failure) and result.code is FailureCode.UNAUTHENTICATED:
                 self.reached["write of a deleted user refused"] += 1
 
         self._cluster.request(
@@ -113,8 +113,8 @@ class Tenants:
         consistency = self._random.choice((Consistency.LINEARIZABLE, Consistency.LOCAL))
         process, deadline, since = machine.process, self._deadline(machine), self._acknowledged
 
-        def done(answer: Result) -> None:
-            if isinstance(answer, Failure):
+        def done(result: Result) -> None:
+            if isinstance(result, Failure):
                 return
             self.reached["read of a user served"] += 1
             if any(is_allowed(name, users) for users in self._history[since:]):

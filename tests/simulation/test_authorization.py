@@ -43,8 +43,8 @@ def change_users(revision, **users):
     return lambda rid, until: WriteRequest(rid, command, until)
 
 
-def is_refused(answer) -> bool:
-    return isinstance(answer, Failure) and answer.code is FailureCode.UNAUTHENTICATED
+def is_refused(result) -> bool:
+    return isinstance(result, Failure) and result.code is FailureCode.UNAUTHENTICATED
 
 
 def leader_and_follower(script):
@@ -62,8 +62,8 @@ def test_joining_member_waits_for_the_users(request_of):
     script = Script(1, 3, spare=1)
     leader, (new,) = script.elected(script.voters), script.spares
     for _ in range(20):
-        script.answer(leader, write("anonymous"))
-    assert isinstance(script.answer(leader, change_users(1, ann=User())), Swept)
+        script.call(leader, write("anonymous"))
+    assert isinstance(script.call(leader, change_users(1, ann=User())), Swept)
     anonymous, ann = (script.ask(new, request_of(name)) for name in ("anonymous", "ann"))
     assert isinstance(script.change(leader, AddLearner(member_of(new))), ConfigChanged)
     script.until(lambda: bool(anonymous and ann), "both responses")
@@ -76,12 +76,12 @@ def test_joining_member_waits_for_the_users(request_of):
 def test_member_that_missed_a_deletion_does_not_serve_the_user(request_of, outage):
     script = Script(1, 3)
     leader, follower = leader_and_follower(script)
-    script.answer(leader, change_users(1, ann=User()))
-    assert not isinstance(script.answer(follower, read("ann")), Failure)
+    script.call(leader, change_users(1, ann=User()))
+    assert not isinstance(script.call(follower, read("ann")), Failure)
     script.only_links([machine for machine in script.voters if machine is not follower])
     if outage == "restart":
         script.cluster.kill(follower)
-    assert isinstance(script.answer(leader, change_users(2, ann=None)), Swept)
+    assert isinstance(script.call(leader, change_users(2, ann=None)), Swept)
     if outage == "restart":
         script.cluster.start(follower)
     responses = script.ask(follower, request_of("ann"))
@@ -109,7 +109,7 @@ def test_member_change_is_authorized_at_its_place_in_the_log():
     last_index = script.raft(leader).last_index
     script.ask(leader, change_users(1, ann=User()))
     script.until(lambda: script.raft(leader).last_index > last_index, "the proposal")
-    response = script.answer(
+    response = script.call(
         follower, lambda rid, until: ConfigChangeRequest(rid, change, None, until, guard)
     )
     assert is_refused(response)
@@ -120,21 +120,21 @@ def test_member_change_is_authorized_at_its_place_in_the_log():
 def test_cluster_without_users_serves_local_reads_without_a_quorum(restarts):
     script = Script(1, 3)
     leader, follower = leader_and_follower(script)
-    script.answer(leader, write("anonymous"))
-    script.answer(follower, read("anonymous", Consistency.LINEARIZABLE))
+    script.call(leader, write("anonymous"))
+    script.call(follower, read("anonymous", Consistency.LINEARIZABLE))
     script.only_links()
     if restarts:
         script.cluster.kill(follower)
         script.cluster.start(follower)
-    assert isinstance(script.answer(follower, read("anonymous")), Stale)
+    assert isinstance(script.call(follower, read("anonymous")), Stale)
 
 
 def test_restarted_member_without_a_quorum_does_not_forget_its_users():
     script = Script(1, 3)
     leader, follower = leader_and_follower(script)
-    script.answer(leader, change_users(1, ann=User()))
-    script.answer(follower, read("ann"))
+    script.call(leader, change_users(1, ann=User()))
+    script.call(follower, read("ann"))
     script.only_links()
     script.cluster.lose_power(follower)
     script.cluster.start(follower)
-    assert isinstance(script.answer(follower, read("anonymous")), Failure)
+    assert isinstance(script.call(follower, read("anonymous")), Failure)

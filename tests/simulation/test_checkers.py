@@ -1,4 +1,4 @@
-"""Each checker of the simulation can fail: doctored evidence must be refused."""
+"""Every checker of the simulation can fail: each must reject falsified evidence."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -51,12 +51,12 @@ def fed() -> tuple[Oracle, Store]:
     return oracle, store
 
 
-def told(store: Store) -> list[KeyChange]:
+def received(store: Store) -> list[KeyChange]:
     wanted = ChangesAfter(0, with_previous=True)
     return list(read_changes(store.engine, store.revision, wanted).changes)
 
 
-def test_what_is_true_is_accepted() -> None:
+def test_correct_evidence_is_accepted() -> None:
     oracle, store = fed()
     oracle.sent_once(encode_command(COMMANDS[0]))
     oracle.write_answered(encode_command(COMMANDS[0]), 0, Written(1, 1))
@@ -67,7 +67,7 @@ def test_what_is_true_is_accepted() -> None:
     oracle.read_answered(Range(b"a", None, 1), 4, Page(1, (Item(b"a", b"1", 1, 1, 1),), (), 1))
     oracle.check()
     oracle.check_store(store)
-    oracle.check_told(told(store), 0, store.revision, b"", None)
+    oracle.check_told(received(store), 0, store.revision, b"", None)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_a_read_of_another_state_is_refused(query: tuple[Get, ReadResult]) -> No
         oracle.check()
 
 
-def test_an_answer_older_than_what_was_known_is_refused() -> None:
+def test_response_older_than_a_known_revision_is_rejected() -> None:
     oracle, _ = fed()
     with pytest.raises(AssertionError, match="linearizability:"):
         oracle.read_answered(Get(b"a"), 3, ReadResult(Item(b"a", b"1", 1, 1, 1), 2))
@@ -102,14 +102,14 @@ def test_a_known_revision_that_is_called_the_future_is_refused() -> None:
         oracle.read_answered(Get(b"a", 3), 3, Failure(FailureCode.FUTURE_REVISION, ""))
 
 
-def test_an_answer_that_the_applied_list_does_not_give_is_refused() -> None:
+def test_response_that_differs_from_the_model_is_rejected() -> None:
     oracle, _ = fed()
     oracle.write_answered(encode_command(COMMANDS[0]), 0, Written(1, 2))
     with pytest.raises(AssertionError, match="state machine safety:"):
         oracle.check()
 
 
-def test_a_write_that_was_refused_and_done_is_refused() -> None:
+def test_write_that_was_both_refused_and_applied_is_rejected() -> None:
     oracle, _ = fed()
     command = encode_command(COMMANDS[0])
     oracle.sent_once(command)
@@ -135,7 +135,7 @@ def test_a_write_that_was_sent_once_and_done_twice_is_refused() -> None:
         oracle.check()
 
 
-def test_a_retry_that_is_told_another_outcome_than_the_first_is_refused() -> None:
+def test_retry_with_a_different_outcome_is_rejected() -> None:
     oracle, _ = fed()
     once = Once(b"key", b"f" * 16, 1000, Increment(b"n", 1))
     command = encode_command(once)
@@ -170,12 +170,12 @@ def _from_nowhere(changes: list[KeyChange]) -> list[KeyChange]:
 @pytest.mark.parametrize(
     "doctor", [_lose_one, _double_one, _swap_two, _other_previous, _from_nowhere]
 )
-def test_a_watcher_that_was_told_otherwise_is_refused(
+def test_watcher_with_wrong_changes_is_rejected(
     doctor: Callable[[list[KeyChange]], list[KeyChange]],
 ) -> None:
     oracle, store = fed()
     with pytest.raises(AssertionError):
-        oracle.check_told(doctor(told(store)), 0, store.revision, b"", None)
+        oracle.check_told(doctor(received(store)), 0, store.revision, b"", None)
 
 
 def test_a_store_with_another_value_is_refused() -> None:
@@ -205,7 +205,7 @@ def test_two_leaders_of_one_term_are_refused() -> None:
     leader = script.elected(script.voters)
     script.invariants._leaders[script.raft(leader).term] = 12345
     with pytest.raises(InvariantError, match="election safety:"):
-        script.look(leader)
+        script.inspect(leader)
 
 
 def test_a_leader_that_drops_an_entry_is_refused() -> None:
@@ -214,17 +214,17 @@ def test_a_leader_that_drops_an_entry_is_refused() -> None:
     raft = script.raft(leader)
     script.invariants._led[raft.id] = (raft.term, raft.last_index + 1)
     with pytest.raises(InvariantError, match="leader append-only:"):
-        script.look(leader)
+        script.inspect(leader)
 
 
-def test_another_entry_under_a_known_name_is_refused() -> None:
+def test_different_entry_with_a_known_id_is_rejected() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     raft, invariants = script.raft(machine), script.invariants
     invariants._entries[raft.last_index, raft.last_term] = (1, EntryType.NORMAL, b"another")
     invariants._seen_last.clear()
     with pytest.raises(InvariantError, match="log matching:"):
-        script.look(machine)
+        script.inspect(machine)
     leader = script.raft(script.elected(script.voters))
     invariants._committed[leader.last_index] = 99
     with pytest.raises(InvariantError, match="leader completeness:"):
@@ -236,15 +236,15 @@ def test_another_state_after_the_same_index_is_refused() -> None:
     machine = script.voters[0]
     script.invariants._applied[script.raft(machine).applied_index] = b"another"
     with pytest.raises(InvariantError, match="state machine safety:"):
-        script.look(machine)
+        script.inspect(machine)
 
 
 def test_a_node_that_came_back_with_less_is_refused() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     raft = script.raft(machine)
-    answer = AppendResp(raft.id, 1, raft.term, 1, raft.last_index + 1)
-    script.invariants._check_promise(answer)
+    result = AppendResp(raft.id, 1, raft.term, 1, raft.last_index + 1)
+    script.invariants._check_promise(result)
     with pytest.raises(InvariantError, match="durability:"):
         script.invariants.after_recovery(machine)
     script.invariants._acknowledged.clear()
@@ -258,8 +258,8 @@ def test_a_leader_that_came_back_with_less_than_it_counted_is_refused() -> None:
     leader = script.elected(script.voters)
     raft = script.raft(leader)
     script.until(lambda: raft.durable_index == raft.last_index, "its log to be durable")
-    script.invariants._acknowledged.clear()  # what it answered others as a follower
-    script.look(leader)
+    script.invariants._acknowledged.clear()  # its acknowledgements as a follower
+    script.inspect(leader)
     raft.log._entries.pop()
     raft.log.last_index -= 1
     with pytest.raises(InvariantError, match="durability:"):
@@ -306,14 +306,15 @@ def test_a_disk_with_too_many_files_is_refused() -> None:
 
 
 def _books(invariants: Invariants, raft: RawNode) -> tuple[object, ...]:
-    """What is remembered: of this node, how much of all, and what was counted."""
+    """Return the checker's records of this node, their total sizes, and its counters."""
     kept = vars(invariants).values()
     own = [book.get(raft.id) for book in kept if isinstance(book, dict)]
     return own, [len(book) for book in kept if isinstance(book, dict)], invariants.reached.copy()
 
 
-def test_who_is_as_it_was_needs_no_look(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The checks that are left out find nothing, and note nothing."""
+@pytest.mark.long
+def test_skipping_an_unchanged_node_is_safe(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The skipped checks would have found and recorded nothing."""
     is_as_it_was, counts = Invariants._is_as_it_was, Counter[bool]()
 
     def look_all_the_same(
@@ -323,7 +324,7 @@ def test_who_is_as_it_was_needs_no_look(monkeypatch: pytest.MonkeyPatch) -> None
         counts[is_same] += 1
         if is_same:
             before = _books(invariants, core.raft)
-            invariants.look(process, core)
+            invariants.inspect(process, core)
             assert _books(invariants, core.raft) == before
         return is_same
 
@@ -335,7 +336,7 @@ def test_who_is_as_it_was_needs_no_look(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_node_id_is_not_a_small_number() -> None:
-    """What the doctored evidence above takes for granted."""
+    """The falsified evidence above assumes this."""
     script = Script(1, 3)
     ids: set[NodeId] = {member_id(machine) for machine in script.voters}
     assert min(ids) > 12345

@@ -62,7 +62,7 @@ def test_what_was_synced_survives_power_loss() -> None:
         assert after_power_loss(disk, seed).read("f") == OLD * 3
 
 
-def test_unsynced_sectors_are_old_new_or_garbage_each_on_its_own() -> None:
+def test_each_unsynced_sector_is_independently_old_new_or_garbage() -> None:
     disk = SimDisk()
     handle = durable_file(disk, OLD * 4)
     do(disk, Pwrite(handle, SECTOR_BYTES, [NEW * 2]))
@@ -191,7 +191,7 @@ def test_a_full_disk_refuses_growth_and_heals() -> None:
     assert do(disk, FreeBytes(".")) == 990
 
 
-def test_a_clone_goes_its_own_way() -> None:
+def test_clone_is_independent() -> None:
     disk = SimDisk()
     handle = durable_file(disk, OLD)
     do(disk, Pwrite(handle, 0, [NEW]))

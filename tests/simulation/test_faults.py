@@ -1,4 +1,4 @@
-"""The faults of the simulation are what they are said to be: survivable, and where they aim."""
+"""The simulation's faults are survivable, and hit what they aim at."""
 
 from functools import partial
 from random import Random
@@ -52,7 +52,7 @@ def test_the_atlas_keeps_a_majority_whole(size: int, losses: int) -> None:
 
 
 def test_no_disk_is_lost_while_a_leader_counts_on_it() -> None:
-    """It would append a configuration that needs it, and nobody could be elected any more."""
+    """The leader would append a configuration that needs it, and no election could succeed."""
     script = Script(1, 3)
     leader = script.elected(script.voters)
     faults = _faults(script)
@@ -85,7 +85,7 @@ def test_a_crash_amid_a_turn_comes_before_it_applies() -> None:
 # ---- harm to files ---------------------------------------------------------------------------
 
 
-def test_every_harm_changes_a_file_and_says_which_and_is_undone() -> None:
+def test_every_damage_changes_a_file_names_it_and_can_be_undone() -> None:
     disk = _written().voters[0].disk
     content = {path: disk.read(path) for path in disk.paths()}
     said: set[str] = set()
@@ -96,13 +96,13 @@ def test_every_harm_changes_a_file_and_says_which_and_is_undone() -> None:
             said.add(done.what.split()[0])
             assert [path for path in {*disk.paths(), *copy.paths()} if path in done.what], done
             assert {path: copy.read(path) for path in copy.paths()} != content
-            done.mend()
+            done.repair()
             assert {path: copy.read(path) for path in copy.paths()} == content
     assert {"bit", "lost", "sector"} <= said
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_rot_in_what_is_durable_is_refused_with_its_place(seed: int) -> None:
+def test_corruption_of_durable_data_is_refused_with_its_location(seed: int) -> None:
     script = _written()
     machine = script.voters[0]
     reasons: list[str] = []
@@ -114,7 +114,7 @@ def test_rot_in_what_is_durable_is_refused_with_its_place(seed: int) -> None:
     script.until(lambda: bool(reasons), "it to refuse")
     assert done.what in reasons[0]
     script.cluster.kill(machine)
-    done.mend()
+    done.repair()
     script.cluster.start(machine)
     script.until(lambda: machine.is_started, "it to start")
 

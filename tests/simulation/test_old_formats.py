@@ -7,7 +7,7 @@ from tests.simulation.old_formats import older_version
 from tests.simulation.run import SHORT, run
 
 
-def test_a_shorter_array_says_the_same() -> None:
+def test_shorter_array_decodes_to_the_same_value() -> None:
     conf = ConfState(voters=(1, 2), sessions=((1, 1), (2, 1)))
     start = SegmentStart(1, 4096, 1, EntryId(0, 0), HardState(0, None, 0))
     with older_version():
@@ -19,7 +19,7 @@ def test_a_shorter_array_says_the_same() -> None:
     assert len(older_start) == len(encode_record(start)) - 1
 
 
-def test_nothing_that_says_anything_is_left_out() -> None:
+def test_non_default_fields_are_never_omitted() -> None:
     conf = ConfState(voters=(1,), sessions=((1, 1),), removed=(7,))
     with older_version():
         older = encode_conf_state(conf)

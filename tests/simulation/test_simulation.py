@@ -1,4 +1,4 @@
-"""The fixed slice of the simulation that `make test` runs: see `make simulate` for the rest."""
+"""A fixed sample of the simulation. `make simulate` and `make mutants` run far more seeds."""
 
 import os
 import subprocess
@@ -13,9 +13,14 @@ from tests.simulation.run import SHORT, STANDARD, run
 from tests.simulation.scenarios import SCENARIOS
 
 
+def sample(values, quick):
+    """Mark all values except the ``quick`` ones as long, so that `make test` skips them."""
+    return [pytest.param(each, marks=() if each in quick else pytest.mark.long) for each in values]
+
+
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("seed", range(2, 8))
-def test_no_seed_breaks_a_promise(seed: int) -> None:
+@pytest.mark.parametrize("seed", sample(range(2, 8), quick=()))
+def test_standard_seed_holds_every_invariant(seed: int) -> None:
     report = run(seed)
     assert report.virtual_seconds >= STANDARD.seconds
     assert report.crashes >= STANDARD.crashes
@@ -24,31 +29,31 @@ def test_no_seed_breaks_a_promise(seed: int) -> None:
     assert len(RARE) - len(never_reached(report.reached)) >= 12
 
 
-@pytest.mark.parametrize("seed", range(10, 20))
-def test_no_short_seed_breaks_a_promise(seed: int) -> None:
+# Seed 10 uses LMDB, and seed 14 has users and mixes versions.
+@pytest.mark.parametrize("seed", sample(range(10, 20), quick=(10, 11, 14)))
+def test_short_seed_holds_every_invariant(seed: int) -> None:
     report = run(seed, SHORT)
     assert report.virtual_seconds >= SHORT.seconds
     assert report.crashes >= SHORT.crashes
     assert report.operations >= SHORT.operations
 
 
-@pytest.mark.parametrize("seed", range(20, 26))
-def test_a_disk_that_exists_twice_breaks_no_promise(seed: int) -> None:
+@pytest.mark.parametrize("seed", sample(range(20, 26), quick=(21,)))
+def test_duplicated_disk_violates_no_invariant(seed: int) -> None:
     report = run(seed, SHORT, copies=True)
     assert report.crashes >= SHORT.crashes
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", sample((1, 2, 3), quick=(1,)))
 def test_scenario(name: str, seed: int) -> None:
     SCENARIOS[name](seed)
 
 
-# The first short seeds that find them; `make mutants` looks for standard ones. A change of the
-# simulation, or of what a node does when, moves them:
-# `python -m tests.simulation.mutants --length short` says where to.
+# A short seed that kills each mutant. Changing the simulation, or the timing of a node's actions,
+# can make a seed stale. The failing test then prints the command that finds a new one.
 FOUND_BY = {
-    "answer_before_fsync": 1,
+    "acknowledged_before_fsync": 1,
     "applied_before_it_is_committed": 1,
     "applied_index_outside_the_transaction": 1,
     "commit_of_old_term": 22,
@@ -78,27 +83,16 @@ FOUND_BY = {
     "watch_resumes_one_late": 1,
 }
 
-# Whose first seeds, or invariants, take long: `make test-long` hunts them.
-SLOW = {
-    "commit_of_old_term",
-    "configuration_applied_twice",
-    "copy_is_heard",
-    "failed_sync_taken_for_done",
-    "late_append_truncates",
-    "learner_counts_in_the_quorum",
-    "lease_ends_early_after_an_election",
-    "stale_read",
-}
+# Mutants that die within the first moments of their seed. `make test-long` runs the others.
+QUICK = {name for name, seed in FOUND_BY.items() if seed == 1}
 
-SEEDS_MAX = 100
-
-# What short ones meet too seldom.
+# Mutants whose bug random short seeds trigger too rarely.
 FOUND_IN_A_SCENARIO = {
-    "change_answered_when_appended": "change_that_is_lost",
+    "change_confirmed_when_appended": "change_that_is_lost",
     "commit_of_old_term": "figure_8",
     "joint_quorum_is_ignored": "two_majorities",
     "etcd_before_all_know_it": "member_of_an_older_version",
-    "question_is_always_enough": "paused_minority",
+    "follower_read_skips_the_round": "paused_minority",
     "stale_read": "paused_leader",
 }
 
@@ -108,23 +102,18 @@ def test_no_mutant_is_left_out() -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    ("name", "seed"),
-    [
-        pytest.param(name, seed, marks=[pytest.mark.long] if name in SLOW else [])
-        for name, seed in FOUND_BY.items()
-    ],
-)
-def test_the_mutant_dies(name: str, seed: int) -> None:
-    """By the seed that is named here, or by one of the first if something moved them."""
-    mutant = MUTANTS[name]
-    death = hunt(mutant, 1, seed, SHORT) or hunt(mutant, SEEDS_MAX, length=SHORT)
-    assert death is not None, "it survived"
+@pytest.mark.parametrize("name", sample(FOUND_BY, QUICK))
+def test_the_mutant_dies(name: str) -> None:
+    seed = FOUND_BY[name]
+    assert hunt(MUTANTS[name], 1, seed, SHORT) is not None, (
+        f"seed {seed} no longer kills {name}. Find a new seed for FOUND_BY with: "
+        f"python -m tests.simulation.mutants --length short --only {name}"
+    )
 
 
 @pytest.mark.parametrize(("name", "scenario"), FOUND_IN_A_SCENARIO.items())
 def test_the_mutant_dies_in_a_scenario(name: str, scenario: str) -> None:
-    """Each step on purpose: no luck is needed where the rule is known."""
+    """A scripted scenario needs no luck to trigger the bug."""
     with MUTANTS[name](), pytest.raises(InvariantError):
         SCENARIOS[scenario](1)
 

@@ -1,4 +1,4 @@
-"""Simulated clients: each does one operation after the other, on any node, and notes it down."""
+"""Simulated clients that each run and record one operation at a time, on any node."""
 
 from functools import partial
 from random import Random
@@ -64,13 +64,12 @@ class Clients:
         self._count = count
         self._last_revision: dict[str, int] = {}
         self._values_made = 0
-        # Among these seeds are all those that mix versions. Drawn apart, so that the others are
-        # what they were without.
+        # These seeds include all that mix versions. A separate generator keeps other seeds
+        # unaffected.
         uses_etcd = self._world.seed % 7 in (3, 5)
         self._etcd = Random(self._world.seed + 19) if uses_etcd else None
 
     def start(self) -> None:
-        """Let every client begin."""
         for client in range(self._count):
             self._world.after(self._world.rng.uniform(0.0, 0.5), partial(self._next, client))
 
@@ -96,7 +95,7 @@ class Clients:
         _Request(self, client, machine, world.rng.choice(KEYS), kind, by_etcd=by_etcd).send()
 
     def _uses_etcd(self, machine: Machine) -> bool:
-        """Whether the next request comes by etcd's API; its clients wait until the node has it."""
+        """Return whether the next request uses etcd's API, which requires it to be enabled."""
         process = machine.process
         if self._etcd is None or self._world.now < ETCD_FROM_SECONDS or process is None:
             return False
@@ -110,7 +109,7 @@ class Clients:
         return False
 
     def _change_users(self, machine: Machine, process: Process) -> None:
-        """Two administrators add a user each, to those that a node knows: one is too late."""
+        """Add two users concurrently, based on the same revision, so that one change is stale."""
         revision = process.node.core.store.users.revision
         deadline = self._cluster.clock(machine) + 1.0
         self.oracle.reached["change of users"] += 1
@@ -124,13 +123,13 @@ class Clients:
             )
 
     def finish(self, operation: Operation) -> None:
-        """Note an operation and let its client go on after a think time."""
+        """Record an operation, and continue its client after a think time."""
         self.history.append(operation)
         if operation.mod_revision:
             self._last_revision[operation.key] = operation.mod_revision
         elif operation.revision and operation.is_effective_write:
             self._last_revision[operation.key] = operation.revision
-        # In bursts, so that much happens at once in a run that lasts long.
+        # Work in bursts, so that a long run still has plenty of concurrency.
         pause_max = 0.02 if self._world.chance(0.9) else PAUSE_SECONDS_MAX
         pause = self._world.rng.uniform(0.0, pause_max)
         self._world.after(pause, lambda: self._next(operation.client))
@@ -234,15 +233,15 @@ class _Request:
             certainty = Certainty.NOT_COMMITTED if self._kind is Kind.GET else Certainty.UNKNOWN
             self._finish(certainty=certainty)
 
-    def _answered(self, answer: Result) -> None:
+    def _answered(self, result: Result) -> None:
         if self._is_over or self._machine.process is not self._process:
-            return  # an answer that a dead process never sent
+            return  # a dead process cannot have sent this
         oracle = self._clients.oracle
         if self._sent:
-            oracle.write_answered(self._sent, self._least, answer)
+            oracle.write_answered(self._sent, self._least, result)
         else:
-            oracle.read_answered(Get(self._key.encode()), self._least, answer)
-        match answer:
+            oracle.read_answered(Get(self._key.encode()), self._least, result)
+        match result:
             case Failure(code=FailureCode.UNKNOWN):
                 self._finish(certainty=Certainty.UNKNOWN)
             case Failure():
@@ -262,7 +261,7 @@ class _Request:
             case TooLarge():
                 raise AssertionError("no value of this workload is too large")
             case _:
-                raise AssertionError(f"unexpected answer {answer!r}")
+                raise AssertionError(f"unexpected result {result!r}")
 
     def _answered_by_etcd(self, result: EtcdOutcome) -> None:
         match result:
@@ -274,7 +273,7 @@ class _Request:
                 mod = items[0].mod_revision if items else 0
                 self._known(succeeded=False, mod_revision=mod, revision=revision)
             case _:
-                raise AssertionError(f"unexpected answer {result!r}")
+                raise AssertionError(f"unexpected result {result!r}")
 
     def _known(
         self,

@@ -21,7 +21,7 @@ class World:
         self._agenda: list[tuple[float, int, Callable[[], None]]] = []
         self._scheduled = 0
         self._digest = hashlib.blake2b(digest_size=16)
-        # The end of the trace, for a person who looks at a failure.
+        # The end of the trace, shown on failure.
         self.recent: list[str] = []
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
@@ -30,7 +30,7 @@ class World:
         heapq.heappush(self._agenda, (self.now + seconds, self._scheduled, action))
 
     def step(self) -> bool:
-        """Do what comes next; False when nothing does."""
+        """Run the next action. Return False if there is none."""
         if not self._agenda:
             return False
         self.now, _, action = heapq.heappop(self._agenda)
@@ -39,7 +39,7 @@ class World:
         return True
 
     def run_until(self, time: float) -> None:
-        """Do all that comes before ``time``, and what comes first at it or behind it."""
+        """Run all actions before ``time``, and the first one at or after it."""
         agenda, pop = self._agenda, heapq.heappop
         while self.now < time and agenda:
             self.now, _, action = pop(agenda)
@@ -47,7 +47,7 @@ class World:
             action()
 
     def trace(self, line: str) -> None:
-        """Note what happened. Two runs of one seed have the same trace, byte for byte."""
+        """Add a line to the trace. Two runs of one seed have identical traces."""
         stamped = f"{self.now:12.6f} {line}"
         self._digest.update(stamped.encode())
         self.recent.append(stamped)
