@@ -115,6 +115,16 @@ def test_paths_in_the_tables_of_the_architecture_exist() -> None:
     assert missing == []
 
 
+def test_every_name_in_the_tour_is_defined_in_the_linked_file() -> None:
+    tour = ROOT / "docs" / "tour.md"
+    steps = re.findall(r"`([\w.]+)`\s+(?:in|from)\s+\[[^]]+\]\(([^)]+)\)", tour.read_text())
+    assert len(steps) > 15
+    for name, link in steps:
+        source = (tour.parent / link).read_text()
+        for part in name.split("."):
+            assert re.search(rf"(def|class) {part}\b", source), f"{name} is not in {link}"
+
+
 def test_the_readme_lists_every_page() -> None:
     """The site builds its table of contents from that list (docs/site/conf.py)."""
     listed = re.findall(r"^\| \[([^]]+)\]\(([^)]+)\) \|", PAGES[0].read_text(), re.MULTILINE)
