@@ -22,7 +22,7 @@ from benchmarks.systems import System, SystemType
 from raftkv.server.tls.certificates import read_ca, write_ca
 from tests.process.ports import free_port
 
-PART: Final = "A Kubernetes API server that stores its objects here"
+PART: Final = "Requests to a Kubernetes API server"
 _OBJECTS: Final = 5000
 _CLIENTS: Final = 16
 _LISTS: Final = 10

@@ -5,6 +5,7 @@ Runs `raftkv backup run` against three nodes on loopback. A 2 GB store needs 30 
 
 import asyncio
 import json
+import os
 import re
 import sys
 from collections.abc import Sequence
@@ -35,6 +36,8 @@ async def run_all(directory: Path, megabytes: int, recorder: Recorder) -> None:
         leader = await system.leader()
         keys = megabytes * 10**6 // _VALUE_BYTES
         await _fill(session, leader, keys)
+        # Otherwise the baseline would measure the write-back of the fill.
+        await asyncio.to_thread(os.sync)
         async with writing(session, leader) as quiet:
             await asyncio.sleep(_BASELINE_SECONDS)
         with TemporaryDirectory(dir=directory) as place:
@@ -48,10 +51,6 @@ async def run_all(directory: Path, megabytes: int, recorder: Recorder) -> None:
     if int(str(result["keys"])) < keys:
         recorder.fault(OURS, f"the backup has {result['keys']} of {keys} keys")
         return
-    recorder.note(
-        "**The backup of a full store** starts right after the fill, on a disk that all three "
-        "nodes share: the writes before it also wait for what the disk has left to do."
-    )
     size = f"{int(str(result['size_bytes'])) / 1e6:,.0f} MB"
     _add(recorder, f"`raftkv backup run` of {size}, with a test restore", "s", seconds)
     _add(recorder, "peak memory of the command", "MB", memory_bytes / 1e6)

@@ -22,5 +22,5 @@ BARS: Final = (
     Bar("PUT, one client, against gRPC", _PUT_1, GRPC, 1.0, 1.3),
     Bar("p99 of PUT at half of etcd's JSON peak, open loop", _HALF_P99, JSON, 1.0, 0.5),
     Bar("leader killed: until the first accepted write", failover.FIRST_WRITE, ETCD, 0.6, 0.4),
-    Bar("resident memory a key, large store", store.MEMORY, ETCD, 1.0, 0.7),
+    Bar("resident memory per key, large store", store.MEMORY, ETCD, 1.0, 0.7),
 )

@@ -1,4 +1,4 @@
-"""The page `docs/benchmarks.md`, made of what was measured."""
+"""Generates `docs/benchmarks.md` from the measurements."""
 
 from collections.abc import Mapping, Sequence
 from textwrap import fill
@@ -25,27 +25,28 @@ from benchmarks.samples import (
 
 _THEIRS: Final = (GRPC, JSON, ETCD)
 _WIDTH: Final = 100
-#: Of results that lie beside the page: the title, and how they are measured.
+#: Title and method of the results that other commands write to docs/benchmarks/NAME.json.
 _OTHERS: Final = {
-    "account": (
-        "Where the CPU time of a put goes",
-        "Measured by `python -m benchmarks.account`. Microseconds.",
-    ),
-    "levers": (
-        "What was tried to make it faster",
-        "Medians of runs in pairs, with the change and without it. Written by hand.",
-    ),
+    "account": ("CPU time of a put, by component", "Measured by `python -m benchmarks.account`."),
     "reconcile": ("Idle clusters on Kubernetes", "Measured by `make bench-reconcile`."),
     "service": (
         "A write through a Kubernetes Service",
         "Measured by `python -m benchmarks.service`.",
     ),
 }
+#: Row labels of fields whose names are not readable. None omits the row.
+_LABELS: Final = {
+    "variant": "state of the clusters",
+    "replicas": "members per cluster",
+    "seconds": "duration, s",
+    "operator_cpu_percent_of_core": "operator CPU, % of one core",
+    "requests_beyond_watches_per_cluster_minute": "API requests per cluster and minute",
+    "objects_changed": "objects modified",
+    **dict.fromkeys(("operator_cpu_seconds", "passes", "requests_by_verb", "objects", "at")),
+}
 
 
 class Conditions(msgspec.Struct, frozen=True):
-    """Under which everything was measured."""
-
     machine: Machine
     systems: tuple[str, ...]  # names and versions
     rounds: int
@@ -54,30 +55,31 @@ class Conditions(msgspec.Struct, frozen=True):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """A run of the benchmark, as it is kept in a file beside the page."""
+    """One benchmark run, as saved for `--again`."""
 
     conditions: Conditions
     measured: Measured
 
 
 def markdown(outcome: Outcome, plots: Sequence[str], more: Sequence[str] = ()) -> str:
-    """The whole page. ``plots``: file names below `benchmarks/`; ``more``: sections at the end."""
+    """Return the page. ``plots`` are file names in docs/benchmarks; ``more`` is appended."""
     measured = outcome.measured
     table = rows(measured.samples)
     lines = [
         "# Benchmarks",
         "",
         _paragraph(
-            "RaftKV beside etcd, on the same machine in the same run. `make bench` measures it and "
-            "writes this page, so do not edit it. [The method](#method) is at the end."
+            "RaftKV compared with etcd on the same machine, in the same run. `make bench` "
+            "generates this page. RaftKV is measured over HTTP unless a table says otherwise; "
+            "see the [method](#method)."
         ),
         "",
-        *_rehearsal(outcome.conditions),
+        *_busy_warning(outcome.conditions),
         "## Targets",
         "",
         _paragraph(
-            "The targets were set before anything was measured. A ratio is RaftKV's median over "
-            "etcd's; brackets hold the lowest and the highest value of all rounds."
+            "Each figure is the median of all rounds, with the range in parentheses. The ratio is "
+            "RaftKV's median divided by etcd's."
         ),
         "",
         *bars_table(judge(BARS, table)),
@@ -96,26 +98,29 @@ def markdown(outcome: Outcome, plots: Sequence[str], more: Sequence[str] = ()) -
 
 
 def bars_table(verdicts: Sequence[Verdict]) -> list[str]:
-    """One line a bar; what was not reached is said as loudly as what was."""
-    lines = ["| | RaftKV | etcd | ratio | target | |", "|---|---:|---:|---:|---:|---|"]
+    lines = [
+        "| | unit | RaftKV | etcd | ratio | target | |",
+        "|---|---|---:|---:|---:|---:|---|",
+    ]
     for verdict in verdicts:
         bar = verdict.bar
         sign = "≥" if bar.metric.better == "higher" else "≤"
-        said = "**missed**"
+        status = "**missed**"
         if verdict.ratio is None:
-            said = "not measured"
+            status = "not measured"
         elif verdict.is_reached:
-            said = "reached"
+            status = "reached"
         lines.append(
-            f"| {bar.title} | {cell(bar.metric, verdict.ours)} | {cell(bar.metric, verdict.theirs)}"
+            f"| {bar.title} | {bar.metric.unit} | {cell(bar.metric, verdict.ours)}"
+            f" | {cell(bar.metric, verdict.theirs)}"
             f" | {'-' if verdict.ratio is None else f'{verdict.ratio:.2f}'}"
-            f" | {sign} {bar.limit:g} | {said} |"
+            f" | {sign} {bar.limit:g} | {status} |"
         )
     return lines
 
 
 def part_table(of_part: Sequence[Row]) -> list[str]:
-    """One line a metric, one column a system; bold where etcd is ahead."""
+    """Return a table with a row per metric and a column per system, bold where etcd is ahead."""
     present = [name for name in _THEIRS if any(name in row.systems for row in of_part)]
     has_unit = bool(_common_unit(of_part))
     lines = [
@@ -136,13 +141,12 @@ def part_table(of_part: Sequence[Row]) -> list[str]:
 
 
 def _common_unit(of_part: Sequence[Row]) -> str:
-    """For a heading; empty if the rows have several."""
+    """Return the unit as a suffix for the heading, or "" if the rows have different units."""
     units = {row.metric.unit for row in of_part}
     return f", {units.pop()}" if len(units) == 1 else ""
 
 
 def cell(metric: Metric, found: Statistics | None) -> str:
-    """Median and range, or a dash."""
     if found is None:
         return "-"
     middle = f"{found.median:,.{metric.digits}f}"
@@ -152,16 +156,17 @@ def cell(metric: Metric, found: Statistics | None) -> str:
 
 
 def section(name: str, entries: Sequence[Mapping[str, object]]) -> list[str]:
-    """What another command measured: one column an entry, one row a field."""
+    """Return another command's results as a table, with a column per entry."""
     if not entries:
         return []
     title, how = _OTHERS[name]
     fields = list(dict.fromkeys(field for entry in entries for field in entry))
     lines = [f"## {title}", "", how, ""]
-    for place, field in enumerate(fields):
+    labels = {field: _LABELS.get(field, field.replace("_", " ")) for field in fields}
+    for position, field in enumerate(field for field in fields if labels[field]):
         cells = [_plain(entry.get(field, "-")) for entry in entries]
-        lines.append(f"| {field.replace('_', ' ')} | {' | '.join(cells)} |")
-        if place == 0:
+        lines.append(f"| {labels[field]} | {' | '.join(cells)} |")
+        if position == 0:
             lines.append("|---" + "|---:" * len(entries) + "|")
     return [*lines, ""]
 
@@ -175,23 +180,23 @@ def _plain(value: object) -> str:
 
 
 def summary(measured: Measured) -> str:
-    """The bars, for the terminal."""
+    """Return the results for the targets, as text for a terminal."""
     lines = []
     for verdict in judge(BARS, rows(measured.samples)):
-        said = "not measured" if verdict.ratio is None else f"{verdict.ratio:.2f}"
+        status = "not measured" if verdict.ratio is None else f"{verdict.ratio:.2f}"
         missed = "-" if verdict.ratio is None else "MISSED"
         mark = "reached" if verdict.is_reached else missed
-        lines.append(f"{mark:<8} {verdict.bar.title}: {said} (bar {verdict.bar.limit:g})")
+        lines.append(f"{mark:<8} {verdict.bar.title}: {status} (target {verdict.bar.limit:g})")
     return "\n".join(lines)
 
 
-def _rehearsal(conditions: Conditions) -> list[str]:
+def _busy_warning(conditions: Conditions) -> list[str]:
     if conditions.machine.is_quiet:
         return []
     return [
         _paragraph(
-            f"**A rehearsal: the machine was {conditions.machine.busy_share:.0%} busy with other "
-            "things when this began. These figures do not count.**"
+            f"**These figures are unreliable: the machine was {conditions.machine.busy_share:.0%} "
+            "busy with other work at the start.**"
         ),
         "",
     ]
@@ -207,7 +212,7 @@ def _faults(measured: Measured) -> list[str]:
             "",
         ]
     return [
-        "**Some runs failed or broke an invariant. They have no number below:**",
+        "**Some runs failed or broke an invariant, and are omitted below:**",
         "",
         *(f"- {fault.part}, {fault.system}: {fault.what}" for fault in measured.faults),
         "",
@@ -217,20 +222,19 @@ def _faults(measured: Measured) -> list[str]:
 def _method(outcome: Outcome) -> list[str]:
     conditions = outcome.conditions
     points = [
-        f"**When and what:** {conditions.date}; {'; '.join(conditions.systems)}. {conditions.plan}",
+        f"**Run:** {conditions.date}; {'; '.join(conditions.systems)}. {conditions.plan}",
         f"**Machine:** {conditions.machine.describe()}.",
-        "**Setup:** three nodes with default settings on loopback, so with fsync, and without TLS "
-        "unless the table says so. "
-        "One system runs at a time, on the same disk, in turns. The load shares the machine.",
-        "**Closed loop:** each client sends its next request after an answer. wrk sends HTTP; "
-        "etcd's own benchmark tool sends gRPC, with the number of connections that suits it best. "
-        "Clients use the leader unless the table says otherwise. A stall also stops the clients, "
-        "so compare these latencies only with each other.",
-        "**Open loop:** requests start at fixed times, whatever happens to others, and their "
-        "latency counts from then. The same generator loads both systems over HTTP.",
-        "**Checks:** a run counts only if the leader stayed, no request failed, the store has "
-        "exactly the acknowledged writes, and a client beside the load saw a linearizable history. "
-        "For open loops and lost leaders, the whole history is checked.",
+        "**Setup:** three nodes on loopback with default settings, including fsync, and without "
+        "TLS unless stated. The systems run alternately on the same disk.",
+        "**Closed loop:** each client sends its next request when it has a response. wrk sends "
+        "HTTP; etcd's benchmark tool sends gRPC, with its best number of connections. Clients use "
+        "the leader unless stated. A stall also pauses the clients, so these latencies are only "
+        "comparable with each other.",
+        "**Open loop:** requests are scheduled at fixed times, and latency is measured from the "
+        "scheduled time. The same generator loads both systems over HTTP.",
+        "**Checks:** a run counts only if the leader did not change, no request failed, the store "
+        "holds exactly the acknowledged writes, and a concurrent client saw a linearizable "
+        "history. In open-loop and failover runs, the whole history is checked.",
         *outcome.measured.notes,
     ]
     repeat = (

@@ -13,7 +13,7 @@ from benchmarks.samples import ETCD, GRPC, OURS, Metric, Recorder
 from benchmarks.systems import System, SystemType, cpu_seconds
 from benchmarks.workloads import KEY_BYTES, KEYS, VALUE_BYTES, key
 
-PART: Final = "Clients of etcd, by gRPC"
+PART: Final = "Both systems over gRPC"
 _CLIENTS: Final = 64
 _PROBE_REQUESTS: Final = 2000
 _WATCHED_PUTS: Final = 300

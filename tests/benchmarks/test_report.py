@@ -1,4 +1,4 @@
-"""What the page says: losses as clearly as wins, faults first, rehearsals as such."""
+"""The generated page shows losses as clearly as wins, lists faults first, and flags busy runs."""
 
 from xml.etree import ElementTree as ET
 
@@ -27,44 +27,49 @@ def measured(ours: float, *faults: Fault) -> Measured:
     return Measured(samples=samples, faults=list(faults), notes=["A note."])
 
 
-def line_with(text: str, said: str) -> str:
-    return next(line for line in said.splitlines() if text in line)
+def line_with(text: str, markdown_text: str) -> str:
+    return next(line for line in markdown_text.splitlines() if text in line)
 
 
-def test_a_bar_is_reached_or_missed_in_plain_words() -> None:
-    said = page(measured(14.9))
-    assert "| 1.49 | ≥ 1.5 | **missed** |" in line_with("PUT, 64 clients, against gRPC", said)
-    assert "| 2.98 | ≥ 3 | **missed** |" in line_with("PUT, 64 clients, against JSON", said)
+def test_target_is_reported_as_reached_or_missed() -> None:
+    markdown_text = page(measured(14.9))
+    assert "| 1.49 | ≥ 1.5 | **missed** |" in line_with(
+        "PUT, 64 clients, against gRPC", markdown_text
+    )
+    assert "| 2.98 | ≥ 3 | **missed** |" in line_with(
+        "PUT, 64 clients, against JSON", markdown_text
+    )
     assert "reached" in line_with("PUT, 64 clients, against gRPC", page(measured(15)))
-    assert "not measured" in line_with("resident memory a key", said)
-    assert "MISSED   PUT, 64 clients, against gRPC: 1.49 (bar 1.5)" in summary(measured(14.9))
+    assert "| operations/s | 15 | 10 |" in line_with("PUT, 64 clients, against gRPC", markdown_text)
+    assert "not measured" in line_with("resident memory per key", markdown_text)
+    assert "MISSED   PUT, 64 clients, against gRPC: 1.49 (target 1.5)" in summary(measured(14.9))
 
 
-def test_a_part_has_both_interfaces_and_shows_where_etcd_is_ahead() -> None:
-    said = page(measured(8))
-    assert "## Closed loop: throughput, operations/s" in said
-    assert line_with("| PUT, 64 clients |", said) == "| PUT, 64 clients | 8 | **10** | 5 |"
+def test_table_has_both_interfaces_and_marks_where_etcd_is_ahead() -> None:
+    markdown_text = page(measured(8))
+    assert "## Closed loop: throughput, operations/s" in markdown_text
+    assert line_with("| PUT, 64 clients |", markdown_text) == "| PUT, 64 clients | 8 | **10** | 5 |"
 
 
-def test_what_broke_is_told_before_any_number_of_a_part() -> None:
-    said = page(measured(20, Fault("Closed loop", OURS, "PUT: the leader changed")))
-    assert "- Closed loop, RaftKV: PUT: the leader changed" in said
-    assert said.index("broke an invariant") < said.index("## Closed loop")
-    assert "Every run kept its leader" not in said
+def test_faults_are_listed_before_the_results() -> None:
+    markdown_text = page(measured(20, Fault("Closed loop", OURS, "PUT: the leader changed")))
+    assert "- Closed loop, RaftKV: PUT: the leader changed" in markdown_text
+    assert markdown_text.index("broke an invariant") < markdown_text.index("## Closed loop")
+    assert "Every run kept its leader" not in markdown_text
     assert "Every run kept its leader" in page(measured(20))
 
 
-def test_what_other_commands_measured_is_a_table_of_one_column_an_entry() -> None:
+def test_results_of_other_commands_get_a_column_per_entry() -> None:
     entries: list[dict[str, object]] = [
         {"variant": "idle", "requests": {"get": 1200}},
-        {"variant": "b", "cpu": 0.125},
+        {"variant": "b", "cpu": 0.125, "passes": 7},
     ]
     assert section("reconcile", entries) == [
         "## Idle clusters on Kubernetes",
         "",
         "Measured by `make bench-reconcile`.",
         "",
-        "| variant | idle | b |",
+        "| state of the clusters | idle | b |",
         "|---|---:|---:|",
         "| requests | get 1,200 | - |",
         "| cpu | - | 0.125 |",
@@ -73,9 +78,9 @@ def test_what_other_commands_measured_is_a_table_of_one_column_an_entry() -> Non
     assert section("service", []) == []
 
 
-def test_a_run_on_a_busy_machine_is_a_rehearsal() -> None:
-    assert "**A rehearsal: the machine was 80% busy" in page(measured(20), BUSY)
-    assert "rehearsal" not in page(measured(20))
+def test_run_on_a_busy_machine_is_flagged() -> None:
+    assert "unreliable: the machine was 80% busy" in page(measured(20), BUSY)
+    assert "unreliable" not in page(measured(20))
 
 
 def test_a_plot_is_svg_for_light_and_dark_and_escapes_its_texts() -> None:
@@ -106,14 +111,14 @@ def put(start: float, end: float, *, is_done: bool = True) -> Operation:
     return Operation("put", 0, 0, start, end, 1, "done" if is_done else "unknown")
 
 
-def test_the_first_accepted_write_began_after_the_kill() -> None:
+def test_first_accepted_write_started_after_the_kill() -> None:
     history = [put(9.8, 9.9), put(9.9, 10.1), put(10.0, 10.6, is_done=False), put(10.4, 11.0)]
     assert failover.first_accepted_seconds(history, 10.0) == 1.0
     assert round(failover.longest_gap_seconds(history, 10.0), 6) == 0.9
     assert failover.first_accepted_seconds(history[:3], 10.0) is None
 
 
-def test_the_rate_of_the_bar_is_half_of_what_was_measured() -> None:
+def test_target_rate_is_half_of_the_measured_peak() -> None:
     (half,) = cases(6000.0, is_quick=True)
     assert (half.rate, half.name) == (3000.0, HALF_OF_PEAK)
     assert {case.rate for case in cases(6000.0, is_quick=False)} >= {500, 1000, 2000, 3000}
@@ -123,14 +128,14 @@ def result(took: float, due: list[float]) -> Result:
     return Result([put(each, each + took) for each in due], due, 0, 0.0)
 
 
-def test_a_generator_that_is_too_slow_is_told() -> None:
+def test_slow_generator_is_reported() -> None:
     fast = result(0.001, [n / 3000 for n in range(9000)])
     assert "That is less" not in self_test_note(1000, fast)
     slow = result(3.0, [n / 3000 for n in range(9000)])
     assert "That is less" in self_test_note(1000, slow)
 
 
-def test_normal_again_is_after_the_last_slow_window() -> None:
+def test_recovery_time_ends_after_the_last_slow_window() -> None:
     due = [n / 100 for n in range(800)]
     history = [put(each, each + (0.5 if each < 1.4 else 0.01)) for each in due]
     seconds, p99 = return_to_normal(Result(history, due, 0, 0.0))
