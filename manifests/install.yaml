@@ -17,7 +17,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -1176,7 +1176,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 rules:
 - apiGroups:
   - raftkv.io
@@ -1326,7 +1326,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -1345,7 +1345,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 rules:
 - apiGroups:
   - coordination.k8s.io
@@ -1381,7 +1381,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -1400,7 +1400,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 spec:
   selector:
     app.kubernetes.io/name: raftkv-operator
@@ -1419,7 +1419,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 spec:
   replicas: 1
   strategy:
@@ -1434,7 +1434,7 @@ spec:
         app.kubernetes.io/instance: raftkv
         app.kubernetes.io/managed-by: kubectl
         app.kubernetes.io/name: raftkv-operator
-        app.kubernetes.io/version: 0.1.0
+        app.kubernetes.io/version: 0.2.0
     spec:
       serviceAccountName: raftkv-operator
       enableServiceLinks: false

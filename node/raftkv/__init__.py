@@ -1,3 +1,3 @@
 """RaftKV: a replicated key-value store with an HTTP API. ARCHITECTURE.md is the map."""
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
