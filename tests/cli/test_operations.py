@@ -42,7 +42,7 @@ def test_members_list() -> None:
 
 
 @pytest.mark.usefixtures("members", "terminal")
-def test_members_list_for_people(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_list_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "120")
     header, *rows = raftkv("members", "list").stdout.splitlines()
     assert header.split()[:3] == ["name", "id", "role"]
@@ -77,7 +77,7 @@ def test_members_are_changed_by_name_or_id(members: ContractServer) -> None:
     ]
 
 
-def test_a_member_that_is_none_or_not_one(members: ContractServer) -> None:
+def test_unknown_or_ambiguous_member_name(members: ContractServer) -> None:
     missing = raftkv("members", "remove", "n9")
     assert missing.exit_code == 3
     assert "'n9'" in missing.stderr
@@ -86,7 +86,7 @@ def test_a_member_that_is_none_or_not_one(members: ContractServer) -> None:
     assert not members.executed
 
 
-def test_a_refused_change_says_why(members: ContractServer) -> None:
+def test_rejected_change_reports_the_reason(members: ContractServer) -> None:
     members.faults = lambda request: (
         Fault(status=409, code="would_lose_quorum", retryable=False)
         if request.method == "DELETE"
@@ -108,7 +108,7 @@ def test_backup(server: ContractServer, tmp_path: Path) -> None:
 
 
 def test_backups_on_a_schedule(server: ContractServer, tmp_path: Path) -> None:
-    """A directory takes one after the other, and keeps as many as were asked for."""
+    """Each backup in a directory gets a new file, and --keep limits their number."""
     file = tmp_path / "store.backup"
     file.write_text("precious")
     refused = raftkv("backup", str(file))
@@ -154,8 +154,8 @@ def test_a_backup_that_fails_leaves_nothing_behind(server: ContractServer, tmp_p
 
 
 def test_snapshot(server: ContractServer) -> None:
-    (answer,) = json.loads(raftkv("snapshot", "-o", "json").stdout)
-    assert answer["endpoint"] == server.url
+    (result,) = json.loads(raftkv("snapshot", "-o", "json").stdout)
+    assert result["endpoint"] == server.url
     server.faults = lambda _: Fault(status=503, code="stopping")
     assert raftkv("snapshot").exit_code == 1
 
@@ -177,7 +177,7 @@ def test_completion(shell: str) -> None:
 def commands(
     command: click.Command = main, path: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """Every command with the words that call it."""
+    """Yield every command with its path."""
     yield path, command
     if isinstance(command, click.Group):
         context = click.Context(command)
@@ -190,7 +190,7 @@ def commands(
 @pytest.mark.parametrize(
     ("path", "command"), list(commands()), ids=[" ".join(path) for path, _ in commands()]
 )
-def test_every_command_explains_itself(path: tuple[str, ...], command: click.Command) -> None:
+def test_every_command_and_option_has_help(path: tuple[str, ...], command: click.Command) -> None:
     for flag in ("--help", "-h"):
         shown = raftkv(*path, flag)
         assert shown.exit_code == 0
@@ -206,7 +206,7 @@ def test_json_is_offered_by_every_client_command() -> None:
         assert ("endpoints" in names) <= ("form" in names)
 
 
-def test_a_client_command_does_not_wait_for_the_imports_of_a_node() -> None:
+def test_client_commands_do_not_import_the_server() -> None:
     script = "import sys, raftkv.cli.main as m; m.main(['get', '--help'], standalone_mode=False)"
     script += "; print(*sys.modules, file=sys.stderr)"
     done = subprocess.run(

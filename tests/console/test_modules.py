@@ -26,8 +26,8 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
         (directory / name).write_bytes(file.body)
 
     def execute(script: str, inputs: object = None) -> Any:
-        tell = "const output = (value) => console.log(JSON.stringify(value));"
-        whole = f"const inputs = {json.dumps(inputs)};{tell}{script}"
+        prelude = "const output = (value) => console.log(JSON.stringify(value));"
+        whole = f"const inputs = {json.dumps(inputs)};{prelude}{script}"
         command = [str(NODE), "--input-type=module", "--eval", whole]
         done = subprocess.run(command, cwd=directory, capture_output=True, timeout=60, check=False)
         assert done.returncode == 0, done.stderr.decode()
@@ -74,7 +74,7 @@ def test_key_fields_show_no_controls_and_round_trip(run: Run) -> None:
 
 
 def test_values_that_cannot_be_text_use_hex(run: Run) -> None:
-    values = [b"\xff\xfe", b"\x00 beside \xe2\x90\x80", bytes(range(256)), b"\xed\xa0\x80"]
+    values = [b"\xff\xfe", b"\x00 and \xe2\x90\x80", bytes(range(256)), b"\xed\xa0\x80"]
     script = """
     import { bestFormat } from "./field.js";
     output(inputs.map((bytes) => {

@@ -21,13 +21,13 @@ from raftkv.backup.times import format_time, now_ms
 from raftkv.backup.verify import back_up, download
 from raftkv.cli.common import (
     CommandError,
-    Form,
+    OutputFormat,
     Session,
     client_options,
     note_unused,
     output_option,
 )
-from raftkv.cli.printing import print_answer, print_listing, print_note
+from raftkv.cli.printing import print_listing, print_note, print_outcome
 from raftkv.cli.progress import bar
 from raftkv.cli.quantity_types import duration
 from raftkv.cli.report import report_option, report_result, reporting_errors, write_report
@@ -104,7 +104,7 @@ def backup_command(session: Session, *, file: Path, force: bool, keep: int | Non
     `raftkv backup run --to URL` also writes to buckets, and verifies the copy with a test restore.
     `raftkv restore` creates a cluster from a backup.
     """  # noqa: D301 - click needs the control character
-    progress = partial(bar, is_silent=session.form is not Form.TABLE)
+    progress = partial(bar, is_silent=session.form is not OutputFormat.TABLE)
     if str(file) == "-":
         note_unused("when no file is written", "force", "keep")
         if sys.stdout.isatty():
@@ -139,7 +139,7 @@ def backup_command(session: Session, *, file: Path, force: bool, keep: int | Non
     if removed:
         fields["removed"] = [str(file.parent / each) for each in removed]
         summary += f"; removed {', '.join(removed)}"
-    print_answer(session.form, fields, summary)
+    print_outcome(session.form, fields, summary)
 
 
 @click.command("backup run")
@@ -266,7 +266,7 @@ def backup_follow_command(
 @click.command("backups")
 @click.argument("url")
 @output_option
-def backups_command(*, url: str, form: Form) -> None:
+def backups_command(*, url: str, form: OutputFormat) -> None:
     """List the backups below URL, the newest last, and the times that can be restored.
 
     A backup that is not verified was interrupted. Times are listed where `raftkv backup follow` was

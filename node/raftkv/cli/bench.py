@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from raftkv.cli.common import CommandError, Form, Session, client_options, note_unused
+from raftkv.cli.common import CommandError, OutputFormat, Session, client_options, note_unused
 from raftkv.cli.printing import one_line, print_json, print_results
 from raftkv.cli.quantity_types import duration, size
 from raftkv.client import Client, ClientError, Consistency
@@ -141,14 +141,14 @@ async def _work(client: Client, measured: Measurements, random: Random, workload
             measured.seconds[kind].append(loop.time() - started_at)
 
 
-def _print(measured: Measurements, seconds: float, form: Form) -> None:
+def _print(measured: Measurements, seconds: float, form: OutputFormat) -> None:
     results = [
         {"operation": kind, "count": len(times), "per_second": round(len(times) / seconds, 1)}
         | {name: _quantile_ms(times, fraction) for name, fraction in _QUANTILES.items()}
         for kind, times in measured.seconds.items()
         if times
     ]
-    if form is not Form.TABLE:
+    if form is not OutputFormat.TABLE:
         print_json({"seconds": seconds, "results": results, "errors": dict(measured.errors)})
         return
     header = ("operation", "count", "per second", "p50 ms", "p95 ms", "p99 ms", "max ms")

@@ -49,7 +49,7 @@ Result = TypeVar("Result")
 Command = Callable[..., None]
 
 
-class Form(StrEnum):
+class OutputFormat(StrEnum):
     """Output format."""
 
     TABLE = "table"
@@ -81,7 +81,7 @@ class Session:
 
     endpoints: tuple[str, ...]
     timeout_seconds: float
-    form: Form
+    form: OutputFormat
     token: str | None = None
     ssl: ssl_module.SSLContext | None = None
 
@@ -150,7 +150,7 @@ def client_options(command: Command) -> Command:
         *,
         endpoints: tuple[str, ...],
         timeout: float,
-        form: Form,
+        form: OutputFormat,
         token: str | None,
         token_file: Path | None,
         cacert: Path | None,
@@ -219,25 +219,25 @@ def is_terminal() -> bool:
     return sys.stdout.isatty()
 
 
-def _form(value: str | None) -> Form:
+def _form(value: str | None) -> OutputFormat:
     if value is not None:
-        return Form(value)
-    return Form.TABLE if is_terminal() else Form.RAW
+        return OutputFormat(value)
+    return OutputFormat.TABLE if is_terminal() else OutputFormat.RAW
 
 
 def _endpoints(given: tuple[str, ...]) -> tuple[str, ...]:
     listed = ",".join(given) or os.environ.get("RAFTKV_ENDPOINTS", "").removeprefix(BYTE_ORDER_MARK)
-    named = tuple(part.strip() for part in listed.split(",") if part.strip())
+    endpoints = tuple(part.strip() for part in listed.split(",") if part.strip())
     try:
-        for endpoint in named:
+        for endpoint in endpoints:
             parse_endpoint(endpoint)
-        if not all("://" in endpoint for endpoint in named):
+        if not all("://" in endpoint for endpoint in endpoints):
             identity = find_identity()
             if identity is not None and identity.has_authorities:
-                return tuple(each if "://" in each else f"https://{each}" for each in named)
+                return tuple(each if "://" in each else f"https://{each}" for each in endpoints)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
-    return named or _LOCAL_ENDPOINTS
+    return endpoints or _LOCAL_ENDPOINTS
 
 
 def _token(token: str | None, token_file: Path | None) -> str | None:
@@ -267,7 +267,7 @@ output_option: Final = click.option(
     "-o",
     "--output",
     "form",
-    type=click.Choice([form.value for form in Form]),
+    type=click.Choice([form.value for form in OutputFormat]),
     callback=lambda _context, _option, value: _form(value),
     help="Output format.  [default: table on a terminal, otherwise raw]",
 )

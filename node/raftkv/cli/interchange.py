@@ -14,7 +14,7 @@ import click
 from raftkv.cli.common import (
     CommandError,
     ConditionError,
-    Form,
+    OutputFormat,
     Session,
     bytes_of,
     client_options,
@@ -24,9 +24,9 @@ from raftkv.cli.common import (
 from raftkv.cli.keys import fence_option
 from raftkv.cli.printing import (
     one_line,
-    print_answer,
     print_json,
     print_note,
+    print_outcome,
     printable,
     text_fields,
 )
@@ -139,7 +139,7 @@ def export_command(
     if target != "-":
         fields = {"keys": result.keys, "revision": result.revision, "format": chosen.value}
         message = f"exported {_keys(result.keys)} at revision {result.revision} to {target}"
-        print_answer(session.form, fields, message, pipe=result.keys)
+        print_outcome(session.form, fields, message, pipe=result.keys)
 
 
 @click.command("import")
@@ -185,7 +185,7 @@ def import_command(
             )
     fields = {"keys": records.keys, "skipped": records.skipped_keys, "dry_run": dry_run}
     message = f"{'would import' if dry_run else 'imported'} {_keys(records.keys)}"
-    print_answer(session.form, fields, message, pipe=records.keys)
+    print_outcome(session.form, fields, message, pipe=records.keys)
 
 
 @click.command("apply")
@@ -313,9 +313,9 @@ def _write(
         raise SystemExit(130) from None
 
 
-def _print_plan(plan: transfer.Plan, form: Form, *, dry_run: bool) -> None:
+def _print_plan(plan: transfer.Plan, form: OutputFormat, *, dry_run: bool) -> None:
     """List the changes. Only a dry run shows values, which keeps them out of deployment logs."""
-    if form is Form.JSON:
+    if form is OutputFormat.JSON:
         changes = [
             {"action": change.action, **text_fields("key", change.record.key)}
             for change in plan.changes

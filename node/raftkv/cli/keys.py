@@ -14,7 +14,7 @@ from raftkv.cli.common import (
     AbsentError,
     Command,
     FenceType,
-    Form,
+    OutputFormat,
     Session,
     bytes_of,
     client_options,
@@ -23,10 +23,10 @@ from raftkv.cli.common import (
 from raftkv.cli.guesses import ValueCommand, wildcard_hint
 from raftkv.cli.printing import (
     item_fields,
-    print_answer,
     print_fields,
     print_json,
     print_note,
+    print_outcome,
     print_raw,
     print_value,
     printable,
@@ -266,14 +266,14 @@ def get_command(
     item, seconds_left = session.run(call)
     if item is None:
         raise AbsentError(f"key {key!r} not found{wildcard_hint(key)}")
-    if session.form is Form.JSON:
+    if session.form is OutputFormat.JSON:
         fields = item_fields(item) | {"revision": item.revision}
         if details:  # the second name is kept for existing scripts
             fields |= dict.fromkeys(("expires_in_seconds", "vanishes_in_seconds"), seconds_left)
         print_json(fields)
     elif details:
         _print_details(item, seconds_left)
-    elif session.form is Form.RAW:
+    elif session.form is OutputFormat.RAW:
         print_raw(item.value)
     else:
         print_value(item.value)
@@ -328,7 +328,7 @@ def incr_command(
 
     total = session.run(call)
     fields = {**text_fields("key", bytes_of(key)), "value": total}
-    print_answer(session.form, fields, str(total), pipe=total)
+    print_outcome(session.form, fields, str(total), pipe=total)
 
 
 @click.command("del")
@@ -408,7 +408,7 @@ def _value_bytes(key: str, value: str | None) -> bytes:
     return read_input(sys.stdin.buffer, "the value")
 
 
-def _print_written(key: str, written: Written, form: Form, *, with_prev: bool) -> None:
+def _print_written(key: str, written: Written, form: OutputFormat, *, with_prev: bool) -> None:
     fields: dict[str, object] = {**text_fields("key", bytes_of(key))}
     fields |= {"revision": written.revision, "version": written.version}
     verb = "created" if written.version == 1 else "stored"
@@ -416,7 +416,9 @@ def _print_written(key: str, written: Written, form: Form, *, with_prev: bool) -
     _print_change(form, fields, message, written.revision, written.prev, with_prev=with_prev)
 
 
-def _print_deleted(key: str | None, deleted: Deleted, form: Form, *, with_prev: bool) -> None:
+def _print_deleted(
+    key: str | None, deleted: Deleted, form: OutputFormat, *, with_prev: bool
+) -> None:
     fields: dict[str, object] = {"deleted": deleted.deleted, "revision": deleted.revision}
     message = f"deleted {f'{deleted.deleted} keys' if key is None else repr(key)}"
     message += f" at revision {deleted.revision}"
@@ -426,7 +428,7 @@ def _print_deleted(key: str | None, deleted: Deleted, form: Form, *, with_prev: 
 
 
 def _print_change(
-    form: Form,
+    form: OutputFormat,
     fields: dict[str, object],
     message: str,
     number: int,
@@ -440,4 +442,4 @@ def _print_change(
         pipe = b"" if prev is None else prev.value
     if prev is not None:
         message += f"\nprevious value: {printable(prev.value)}"
-    print_answer(form, fields, message, pipe=pipe)
+    print_outcome(form, fields, message, pipe=pipe)

@@ -4,13 +4,13 @@ import asyncio
 
 import click
 
-from raftkv.cli.common import AbsentError, Form, Session, client_options
+from raftkv.cli.common import AbsentError, OutputFormat, Session, client_options
 from raftkv.cli.guesses import Forgiving
 from raftkv.cli.printing import (
     one_line,
-    print_answer,
     print_json,
     print_listing,
+    print_outcome,
     print_raw,
     text_fields,
 )
@@ -40,7 +40,7 @@ def grant_command(session: Session, *, ttl: float) -> None:
 
     lease = session.run(call)
     granted = f"granted lease {lease.id} for {lease.ttl_seconds:g} s"
-    print_answer(session.form, _fields(lease), granted, pipe=lease.id)
+    print_outcome(session.form, _fields(lease), granted, pipe=lease.id)
 
 
 @lease_group.command("list")
@@ -75,12 +75,12 @@ def show_command(session: Session, *, lease_id: str) -> None:
     if lease is None:
         raise AbsentError(f"lease {lease_id} not found")
     match session.form:
-        case Form.JSON:
+        case OutputFormat.JSON:
             print_json(_fields(lease) | {"keys": [text_fields("key", key) for key in lease.keys]})
-        case Form.RAW:
+        case OutputFormat.RAW:
             for key in lease.keys:
                 print_raw(key + b"\n")
-        case Form.TABLE:
+        case OutputFormat.TABLE:
             left = (
                 "" if lease.remaining_seconds is None else f", {lease.remaining_seconds:g} s left"
             )
@@ -109,7 +109,7 @@ def keepalive_command(session: Session, *, lease_id: str, forever: bool) -> None
         raise SystemExit(130) from None
     seconds = f"{lease.ttl_seconds:g}"
     renewed = f"renewed lease {lease.id} for {seconds} s"
-    print_answer(session.form, _fields(lease), renewed, pipe=seconds)
+    print_outcome(session.form, _fields(lease), renewed, pipe=seconds)
 
 
 @lease_group.command("revoke")
@@ -122,7 +122,7 @@ def revoke_command(session: Session, *, lease_id: str) -> None:
         await client.revoke_lease(lease_id)
 
     session.run(call)
-    print_answer(session.form, {"id": lease_id, "revoked": True}, f"revoked lease {lease_id}")
+    print_outcome(session.form, {"id": lease_id, "revoked": True}, f"revoked lease {lease_id}")
 
 
 def _fields(lease: LeaseInfo) -> dict[str, object]:

@@ -12,16 +12,16 @@ from typing_extensions import override
 from raftkv.cli.common import (
     AbsentError,
     CommandError,
-    Form,
+    OutputFormat,
     Session,
     bytes_of,
     client_options,
 )
 from raftkv.cli.printing import (
-    print_answer,
     print_fields,
     print_json,
     print_listing,
+    print_outcome,
     print_rows,
     text_fields,
 )
@@ -139,7 +139,7 @@ def acquire_command(
 
     lock = session.run(call)
     holding = f"holding {name!r} for {lock.ttl_seconds:g} s, token {lock.token}"
-    print_answer(session.form, _fields(lock), holding, pipe=lock.token)
+    print_outcome(session.form, _fields(lock), holding, pipe=lock.token)
 
 
 @lock_group.command("keepalive")
@@ -155,7 +155,7 @@ def keepalive_command(session: Session, *, name: str, lock_token: int) -> None:
     lock = session.run(call)
     seconds = f"{lock.ttl_seconds:g}"
     renewed = f"renewed {name!r} for {seconds} s"
-    print_answer(session.form, _fields(lock), renewed, pipe=seconds)
+    print_outcome(session.form, _fields(lock), renewed, pipe=seconds)
 
 
 @lock_group.command("release")
@@ -170,7 +170,7 @@ def release_command(session: Session, *, name: str, lock_token: int) -> None:
 
     session.run(call)
     fields = {"name": name, "token": lock_token, "released": True}
-    print_answer(session.form, fields, f"released {name!r}")
+    print_outcome(session.form, fields, f"released {name!r}")
 
 
 @lock_group.command("list")
@@ -199,11 +199,11 @@ def show_command(session: Session, *, name: str) -> None:
     if lock is None:
         raise AbsentError(f"lock {name!r} is not held")
     match session.form:
-        case Form.JSON:
+        case OutputFormat.JSON:
             print_json(_fields(lock))
-        case Form.RAW:
+        case OutputFormat.RAW:
             print_rows([_row(lock)])
-        case Form.TABLE:
+        case OutputFormat.TABLE:
             print_fields(_HEADER, _row(lock))
 
 

@@ -6,7 +6,14 @@ from typing import Final
 
 import click
 
-from raftkv.cli.common import AbsentError, Form, Session, bytes_of, client_options, note_unused
+from raftkv.cli.common import (
+    AbsentError,
+    OutputFormat,
+    Session,
+    bytes_of,
+    client_options,
+    note_unused,
+)
 from raftkv.cli.guesses import wildcard_hint
 from raftkv.cli.keys import READ_OPTIONS, with_options
 from raftkv.cli.printing import (
@@ -84,7 +91,7 @@ def ls_command(
             min_revision=min_revision or 0,
             delimiter=bytes_of(delimiter),
             is_descending=reverse,
-            keys_only=keys_only or session.form is Form.RAW,
+            keys_only=keys_only or session.form is OutputFormat.RAW,
             consistency=consistency,
             max_stale_seconds=max_stale,
         )
@@ -131,7 +138,7 @@ def search_command(
             bytes_of(prefix),
             limit=page_size,
             cursor=cursor,
-            keys_only=keys_only or session.form is Form.RAW,
+            keys_only=keys_only or session.form is OutputFormat.RAW,
             match=match,
             match_values=values,
             ignore_case=ignore_case,
@@ -173,8 +180,8 @@ def _explain_empty(prefix: str) -> None:
         print_note(f"Note: no key starts with {prefix!r}{hint}")
 
 
-def _print_count(total: int, form: Form) -> None:
-    if form is Form.JSON:
+def _print_count(total: int, form: OutputFormat) -> None:
+    if form is OutputFormat.JSON:
         print_json({"count": total})
     else:
         click.echo(total)
@@ -219,4 +226,8 @@ async def _print_table(pages: AsyncIterator[Page], *, with_values: bool) -> None
         click.echo("(stopped at --limit)")
 
 
-_PRINTERS: Final = {Form.RAW: _print_names, Form.JSON: _print_document, Form.TABLE: _print_table}
+_PRINTERS: Final = {
+    OutputFormat.RAW: _print_names,
+    OutputFormat.JSON: _print_document,
+    OutputFormat.TABLE: _print_table,
+}

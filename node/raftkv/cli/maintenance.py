@@ -5,7 +5,7 @@ import asyncio
 import click
 
 from raftkv.cli.common import CommandError, Session, client_options
-from raftkv.cli.printing import print_answer, print_results
+from raftkv.cli.printing import print_outcome, print_results
 from raftkv.client import Client, ClientError
 from raftkv.client.model import JsonObject
 
@@ -56,4 +56,4 @@ def compact_command(session: Session, *, revision: int) -> None:
         return await client.compact(revision)
 
     result = session.run(call)
-    print_answer(session.form, result, f"compacted the history before revision {revision}")
+    print_outcome(session.form, result, f"compacted the history before revision {revision}")

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable
 
 import click
 
-from raftkv.cli.common import AbsentError, CommandError, Form, Session, client_options
-from raftkv.cli.printing import print_answer, print_json, print_rows, print_table
+from raftkv.cli.common import AbsentError, CommandError, OutputFormat, Session, client_options
+from raftkv.cli.printing import print_json, print_outcome, print_rows, print_table
 from raftkv.client import Client, Member
 from raftkv.client.model import JsonObject
 
@@ -51,7 +51,7 @@ def list_command(session: Session) -> None:
     async def find(client: Client) -> list[Member]:
         return await client.members()
 
-    if session.form is Form.JSON:
+    if session.form is OutputFormat.JSON:
         print_json(session.run(call))
         return
     rows: list[tuple[object, ...]] = [
@@ -67,7 +67,7 @@ def list_command(session: Session) -> None:
         )
         for member in session.run(find)
     ]
-    if session.form is Form.RAW:
+    if session.form is OutputFormat.RAW:
         print_rows(rows)
     else:
         print_table(("name", "id", "role", "match", "lag", "healthy", "clients", "peers"), rows)
@@ -188,4 +188,4 @@ async def _resolve_id(client: Client, member: str) -> str:
 def _print_change(
     session: Session, call: Callable[[Client], Awaitable[JsonObject]], done: str
 ) -> None:
-    print_answer(session.form, session.run(call), done)
+    print_outcome(session.form, session.run(call), done)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import click
 from rich.cells import cell_len
 
-from raftkv.cli.common import CommandError, Form, is_terminal
+from raftkv.cli.common import CommandError, OutputFormat, is_terminal
 from raftkv.cli.escaping import escape, escape_json
 from raftkv.cli.streams import OutputError
 from raftkv.client import NO_LEASE, Item
@@ -102,20 +102,20 @@ def print_rows(rows: Iterable[Row]) -> None:
         click.echo("\t".join(one_line(cell, for_pipe=for_pipe) for cell in row).encode())
 
 
-def print_answer(form: Form, fields: object, message: str, *, pipe: object = None) -> None:
+def print_outcome(form: OutputFormat, fields: object, message: str, *, pipe: object = None) -> None:
     """Print the result of a write: ``fields`` as JSON, ``pipe`` as raw, or else ``message``.
 
     The write has succeeded, so a closed standard output is not an error.
     """
     try:
         match form:
-            case Form.JSON:
+            case OutputFormat.JSON:
                 print_json(fields)
-            case Form.RAW if isinstance(pipe, bytes):
+            case OutputFormat.RAW if isinstance(pipe, bytes):
                 print_raw(pipe)
-            case Form.RAW if pipe is not None:
+            case OutputFormat.RAW if pipe is not None:
                 click.echo(escape(str(pipe)) if is_terminal() else pipe)
-            case Form.TABLE if message:
+            case OutputFormat.TABLE if message:
                 click.echo(escape(message))
             case _:
                 pass
@@ -124,20 +124,24 @@ def print_answer(form: Form, fields: object, message: str, *, pipe: object = Non
             raise CommandError(f"the operation succeeded, but raftkv {error.message}") from None
 
 
-def print_listing(form: Form, fields: object, header: Sequence[str], rows: Sequence[Row]) -> None:
+def print_listing(
+    form: OutputFormat, fields: object, header: Sequence[str], rows: Sequence[Row]
+) -> None:
     """Print ``fields`` as JSON, or else ``rows``."""
     match form:
-        case Form.JSON:
+        case OutputFormat.JSON:
             print_json(fields)
-        case Form.RAW:
+        case OutputFormat.RAW:
             print_rows(rows)
-        case Form.TABLE:
+        case OutputFormat.TABLE:
             print_table(header, rows)
 
 
-def print_results(form: Form, fields: object, header: Sequence[str], rows: Sequence[Row]) -> None:
+def print_results(
+    form: OutputFormat, fields: object, header: Sequence[str], rows: Sequence[Row]
+) -> None:
     """Print like `print_listing`, but show a single row with one field per line."""
-    if form is Form.TABLE and len(rows) == 1:
+    if form is OutputFormat.TABLE and len(rows) == 1:
         print_fields(header, rows[0])
     else:
         print_listing(form, fields, header, rows)

@@ -9,8 +9,8 @@ from typing import Any, Final
 import click
 
 from raftkv.backup.errors import BackupError
-from raftkv.cli.common import CommandError, Form, Session
-from raftkv.cli.printing import print_answer, print_json_line, print_note
+from raftkv.cli.common import CommandError, OutputFormat, Session
+from raftkv.cli.printing import print_json_line, print_note, print_outcome
 
 report_option: Final = click.option(
     "--report",
@@ -41,8 +41,8 @@ def report_result(
 ) -> None:
     """Write a result to the report and print it: ``summary`` on a terminal, otherwise JSON."""
     write_report(report, result)
-    if session.form is Form.TABLE:
-        print_answer(session.form, result, summary)
+    if session.form is OutputFormat.TABLE:
+        print_outcome(session.form, result, summary)
     else:
         print_json_line(result)
 

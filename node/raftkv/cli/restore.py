@@ -23,8 +23,8 @@ from raftkv.backup.restore import (
 from raftkv.backup.source import Source, find_newer, open_file, open_source
 from raftkv.backup.times import format_time, parse_time
 from raftkv.cli.backup import access_wait_option, run_with_access
-from raftkv.cli.common import CommandError, Form, Session, client_options, note_unused
-from raftkv.cli.printing import print_answer, print_note
+from raftkv.cli.common import CommandError, OutputFormat, Session, client_options, note_unused
+from raftkv.cli.printing import print_note, print_outcome
 from raftkv.cli.progress import bar
 from raftkv.cli.report import report_option, report_result, reporting_errors
 from raftkv.client import Client, ClientError
@@ -131,7 +131,7 @@ def restore_command(
         f"{data}: member {restored.member.id:016x} ({name}) of new cluster {restored.cluster_id}, "
         f"{restored.keys} keys at revision {restored.revision}{origin}"
     )
-    print_answer(Form.TABLE, None, summary)
+    print_outcome(OutputFormat.TABLE, None, summary)
 
 
 def _restore_source(
@@ -292,7 +292,7 @@ def new_cluster_command(session: Session, *, data: Path) -> None:
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from None
     fields = {"cluster_id": cluster_id, "data": str(data)}
-    print_answer(session.form, fields, f"restart the node to create cluster {cluster_id}")
+    print_outcome(session.form, fields, f"restart the node to create cluster {cluster_id}")
 
 
 def _leader_of(session: Session, member_id: str) -> str | None:

@@ -5,7 +5,7 @@ from typing import Final, cast
 
 import click
 
-from raftkv.cli.common import CommandError, Form, Session, client_options
+from raftkv.cli.common import CommandError, OutputFormat, Session, client_options
 from raftkv.cli.printing import one_line, print_fields, print_json, print_rows, print_table
 from raftkv.client import Client, ClientError
 from raftkv.client.model import JsonObject
@@ -40,17 +40,17 @@ def status_command(session: Session) -> None:
     header = ("endpoint", *_COLUMNS.values())
     rows = [(status["endpoint"], *(status.get(name) for name in _COLUMNS)) for status in statuses]
     match session.form:
-        case Form.JSON:
+        case OutputFormat.JSON:
             print_json(statuses)
-        case Form.RAW:
+        case OutputFormat.RAW:
             print_rows(rows)
-        case Form.TABLE if len(statuses) > 1:
+        case OutputFormat.TABLE if len(statuses) > 1:
             print_table(header, list(map(_compact_row, rows, statuses)), gap=" ")
-        case Form.TABLE if "error" not in statuses[0]:
+        case OutputFormat.TABLE if "error" not in statuses[0]:
             print_fields(header, rows[0])
-        case Form.TABLE:
+        case OutputFormat.TABLE:
             pass  # the error is raised below
-    if session.form is not Form.JSON:
+    if session.form is not OutputFormat.JSON:
         for status in statuses:
             for warning in cast("list[str]", status.get("warnings", [])):
                 click.echo(one_line(f"Warning: {status['name']}: {warning}"), err=True)

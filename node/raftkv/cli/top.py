@@ -20,7 +20,7 @@ from raftkv.cli.cluster_view import (
 )
 from raftkv.cli.common import (
     CommandError,
-    Form,
+    OutputFormat,
     Session,
     client_options,
     is_terminal,
@@ -107,7 +107,7 @@ def top_command(session: Session, *, once: bool, interval_seconds: float) -> Non
     p          pause
     d          toggle dark mode
     """  # noqa: D301 - click needs a literal \b
-    if once or session.form is not Form.TABLE or not is_terminal():
+    if once or session.form is not OutputFormat.TABLE or not is_terminal():
         note_unused("when a single table is printed", "interval_seconds")
         _print_once(session)
         return
@@ -148,10 +148,10 @@ def _print_once(session: Session) -> None:
         raise CommandError(f"{sample.endpoint.origin()} is not in a cluster, or is still starting")
     rows = rows_of(sample.cluster)
     match session.form:
-        case Form.JSON:
+        case OutputFormat.JSON:
             print_json([row._asdict() for row in rows])
-        case Form.RAW:
+        case OutputFormat.RAW:
             print_rows([cells(row) for row in rows])
-        case Form.TABLE:
+        case OutputFormat.TABLE:
             click.echo(one_line(summary_of(sample.cluster, rows).text))
             print_table(HEADER, [cells(row) for row in rows])

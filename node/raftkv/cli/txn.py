@@ -4,9 +4,9 @@ from typing import BinaryIO
 
 import click
 
-from raftkv.cli.common import ConditionError, Form, Session, client_options, read_input
+from raftkv.cli.common import ConditionError, OutputFormat, Session, client_options, read_input
 from raftkv.cli.keys import WRITE_OPTIONS, with_options
-from raftkv.cli.printing import item_fields, one_line, print_answer, printable
+from raftkv.cli.printing import item_fields, one_line, print_outcome, printable
 from raftkv.cli.txn_script import parse_script
 from raftkv.client import Client, Fence, TxnResult
 from raftkv.client.txn import CounterResult, DeleteResult, GetResult, OpResult, PutResult
@@ -67,7 +67,7 @@ def txn_command(
         raise ConditionError("a comparison failed, so the `else` operations were applied")
 
 
-def _print_result(result: TxnResult, form: Form) -> None:
+def _print_result(result: TxnResult, form: OutputFormat) -> None:
     fields = {
         "succeeded": result.succeeded,
         "revision": result.revision,
@@ -78,7 +78,7 @@ def _print_result(result: TxnResult, form: Form) -> None:
     lines = [f"{status} at revision {result.revision}", *map(_describe, result.results)]
     items = [each.item for each in result.results if isinstance(each, GetResult)]
     values = b"".join((b"" if item is None else item.value) + b"\n" for item in items)
-    print_answer(form, fields, "\n  ".join(lines), pipe=values)
+    print_outcome(form, fields, "\n  ".join(lines), pipe=values)
 
 
 def _fields(result: OpResult) -> dict[str, object]:

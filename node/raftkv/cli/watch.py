@@ -4,7 +4,7 @@ from functools import partial
 
 import click
 
-from raftkv.cli.common import Form, Session, bytes_of, client_options, is_terminal
+from raftkv.cli.common import OutputFormat, Session, bytes_of, client_options, is_terminal
 from raftkv.cli.keys import key_or_prefix, prefix_option
 from raftkv.cli.printing import item_fields, one_line, print_json_line, text_fields
 from raftkv.client import Client, Event
@@ -59,7 +59,7 @@ def watch_command(
             prev=prev,
         )
         async with watched as watch:
-            if session.form is Form.TABLE:
+            if session.form is OutputFormat.TABLE:
                 click.echo(
                     f"watching from revision {watch.revision}; press Ctrl-C to stop", err=True
                 )
@@ -76,8 +76,8 @@ def watch_command(
         raise SystemExit(130) from None
 
 
-def _print_event(event: Event, form: Form, *, with_prev: bool) -> None:
-    if form is Form.JSON:
+def _print_event(event: Event, form: OutputFormat, *, with_prev: bool) -> None:
+    if form is OutputFormat.JSON:
         fields: dict[str, object] = {"event": event.kind, "revision": event.revision}
         item = event.item
         fields |= text_fields("key", event.key) if item is None else item_fields(item)
@@ -85,10 +85,10 @@ def _print_event(event: Event, form: Form, *, with_prev: bool) -> None:
             fields["prev"] = None if event.prev is None else item_fields(event.prev)
         print_json_line(fields)
         return
-    shown = partial(one_line, for_pipe=form is Form.RAW and not is_terminal())
+    shown = partial(one_line, for_pipe=form is OutputFormat.RAW and not is_terminal())
     line = f"{event.revision} {event.kind} {shown(event.key)}"
     if event.item is not None:
         line += f" = {shown(event.item.value)}"
     if with_prev and event.prev is not None:
         line += f" (previous: {shown(event.prev.value)})"
-    click.echo(line if form is Form.TABLE else line.encode())
+    click.echo(line if form is OutputFormat.TABLE else line.encode())
