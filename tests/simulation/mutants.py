@@ -436,7 +436,7 @@ def follower_authorizes_by_its_own_users() -> Iterator[None]:
 @contextmanager
 def write_overtakes_a_change_of_users() -> Iterator[None]:
     """The leader authorizes writes while a change of the users waits in its log."""
-    with patch.object(UserTracker, "has_pending", lambda *_: False):
+    with patch.object(UserTracker, "has_pending", lambda *_, **__: False):
         yield
 
 

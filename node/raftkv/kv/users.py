@@ -40,12 +40,8 @@ class Users(msgspec.Struct, frozen=True, array_like=True):
     users: dict[str, User] = msgspec.field(default_factory=dict)
     roles: dict[str, RolePermissions] = msgspec.field(default_factory=dict)
 
-    @property
-    def were_changed(self) -> bool:
-        """Whether the cluster has ever had a user or a role."""
-        return self.revision > 1 or self.are_needed
 
-
+#: Of a cluster that has never had a user or a role. The hot path compares it by identity.
 NO_USERS: Final = Users()
 
 # Each step doubles the time of a login; this one takes several seconds. etcd's default is 10.

@@ -18,10 +18,10 @@ from typing import Final
 
 from raftkv.kv.commands import changes_users
 from raftkv.kv.store import Store
-from raftkv.kv.users import Users
+from raftkv.kv.users import NO_USERS, Users
 from raftkv.node.messages import Failure
-from raftkv.raft import EntryType, RawNode
-from raftkv.raft.messages import EntryId
+from raftkv.raft import EntryType, RawNode, Role
+from raftkv.raft.messages import EntryId, Term
 
 #: Returns why the given users do not allow a request, or None if they do. Must not raise.
 Authorize = Callable[[Users], Failure | None]
@@ -35,7 +35,7 @@ _SCAN_BYTES_MAX: Final = 1 << 20
 
 def refusal_of(authorize: Authorize | None, users: Users) -> Failure | None:
     """Return why ``users`` do not allow a request, or None."""
-    return authorize(users) if authorize is not None and users.were_changed else None
+    return authorize(users) if authorize is not None and users is not NO_USERS else None
 
 
 class UserTracker:
@@ -48,20 +48,21 @@ class UserTracker:
         self._last_change = 0  # index of the last `ChangeUsers` up to `_scanned`
         #: Whether this process started with an empty log.
         self.is_joining = False
+        #: A term in which this node leads and has applied every change of the users in its log.
+        #: Only its own proposals can add one, so until then the log needs no scan.
+        self.settled_term: Term | None = None
 
     def tick(self) -> None:
         """Count down the grace period."""
         self._grace_ticks -= 1
 
-    def proposed(self, entry: EntryId, *, is_change: bool) -> None:
-        """Record an entry that this leader has proposed, so that it need not be scanned."""
-        if entry.index == self._scanned.index + 1:
-            self._scanned = entry
-            if is_change:
-                self._last_change = entry.index
+    def has_pending(self, raft: RawNode, store: Store, *, is_strict: bool = True) -> bool:
+        """Return whether an unapplied entry changes the users.
 
-    def has_pending(self, raft: RawNode, store: Store) -> bool:
-        """Return whether an unapplied entry changes the users, or may do so."""
+        ``is_strict``: also return True while part of the log is still to be scanned.
+        """
+        if raft.term == self.settled_term:
+            return False
         log, applied = raft.log, store.applied_index
         if applied + 1 < log.first_index:
             return True  # a snapshot is being installed
@@ -75,7 +76,12 @@ class UserTracker:
                 if entry.type is EntryType.NORMAL and changes_users(entry.data):
                     self._last_change = entry.index
                 self._scanned = EntryId(index=entry.index, term=entry.term)
-        return self._last_change > applied or self._scanned.index < log.last_index
+        is_complete = self._scanned.index >= log.last_index
+        if self._last_change > applied:
+            return True
+        if is_complete and raft.role.kind is Role.LEADER:
+            self.settled_term = raft.term
+        return is_strict and not is_complete
 
     def are_known(self, raft: RawNode, store: Store, *, is_caught_up: bool) -> bool:
         """Return whether the store's users are as current as this node can know without a quorum.
@@ -87,4 +93,5 @@ class UserTracker:
             self.is_joining or raft.leader_id is not None or self._grace_ticks > 0
         ):
             return False
-        return not self.has_pending(raft, store)
+        # Once caught up, a stream of large writes must not starve local reads.
+        return not self.has_pending(raft, store, is_strict=not is_caught_up)

@@ -204,7 +204,11 @@ class Node:
 
     def _users_in_force(self) -> Users | None:
         core = self.core
-        if core is None or self.writes.user_tracker.has_pending(core.raft, core.store):
+        if core is None:
+            return None
+        # A follower need not be sure: the leader checks the revision of what it forwards.
+        is_leader = core.raft.role.kind is Role.LEADER
+        if self.writes.user_tracker.has_pending(core.raft, core.store, is_strict=is_leader):
             return None
         return core.store.users
 

@@ -19,6 +19,7 @@ from raftkv.kv.listing import HeldLock, find_lease, find_lock, list_leases, list
 from raftkv.kv.ranges import Page, Range, read_range
 from raftkv.kv.records import Lease
 from raftkv.kv.store import RevisionCompacted, Store
+from raftkv.kv.users import NO_USERS
 from raftkv.node.authorization import refusal_of
 from raftkv.node.events import (
     Consistency,
@@ -176,7 +177,7 @@ class Reads:
         ready = self.take_ready(store.applied_index, store.revision)
         if ready:
             found = run_queries(store, [request.query for request in ready])
-            has_users = users.were_changed
+            has_users = users is not NO_USERS
             for request, result in zip(ready, found, strict=False):
                 refusal = refusal_of(request.authorize, users) if has_users else None
                 self._settle(request, refusal or result)

@@ -36,6 +36,7 @@ from raftkv.kv.listing import find_lock
 from raftkv.kv.outcomes import Replayed, decode_outcome, encode_outcome
 from raftkv.kv.records import Lock
 from raftkv.kv.store import AppliedEntry, Store
+from raftkv.kv.users import NO_USERS
 from raftkv.node.authorization import UserTracker, refusal_of
 from raftkv.node.events import (
     LockRequest,
@@ -268,7 +269,10 @@ class Writes:
         """Propose one entry of chores and held writes. Return whether another may follow now."""
         batch: list[PendingWrite] = []
         if self.pending.held:
-            self.awaits_users = self.user_tracker.has_pending(raft, store)
+            tracker = self.user_tracker
+            self.awaits_users = raft.term != tracker.settled_term and tracker.has_pending(
+                raft, store
+            )
             if not self.awaits_users:
                 batch = self._take_authorized(store)
         batch, waiting = self._admit(store, batch) if batch else ([], [])
@@ -289,8 +293,8 @@ class Writes:
         self.pending.propose(entry, batch, len(chores.commands), size_bytes)
         self.upkeep.proposed(chores, entry.index)
         # `ChangeUsers` never shares a batch with another write: see `effort_of`.
-        is_change = len(batch) == 1 and is_change_of_users(batch[0].command)
-        self.user_tracker.proposed(entry, is_change=is_change)
+        if len(batch) == 1 and is_change_of_users(batch[0].command):
+            self.user_tracker.settled_term = None
         return not (waiting or self.awaits_users)
 
     def _admit(
@@ -335,7 +339,7 @@ class Writes:
         """Take the next batch, and return those of its writes that the store's users allow."""
         settings, users = self._settings, store.users
         batch = self.pending.take_batch(settings.batch_commands_max, settings.batch_bytes_max)
-        if not users.were_changed:
+        if users is NO_USERS:
             return batch
         allowed = []
         for write in batch:

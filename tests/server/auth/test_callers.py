@@ -5,8 +5,10 @@ import hashlib
 import pytest
 
 from raftkv.kv.users import Permission, User, Users, decode_users, encode_users
-from raftkv.server.auth.access import ReadRange, allows
+from raftkv.server.auth.access import AccessRole, Grant, Principal, ReadRange, allows
+from raftkv.server.auth.access_file import AccessRules
 from raftkv.server.auth.callers import Callers
+from raftkv.server.auth.tokens import Tokens
 from raftkv.server.auth.users import check_password, grants_of, issue_token
 from tests.server.auth.test_every_call import PROOF, USER
 
@@ -61,3 +63,19 @@ def test_bcrypt_user_fails_closed_on_a_version_without_bcrypt():
 def test_permission_on_all_keys_covers_the_empty_prefix():
     users = Users(2, True, {"ann": User(("r",))}, {"r": (Permission(b"\0", None, True, False),)})
     assert allows(grants_of(users, "ann"), ReadRange(b"", None))
+
+
+def test_access_file_grants_rights_to_a_certificate():
+    tokens, grants = Tokens(None), (Grant(AccessRole.READ, b"a/"),)
+    callers, admin = Callers(tokens), Callers(tokens, is_admin_port=True)
+    assert callers.is_open
+    rules = AccessRules(needs_token=True, by_subject={"cn:app": grants}, client_authorities="PEM")
+    tokens.set_rules(rules)
+    assert not callers.is_open
+    for users in (Users(), USERS):
+        assert callers.identify((), "app", 0, users) == Principal("cn:app", grants)
+        assert not admin.identify((), "app", 0, users).grants
+    assert callers.identify((), "ann", 0, USERS).user == "ann"
+    assert callers.identify((), "ann", 0).problem.kind.status == 403
+    tokens.set_rules(AccessRules(needs_token=True))
+    assert callers.identify((), "app", 0).problem.kind.status == 401

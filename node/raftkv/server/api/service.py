@@ -26,7 +26,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.kv.ranges import Page, Range
-from raftkv.kv.users import Users
+from raftkv.kv.users import NO_USERS, Users
 from raftkv.node.events import (
     BackupEndRequest,
     BackupOpened,
@@ -404,7 +404,7 @@ class Service:
         driver = self.driver
         status = driver.status()
         has_leader, is_behind = status.leader is not None, not status.caught_up
-        has_users = users is not None and users.were_changed
+        has_users = users is not None and users is not NO_USERS
         if driver.users is users and (
             (has_leader or is_behind) if has_users else (has_leader and is_behind)
         ):

@@ -238,7 +238,7 @@ class Caller:
 
     def _authorize(self, users: Users) -> Failure | None:
         if self.identify is None:
-            return Failure(FailureCode.UNAUTHENTICATED, USER_NEEDED) if users.are_needed else None
+            return _authorize_anonymous(users)
         principal = self.identify(users)
         self.who = principal.name or self.who
         problem = principal.problem
@@ -250,8 +250,16 @@ class Caller:
         return Failure(code, problem.detail)
 
 
+def _authorize_anonymous(users: Users) -> Failure | None:
+    return Failure(FailureCode.UNAUTHENTICATED, USER_NEEDED) if users.are_needed else None
+
+
+class _Anonymous(Caller):
+    authorize = staticmethod(_authorize_anonymous)  # saves a call on the fast path
+
+
 #: Shared by requests without credentials. It allows nothing once users are enabled.
-ANONYMOUS: Final = Caller()
+ANONYMOUS: Final[Caller] = _Anonymous()
 #: For the node's own requests, and for later pages of a read that was authorized.
 NODE: Final = Caller(is_exempt=True)
 

@@ -7,6 +7,7 @@
      "restorer": "system:serviceaccount:shop:demo-node",
      "backups": "system:serviceaccount:shop:demo-node",
      "grants": [{"subject": "system:serviceaccount:shop:checkout", "role": "write", "prefix": "a/"},
+                {"subject": "cn:COMMON-NAME", "role": "read"},
                 {"sha256": "9f86...", "role": "read"}]}
 
 Unknown fields are ignored for forward compatibility, unless they look like a typo of a known one.

@@ -53,15 +53,19 @@ class Callers:
         self._cached_for = NO_USERS
         self._by_token: dict[str, tuple[Principal, int | None]] = {}
         self._by_name: dict[str, Principal] = {}
+        #: Whether the listener currently requires no credentials.
+        self.is_open = False
+        self._refresh()
+        if tokens is not None:
+            tokens.on_change.append(self._refresh)
 
     def set_users(self, users: Users) -> None:
         """Authenticate against ``users`` from now on."""
         self.users = users
+        self._refresh()
 
-    @property
-    def is_open(self) -> bool:
-        """Whether the listener currently requires no credentials."""
-        return not self.users.are_needed and (self._tokens is None or not self._needs_token())
+    def _refresh(self) -> None:
+        self.is_open = not (self.users.are_needed or self._needs_token())
 
     def _needs_token(self) -> bool:
         tokens = self._tokens
@@ -88,8 +92,8 @@ class Callers:
         if not (users.are_needed or self._needs_token()):
             return _ANYONE
         if not lines:
-            if users.are_needed and common_name is not None:
-                return self._user(users, common_name)
+            if common_name is not None and (principal := self._of_certificate(users, common_name)):
+                return principal
             return unauthenticated(USER_NEEDED if users.are_needed else TOKEN_NEEDED)
         match = _TOKEN.fullmatch(lines[0])
         if len(lines) > 1 or match is None or len(match[1]) > TOKEN_BYTES_MAX:
@@ -105,6 +109,15 @@ class Callers:
         """Return a token for a user who has logged in."""
         issued_at = None if self._token_ttl_seconds is None else int(self._clock() * 1000)
         return issue_token(name, users.users[name], proof, issued_at)
+
+    def _of_certificate(self, users: Users, common_name: str) -> Principal | None:
+        """Prefer a grant in the access file, which does not depend on replicated state."""
+        listed = None
+        if self._tokens is not None and not self._is_admin_port:
+            listed = self._tokens.identify_certificate(common_name)
+        if users.are_needed and (listed is None or listed.problem is not None):
+            return self._user(users, common_name)
+        return listed
 
     def _user_of_token(self, users: Users, token: str, now: float) -> Principal | None:
         self._check_cache(users)

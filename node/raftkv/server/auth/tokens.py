@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused
+from raftkv.server.api.problems import FORBIDDEN, UNAUTHENTICATED, ApiProblem, Refused, quoted
 from raftkv.server.auth.access import EVERYTHING, AccessRole, Grant, Principal
 from raftkv.server.auth.access_file import AccessRules, Step
 from raftkv.text_files import decode_text
@@ -93,6 +93,8 @@ class Tokens:
         self._clock = clock
         self._file_grants: dict[bytes, Grants] = {}
         self._rules = AccessRules()
+        #: Called after the rules have changed.
+        self.on_change: list[Callable[[], None]] = []
         self._accounts: ServiceAccounts | None = None
         self._holders: dict[bytes, Holder] = {}  # verified ServiceAccount tokens, by digest
         self._grants: dict[bytes, Grants] = {}  # all sources merged, by digest
@@ -123,6 +125,8 @@ class Tokens:
         }
         self._rules, self._accounts = rules, accounts
         self._merge()
+        for notify in self.on_change:
+            notify()
 
     def evict_expired(self) -> None:
         """Evict expired ServiceAccount tokens. Call it every second."""
@@ -179,6 +183,16 @@ class Tokens:
             detail = f"{subject} has no grant in this cluster"
             return Principal(name, problem=ApiProblem(FORBIDDEN, detail))
         return Principal(name, grants)
+
+    def identify_certificate(self, common_name: str) -> Principal | None:
+        """Return the grants of the subject ``cn:NAME``, or None if it needs a token."""
+        subject = f"cn:{common_name}"
+        if grants := self._rules.by_subject.get(subject):
+            return Principal(subject, grants)
+        if self._rules.client_authorities is None:
+            return None
+        detail = f"{quoted(subject)} has no grant in this cluster"
+        return Principal(subject, problem=ApiProblem(FORBIDDEN, detail))
 
     def _verify(self, token: str, digest: bytes) -> None:
         """Verify a ServiceAccount token and cache the result. Raise Refused if it is not valid."""
