@@ -1,4 +1,4 @@
-"""Every call with and without a token: who is let in, and what a refusal tells."""
+"""The HTTP API with a token file: which requests are allowed, and what a refusal reveals."""
 
 import base64
 import hashlib
@@ -47,7 +47,7 @@ def _txn(**lists: list[dict[str, Any]]) -> bytes:
 
 
 class Call(NamedTuple):
-    """A request, and which of the tokens above may make it. All touch `SECRET_KEY` or ``app/``."""
+    """A request for keys below ``app/``, and the tokens that may send it."""
 
     method: str
     target: str
@@ -92,7 +92,7 @@ CALLS = (
     Call("GET", "/v1/kv?prefix=app/&count_only=true", READERS),
     Call("GET", "/v1/kv?start=app/&end=app0", READERS),
     Call("GET", "/v1/kv?prefix=app/", READERS, headers=(("Accept", "application/x-ndjson"),)),
-    # Reaching beyond the prefix is refused, not cut short.
+    # A range that exceeds the prefix is refused, not shortened.
     Call("GET", "/v1/kv", "anybody boss"),
     Call("GET", "/v1/kv?prefix=app", "anybody boss"),
     Call("GET", "/v1/kv?start=app/&end=app1", "anybody boss"),
@@ -111,7 +111,7 @@ CALLS = (
     Call("POST", "/v1/txn", WRITERS, _txn(compare=[_COMPARE], success=[_PUT], failure=[_GET])),
     Call("POST", "/v1/txn", WRITERS, _txn(success=[_GET], failure=[_PUT])),
     Call("POST", "/v1/txn", WRITERS, _txn(success=[_REMOVE | {"prefix": "app/"}])),
-    # Each of its parts is looked at: also in the list that is not done.
+    # Every operation is checked, including those of the branch that does not run.
     Call("POST", "/v1/txn", BEYOND, _txn(compare=[_COMPARE | {"key": "b"}], success=[_GET])),
     Call("POST", "/v1/txn", BEYOND, _txn(success=[_GET], failure=[_GET | {"key": "b"}])),
     Call("POST", "/v1/txn", BEYOND, _txn(success=[_REMOVE | {"prefix": "app"}])),
@@ -179,7 +179,7 @@ async def ask(served: Served, call: Call, *lines: str) -> Answer:
 
 
 def what_was_asked(driver: FakeDriver) -> tuple[object, ...]:
-    # Whose a lease is can be known only by looking at its keys.
+    # Authorizing access to a lease requires reading its keys.
     queries = [query for query in driver.queries if not isinstance(query, GetLease)]
     return (
         *driver.commands, *queries, *driver.bootstraps, *driver.drains, *driver.changes,
@@ -187,8 +187,8 @@ def what_was_asked(driver: FakeDriver) -> tuple[object, ...]:
     )  # fmt: skip
 
 
-def test_every_route_is_in_the_table_above() -> None:
-    """Whoever adds a route adds a call of it to `CALLS`, and says who may make it."""
+def test_every_route_has_a_test_case() -> None:
+    """A new route needs an entry in `CALLS`."""
     everywhere = Listener.CLIENT | Listener.ADMIN | Listener.METRICS
     called: list[Route] = [
         match_route(call.method, call.target.partition("?")[0], everywhere)[0] for call in CALLS
@@ -197,8 +197,8 @@ def test_every_route_is_in_the_table_above() -> None:
 
 
 @pytest.mark.parametrize("call", CALLS, ids=lambda call: f"{call.method} {call.target}")
-async def test_a_token_does_what_its_grants_say(tokens: Tokens, call: Call) -> None:
-    """Whatever is not allowed asks nothing of the node and names no key."""
+async def test_token_is_limited_to_its_grants(tokens: Tokens, call: Call) -> None:
+    """A refused request does not reach the node, and its response names no key."""
     for name in GRANTS:
         async with guarded(tokens) as served:
             answer = await ask(served, call, f"Bearer {name}")
@@ -215,7 +215,7 @@ async def test_a_token_does_what_its_grants_say(tokens: Tokens, call: Call) -> N
 
 
 @pytest.mark.parametrize("call", CALLS, ids=lambda call: f"{call.method} {call.target}")
-async def test_without_a_token_nothing_is_done(tokens: Tokens, call: Call) -> None:
+async def test_request_without_a_token_has_no_effect(tokens: Tokens, call: Call) -> None:
     async with guarded(tokens) as served:
         for lines in ((), ("Bearer no-such-token",)):
             answer = await ask(served, call, *lines)
@@ -228,7 +228,7 @@ async def test_without_a_token_nothing_is_done(tokens: Tokens, call: Call) -> No
 
 
 @pytest.mark.parametrize("size", [4097, 8000, 9000, 65_536, 200_000])
-async def test_a_token_without_end_is_401(tokens: Tokens, size: int) -> None:
+async def test_oversized_token_is_401(tokens: Tokens, size: int) -> None:
     async with guarded(tokens) as served:
         answer = await ask(served, CALLS[0], "Bearer " + "a" * size)
     assert (answer.status, answer.code()) == (401, "unauthenticated")
@@ -248,8 +248,7 @@ async def test_probes_need_no_token(tokens: Tokens) -> None:
             assert (await served.ask("GET", path)).status == 200
 
 
-async def test_metrics_need_a_token_but_on_their_own_listener(tokens: Tokens) -> None:
-    """Which `raftkv.server.process` opens without tokens, and which serves nothing else."""
+async def test_metrics_need_a_token_except_on_the_metrics_listener(tokens: Tokens) -> None:
     for listener in (Listener.CLIENT, Listener.ADMIN):
         async with guarded(tokens, listener) as served:
             assert (await served.ask("GET", "/metrics")).status == 401
@@ -260,7 +259,7 @@ async def test_metrics_need_a_token_but_on_their_own_listener(tokens: Tokens) ->
         assert (await served.ask("GET", "/debug")).status == 404
 
 
-async def test_a_refusal_is_the_same_whether_the_key_exists(tokens: Tokens) -> None:
+async def test_refusal_does_not_reveal_whether_the_key_exists(tokens: Tokens) -> None:
     async with guarded(tokens) as served:
         answers = [
             await served.ask(method, target, headers={"Authorization": "Bearer foreign"})
@@ -272,14 +271,14 @@ async def test_a_refusal_is_the_same_whether_the_key_exists(tokens: Tokens) -> N
         assert "ETag" not in there.headers
 
 
-async def test_an_unknown_path_tells_nothing(tokens: Tokens) -> None:
+async def test_unknown_path_reveals_nothing(tokens: Tokens) -> None:
     async with guarded(tokens) as served:
         assert (await served.ask("GET", "/v1/nothing")).status == 404
         assert (await served.ask("PATCH", _KEY)).status == 405
 
 
-async def test_the_leaders_address_comes_from_its_settings(tokens: Tokens) -> None:
-    """Never from what a client or a proxy says that it is called."""
+async def test_redirect_uses_the_configured_address_of_the_leader(tokens: Tokens) -> None:
+    """Host headers from a client or proxy must not influence it."""
     async with guarded(tokens) as served:
         served.driver.change(leader=LEADER_ID)
         for name in (
@@ -294,13 +293,13 @@ async def test_the_leaders_address_comes_from_its_settings(tokens: Tokens) -> No
             answer = await served.ask("PUT", _KEY + "?redirect=true", body=b"v", headers=[*lines])
             assert answer.status == 307
             assert answer.headers["Location"] == f"http://n2:7400{_KEY}?redirect=true"
-            # Who may not write is not told where the leader is.
+            # The leader's address is not revealed without write access.
             lines = (("Authorization", "Bearer foreign"), (name, value))
             answer = await served.ask("PUT", _KEY + "?redirect=true", body=b"v", headers=[*lines])
             assert (answer.status, answer.headers.get("Location")) == (403, None)
 
 
-async def test_a_revoked_token_is_refused_at_once(tokens: Tokens) -> None:
+async def test_revoked_token_is_refused_immediately(tokens: Tokens) -> None:
     async with guarded(tokens) as served:
         assert (await ask(served, CALLS[0], "Bearer reader")).status == 200
         kept = [line for line in tokens.path.read_text().splitlines() if "read" not in line]
@@ -310,10 +309,9 @@ async def test_a_revoked_token_is_refused_at_once(tokens: Tokens) -> None:
         assert (await ask(served, CALLS[0], "Bearer writer")).status == 200
 
 
-async def test_a_call_that_does_not_ask_who_may_make_it_fails(
+async def test_handler_without_an_authorization_check_fails_closed(
     tokens: Tokens, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A call that is added without a check is closed to everybody, not open."""
     monkeypatch.setattr(keys, "ReadKey", lambda _: None)
     monkeypatch.setattr(Request, "must_be_allowed", lambda *_: None)
     async with guarded(tokens) as served:
@@ -322,7 +320,7 @@ async def test_a_call_that_does_not_ask_who_may_make_it_fails(
     assert b"secret" not in answer.body
 
 
-async def test_a_watch_of_a_revoked_token_ends(
+async def test_watch_ends_when_its_token_is_revoked(
     tokens: Tokens, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watches, "LOOK_SECONDS", 0.01)
@@ -346,7 +344,7 @@ async def test_a_watch_of_a_revoked_token_ends(
         ("boss", "/v1/backup", "", "*/*"),
     ],
 )
-async def test_a_long_answer_to_a_revoked_token_breaks_off(
+async def test_streamed_response_is_aborted_when_its_token_is_revoked(
     tokens: Tokens, name: str, path: str, query: str, accept: str
 ) -> None:
     async def no_body(_: int) -> bytes:
@@ -370,7 +368,7 @@ async def test_a_long_answer_to_a_revoked_token_breaks_off(
         await anext(stream)
 
 
-async def test_lists_show_what_the_token_may_read(tokens: Tokens) -> None:
+async def test_lists_show_only_readable_entries(tokens: Tokens) -> None:
     async with guarded(tokens) as served:
         for name, is_shown in (("reader", True), ("boss", True), ("foreign", False)):
             bearer = {"Authorization": f"Bearer {name}"}
@@ -380,7 +378,7 @@ async def test_lists_show_what_the_token_may_read(tokens: Tokens) -> None:
             assert [lock["name"] for lock in locks] == ["app/secret-lock"] * is_shown
 
 
-async def test_a_lease_that_gets_a_foreign_key_meanwhile_is_not_revoked(
+async def test_lease_is_not_revoked_if_a_foreign_key_was_attached_concurrently(
     tokens: Tokens,
 ) -> None:
     async with guarded(tokens) as served:
@@ -392,7 +390,7 @@ async def test_a_lease_that_gets_a_foreign_key_meanwhile_is_not_revoked(
         assert b"app/secret-leased" in served.driver.items
 
 
-async def test_the_cursor_of_a_list_names_no_lock_beyond_the_grants(tokens: Tokens) -> None:
+async def test_list_cursor_reveals_no_unreadable_lock(tokens: Tokens) -> None:
     names = [b"aaa", b"app/1", b"app/2", b"b/secret", b"other", b"other/", b"other/x", b"zz/secret"]
     async with guarded(tokens) as served:
         served.driver.apply(
