@@ -15,8 +15,10 @@ import pytest
 import pytest_asyncio
 
 from raftkv.backup import etcd_snapshot
+from raftkv.backup.bucket import Bucket
 from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.kv.store import Store
+from tests.cli.test_backup_run import bucket  # noqa: F401 - a fixture
 from tests.kv.support import counted_bytes
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.ports import free_port
@@ -150,6 +152,15 @@ async def test_a_snapshot_that_cannot_be_imported_is_refused(etcd: str, tmp_path
         refused = restore(file, data)
         assert (refused.exit_code, data.exists()) == (1, False)
         assert reason in refused.stderr
+
+
+async def test_a_snapshot_is_read_from_a_bucket(etcd: str, bucket: str, tmp_path: Path) -> None:  # noqa: F811
+    fill(etcd)
+    file = tmp_path / "snapshot.db"
+    etcdctl(etcd, "snapshot", "save", str(file))
+    Bucket(bucket).put("snapshot.db", BytesIO(file.read_bytes()))
+    done = restore(f"{bucket}/snapshot.db", tmp_path / "new")
+    assert f"{everything(etcd)['count']} keys" in done.stdout
 
 
 async def test_make_mirror_copies_the_keys_back_to_etcd(etcd: str, tmp_path: Path) -> None:

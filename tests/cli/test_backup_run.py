@@ -4,6 +4,8 @@ import base64
 import json
 import os
 import re
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,6 +13,7 @@ from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from io import BytesIO
 from pathlib import Path
+from random import Random
 from socket import socket
 from threading import Thread
 from typing import Any, cast
@@ -21,6 +24,7 @@ import pytest
 from click.testing import CliRunner, Result
 from moto.server import DomainDispatcherApplication, ThreadedMotoServer
 
+from raftkv.backup.bucket import Bucket
 from raftkv.backup.repository import Repository
 from raftkv.backup.times import parse_time
 from raftkv.cli.main import main
@@ -622,3 +626,33 @@ def test_a_put_whose_response_was_lost_is_repeated(
     monkeypatch.setattr(DomainDispatcherApplication, "__call__", flaky)
     assert run(bucket)["keys"] == KEYS
     assert len(stored) == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_a_multipart_upload_to_a_locked_bucket(
+    bucket: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_refused: bool
+) -> None:
+    """In its own process, to check that a failed upload does not abort the interpreter."""
+    serve, file = DomainDispatcherApplication.__call__, tmp_path / "large"
+    file.write_bytes(Random(1).randbytes(20 << 20))
+
+    def locked(application, environ, start_response):
+        has_checksum = "HTTP_X_AMZ_CHECKSUM_SHA256" in environ
+        is_second = "partNumber=2" in environ["QUERY_STRING"]
+        if environ["REQUEST_METHOD"] != "PUT" or (has_checksum and not (is_refused and is_second)):
+            return serve(application, environ, start_response)
+        environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"]))
+        start_response("400 Bad Request", [])
+        message = "Full" if has_checksum else "Content-MD5 is required"
+        return [f"<Error><Code>Refused</Code><Message>{message}</Message></Error>".encode()]
+
+    monkeypatch.setattr(DomainDispatcherApplication, "__call__", locked)
+    script = f"from {Bucket.__module__} import Bucket\n"
+    script += f"Bucket({bucket!r}).put('f', open({str(file)!r}, 'rb'))"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False)
+    assert done.returncode == is_refused, done.stderr
+    if is_refused:
+        assert done.stderr.endswith(b"Refused: Full\n")
+    else:
+        assert Repository(bucket).read("f") == file.read_bytes()

@@ -123,11 +123,12 @@ def seen_at(archive: Path) -> dict[int, list[int]]:
     times: dict[int, list[int]] = {}
     for found in store.scan()[1]:
         (segment,) = read_segments(BytesIO(store.read(found.path)))
-        for revision in () if found.is_late else segment.revisions:
+        for revision in () if found.is_late or found.is_partial else segment.revisions:
             times.setdefault(revision.number, []).append(revision.at_ms)
     return times
 
 
+@pytest.mark.long
 async def test_any_listed_time_can_be_restored(tmp_path: Path) -> None:
     """Archivers start, stop, overlap and are killed."""
     archive, random = tmp_path / "archive", Random(7)

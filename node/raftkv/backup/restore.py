@@ -11,9 +11,11 @@ crash leaves either the old member with the request or the new one.
 """
 
 import fcntl
+import io
 import logging
 import os
 import shutil
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
@@ -136,7 +138,7 @@ def restore_file(
     with ExitStack() as stack:
         loader: Loader
         if etcd_snapshot.is_snapshot(source):
-            loader = partial(_load_etcd, source)
+            loader = partial(_load_etcd, source, data)
         else:
             info = read_info(source)
             advance = stack.enter_context(progress("restore", info.size_bytes))
@@ -262,9 +264,19 @@ def load_backup(
     return install.finish(), info.meta.cluster_id
 
 
-def _load_etcd(source: BinaryIO, _disk: Disk, engines: EngineFactory) -> tuple[Engine, str]:
+def _load_etcd(
+    source: BinaryIO, data: Path, _disk: Disk, engines: EngineFactory
+) -> tuple[Engine, str]:
     engine = engines.rebuild("an etcd snapshot is being restored")
-    etcd_snapshot.load(source, engine)
+    try:
+        source.fileno()
+    except io.UnsupportedOperation:  # in a bucket, where reading page by page would be too slow
+        with tempfile.TemporaryFile(dir=data) as copy:
+            source.seek(0)
+            shutil.copyfileobj(source, copy, _CHUNK_BYTES)
+            etcd_snapshot.load(copy, engine)
+    else:
+        etcd_snapshot.load(source, engine)
     return engine, etcd_snapshot.name_of(source)
 
 
