@@ -268,7 +268,7 @@ async def test_service_account_tokens_work_on_both_ports(tmp_path: Path) -> None
         assert ask(f"{secure}/v1/kv/a/b", CHECKOUT, *put) == 200
         assert ask(f"{secure}/v1/kv/b", CHECKOUT, *put) == 403
         assert ask(f"{secure}/v1/kv/a/b", CHECKOUT, *put, audience="raftkv.io/shop/other") == 401
-        assert f"audience {AUDIENCE}" in (tmp_path / "answer").read_text()
+        assert f"audience must be {AUDIENCE}" in (tmp_path / "answer").read_text()
         assert ask(f"{secure}/v1/kv/a/b", CHECKOUT, *put, seconds=-100) == 401
         assert ask(f"{secure}/v1/kv/a/b", "system:serviceaccount:shop:spy", *put) == 403
         status = await cluster.status(node)
@@ -278,7 +278,7 @@ async def test_service_account_tokens_work_on_both_ports(tmp_path: Path) -> None
         plain = f"{node.url}/v1/kv/a/b"
 
         async def told() -> bool | None:
-            return "this port takes https alone" in curl(*put, plain) or None
+            return "https://" in curl(*put, plain) or None
 
         await wait_until("plain text is refused", told, 10)
         assert ask(f"{secure}/v1/kv/a/b", None, *put) == 200

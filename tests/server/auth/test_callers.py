@@ -10,6 +10,7 @@ from raftkv.server.auth.access_file import AccessRules
 from raftkv.server.auth.callers import Callers
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.auth.users import check_password, grants_of, issue_token
+from raftkv.server.settings import Flags, SettingsError, resolve
 from tests.server.auth.test_every_call import PROOF, USER
 
 USERS = Users(2, True, {"ann": USER})
@@ -79,3 +80,15 @@ def test_access_file_grants_rights_to_a_certificate():
     assert callers.identify((), "ann", 0).problem.kind.status == 403
     tokens.set_rules(AccessRules(needs_token=True))
     assert callers.identify((), "app", 0).problem.kind.status == 401
+
+
+@pytest.mark.parametrize(("text", "seconds"), [(None, None), ("300", 300), ("1.5h", 5400)])
+def test_lifetime_setting_reaches_the_listeners(tmp_path, text, seconds):
+    settings = resolve(Flags(data=tmp_path, auth_token_ttl=text), "host")
+    assert settings.api_settings().token_ttl_seconds == seconds
+
+
+@pytest.mark.parametrize("text", ["0", "500ms", "-1s", "soon"])
+def test_invalid_lifetime_is_rejected(tmp_path, text):
+    with pytest.raises(SettingsError, match="--auth-token-ttl"):
+        resolve(Flags(data=tmp_path, auth_token_ttl=text), "host")
