@@ -55,6 +55,15 @@ async def test_member_moves_to_another_peer_address(tmp_path: Path) -> None:
         await wait_until("the moved member writes", write, 30)
 
 
+async def test_leader_hands_over_before_it_is_removed(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.wait_leader()
+        other = next(node for node in cluster.nodes if node is not leader)
+        member = (await post(leader, "maintenance/status"))["header"]["member_id"]
+        remaining = (await post(other, "cluster/member/remove", ID=member))["members"]
+        assert {each["name"] for each in remaining} == {"n1", "n2", "n3"} - {leader.name}
+
+
 async def test_one_stream_renews_twenty_thousand_times(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.wait_leader()

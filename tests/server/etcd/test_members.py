@@ -99,3 +99,8 @@ async def test_update_changes_the_peer_address(client):
     request.peerURLs[0] = "http://n1:7401"
     with pytest.raises(RpcError, match="Peer URLs already exists"):
         await client.call("Cluster/MemberUpdate", request)
+    with pytest.raises(RpcError, match="another member"):
+        await client.call(
+            "Cluster/MemberUpdate", rpc.MemberUpdateRequest(ID=NODE_ID, peerURLs=["http://x:1"])
+        )
+    assert len(client.driver.changes) == 1

@@ -81,6 +81,9 @@ MEMBER_EXISTS: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: member I
 MEMBER_URL_EXISTS: Final = RpcStatus(
     Code.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists"
 )
+UPDATE_OF_SELF: Final = RpcStatus(
+    Code.FAILED_PRECONDITION, "etcdserver: send the new address of a member to another member"
+)
 BAD_MEMBER_URLS: Final = RpcStatus(
     Code.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid"
 )

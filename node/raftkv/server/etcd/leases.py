@@ -14,9 +14,10 @@ from raftkv.kv.commands import (
     EtcdGrantNegative,
     KeepLeaseAlive,
     RevokeLease,
+    encode_command,
 )
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
-from raftkv.node.events import GetLease, LeaseFound, LeasesFound, ListLeases
+from raftkv.node.events import GetLease, LeaseFound, LeasesFound, ListLeases, Result
 from raftkv.server.api.problems import LEASE_NOT_FOUND, OVERLOADED, UNKNOWN, Refused
 from raftkv.server.api.service import LINEARIZABLE
 from raftkv.server.auth.access import (
@@ -43,7 +44,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from raftkv.server.etcd.service import EtcdService
+from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call
 
 _TTL_SECONDS_MAX: Final = 9_000_000_000
@@ -165,33 +166,58 @@ class _KeepAlives:
 
     async def _renew_batch(self, batch: list[int]) -> None:
         """Renew each lease once, and respond in the order of the requests."""
-        retry, leases = self._etcd.service.retry_if_outdated, set(batch)
+        results: dict[int, bytes | BaseException] = {}
+        if self._caller.identify is None:
+            results.update(await self._renew_without_tasks(set(batch)))
+        retry, leases = self._etcd.service.retry_if_outdated, set(batch) - results.keys()
         renewals = [retry(partial(self._renew, lease)) for lease in leases]
-        results = await asyncio.gather(*renewals, return_exceptions=True)
-        by_lease = dict(zip(leases, results, strict=True))
+        outcomes = await asyncio.gather(*renewals, return_exceptions=True)
+        results.update(zip(leases, outcomes, strict=True))
         for lease in batch:
-            result = by_lease[lease]
+            result = results[lease]
             if isinstance(result, BaseException):
                 raise result
             self._call.send(result)
+
+    async def _renew_without_tasks(self, wire_leases: set[int]) -> dict[int, bytes]:
+        """Fast path for a caller without credentials. Return the responses of the successes."""
+        service, driver = self._etcd.service, self._etcd.driver
+        results: dict[int, Result] = {}
+        finished = asyncio.Event()
+
+        def on_result(wire_lease: int, result: Result) -> None:
+            results[wire_lease] = result
+            if len(results) == len(wire_leases):
+                finished.set()
+
+        for wire_lease in wire_leases:
+            command = encode_command(KeepLeaseAlive(lease_from_wire(wire_lease)))
+            request = service.write_request(command, TIMEOUT_SECONDS, self._caller)
+            driver.begin(request, partial(on_result, wire_lease))
+        await finished.wait()
+        return {
+            wire_lease: self._response(wire_lease, result.ttl_ms, service.done(result).revision)
+            for wire_lease, result in results.items()
+            if isinstance(result, LeaseGranted)
+        }
+
+    def _response(self, wire_lease: int, ttl_ms: int, revision: int) -> bytes:
+        response = LeaseKeepAliveResponse(ID=wire_lease, TTL=math.ceil(ttl_ms / 1000))
+        return self._etcd.header_field(revision) + response.SerializeToString()
 
     async def _renew(self, wire_lease: int) -> bytes:
         """Renew one lease and return the encoded response. An unknown lease gets the TTL 0."""
         etcd, lease, caller = self._etcd, lease_from_wire(wire_lease), self._caller.fork()
         await etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
-        seconds, revision = 0, 0
         for attempts_left in reversed(range(_ATTEMPTS)):
             try:
                 granted = await etcd.write(KeepLeaseAlive(lease), LeaseGranted, caller)
-                seconds, revision = math.ceil(granted.ttl_ms / 1000), granted.revision
-                break
+                return self._response(wire_lease, granted.ttl_ms, granted.revision)
             except Refused as refused:
                 if refused.problem.kind is LEASE_NOT_FOUND:
-                    revision = etcd.service.revision
                     break
                 # Renewing twice is harmless, so a change of leader need not end the stream.
                 if refused.problem.kind not in (UNKNOWN, OVERLOADED) or not attempts_left:
                     raise
             await asyncio.sleep(_RETRY_SECONDS)
-        response = LeaseKeepAliveResponse(ID=wire_lease, TTL=seconds)
-        return etcd.header_field(revision) + response.SerializeToString()
+        return self._response(wire_lease, 0, etcd.service.revision)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from urllib.parse import urlsplit
 
-from raftkv.node.events import ConfigChangeRequest
+from raftkv.node.events import ConfigChangeRequest, TransferRequest
 from raftkv.raft.configuration import (
     AddLearner,
     ConfigChange,
@@ -16,7 +16,9 @@ from raftkv.raft.configuration import (
     RemoveMember,
     UpdateMember,
 )
+from raftkv.raft.errors import RefusalReason
 from raftkv.raft.messages import Member as RaftMember
+from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import unless_failed
 from raftkv.server.auth.access import ANONYMOUS, TOKEN_NEEDED, Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
@@ -83,10 +85,14 @@ class Members:
     async def update(self, caller: Caller, request: MemberUpdateRequest) -> MemberUpdateResponse:
         caller.must_be_allowed(Admin())
         address = _address(request.peerURLs)
-        others = (member for member in self._driver.cluster().members if member.id != request.ID)
-        if any(address == member.peer_url for member in others):
+        addresses = {member.id: member.peer_url for member in self._driver.cluster().members}
+        is_moved = addresses.pop(request.ID, None) != address
+        if address in addresses.values():
             raise EtcdError(errors.MEMBER_URL_EXISTS)
-        await self._change(UpdateMember(request.ID, address), caller)
+        # The leader stops talking to the old address, so this node would never learn the outcome.
+        if is_moved and addresses and self._driver.status().member_id == request.ID:
+            raise EtcdError(errors.UPDATE_OF_SELF)
+        await self._change_member(UpdateMember(request.ID, address), caller)
         return MemberUpdateResponse(header=self._etcd.header(0), members=self._members(caller))
 
     async def promote(self, caller: Caller, request: MemberPromoteRequest) -> MemberPromoteResponse:
@@ -96,8 +102,21 @@ class Members:
 
     async def remove(self, caller: Caller, request: MemberRemoveRequest) -> MemberRemoveResponse:
         caller.must_be_allowed(Admin())
-        await self._change(RemoveMember(request.ID), caller)
+        await self._change_member(RemoveMember(request.ID), caller)
         return MemberRemoveResponse(header=self._etcd.header(0), members=self._members(caller))
+
+    async def _change_member(self, change: RemoveMember | UpdateMember, caller: Caller) -> None:
+        """Apply a change that may concern the leader, which must then hand over first."""
+        try:
+            await self._change(change, caller)
+        except Refused as refused:
+            if dict(refused.problem.fields).get("reason") != RefusalReason.LEADER_ITSELF:
+                raise
+            driver = self._driver
+            deadline = driver.deadline(TIMEOUT_SECONDS)
+            transfer = TransferRequest(driver.next_id(), None, deadline, caller.authorize)
+            unless_failed(await driver.ask(transfer))
+            await self._change(change, caller)
 
     async def _change(self, change: ConfigChange, caller: Caller) -> None:
         driver = self._driver
