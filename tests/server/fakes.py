@@ -10,6 +10,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.node.status import ClusterStatus, State, Status
 from raftkv.raft import Positions
 from raftkv.raft.messages import Member
+from raftkv.server.etcd_metrics import EtcdMetrics
 from raftkv.storage.disk import DiskOps, DiskResult
 from raftkv.storage.os_disk import KernelSync
 
@@ -115,6 +116,7 @@ class FakeMetrics:
     commit_seconds: Observed = field(default_factory=Observed)
     event_loop_lag_seconds: Observed = field(default_factory=Observed)
     refused: list[str] = field(default_factory=list)
+    etcd: EtcdMetrics = field(default_factory=EtcdMetrics)
 
     def count_peer_refused(self, reason: str) -> None:
         self.refused.append(reason)
