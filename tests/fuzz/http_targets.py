@@ -99,7 +99,7 @@ async def _answer_all(query: str, headers: CIMultiDict[str], body: bytes) -> Non
             key="a", base64url="YQ", name="a", id="00000000000000ab", file="app.js"
         )
         request = Request(route.method, f"{path}?{query}", headers, read_body)
-        call = asyncio.ensure_future(api.answer(request))
+        call = asyncio.ensure_future(api.respond(request))
         for _ in range(10):
             if call.done():
                 break

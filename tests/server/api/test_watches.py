@@ -16,7 +16,7 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api import watches
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watches import Part, Stream, Wanted
+from raftkv.server.api.watches import Part, Stream, Subscription
 from raftkv.server.http.calls import Listener, Request
 from raftkv.server.http.events import encoder_of
 from raftkv.server.http.routes import Api
@@ -25,14 +25,14 @@ from tests.server.http.fake_driver import FakeDriver
 
 KEYS = (b"a", b"a/1", b"a/2", b"b", b"\xff")
 WANTED = tuple(
-    Wanted(key, is_prefix, with_previous)
+    Subscription(key, is_prefix, with_previous)
     for key in (*KEYS, b"")
     for is_prefix in (False, True)
     for with_previous in (False, True)
     if key or is_prefix
 )
 ENCODER = encoder_of("c1")
-ALL = Wanted(b"", is_prefix=True, encoder=ENCODER)
+ALL = Subscription(b"", is_prefix=True, encoder=ENCODER)
 
 
 class Sink:
@@ -89,20 +89,20 @@ def a_command(rng: random.Random) -> Command:
     )
 
 
-def expected(driver: FakeDriver, wanted: Wanted, after: int) -> bytes:
+def expected(driver: FakeDriver, subscription: Subscription, after: int) -> bytes:
     """All events in one piece."""
     engine, revision = driver.store.engine, driver.store.revision
-    query = ChangesAfter(after, *wanted.bounds, 1 << 20, 1 << 30, wanted.with_previous)
+    query = ChangesAfter(after, *subscription.bounds, 1 << 20, 1 << 30, subscription.with_previous)
     changes = read_changes(engine, revision, query).changes
     return ENCODER.events(
-        [ENCODER.encode(change, with_previous=wanted.with_previous) for change in changes]
+        [ENCODER.encode(change, with_previous=subscription.with_previous) for change in changes]
     )
 
 
-def target_of(wanted: Wanted, after: int | None) -> str:
-    name = "prefix" if wanted.is_prefix else "key"
-    query = f"{name}={''.join(f'%{byte:02x}' for byte in wanted.key)}"
-    query += "&prev=true" * wanted.with_previous
+def target_of(subscription: Subscription, after: int | None) -> str:
+    name = "prefix" if subscription.is_prefix else "key"
+    query = f"{name}={''.join(f'%{byte:02x}' for byte in subscription.key)}"
+    query += "&prev=true" * subscription.with_previous
     return query if after is None else f"{query}&from={after}"
 
 
@@ -132,19 +132,19 @@ async def run(seed: int) -> int:
     driver = SlowDriver()
     driver.rng = rng
     service = service_of(driver)
-    followed: list[tuple[Sink, Wanted]] = []
+    followed: list[tuple[Sink, Subscription]] = []
 
     async def follow() -> None:
-        wanted, sink = rng.choice(WANTED), Sink(rng)
+        subscription, sink = rng.choice(WANTED), Sink(rng)
         after = rng.choice((None, None, rng.randint(100, driver.revision)))
-        serving = await begin(service, target_of(wanted, after), sink)
+        serving = await begin(service, target_of(subscription, after), sink)
         if rng.random() < 0.2:  # goes away
             for _ in range(rng.randrange(30)):
                 await asyncio.sleep(0)
             serving.cancel()
             await asyncio.wait((serving,))
         else:
-            followed.append((sink, wanted))
+            followed.append((sink, subscription))
             await serving
 
     async with asyncio.TaskGroup() as group:
@@ -163,12 +163,12 @@ async def run(seed: int) -> int:
             while service.watches.count != len(followed):  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
         service.watches.close()
-    for sink, wanted in followed:
-        check(sink.sent, wanted, driver)
+    for sink, subscription in followed:
+        check(sink.sent, subscription, driver)
     return len(followed)
 
 
-def check(sent: bytes, wanted: Wanted, driver: FakeDriver) -> None:
+def check(sent: bytes, subscription: Subscription, driver: FakeDriver) -> None:
     """Progress first and good-bye last; the ids ascend; the changes are all there are."""
     blocks = re.findall(rb"(event: (\w+)\ndata: (.*)\n(?:id: \w+:(\d+)\n)?\n)", sent)
     assert b"".join(block for block, *_ in blocks) == sent
@@ -177,7 +177,7 @@ def check(sent: bytes, wanted: Wanted, driver: FakeDriver) -> None:
     ids = [int(number) for *_, number in blocks if number]
     assert ids == sorted(ids)
     told = [block for block, kind, *_ in blocks if kind in (b"put", b"delete")]
-    assert b"".join(told) == expected(driver, wanted, start)
+    assert b"".join(told) == expected(driver, subscription, start)
 
 
 @pytest.mark.parametrize("first_seed", range(0, 60, 20))

@@ -114,7 +114,7 @@ async def test_when_all_are_busy_clients_are_told_so_and_probes_and_administrato
         assert not driver.commands
         assert (await first.answer()).status == (await second.answer()).status == 404
         assert counted(served, "http_connections_refused") >= 9
-    told = [each for each in caplog.records if "clients are refused" in each.message]
+    told = [each for each in caplog.records if "rejecting clients" in each.message]
     assert len(told) == 1
 
 

@@ -20,7 +20,7 @@ BOTH_LOOPS = True
 
 @pytest.fixture(autouse=True)
 def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(watches, "CHECK_SECONDS", 0.02)
 
 
 def change(served: Served, *commands: Command) -> None:

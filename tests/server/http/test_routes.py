@@ -7,7 +7,7 @@ from raftkv.server.api.problems import Refused
 from raftkv.server.http.calls import Listener
 from raftkv.server.http.routes import (
     ROUTES,
-    check_head,
+    check_headers,
     is_local_host,
     is_own_origin,
     match_route,
@@ -156,11 +156,11 @@ def test_foreign_hosts(host: str) -> None:
 def test_on_loopback_host_must_be_a_local_name() -> None:
     foreign = headers(Host="evil.example:7400")
     with pytest.raises(Refused) as caught:
-        check_head(foreign, is_write=False, must_be_local=True)
+        check_headers(foreign, is_write=False, must_be_local=True)
     assert caught.value.problem.kind.status == 403
-    check_head(foreign, is_write=False, must_be_local=False)
-    check_head(headers(Host="localhost:7400"), is_write=False, must_be_local=True)
-    check_head(NO_HEADERS, is_write=False, must_be_local=True)  # HTTP/1.0
+    check_headers(foreign, is_write=False, must_be_local=False)
+    check_headers(headers(Host="localhost:7400"), is_write=False, must_be_local=True)
+    check_headers(NO_HEADERS, is_write=False, must_be_local=True)  # HTTP/1.0
 
 
 @pytest.mark.parametrize(
@@ -192,23 +192,23 @@ def test_own_origin(origin: str, host: str | None, own: bool) -> None:
 def test_a_write_from_a_foreign_page_is_refused_a_read_is_not() -> None:
     foreign = headers(Host="db:7400", Origin="http://evil")
     with pytest.raises(Refused) as caught:
-        check_head(foreign, is_write=True, must_be_local=False)
+        check_headers(foreign, is_write=True, must_be_local=False)
     assert caught.value.problem.kind.status == 403
-    check_head(foreign, is_write=False, must_be_local=False)
+    check_headers(foreign, is_write=False, must_be_local=False)
     own = headers(Host="db:7400", Origin="http://db:7400")
-    check_head(own, is_write=True, must_be_local=False)
+    check_headers(own, is_write=True, must_be_local=False)
 
 
 @pytest.mark.parametrize("coding", ["gzip", "identity", ""])
 def test_any_content_encoding_is_refused(coding: str) -> None:
     with pytest.raises(Refused) as caught:
-        check_head(headers(Content_Encoding=coding), is_write=True, must_be_local=False)
+        check_headers(headers(Content_Encoding=coding), is_write=True, must_be_local=False)
     assert caught.value.problem.kind.status == 415
 
 
 @pytest.mark.parametrize("coding", ["gzip, chunked", "GZIP,chunked", "chunked, gzip, chunked"])
 def test_a_coding_of_the_transfer_that_would_be_stored_is_refused(coding: str) -> None:
     with pytest.raises(Refused) as caught:
-        check_head(headers(Transfer_Encoding=coding), is_write=True, must_be_local=False)
+        check_headers(headers(Transfer_Encoding=coding), is_write=True, must_be_local=False)
     assert caught.value.problem.kind.status == 415
-    check_head(headers(Transfer_Encoding="Chunked"), is_write=True, must_be_local=False)
+    check_headers(headers(Transfer_Encoding="Chunked"), is_write=True, must_be_local=False)

@@ -323,7 +323,7 @@ async def test_handler_without_an_authorization_check_fails_closed(
 async def test_watch_ends_when_its_token_is_revoked(
     tokens: Tokens, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watches, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(watches, "CHECK_SECONDS", 0.01)
     async with guarded(tokens) as served, served.connect() as revoked, served.connect() as kept:
         for raw, name in ((revoked, "reader"), (kept, "writer")):
             head = f"GET /v1/watch?prefix=app/ HTTP/1.1\r\nAuthorization: Bearer {name}\r\n"
@@ -357,7 +357,7 @@ async def test_streamed_response_is_aborted_when_its_token_is_revoked(
     service = Service(driver, ApiSettings(node_name="n1"), Metrics())
     listener = Listener.CLIENT | Listener.ADMIN
     api = Api(listener, service, must_be_local=False, tokens=tokens)
-    stream = (await api.answer(Request("GET", f"{path}?{query}", headers, no_body))).stream
+    stream = (await api.respond(Request("GET", f"{path}?{query}", headers, no_body))).stream
     assert stream is not None
     assert await anext(stream)
     assert await anext(stream)

@@ -26,7 +26,7 @@ EPOCH = epoch_of("c1")
 
 @pytest.fixture(autouse=True)
 def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(watches, "CHECK_SECONDS", 0.02)
 
 
 @dataclass(frozen=True)

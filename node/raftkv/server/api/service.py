@@ -56,7 +56,7 @@ from raftkv.server.api.problems import (
     problem_of_outcome,
 )
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watches import Wanted, Watches, is_cut_off
+from raftkv.server.api.watches import Subscription, Watches, is_isolated
 from raftkv.server.auth.access import (
     NODE,
     Caller,
@@ -323,7 +323,7 @@ class Service:
             driver.post(BackupEndRequest(handle))
 
     async def start_watch(
-        self, subscription: Wanted, after: int | None, timeout_seconds: float, caller: Caller
+        self, subscription: Subscription, after: int | None, timeout_seconds: float, caller: Caller
     ) -> Changes:
         """Return the first changes after the revision ``after``, or else the current revision.
 
@@ -337,7 +337,7 @@ class Service:
         await self.confirm_users(caller, timeout_seconds)
         caller.recheck()
         status = self.driver.status()
-        if after > status.revision or is_cut_off(status):
+        if after > status.revision or is_isolated(status):
             revision = await self.barrier(timeout_seconds, caller)
             if after > revision:
                 detail = f"revision {after} is in the future: the store is at {revision}"

@@ -45,7 +45,7 @@ SLICE_STREAMS: Final = 64
 # Lagging streams that may read concurrently.
 CATCHING_UP_MAX: Final = 4
 # How often to recheck permissions, and whether the node is draining or isolated.
-LOOK_SECONDS: Final = 1.0
+CHECK_SECONDS: Final = 1.0
 # After this long without a leader, the node's data is too stale for watches.
 LEADER_SEEN_SECONDS_MAX: Final = 10.0
 #: Bytes that a client may leave unread, in addition to one write, before it is disconnected.
@@ -56,13 +56,13 @@ _RETRY_SECONDS: Final = 0.05
 _REST_SECONDS_MIN: Final = 0.001
 
 
-def is_cut_off(status: Status) -> bool:
+def is_isolated(status: Status) -> bool:
     """Return whether the node may be far out of date without its watchers noticing."""
     seen = status.seconds_since_leader
     return seen is None or seen > LEADER_SEEN_SECONDS_MAX
 
 
-class Told(NamedTuple):
+class EncodedEvent(NamedTuple):
     """An encoded change without its terminator, which may depend on the next change."""
 
     revision: int
@@ -79,11 +79,11 @@ class Part(NamedTuple):
 class Encoder(Protocol):
     """The event format of a protocol. Streams that share an instance share encoded bytes."""
 
-    def encode(self, change: KeyChange, *, with_previous: bool) -> Told:
+    def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent:
         """Encode one change."""
         ...
 
-    def events(self, events: Iterable[Told]) -> bytes:
+    def events(self, events: Iterable[EncodedEvent]) -> bytes:
         """Join events, which are in ascending order and cover whole revisions."""
         ...
 
@@ -104,7 +104,7 @@ class Encoder(Protocol):
         ...
 
 
-class Wanted(NamedTuple):
+class Subscription(NamedTuple):
     """The keys that a watch covers, and the format of its events."""
 
     key: bytes  # or a prefix
@@ -141,12 +141,16 @@ class Stream:
     """One watch."""
 
     def __init__(
-        self, wanted: Wanted, position: int, connection: LiveConnection, check: Callable[[], None]
+        self,
+        subscription: Subscription,
+        position: int,
+        connection: LiveConnection,
+        check: Callable[[], None],
     ) -> None:
         """``check`` raises Refused once the client has lost permission for these keys."""
-        assert wanted.encoder is not None
-        self.wanted = wanted
-        self.encoder = wanted.encoder
+        assert subscription.encoder is not None
+        self.subscription = subscription
+        self.encoder = subscription.encoder
         #: The last revision sent. A live stream is also complete up to the feed's position.
         self.position = position
         self.connection = connection
@@ -168,10 +172,10 @@ class Stream:
 class _Topic:
     """The streams and long polls that share a subscription."""
 
-    __slots__ = ("polls", "streams", "wanted")
+    __slots__ = ("polls", "streams", "subscription")
 
-    def __init__(self, wanted: Wanted) -> None:
-        self.wanted = wanted
+    def __init__(self, subscription: Subscription) -> None:
+        self.subscription = subscription
         self.streams: set[Stream] = set()  # live streams only
         self.polls: set[asyncio.Future[int]] = set()
 
@@ -188,7 +192,7 @@ class Watches:
         self._count_max = count_max
         self._loop = asyncio.get_running_loop()
         self._streams: set[Stream] = set()  # including those that are catching up
-        self._topics: dict[Wanted, _Topic] = {}
+        self._topics: dict[Subscription, _Topic] = {}
         self._topics_by_key: dict[bytes, list[_Topic]] = {}
         self._topics_by_prefix: dict[bytes, list[_Topic]] = {}
         self._prefix_lengths: list[int] = []  # ascending
@@ -209,9 +213,9 @@ class Watches:
         self._was_draining = False
         self._is_closing = False
         #: Additional listeners for new revisions.
-        self.also_told: list[Callable[[int], None]] = []
+        self.revision_listeners: list[Callable[[int], None]] = []
         #: Counters of watches served elsewhere, which share the limit.
-        self.also_counted: list[Callable[[], int]] = []
+        self.other_counters: list[Callable[[], int]] = []
         driver.on_revision = self.on_revision
         driver.on_users.append(lambda _: self._end_revoked(list(self._streams)))
         driver.is_watched = lambda: self.count > 0
@@ -222,14 +226,14 @@ class Watches:
     @property
     def count(self) -> int:
         """The number of watches and long polls."""
-        others = sum(count() for count in self.also_counted)
+        others = sum(count() for count in self.other_counters)
         return len(self._streams) + self._poll_count + others
 
     @property
     def is_full(self) -> bool:
         return self.count >= self._count_max
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise Refused (429) if the watch limit is reached."""
         if self.is_full:
             detail = f"this node has reached its limit of {self._count_max} watches"
@@ -239,7 +243,7 @@ class Watches:
     async def stream(self, stream: Stream) -> AsyncIterator[None]:
         """Register ``stream`` for the duration of the block, so that it can be ended."""
         self._streams.add(stream)
-        self._previous_count += stream.wanted.with_previous
+        self._previous_count += stream.subscription.with_previous
         if self._is_closing:
             stream.end(stream.encoder.bye(stream.position))
         self._ensure_feed()
@@ -254,9 +258,13 @@ class Watches:
             self._position = stream.position  # there are no other subscribers
         if stream.position < self._position:
             return False
-        if self._is_notifying and stream.wanted.with_previous and not self._batch_has_previous:
+        if (
+            self._is_notifying
+            and stream.subscription.with_previous
+            and not self._batch_has_previous
+        ):
             return False  # the next batch will have them, now that this stream is registered
-        self._topic(stream.wanted).streams.add(stream)
+        self._topic(stream.subscription).streams.add(stream)
         self._woken.set()
         return True
 
@@ -268,9 +276,9 @@ class Watches:
         """
         if not self._is_notifying and not self._topics:
             self._position = self._driver.status().revision
-        wanted = Wanted(key, is_prefix=False)
+        subscription = Subscription(key, is_prefix=False)
         changed: asyncio.Future[int] = self._loop.create_future()
-        self._topic(wanted).polls.add(changed)
+        self._topic(subscription).polls.add(changed)
         self._poll_count += 1
         if self._is_closing:
             changed.set_result(0)
@@ -279,7 +287,7 @@ class Watches:
             yield changed
         finally:
             self._poll_count -= 1
-            if (topic := self._topics.get(wanted)) is not None:
+            if (topic := self._topics.get(subscription)) is not None:
                 topic.polls.discard(changed)
                 self._drop_if_empty(topic)
 
@@ -291,38 +299,38 @@ class Watches:
     def _leave(self, stream: Stream) -> None:
         if stream in self._streams:
             self._streams.remove(stream)
-            self._previous_count -= stream.wanted.with_previous
-        if (topic := self._topics.get(stream.wanted)) is not None:
+            self._previous_count -= stream.subscription.with_previous
+        if (topic := self._topics.get(stream.subscription)) is not None:
             topic.streams.discard(stream)
             self._drop_if_empty(topic)
         if not self._streams:
             self._woken.set()
 
-    def _topic(self, wanted: Wanted) -> _Topic:
-        topic = self._topics.get(wanted)
+    def _topic(self, subscription: Subscription) -> _Topic:
+        topic = self._topics.get(subscription)
         if topic is None:
-            topic = self._topics[wanted] = _Topic(wanted)
-            index = self._topics_by_prefix if wanted.is_prefix else self._topics_by_key
-            index.setdefault(wanted.key, []).append(topic)
+            topic = self._topics[subscription] = _Topic(subscription)
+            index = self._topics_by_prefix if subscription.is_prefix else self._topics_by_key
+            index.setdefault(subscription.key, []).append(topic)
             self._prefix_lengths = sorted({len(prefix) for prefix in self._topics_by_prefix})
         return topic
 
     def _drop_if_empty(self, topic: _Topic) -> None:
-        wanted = topic.wanted
-        if topic.streams or topic.polls or self._topics.get(wanted) is not topic:
+        subscription = topic.subscription
+        if topic.streams or topic.polls or self._topics.get(subscription) is not topic:
             return
-        del self._topics[wanted]
-        index = self._topics_by_prefix if wanted.is_prefix else self._topics_by_key
-        index[wanted.key].remove(topic)
-        if not index[wanted.key]:
-            del index[wanted.key]
+        del self._topics[subscription]
+        index = self._topics_by_prefix if subscription.is_prefix else self._topics_by_key
+        index[subscription.key].remove(topic)
+        if not index[subscription.key]:
+            del index[subscription.key]
             self._prefix_lengths = sorted({len(prefix) for prefix in self._topics_by_prefix})
 
     # ---- lagging streams --------------------------------------------------------------------
 
     async def serve(self, stream: Stream, first: Changes | Failure) -> None:
         """Send ``first``, catch up, and then send live changes until the stream ends."""
-        connection, encoder, wanted = stream.connection, stream.encoder, stream.wanted
+        connection, encoder, subscription = stream.connection, stream.encoder, stream.subscription
         result = first
         async with self.stream(stream):
             await connection.write(encoder.progress(stream.position))
@@ -333,7 +341,7 @@ class Watches:
                 else:
                     stream.position = result.revision
                     events = [
-                        encoder.encode(change, with_previous=wanted.with_previous)
+                        encoder.encode(change, with_previous=subscription.with_previous)
                         for change in result.changes
                     ]
                     is_silent = self._loop.time() - sent_at >= self._progress_seconds
@@ -343,15 +351,19 @@ class Watches:
                         sent_at = self._loop.time()
                 if stream.ended.done() or self.join(stream):
                     break
-                result = await self.read(wanted, stream.position)
+                result = await self.read(subscription, stream.position)
             final_event = await stream.ended
             if final_event:
                 await connection.write(final_event)
 
-    async def read(self, wanted: Wanted, after: int) -> Changes | Failure:
+    async def read(self, subscription: Subscription, after: int) -> Changes | Failure:
         """Read the next changes for one stream from the local store."""
         query = ChangesAfter(
-            after, *wanted.bounds, FEED_RECORDS_MAX, FEED_BYTES_MAX, wanted.with_previous
+            after,
+            *subscription.bounds,
+            FEED_RECORDS_MAX,
+            FEED_BYTES_MAX,
+            subscription.with_previous,
         )
         async with self._catching_up:
             result = await self._driver.ask(self._local_read(query))
@@ -379,7 +391,7 @@ class Watches:
 
     def on_revision(self, revision: int) -> None:
         """Wake the feed, because the store has reached ``revision``."""
-        for notify in self.also_told:
+        for notify in self.revision_listeners:
             notify(revision)
         self._target = revision
         if self._topics:
@@ -405,7 +417,7 @@ class Watches:
 
     async def _run_feed(self) -> None:
         progress_at = self._loop.time() + self._progress_seconds
-        check_at = self._loop.time() + LOOK_SECONDS
+        check_at = self._loop.time() + CHECK_SECONDS
         while self.count:
             try:
                 async with asyncio.timeout_at(min(progress_at, check_at)):
@@ -418,7 +430,7 @@ class Watches:
                 return
             now = self._loop.time()
             if now >= check_at:
-                check_at = now + LOOK_SECONDS
+                check_at = now + CHECK_SECONDS
                 self._target = max(self._target, self._driver.status().revision)
                 await self._check()
             if self._topics and self._target > self._position:
@@ -481,9 +493,9 @@ class Watches:
 
     async def _notify(self, changes: Iterable[KeyChange], after: int) -> None:
         matched = self._match(changes)
-        encoded: dict[tuple[int, bool, Encoder], Told] = {}
+        encoded: dict[tuple[int, bool, Encoder], EncodedEvent] = {}
 
-        def encode(change: KeyChange, encoder: Encoder, *, with_previous: bool) -> Told:
+        def encode(change: KeyChange, encoder: Encoder, *, with_previous: bool) -> EncodedEvent:
             event = encoded.get((id(change), with_previous, encoder))
             if event is None:
                 event = encoder.encode(change, with_previous=with_previous)
@@ -493,10 +505,10 @@ class Watches:
         sends: list[tuple[Stream, Part]] = []
         for topic, matches in matched.items():
             self._wake_polls(topic, matches[-1].revision)
-            encoder = topic.wanted.encoder
+            encoder = topic.subscription.encoder
             if not topic.streams or encoder is None:
                 continue
-            with_previous = topic.wanted.with_previous
+            with_previous = topic.subscription.with_previous
             events = [encode(change, encoder, with_previous=with_previous) for change in matches]
             part = _part(encoder, encoder.events(events))
             for stream in topic.streams:
@@ -551,7 +563,7 @@ class Watches:
         """End streams that lost permission, or all if the node starts draining or is isolated."""
         status = self._driver.status()
         is_draining = status.state is State.DRAINING
-        if (is_draining and not self._was_draining) or is_cut_off(status):
+        if (is_draining and not self._was_draining) or is_isolated(status):
             self._end_all()
         self._was_draining = is_draining
         streams = list(self._streams)

@@ -24,7 +24,7 @@ from raftkv.server.etcd.methods import RPCS, Rpc, Style
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.headers import RequestHeaders
 from raftkv.server.http.calls import JSON, Request, Response
-from raftkv.server.http.routes import check_head
+from raftkv.server.http.routes import check_headers
 
 Result = TypeVar("Result")
 
@@ -149,7 +149,7 @@ class Gateway:
 
     async def respond(self, request: Request) -> Response:
         """Serve one request. Raise Refused if its HTTP headers or body size are not acceptable."""
-        check_head(request.headers, is_write=True, must_be_local=self._must_be_local)
+        check_headers(request.headers, is_write=True, must_be_local=self._must_be_local)
         json_path = request.target.partition("?")[0]
         if json_path == "/version":
             versions = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), API_VERSION)

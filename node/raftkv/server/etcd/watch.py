@@ -267,8 +267,8 @@ class Watches:
         self._has_changes = asyncio.Event()
         self._catching_up = asyncio.Semaphore(_CATCHING_UP_MAX)
         self.revision = etcd.service.revision
-        etcd.service.watches.also_told.append(self._on_revision)
-        etcd.service.watches.also_counted.append(self._count)
+        etcd.service.watches.revision_listeners.append(self._on_revision)
+        etcd.service.watches.other_counters.append(self._count)
         # Immediately, so that no change after a revocation is sent.
         self._driver.on_users.append(lambda _: self._check_streams())
 

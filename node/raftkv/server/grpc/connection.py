@@ -139,7 +139,7 @@ class GrpcConnection(asyncio.Protocol):
         return perf_counter() - self._idle_since
 
     @property
-    def has_asked(self) -> bool:
+    def has_requested(self) -> bool:
         return self._last_stream > 0
 
     @property

@@ -1,20 +1,18 @@
-"""The node's HTTP interface: `raftkv.server.http.app.create_server` makes one listener's server.
+"""The HTTP API. `raftkv.server.listener` creates its servers.
 
-One module for each resource, with everything about its calls: the shapes of their bodies, the
-coroutines that answer them, and their routes with what `/openapi.json` tells of them.
+Each resource has one module, with its body types, handlers and routes:
 
 - `keys`, `ranges`, `watch`, `transactions`, `leases`, `locks`
 - `members`, `maintenance`, `backup`
 - `console`, `probes`
 
-What a call does to the node is in no protocol's terms (`raftkv.server.api.service`), and neither is
-who may do what (`raftkv.server.auth.access`) or how a call can fail (`raftkv.server.api.problems`).
+Handlers only translate. The operations, authorization and errors are independent of the protocol,
+in `raftkv.server.api` and `raftkv.server.auth`. The other modules are:
 
-- `calls`: what all of these modules are made of: `Request`, `Response`, `Route`.
-- `parameters`, `bodies`, `accept`, `conditions`, `guards`, `events`: how things are spelled in
-  HTTP.
-- `routes`: all routes in one table, and what is asked of every request before its handler.
-- `app`, `connection`: the only modules that know aiohttp; deadlines and limits of connections.
-- `fast`: the short way of most requests for a key, beside aiohttp.
-- `openapi`, `reference`: the same routes for programs and people.
+- `calls`: `Request`, `Response` and `Route`.
+- `parameters`, `bodies`, `accept`, `conditions`, `guards`, `events`: parsing and encoding.
+- `routes`: the route table, and the checks that apply to every request.
+- `app`, `connection`: the aiohttp adapter, with connection limits and timeouts.
+- `fast`: the fast path for requests to a single key, which bypasses aiohttp.
+- `openapi`, `reference`: the API description, generated from the routes.
 """

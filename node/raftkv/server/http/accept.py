@@ -1,13 +1,13 @@
-"""What a client would rather have: its Accept and Accept-Encoding lines (RFC 9110, 12.5). Pure."""
+"""Content negotiation with Accept and Accept-Encoding (RFC 9110, section 12.5)."""
 
 from collections.abc import Sequence
 from functools import lru_cache
 
 
 def weight_of(name: str, lines: Sequence[str]) -> float:
-    """How much ``name``, in lower case, is wanted: 0.0 (not at all) to 1.0.
+    """Return the client's weight for the lowercase ``name``, from 0.0 to 1.0.
 
-    The most specific entry that fits decides: the name itself, then `type/*`, then `*/*` or `*`.
+    The most specific match wins: the name itself, then `type/*`, then `*/*` or `*`.
     """
     weights = _weights(",".join(lines).lower())
     kind = name.partition("/")[0] + "/*"
@@ -15,9 +15,9 @@ def weight_of(name: str, lines: Sequence[str]) -> float:
 
 
 def prefers(name: str, usual: str, lines: Sequence[str]) -> bool:
-    """Whether ``name`` is to be given in place of ``usual``.
+    """Return whether to serve ``name`` instead of ``usual``.
 
-    It must be wanted more, or as much and be named: a mere `*/*` gets what is usual.
+    It needs a higher weight, or the same weight and an explicit mention: `*/*` gets ``usual``.
     """
     if not lines or lines == ["*/*"]:
         return False
@@ -28,7 +28,7 @@ def prefers(name: str, usual: str, lines: Sequence[str]) -> bool:
 
 @lru_cache(maxsize=256)
 def _weights(text: str) -> dict[str, float]:
-    """By what is named; parameters other than the weight are not looked at."""
+    """Return the weight of each listed name. Other parameters are ignored."""
     weights: dict[str, float] = {}
     for entry in text.split(","):
         name, *parameters = (part.strip() for part in entry.split(";"))
@@ -45,5 +45,5 @@ def _weight(parameters: Sequence[str]) -> float:
                 weight = float(value)
             except ValueError:
                 return 0.0
-            return min(weight, 1.0) if weight > 0.0 else 0.0  # also of what is no number
+            return min(weight, 1.0) if weight > 0.0 else 0.0  # NaN becomes 0 too
     return 1.0

@@ -60,7 +60,7 @@ class HttpServer(LimitedServer):
     async def dispatch(self, request: Request, *, is_guest: bool) -> Response:
         """Return the response to ``request``. For guests, see `LimitedServer.admit`."""
         try:
-            return await self.api.answer(request, is_guest=is_guest)
+            return await self.api.respond(request, is_guest=is_guest)
         except asyncio.CancelledError:
             self.api.record(request, Response(CLIENT_LEFT, {}))
             raise

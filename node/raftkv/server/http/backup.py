@@ -99,7 +99,7 @@ ROUTES: Final = (
         "download a backup of the whole store at one revision",
         {200: {BYTES: "binary"}},
         problems=(p.DEADLINE, p.NO_LEADER, p.UNINITIALISED, p.STOPPING),
-        answer_headers=("Content-Disposition",),
+        response_headers=("Content-Disposition",),
     ),
     Route(
         "PUT",
@@ -110,7 +110,7 @@ ROUTES: Final = (
         {200: {JSON: Restoration}},
         body="binary",
         problems=(p.BAD_HEADER, p.BAD_BODY, p.CONFLICT, p.QUOTA),
-        is_founding=True,
+        is_bootstrap=True,
     ),
     Route(
         "POST",

@@ -1,7 +1,7 @@
-"""JSON bodies: how bytes, ids and times are spelled in them, both ways. Pure.
+"""Encoding and decoding of bytes, ids and durations in JSON bodies.
 
-What a request may send are msgspec Structs that forbid unknown fields, each beside its call; what
-is served as `/openapi.json` is made of the same ones.
+Request bodies are msgspec Structs that forbid unknown fields. They are defined next to their
+handlers, and `/openapi.json` is generated from them.
 """
 
 import base64
@@ -18,7 +18,7 @@ from raftkv.raft.messages import NodeId
 from raftkv.server.api.problems import BAD_BODY, TOO_LARGE, Kind, Refused, quoted
 from raftkv.server.http.parameters import HEX_ID
 
-# Room for a list of some hundred members.
+# Enough for a list of several hundred members.
 JSON_BODY_BYTES_MAX: Final = 64 << 10
 
 Encoding = Literal["utf-8", "base64"]
@@ -26,7 +26,7 @@ Encoding = Literal["utf-8", "base64"]
 #: The id of a member or a lease in a body.
 HexId = Annotated[str, msgspec.Meta(pattern=rf"^{HEX_ID}\Z")]
 
-#: A duration in a body. What is wrong with one is said by `parameters.duration_ms`.
+#: A duration in a body, validated by `parameters.duration_ms`.
 Duration = (
     Annotated[
         str,
@@ -40,14 +40,14 @@ Duration = (
     | float
 )
 
-#: What JSON and headers show where there is no lease.
+#: How JSON and headers represent "no lease".
 NO_LEASE: Final = "0"
 
 Body = TypeVar("Body", bound=msgspec.Struct)
 
 
 class ItemBody(msgspec.Struct):
-    """A JSON item, field by field."""
+    """A key with its value and metadata."""
 
     key: str
     key_encoding: str
@@ -60,7 +60,6 @@ class ItemBody(msgspec.Struct):
 
 
 def item_body(item: Item) -> ItemBody:
-    """The JSON item of ``item``."""
     return ItemBody(
         *text_of(item.key),
         *text_of(item.value),
@@ -71,11 +70,11 @@ def item_body(item: Item) -> ItemBody:
     )
 
 
-# ---- out ------------------------------------------------------------------------------------
+# ---- encoding -------------------------------------------------------------------------------
 
 
 def text_of(data: bytes) -> tuple[str, Encoding]:
-    """Bytes as JSON carries them: the text, and how it encodes them ("utf-8" or "base64")."""
+    """Return ``data`` as JSON text, and its encoding ("utf-8" or "base64")."""
     try:
         return data.decode(), "utf-8"
     except UnicodeDecodeError:
@@ -83,36 +82,36 @@ def text_of(data: bytes) -> tuple[str, Encoding]:
 
 
 def hex_id(number: NodeId) -> str:
-    """A member or lease id."""
+    """Format a member or lease id."""
     return f"{number:016x}"
 
 
 def lease_text(lease: int) -> str:
-    """The lease of a key; 0: it has none."""
+    """Format the lease of a key, where 0 means none."""
     return hex_id(lease) if lease else NO_LEASE
 
 
 def duration_text(milliseconds: int) -> str:
-    """A time as parameters take it: whole seconds where it is some, as in 30s or 1500ms."""
+    """Format a duration in whole seconds if possible, such as 30s, or else like 1500ms."""
     seconds, rest = divmod(milliseconds, 1000)
     return f"{milliseconds}ms" if rest else f"{seconds}s"
 
 
-# ---- in -------------------------------------------------------------------------------------
+# ---- decoding -------------------------------------------------------------------------------
 
 
 def decode_body(body: bytes, shape: type[Body]) -> Body:
-    """The JSON of ``body``; refused with what is wrong, and where."""
-    # RFC 8259 lets a reader ignore the mark that some editors put before UTF-8, and nothing else.
+    """Decode ``body`` as ``shape``. Raises Refused with the error and its location."""
+    # RFC 8259 allows ignoring a UTF-8 byte order mark, which some editors write.
     body = body.removeprefix(codecs.BOM_UTF8)
     if json.detect_encoding(body) != "utf-8":
-        raise Refused(BAD_BODY, "the body is not UTF-8, as JSON is: save it as UTF-8")
+        raise Refused(BAD_BODY, "the body is not UTF-8, which JSON requires")
     try:
         value = msgspec.json.decode(body, type=shape)
-        # The shape holds, so nesting is bounded; msgspec would take the last of two equal names.
+        # The type check has bounded the nesting. msgspec itself would accept duplicate names.
         json.loads(body, object_pairs_hook=_unique_fields)
-    except (ValueError, RecursionError) as error:  # also of decoding, of UTF-8 and of numbers
-        raise Refused(BAD_BODY, f"the body is not the JSON that is expected: {error}") from None
+    except (ValueError, RecursionError) as error:  # includes JSON, UTF-8 and number errors
+        raise Refused(BAD_BODY, f"invalid JSON body: {error}") from None
     return value
 
 
@@ -124,7 +123,7 @@ def _unique_fields(pairs: list[tuple[str, object]]) -> None:
 
 
 def bytes_field(name: str, text: str, encoding: Encoding) -> bytes:
-    """The bytes that the field ``name`` spells."""
+    """Decode the field ``name`` into bytes."""
     try:
         return text.encode() if encoding == "utf-8" else _from_base64(text)
     except ValueError as error:
@@ -132,7 +131,7 @@ def bytes_field(name: str, text: str, encoding: Encoding) -> bytes:
 
 
 def _from_base64(text: str) -> bytes:
-    """Each row of bytes has one spelling."""
+    """Decode base64, accepting only the canonical encoding."""
     try:
         data = base64.b64decode(text, validate=True)
     except ValueError:
@@ -143,15 +142,15 @@ def _from_base64(text: str) -> bytes:
 
 
 def key_field(name: str, text: str, encoding: Encoding, kind: Kind = BAD_BODY) -> bytes:
-    """The key that the field ``name`` spells."""
+    """Decode the field ``name`` into a key."""
     key = bytes_field(name, text, encoding)
     if not 1 <= len(key) <= KEY_BYTES_MAX:
-        raise Refused(kind, f"{name} has {len(key)} bytes; a key has 1 to {KEY_BYTES_MAX} bytes")
+        raise Refused(kind, f"{name} has {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}")
     return key
 
 
 def value_field(name: str, text: str, encoding: Encoding, bytes_max: int) -> bytes:
-    """The value that the field ``name`` spells; 413 beyond ``bytes_max``."""
+    """Decode the field ``name`` into a value. Raises Refused (413) above ``bytes_max``."""
     value = bytes_field(name, text, encoding)
     if len(value) > bytes_max:
         raise Refused(TOO_LARGE, f"{name} is larger than the limit of {bytes_max} bytes")

@@ -1,9 +1,6 @@
-"""What a call is made of: its `Route`, the `Request` that came, and the `Response` to it.
+"""`Route`, `Request` and `Response`, and helpers that build responses.
 
-There is a module for each resource (`keys`, `ranges`, `locks`, ...). It holds the shapes of its
-bodies, the coroutines that answer, and its routes with all that `/openapi.json` tells of them.
-
-Header values are numbers, tags and constants: nothing a client sent is ever echoed in a header.
+Response headers hold only numbers, tags and constants. Client input is never echoed in a header.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -28,7 +25,7 @@ from raftkv.server.api.watches import LiveConnection
 from raftkv.server.auth.access import Caller
 from raftkv.server.http.parameters import HowToWrite
 
-#: The header lines of a request; names compare without case.
+#: Request headers, with case-insensitive names.
 Headers = MultiMapping[str]
 
 REVISION: Final = "X-RaftKV-Revision"
@@ -47,27 +44,27 @@ encode: Final = msgspec.json.Encoder().encode
 
 @dataclass(slots=True)
 class Request(Caller):
-    """A request as it came, its body not yet read."""
+    """An incoming request whose body has not been read yet."""
 
     method: str
     target: str  # raw, never decoded
     headers: Headers
-    # Reads the body, at most so many bytes, else refuses with 413.
+    # Reads the body, or raises Refused (413) if it exceeds the given size.
     read_body: Callable[[int], Awaitable[bytes]]
-    # For a body of any size: its pieces as they come, each within the time that a body has.
+    # Streams a body of any size. The body timeout applies to each chunk.
     read_chunks: Callable[[], AsyncIterator[bytes]] | None = None
-    # Known once there is a route for it.
+    # Set by routing.
     route: "Route | None" = None
-    name: str = ""  # what the path has for the braces of the route's; raw
+    name: str = ""  # the raw value of the route's path parameter
     query: str = ""  # raw
-    #: The common name in the client's certificate, if it has shown one.
+    #: The common name in the client's certificate, if it presented one.
     certified: str | None = None
-    address: str | None = None  # the client's
+    address: str | None = None  # of the client
     #: Set by etcd's JSON gateway, whose calls write their own audit lines.
     is_audited: bool = False
 
     async def refuse_body(self) -> None:
-        """Refuse a body where the call takes none: it would not be heeded."""
+        """Reject a body on a call that would ignore it."""
         try:
             await self.read_body(0)
         except Refused as refused:
@@ -77,21 +74,21 @@ class Request(Caller):
 
 
 class Response(NamedTuple):
-    """An answer, without the headers that all answers of a node have."""
+    """A response, without the headers that the node adds to all responses."""
 
     status: int
     headers: dict[str, str]
     body: bytes = b""
-    # Instead of a body. If it raises Refused the connection breaks, so that the client knows.
+    # A streamed body. If it raises Refused, the connection is aborted so that the client notices.
     stream: AsyncIterator[bytes] | None = None
-    # Instead of a body: is given the connection, and returns when the answer is over.
+    # A long-lived body: gets the connection, and returns when the response is complete.
     live: Callable[[LiveConnection], Awaitable[None]] | None = None
     # Instead of a response: takes over aiohttp's request to serve a WebSocket.
     upgrade: Callable[[Any], Awaitable[Any]] | None = None
 
 
-class Redirected(Exception):  # noqa: N818 it is an answer to the client, not an error of ours
-    """Leaves the handling of a request that another node is to be asked; ``response`` says so."""
+class Redirected(Exception):  # noqa: N818 a response, not a server fault
+    """Aborts a request with ``response``, a redirect to another node."""
 
     def __init__(self, location: str, revision: int) -> None:
         super().__init__(location)
@@ -100,7 +97,7 @@ class Redirected(Exception):  # noqa: N818 it is an answer to the client, not an
 
 
 def redirect(service: Service, request: Request, how: HowToWrite) -> None:
-    """Send the client to the leader, if it asked for that and another node leads."""
+    """Redirect to the leader, if the client asked for that and this node is not the leader."""
     if not how.may_redirect:
         return
     status = service.driver.status()
@@ -111,7 +108,7 @@ def redirect(service: Service, request: Request, how: HowToWrite) -> None:
 
 
 class Listener(Flag):
-    """Which of the node's listeners serve a route; one socket may be several of them."""
+    """The listeners that serve a route. One socket can have several of these roles."""
 
     CLIENT = 1  # --addr
     ADMIN = 2  # --admin-addr; the client listener when that is not set
@@ -127,33 +124,33 @@ Content = Mapping[str, Any]  # media type -> Struct, "binary", "text", or a sche
 
 
 class Route(NamedTuple):
-    """One call. Problems that every call may have are added where the document is made."""
+    """One call of the API. `openapi` adds the errors that are common to all calls."""
 
     method: str  # GET serves HEAD too
-    path: str  # exact, or with the name of what is matched in braces, and what follows it
+    path: str  # may contain one {parameter}, optionally followed by a suffix
     listener: Listener
     handler: Handler
     summary: str
-    answers: Mapping[int, Content]
+    responses: Mapping[int, Content]
     query: tuple[str, ...] = ()
     headers: tuple[str, ...] = ()
     body: Any = None  # a Struct for JSON, "binary", or None
     is_body_needed: bool = True
     example: object = None  # of the body
     problems: tuple[Kind, ...] = ()
-    is_read: bool = False  # of the store: with the problems and headers of a read
-    is_write: bool = False  # through the log: with the problems and guards of a write
-    answer_headers: tuple[str, ...] = ()
-    needs_token: bool = True  # when there is a token file; probes have none
+    is_read: bool = False  # reads the store: has the common errors and headers of reads
+    is_write: bool = False  # goes through the log: has the common errors and guards of writes
+    response_headers: tuple[str, ...] = ()
+    needs_token: bool = True  # if authentication is enabled; False for probes
     is_local: bool = False  # acts on this node alone, without going through the log
-    is_founding: bool = False  # the node may be in no cluster yet, whatever the client means
+    is_bootstrap: bool = False  # X-RaftKV-Cluster is not checked: the node may have no cluster
 
 
-# ---- answers --------------------------------------------------------------------------------
+# ---- responses ------------------------------------------------------------------------------
 
 
 def json_response(body: object, revision: int | None = None) -> Response:
-    """200 with ``body``, a structure of plain values."""
+    """Return a 200 response with ``body`` encoded as JSON."""
     headers = {"Content-Type": JSON}
     if revision is not None:
         headers[REVISION] = str(revision)
@@ -163,7 +160,7 @@ def json_response(body: object, revision: int | None = None) -> Response:
 def done_response(
     done: Done, body: object, status: int = 200, *, etag: str | None = None
 ) -> Response:
-    """A command was applied."""
+    """Return the response to an applied command."""
     headers = {"Content-Type": JSON}
     if etag is not None:
         headers["ETag"] = etag
@@ -174,26 +171,26 @@ def done_response(
 
 
 def found_response(reading: Reading[Any], body: object) -> Response:
-    """200 with what a read found."""
+    """Return a 200 response with the result of a read."""
     return Response(200, read_headers(reading), encode(body))
 
 
 def not_found(reading: Reading[Any], kind: Kind, detail: str) -> Response:
-    """A read found nothing, or not what it should."""
+    """Return the error response for a read that found nothing."""
     return failed_read(read_headers(reading), kind, detail)
 
 
 def failed_read(headers: dict[str, str], kind: Kind, detail: str) -> Response:
-    """As `not_found`, with the ``headers`` of the read."""
+    """Return an error response that keeps the ``headers`` of the read."""
     headers["Content-Type"] = PROBLEM
     return Response(kind.status, headers, _problem_body(ApiProblem(kind, detail)))
 
 
 def read_headers(reading: Reading[Any], media_type: str = JSON) -> dict[str, str]:
-    """What the answer to a read says of it."""
+    """Return the headers that describe a read."""
     headers = {
         "Content-Type": media_type,
-        # A value that a browser is pointed at must not run as a page of this origin.
+        # A value opened in a browser must not run as a page of this origin.
         "Content-Security-Policy": "sandbox",
         "Vary": "Accept",
         "X-RaftKV-Consistency": _CONSISTENCIES[reading.consistency],
@@ -209,7 +206,7 @@ _CONSISTENCIES: Final = {each: each.name.lower() for each in Consistency}
 
 
 class ProblemBody(msgspec.Struct):
-    """What every problem says; some say more (`ApiProblem.fields`)."""
+    """The fields of every error. Some errors add more (`ApiProblem.fields`)."""
 
     type: str
     title: str
@@ -221,7 +218,7 @@ class ProblemBody(msgspec.Struct):
 
 
 def problem_response(problem: ApiProblem, revision: int | None) -> Response:
-    """A failure, with the store's ``revision`` where the problem names none."""
+    """Return an error response. ``revision`` is used if the problem has none of its own."""
     headers = {"Content-Type": PROBLEM}
     kind = problem.kind
     if problem.mod_revision:

@@ -1,10 +1,8 @@
-"""HTTP connections: aiohttp's server and protocol with the deadlines and limits they lack.
+"""aiohttp's server and protocol, with the timeouts and limits that they lack.
 
-aiohttp parses (llhttp) and runs one request of a connection at a time, pausing the socket when
-32 requests wait behind it. Added here: a deadline for a request's head, a limit to the time an
-answer may lie unread, who is let in when there are too many connections, problem+json where
-aiohttp would answer with plain text, and what a drain needs: how many requests are in flight, and
-closing idle connections.
+aiohttp parses with llhttp, runs one request per connection at a time, and pauses the socket when 32
+are queued. This module adds a timeout for the headers and for unread responses, admission control
+at the connection limit, problem+json instead of plain-text errors, and support for draining.
 """
 
 import asyncio
@@ -25,67 +23,66 @@ from raftkv.server.sockets import is_plain, limit_unread
 
 _LOG: Final = logging.getLogger(__name__)
 
-# Bytes that one connection may have sent beyond what is being handled: read, not yet parsed.
+# How much unparsed input is buffered for one connection.
 READ_BUFFER_BYTES: Final = 64 << 10
 
-# Limits of a request's head. The first two differ, as aiohttp's error names the limit alone.
+# Limits on the request line and headers. The first two differ, because aiohttp's error gives only
+# the number.
 TARGET_BYTES_MAX: Final = 8190
-HEADER_BYTES_MAX: Final = 8192  # of one
+HEADER_BYTES_MAX: Final = 8192  # per header
 HEADERS_MAX: Final = 128
 
-# A client answered this recently may be about to ask again, and keeps its place; so does one that
-# connected so recently, and has not asked yet.
+# A connection is not evicted this soon after a response, or after connecting, because its next
+# request may be on the way.
 IDLE_SECONDS_MIN: Final = 2.0
 SILENT_SECONDS_MIN: Final = 0.25
-# Places for those who find every place taken by somebody who is not idle, and how long they have
-# to ask their question.
+# Extra connections allowed when none can be evicted, and their time to send a request.
 GUESTS_MAX: Final = 16
 GUEST_HEAD_SECONDS_MAX: Final = 2.0
-# To look for idle connections takes a while if there are many: for so many at once, and not with
-# every newcomer again if there are none.
-_IDLE_FOUND_MAX: Final = 256
-_LOOK_AGAIN_SECONDS: Final = 0.1
-_TELL_AGAIN_SECONDS: Final = 600.0
+# Scanning for idle connections is slow, so collect many at a time, and rate-limit scans.
+_CANDIDATES_MAX: Final = 256
+_RESCAN_SECONDS: Final = 0.1
+_LOG_INTERVAL_SECONDS: Final = 600.0
 
 
 class ClientConnection(Protocol):
-    """What all connections of a listener have in common, whoever parses their requests."""
+    """The interface of a listener's connections, for every protocol."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether it waits for a request and owes no answer."""
+        """Whether no request is in progress and no response is unsent."""
         ...
 
     @property
     def idle_seconds(self) -> float:
-        """For how long it has been idle; 0 if it is not, or is about to close."""
+        """How long the connection has been idle; 0 if it is busy or closing."""
         ...
 
     @property
-    def has_asked(self) -> bool:
-        """Whether it ever sent a request."""
+    def has_requested(self) -> bool:
+        """Whether the client has ever sent a request."""
         ...
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is open and not encrypted."""
+        """Whether the connection is open and unencrypted."""
         ...
 
     def end(self) -> None:
-        """Take no more requests: close at once if idle, else after the answer that is owed."""
+        """Stop accepting requests, and close once the pending response is sent."""
         ...
 
     def force_close(self) -> None:
-        """Close when what was written has left."""
+        """Close after flushing the write buffer."""
         ...
 
     def abort(self) -> None:
-        """Close at once, without a farewell that TLS would wait for."""
+        """Close immediately, without waiting for a TLS shutdown."""
         ...
 
 
 class LimitedServer(web.Server):
-    """Makes a `Connection` for every accepted socket and keeps the list of them."""
+    """An aiohttp server that limits and tracks its connections."""
 
     def __init__(
         self,
@@ -94,65 +91,64 @@ class LimitedServer(web.Server):
         settings: ApiSettings,
         metrics: Metrics,
     ) -> None:
-        """Serve with ``handler``; ``error_response`` answers what is not HTTP, and bugs."""
-        # A client that goes away cancels its request: nothing else would ever end a long wait.
+        """``error_response`` builds the response to malformed HTTP and to internal errors."""
+        # A disconnect cancels the handler; otherwise nothing would end a long poll early.
         super().__init__(handler, handler_cancellation=True)
         self.settings = settings
         self.error_response = error_response
         self.metrics = metrics
-        # As of when they were looked for; the first to go last.
+        # The eviction candidates of the last scan, best one last.
         self._idle: list[ClientConnection] = []
-        self._looked_at = float("-inf")
-        self._told_at = float("-inf")  # when it was logged last that there are too many
+        self._scanned_at = float("-inf")
+        self._logged_at = float("-inf")  # when reaching the limit was last logged
 
     @override
-    def __call__(self) -> asyncio.Protocol:  # type: ignore[override]  # all that asyncio asks for
+    def __call__(self) -> asyncio.Protocol:  # type: ignore[override]  # asyncio needs no more
         return Connection(self)
 
     def admit(self, opening: int) -> asyncio.Protocol | None:
-        """See `raftkv.server.listening.Admit`.
+        """Return the protocol for a new connection, or None if it must wait.
 
-        When all places are taken, a newcomer gets that of a client that never asked anything, else
-        that of the one that has been idle for longest. If nobody is idle, it is a guest: it may ask
-        how the node is and change the cluster, and is told to come back later otherwise.
+        At the limit, a client that never sent a request is evicted, or else the one that has been
+        idle longest. If none is idle, the new client becomes a guest: it may use probes and admin
+        calls, and gets 429 for anything else.
         """
-        count, most = self.connection_count + opening, self.settings.connections_max
-        if count < most:
+        count, limit = self.connection_count + opening, self.settings.connections_max
+        if count < limit:
             return self()
         if self._close_idle():
             self.metrics.connections_evicted.inc()
             return self()
-        if count >= most + GUESTS_MAX:
+        if count >= limit + GUESTS_MAX:
             return None
         self.metrics.connections_refused.inc()
         now = perf_counter()
-        if now - self._told_at >= _TELL_AGAIN_SECONDS:
-            self._told_at = now
-            _LOG.warning("clients are refused: all %d connections are in use", most)
+        if now - self._logged_at >= _LOG_INTERVAL_SECONDS:
+            self._logged_at = now
+            _LOG.warning("rejecting clients: all %d connections are in use", limit)
         return Connection(self, GUEST_HEAD_SECONDS_MAX, is_guest=True)
 
     def refuse_plain(self) -> asyncio.Protocol:
-        """For who speaks plain text where only TLS is served: its request gets a 400."""
+        """Return a protocol that responds 400 to a plain-text client of a TLS-only port."""
         return Connection(self, GUEST_HEAD_SECONDS_MAX, needs_tls=True)
 
     @property
     def connection_count(self) -> int:
-        """How many sockets are open."""
         return len(self._connections)
 
     @property
     def in_flight(self) -> int:
-        """Connections with a request, or with an answer that has not left this process."""
+        """The number of connections with a request in progress or an unsent response."""
         return sum(not connection.is_idle for connection in self.each_connection())
 
     def close_idle_connections(self) -> None:
-        """Close the connections that wait for a next request: the end of a drain."""
+        """Close idle connections, at the end of a drain."""
         for connection in self.each_connection():
             if connection.is_idle:
                 connection.force_close()
 
     def end_plain_connections(self) -> None:
-        """Only TLS is served from now on. What is long under way gets a while to end."""
+        """Close plain-text connections, giving long requests some time to finish."""
         plain = [connection for connection in self.each_connection() if connection.is_plain]
         for connection in plain:
             connection.end()
@@ -165,15 +161,15 @@ class LimitedServer(web.Server):
             asyncio.get_running_loop().call_later(self.settings.unread_seconds_max, cut)
 
     def each_connection(self) -> list[ClientConnection]:
-        """All that are open."""
+        """Return all open connections."""
         return [each for each in self._connections if isinstance(each, Connection)]
 
     def take_over(
         self, transport: asyncio.Transport, data: bytes, head_seconds: float | None
     ) -> None:
-        """Serve a connection that began elsewhere: its next bytes are ``data``.
+        """Adopt a connection from the fast path. ``data`` is its unparsed input.
 
-        ``head_seconds`` are left for a head that is under way.
+        ``head_seconds`` is the time left for an incomplete header block.
         """
         connection = Connection(self, head_seconds)
         transport.set_protocol(connection)
@@ -182,38 +178,36 @@ class LimitedServer(web.Server):
             connection.data_received(data)
 
     def _close_idle(self) -> bool:
-        """Make room for another connection, if that harms nobody."""
-        if self._close_one_found():
+        """Evict an idle connection, and return whether there was one."""
+        if self._evict_candidate():
             return True
         now = perf_counter()
-        if now - self._looked_at < _LOOK_AGAIN_SECONDS:
+        if now - self._scanned_at < _RESCAN_SECONDS:
             return False
-        self._looked_at = now
+        self._scanned_at = now
         self._idle = nsmallest(
-            _IDLE_FOUND_MAX,
-            filter(_may_go, self.each_connection()),
-            key=lambda each: (each.has_asked, -each.idle_seconds),
+            _CANDIDATES_MAX,
+            filter(_is_evictable, self.each_connection()),
+            key=lambda each: (each.has_requested, -each.idle_seconds),
         )
         self._idle.reverse()
-        return self._close_one_found()
+        return self._evict_candidate()
 
-    def _close_one_found(self) -> bool:
+    def _evict_candidate(self) -> bool:
         while self._idle:
             connection = self._idle.pop()
-            if _may_go(connection):
+            if _is_evictable(connection):
                 connection.abort()
                 return True
         return False
 
 
-def _may_go(connection: ClientConnection) -> bool:
-    seconds_min = IDLE_SECONDS_MIN if connection.has_asked else SILENT_SECONDS_MIN
+def _is_evictable(connection: ClientConnection) -> bool:
+    seconds_min = IDLE_SECONDS_MIN if connection.has_requested else SILENT_SECONDS_MIN
     return connection.idle_seconds >= seconds_min
 
 
 class Connection(RequestHandler):
-    """One client connection."""
-
     __slots__ = (
         "_first_head_seconds", "_head_deadline", "_limits", "_server", "is_guest", "needs_tls"
     )  # fmt: skip
@@ -226,9 +220,9 @@ class Connection(RequestHandler):
         is_guest: bool = False,
         needs_tls: bool = False,
     ) -> None:
-        """``head_seconds_max``: for the first head, if it is not the usual time.
+        """``head_seconds_max`` overrides the header timeout of the first request.
 
-        ``is_guest``: see `LimitedServer.admit`. ``needs_tls``: see `LimitedServer.refuse_plain`.
+        For ``is_guest`` see `LimitedServer.admit`, for ``needs_tls`` `LimitedServer.refuse_plain`.
         """
         limits = server.settings
         super().__init__(
@@ -247,13 +241,12 @@ class Connection(RequestHandler):
         self.needs_tls = needs_tls
         self._server = server
         self._limits = limits
-        # Runs while a request's head is expected: from the start, and from a head's first byte.
+        # Runs while headers are expected: after connecting, and from a request's first byte.
         self._head_deadline: asyncio.TimerHandle | None = None
         self._first_head_seconds = head_seconds_max or limits.head_seconds_max
 
     @property
     def is_idle(self) -> bool:
-        """Whether it waits for a request and owes no answer."""
         waiter = self._waiter
         if waiter is None or waiter.done() or self.transport is None:
             return False
@@ -261,32 +254,27 @@ class Connection(RequestHandler):
 
     @property
     def idle_seconds(self) -> float:
-        """See `ClientConnection`."""
         if not self.is_idle:
             return 0.0
-        # aiohttp sets its deadline for the next request whenever it begins to wait for one.
+        # aiohttp sets its keep-alive deadline whenever it starts waiting for a request.
         idle_since = self._next_keepalive_close_time - self._keepalive_timeout
         return self._loop.time() - idle_since
 
     @property
-    def has_asked(self) -> bool:
-        """See `ClientConnection`."""
+    def has_requested(self) -> bool:
         return self._request_count > 0
 
     @property
     def is_plain(self) -> bool:
-        """See `ClientConnection`."""
         return is_plain(self.transport)
 
     def end(self) -> None:
-        """See `ClientConnection`."""
         if self.is_idle:
             self.force_close()
         else:
             self.close()
 
     def abort(self) -> None:
-        """See `ClientConnection`."""
         transport = self.transport
         self.force_close()
         if transport is not None:
@@ -294,7 +282,7 @@ class Connection(RequestHandler):
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclass of asyncio's.
+        # uvloop's transports do not subclass asyncio's.
         transport = cast("asyncio.Transport", transport)
         limit_unread(transport, self._limits.unread_seconds_max)
         super().connection_made(transport)
@@ -304,10 +292,10 @@ class Connection(RequestHandler):
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
         waiter = self._waiter
-        # Without a waiter a request is at work, or the first one is yet to be waited for.
-        is_at_work = self._request_count > 0 and (waiter is None or waiter.done())
-        if self._messages or is_at_work:
-            # A head is complete: what follows has deadlines of its own.
+        # Without a waiter, either a request is running or aiohttp has not started waiting yet.
+        is_busy = self._request_count > 0 and (waiter is None or waiter.done())
+        if self._messages or is_busy:
+            # The headers are complete. The body and the handler have their own timeouts.
             if self._head_deadline is not None:
                 self._head_deadline.cancel()
                 self._head_deadline = None
@@ -330,7 +318,7 @@ class Connection(RequestHandler):
         message: str | None = None,
     ) -> web.StreamResponse:
         if request.writer.output_size > 0:
-            raise ConnectionError("an answer has begun and cannot be replaced") from exc
+            raise ConnectionError("the response has already started") from exc
         response = self._server.error_response(status, exc)
         response.force_close()
         return response
@@ -340,6 +328,6 @@ class Connection(RequestHandler):
 
 
 def body_timeout(settings: ApiSettings) -> ApiProblem:
-    """What a client is told whose body does not come."""
+    """Return the error for a body that did not arrive in time."""
     detail = f"the body was not complete after {settings.body_seconds_max:g} s"
     return ApiProblem(BODY_TIMEOUT, detail)

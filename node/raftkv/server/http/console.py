@@ -23,7 +23,7 @@ async def page_file(_service: Service, request: Request) -> Response:
     take.parse_query(request.query, ())
     found = page_files().get(request.name)
     if found is None or request.name == PAGE:
-        raise Refused(UNKNOWN_PATH, "the console has no such file")
+        raise Refused(UNKNOWN_PATH, "no such console file")
     return _file(request, found, "default-src 'none'; frame-ancestors 'none'")
 
 
@@ -31,10 +31,10 @@ def _file(request: Request, file: File, policy: str) -> Response:
     codings = request.headers.getall("Accept-Encoding", [])
     is_packed = 0.0 < weight_of("gzip", codings) >= weight_of("identity", codings)
     body = file.packed if is_packed else file.body
-    # The policy depends on the members: a page with an old one is another page.
+    # The policy depends on the members, so it is part of the page's ETag.
     tag = f'"{hashlib.sha256(policy.encode() + body).hexdigest()[:32]}"'
     headers = {
-        # Kept, but asked for each time: a node of another version has another page.
+        # Cache but always revalidate, because another version of the node has a different page.
         "Cache-Control": "no-cache",
         "Vary": "Accept-Encoding",
         "ETag": tag,
@@ -63,7 +63,7 @@ ROUTES: Final = (
         "the web console",
         {200: {"text/html": "text"}, 304: {}},
         headers=("If-None-Match",),
-        answer_headers=_HEADERS,
+        response_headers=_HEADERS,
         needs_token=False,
     ),
     Route(
@@ -74,7 +74,7 @@ ROUTES: Final = (
         "a file of the web console",
         {200: dict.fromkeys(("text/css", "text/javascript", "image/svg+xml"), "text"), 304: {}},
         headers=("If-None-Match",),
-        answer_headers=_HEADERS,
+        response_headers=_HEADERS,
         needs_token=False,
     ),
 )

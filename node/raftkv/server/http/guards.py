@@ -1,12 +1,11 @@
-"""What the headers of a write wrap around its command: Idempotency-Key and X-RaftKV-Fence. Pure.
+"""The Idempotency-Key and X-RaftKV-Fence headers, which wrap the command of a write.
 
     guards = parse_guards(request.headers)
     request.must_be_allowed(WriteKey(key), *guards.accesses)
-    ... once the body is there:
+    ... after reading the body:
     command = guards.wrap(command, request, body)
 
-Whether a fence still holds, and whether a key was used before, is decided when the command is
-applied: so retries that come at the same time get one outcome.
+Both are evaluated when the command is applied, so concurrent retries get a single outcome.
 """
 
 import re
@@ -23,11 +22,11 @@ from raftkv.server.api.problems import BAD_HEADER, Refused
 from raftkv.server.auth.access import ReadKey
 from raftkv.server.http.calls import Headers, Request
 
-# An outcome can be replayed for at least so long: log time never runs ahead of real time.
-# Ten minutes are promised, and log time may lag by a tick when a record is made.
+# The minimum time for which a result can be replayed; log time never runs ahead of real time. The
+# API promises ten minutes, and log time may lag by a tick when the record is written.
 IDEMPOTENCY_KEEP_MS: Final = 10 * 60 * 1000 + 1000
 
-#: Of all writes, but for calls about a lock itself, which take the first alone.
+#: Accepted by all writes. Calls on a lock accept only the first.
 GUARDS: Final = ("Idempotency-Key", "X-RaftKV-Fence")
 _FENCE: Final = istr("X-RaftKV-Fence")
 _IDEMPOTENCY_KEY: Final = istr("Idempotency-Key")
@@ -42,18 +41,18 @@ Write = TypeVar("Write", bound=Fenceable | LockCommand)
 
 
 class Guards(NamedTuple):
-    """What was asked besides the write itself."""
+    """The parsed guard headers of a write."""
 
     idempotency_key: bytes | None = None
     fence: tuple[bytes, int] | None = None  # name and fencing token of a lock
 
     @property
     def accesses(self) -> tuple[ReadKey, ...]:
-        """A fence tells whether a lock is held, so its name must be within what may be read."""
+        """A fence reveals whether a lock is held, so it needs read access to the lock's name."""
         return () if self.fence is None else (ReadKey(self.fence[0]),)
 
     def wrap(self, command: Write, request: Request, body: bytes) -> Write | Fenced | Once:
-        """``command`` inside what is asked for."""
+        """Wrap ``command`` in the requested guards."""
         inner: Write | Fenced = command
         if self.fence is not None:
             assert isinstance(command, Fenceable), "refused by parse_guards"
@@ -64,17 +63,17 @@ class Guards(NamedTuple):
         return Once(self.idempotency_key, once, IDEMPOTENCY_KEEP_MS, inner)
 
 
-#: As for most writes.
+#: The common case.
 UNGUARDED: Final = Guards()
 
 
-def parse_guards(headers: Headers, *, is_of_lock: bool = False) -> Guards:
-    """What guards a write. A call about a lock itself takes no fence."""
+def parse_guards(headers: Headers, *, is_lock_call: bool = False) -> Guards:
+    """Parse the guard headers. Calls on a lock do not accept a fence."""
     key, fence = headers.get(_IDEMPOTENCY_KEY), headers.get(_FENCE)
     if key is None and fence is None:
         return UNGUARDED
-    if fence is not None and is_of_lock:
-        raise Refused(BAD_HEADER, f"a call about a lock takes no {_FENCE}")
+    if fence is not None and is_lock_call:
+        raise Refused(BAD_HEADER, f"calls on a lock do not accept {_FENCE}")
     return Guards(
         None if key is None else _idempotency_key(headers.getall(_IDEMPOTENCY_KEY, [])),
         None if fence is None else _fence(headers.getall(_FENCE, [])),
@@ -82,14 +81,14 @@ def parse_guards(headers: Headers, *, is_of_lock: bool = False) -> Guards:
 
 
 def refuse_guards(headers: Headers) -> None:
-    """Refuse the headers on a call that is no command: heeding them would be a broken promise."""
+    """Reject guards on a call that does not go through the log, and so cannot honor them."""
     for name in (_IDEMPOTENCY_KEY, _FENCE):
         if headers.get(name) is not None:
-            raise Refused(BAD_HEADER, f"this call takes no {name}")
+            raise Refused(BAD_HEADER, f"this call does not accept {name}")
 
 
 def fingerprint(request: Request, body: bytes) -> bytes:
-    """16 bytes that tell one request from another, but for headers that change no outcome."""
+    """Hash the parts of a request that can affect its outcome into 16 bytes."""
     digest = blake2b(digest_size=16)
     headers = request.headers
     for name in (_IF_MATCH, _IF_NONE_MATCH, _FENCE):
@@ -101,25 +100,25 @@ def fingerprint(request: Request, body: bytes) -> bytes:
 
 
 def _add(update: Callable[[bytes], None], part: bytes) -> None:
-    """Each part behind its length, or two requests could be one row of bytes."""
+    """Add a length-prefixed part, so that different requests cannot produce the same input."""
     update(len(part).to_bytes(8, "big"))
     update(part)
 
 
 def _idempotency_key(lines: Sequence[str]) -> bytes:
     if len(lines) != 1 or _VISIBLE.fullmatch(lines[0]) is None:
-        detail = f"{_IDEMPOTENCY_KEY} is given once and has 1 to 128 visible ASCII characters"
+        detail = f"{_IDEMPOTENCY_KEY} must be given once, with 1 to 128 visible ASCII characters"
         raise Refused(BAD_HEADER, detail)
     return lines[0].encode("ascii")
 
 
 def _fence(lines: Sequence[str]) -> tuple[bytes, int]:
     name, _, token = lines[0].rpartition(":")
-    is_good = len(lines) == 1 and _NAME.fullmatch(name) and _TOKEN.fullmatch(token)
-    key = unquote_to_bytes(name) if is_good else b""
+    is_valid = len(lines) == 1 and _NAME.fullmatch(name) and _TOKEN.fullmatch(token)
+    key = unquote_to_bytes(name) if is_valid else b""
     if not (1 <= len(key) <= KEY_BYTES_MAX and int(token) < 2**63):
         detail = (
-            f"{_FENCE} is given once, as <name>:<token>: the name of a lock, percent-encoded, "
+            f"{_FENCE} must be given once, as <name>:<token>: the percent-encoded name of a lock "
             "and its fencing token"
         )
         raise Refused(BAD_HEADER, detail)

@@ -1,7 +1,7 @@
-"""One key: `/v1/kv/{key}` and `/v1/k/{base64url}`.
+"""Single keys: `/v1/kv/{key}` and `/v1/k/{base64url}`.
 
-Nearly all requests come here, so what most of them do not need is asked about first. `fast` serves
-them with the same functions: `begin_read` and `begin_write`, then `read_response` and `end_write`.
+Nearly all requests come here, so optional features are checked for before they are parsed. The fast
+path uses the same functions: `begin_read` and `begin_write`, then `read_response` and `end_write`.
 """
 
 import asyncio
@@ -70,7 +70,7 @@ _WRITE_PARAMETERS: Final = {
     "POST": ("by", "op", "prev", "redirect", "timeout"),
 }
 
-# istr: already case-folded, so that looking a header up costs no folding.
+# An istr is already case-folded, which makes header lookups cheaper.
 _ACCEPT: Final = istr("Accept")
 _IF_MATCH: Final = istr("If-Match")
 _IF_NONE_MATCH: Final = istr("If-None-Match")
@@ -79,19 +79,19 @@ _INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
 
 
 class WrittenBody(msgspec.Struct, omit_defaults=True):
-    """A key was stored."""
+    """The result of storing a key."""
 
     key: str
     key_encoding: str
     revision: int
     version: int
-    prev: ItemBody | msgspec.UnsetType | None = msgspec.UNSET  # unset: not asked for
-    value: str | msgspec.UnsetType = msgspec.UNSET  # of a counter
+    prev: ItemBody | msgspec.UnsetType | None = msgspec.UNSET  # unset unless requested
+    value: str | msgspec.UnsetType = msgspec.UNSET  # the new value of a counter
     value_encoding: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class DeletedBody(msgspec.Struct, omit_defaults=True):
-    """So many keys were removed."""
+    """The number of deleted keys."""
 
     deleted: int
     revision: int
@@ -99,14 +99,13 @@ class DeletedBody(msgspec.Struct, omit_defaults=True):
 
 
 def _key_of(request: Request) -> bytes:
-    """The key that the path names."""
     if request.target.startswith("/v1/kv/"):
         return take.key_of_path(request.name)
     return take.key_of_base64url(request.name)
 
 
 def name_in_path(request: Request) -> bytes | None:
-    """The key that the path names, or another name; None: there is none."""
+    """Return the key or other name in the path, or None, for the audit log."""
     if not request.name:
         return None
     with suppress(Refused):
@@ -120,44 +119,43 @@ def name_in_path(request: Request) -> bytes | None:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """What is asked of a key."""
+    """A parsed read of one key."""
 
     key: bytes
     how: HowToRead = LINEARIZABLE
-    revision: int = 0  # as of which the key is read; 0: now
+    revision: int = 0  # 0 means the current revision
     as_json: bool = False
     if_match: EntityTags | None = None
     if_none_match: EntityTags | None = None
-    # Answer once the key has changed, at the latest then; None: answer now.
+    # For a long poll, how long to wait for a change. None responds immediately.
     wait_seconds: float | None = None
-    after: int | None = None  # has changed since this revision; None: has another tag
+    after: int | None = None  # wait for a change after this revision; None: for a different ETag
 
 
 async def read_key(service: Service, request: Request) -> Response:
     """`GET` and `HEAD` of a key."""
-    asked = begin_read(request)
-    if asked.wait_seconds is not None:
+    parsed = begin_read(request)
+    if parsed.wait_seconds is not None:
         async with service.until_revoked(request):
-            return await _wait_for_change(service, request, asked, asked.wait_seconds)
-    found = await service.read(Get(asked.key, asked.revision), asked.how, ReadResult, request)
-    return read_response(asked, found)
+            return await _wait_for_change(service, request, parsed, parsed.wait_seconds)
+    found = await service.read(Get(parsed.key, parsed.revision), parsed.how, ReadResult, request)
+    return read_response(parsed, found)
 
 
 def begin_read(request: Request) -> Read:
-    """What is asked, and allowed. Raises Refused."""
-    asked = parse_read(_key_of(request), request.query, request.headers)
+    """Parse and authorize a read. Raises Refused."""
+    parsed = parse_read(_key_of(request), request.query, request.headers)
     if request.identify is not None:
-        request.must_be_allowed(ReadKey(asked.key))
-    return asked
+        request.must_be_allowed(ReadKey(parsed.key))
+    return parsed
 
 
 def parse_read(key: bytes, query: str, headers: Headers) -> Read:
-    """What is asked."""
     how = LINEARIZABLE
     given: dict[str, str] = {}
     if query:
         how, given = take.parse_read_query(query, _READ_PARAMETERS)
-    asked = Read(
+    parsed = Read(
         key,
         how,
         take.revision(given.get("revision")) if given else 0,
@@ -165,108 +163,110 @@ def parse_read(key: bytes, query: str, headers: Headers) -> Read:
         parse_tags("If-Match", headers.getall(_IF_MATCH, [])),
         parse_tags("If-None-Match", headers.getall(_IF_NONE_MATCH, [])),
     )
-    return _long_poll(asked, given) if "after" in given or "wait" in given else asked
+    return _long_poll(parsed, given) if "after" in given or "wait" in given else parsed
 
 
-def read_response(asked: Read, reading: Reading[ReadResult]) -> Response:
-    """The value or item, 304, 404 or 412."""
+def read_response(parsed: Read, reading: Reading[ReadResult]) -> Response:
+    """Return the value or JSON item, or a 304, 404 or 412 response."""
     item = reading.found.item
-    headers = read_headers(reading, JSON if asked.as_json else BYTES)
+    headers = read_headers(reading, JSON if parsed.as_json else BYTES)
     if item is None:
-        kind = KEY_NOT_FOUND if asked.if_match is None else CONDITION_FAILED
+        kind = KEY_NOT_FOUND if parsed.if_match is None else CONDITION_FAILED
         return failed_read(headers, kind, "the key does not exist")
-    tag = headers["ETag"] = etag(item.mod_revision, as_json=asked.as_json)
+    tag = headers["ETag"] = etag(item.mod_revision, as_json=parsed.as_json)
     headers["X-RaftKV-Create-Revision"] = str(item.create_revision)
     headers["X-RaftKV-Mod-Revision"] = str(item.mod_revision)
     headers["X-RaftKV-Version"] = str(item.version)
     headers["X-RaftKV-Lease"] = lease_text(item.lease)
-    if asked.if_match is not None and not asked.if_match.matches(tag):
+    if parsed.if_match is not None and not parsed.if_match.matches(tag):
         detail = f"the key is at revision {item.mod_revision}"
-        if asked.if_match.weak:
+        if parsed.if_match.weak:
             detail += f"; {WEAK_TAG}"
         return failed_read(headers, CONDITION_FAILED, detail)
-    if asked.if_none_match is not None and asked.if_none_match.matches_weakly(tag):
+    if parsed.if_none_match is not None and parsed.if_none_match.matches_weakly(tag):
         del headers["Content-Type"]
         return Response(304, headers)
-    return Response(200, headers, encode(item_body(item)) if asked.as_json else item.value)
+    return Response(200, headers, encode(item_body(item)) if parsed.as_json else item.value)
 
 
 # ---- waiting for a change -------------------------------------------------------------------
 
 
-def _long_poll(asked: Read, given: Mapping[str, str]) -> Read:
-    """``asked``, but to be answered when the key changes."""
+def _long_poll(parsed: Read, given: Mapping[str, str]) -> Read:
+    """Turn the read into a long poll."""
     after = None
     if "after" in given:
         after = take.number("after", given["after"], 0, 2**63 - 1, "2^63 - 1")
-    if (after is None) == (asked.if_none_match is None):
-        detail = "waiting for a change takes after=REVISION or the header If-None-Match"
+    if (after is None) == (parsed.if_none_match is None):
+        detail = "a long poll needs either after=REVISION or the header If-None-Match"
         raise Refused(BAD_PARAMETER, detail)
-    if asked.revision:
-        raise Refused(BAD_PARAMETER, "revision names the past, which does not change")
+    if parsed.revision:
+        raise Refused(BAD_PARAMETER, "revision cannot be used in a long poll")
     wait_seconds = WAIT_SECONDS_DEFAULT
     if "wait" in given:
-        most = WAIT_SECONDS_MAX
-        wait_ms = take.duration_ms("wait", given["wait"], most_seconds=most, most_text="10 minutes")
+        maximum = WAIT_SECONDS_MAX
+        wait_ms = take.duration_ms(
+            "wait", given["wait"], most_seconds=maximum, most_text="10 minutes"
+        )
         wait_seconds = wait_ms / 1000
-    return replace(asked, wait_seconds=wait_seconds, after=after)
+    return replace(parsed, wait_seconds=wait_seconds, after=after)
 
 
 async def _wait_for_change(
-    service: Service, request: Request, asked: Read, wait_seconds: float
+    service: Service, request: Request, parsed: Read, wait_seconds: float
 ) -> Response:
-    """The key, once it has changed; 204 or 304 when it has not in the time there is.
+    """Return the key once it has changed, or 204 or 304 on timeout.
 
-    The first read is as consistent as was asked for. If it finds nothing new, later ones ask this
-    node's store alone: what that newly shows was committed since, so they promise as much.
+    The first read has the requested consistency. Later reads are local: any change that they find
+    was committed after the first read, so they give the same guarantee.
     """
-    service.watches.check_room()
+    service.watches.check_capacity()
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_seconds
-    how = asked.how
+    how = parsed.how
     while True:
-        # Changes are noticed from here on, so that none falls between looking and waiting.
-        async with service.watches.poll(asked.key) as changed:
-            reading = await service.read(LastChange(asked.key), how, LastChanged, request)
-            if how is not asked.how and asked.how.consistency is Consistency.LINEARIZABLE:
+        # Subscribe before reading, so that no change is lost in between.
+        async with service.watches.poll(parsed.key) as changed:
+            reading = await service.read(LastChange(parsed.key), how, LastChanged, request)
+            if how is not parsed.how and parsed.how.consistency is Consistency.LINEARIZABLE:
                 reading = Reading(reading.found, Consistency.LINEARIZABLE)
             request.recheck()
-            if _is_news(asked, reading):
-                return _change_response(asked, reading)
-            # 0 and None: the node leaves, or the time is over.
+            if _has_changed(parsed, reading):
+                return _change_response(parsed, reading)
+            # 0 means that the node is stopping, None a timeout.
             if not await _within(changed, deadline - loop.time()):
                 break
-        how = asked.how._replace(consistency=Consistency.LOCAL, min_revision=0)
-    if asked.if_none_match is not None:
-        return _change_response(asked, reading)  # 304
+        how = parsed.how._replace(consistency=Consistency.LOCAL, min_revision=0)
+    if parsed.if_none_match is not None:
+        return _change_response(parsed, reading)  # 304
     headers = read_headers(reading)
     del headers["Content-Type"]
     return Response(204, headers)
 
 
-def _is_news(asked: Read, reading: Reading[LastChanged]) -> bool:
+def _has_changed(parsed: Read, reading: Reading[LastChanged]) -> bool:
     found = reading.found
-    if asked.after is None:
-        tags = asked.if_none_match
+    if parsed.after is None:
+        tags = parsed.if_none_match
         assert tags is not None, "a long poll has a revision or a tag"
         if found.item is None:
             return True
-        return not tags.matches_weakly(etag(found.item.mod_revision, as_json=asked.as_json))
-    if asked.after > found.revision and reading.consistency is Consistency.LINEARIZABLE:
-        detail = f"revision {asked.after} is in the future: the store is at {found.revision}"
+        return not tags.matches_weakly(etag(found.item.mod_revision, as_json=parsed.as_json))
+    if parsed.after > found.revision and reading.consistency is Consistency.LINEARIZABLE:
+        detail = f"revision {parsed.after} is in the future: the store is at {found.revision}"
         raise Refused(p.FUTURE_REVISION, detail)
-    if found.changed_at > asked.after:
+    if found.changed_at > parsed.after:
         return True
-    # It may have been removed after that revision, and the trace of it too.
-    return found.item is None and not found.changed_at and asked.after < found.compacted_revision
+    # The key may have been deleted after that revision, and the deletion compacted.
+    return found.item is None and not found.changed_at and parsed.after < found.compacted_revision
 
 
-def _change_response(asked: Read, reading: Reading[LastChanged]) -> Response:
-    """As to a read; a 404 says in X-RaftKV-Mod-Revision when the key was removed."""
+def _change_response(parsed: Read, reading: Reading[LastChanged]) -> Response:
+    """Respond as to a read. A 404 has the revision of the deletion in X-RaftKV-Mod-Revision."""
     found = reading.found
     item = ReadResult(found.item, found.revision)
     response = read_response(
-        asked, Reading(item, reading.consistency, reading.is_stale, reading.age_seconds)
+        parsed, Reading(item, reading.consistency, reading.is_stale, reading.age_seconds)
     )
     if found.item is None and found.changed_at:
         response.headers["X-RaftKV-Mod-Revision"] = str(found.changed_at)
@@ -274,7 +274,7 @@ def _change_response(asked: Read, reading: Reading[LastChanged]) -> Response:
 
 
 async def _within(changed: asyncio.Future[int], seconds: float) -> int | None:
-    """What the future says, or None if it says nothing in time."""
+    """Return the future's result, or None on timeout."""
     try:
         async with asyncio.timeout(max(0.0, seconds)):
             return await changed
@@ -286,7 +286,7 @@ async def _within(changed: asyncio.Future[int], seconds: float) -> int | None:
 
 
 class Write(NamedTuple):
-    """A write that may go ahead, once its body is there."""
+    """A parsed and authorized write that is waiting for its body."""
 
     request: Request
     command: KeyCommand  # without the body
@@ -296,23 +296,23 @@ class Write(NamedTuple):
 
     @property
     def has_body(self) -> bool:
-        """Whether the body is what is written."""
+        """Whether the request body is the data to write."""
         return isinstance(self.command, Put | Append)
 
     @property
     def lease(self) -> int:
-        """The lease that the key is to be attached to; 0: none that exists."""
+        """The existing lease to attach the key to, or 0."""
         return self.command.lease if isinstance(self.command, Put) else 0
 
     def complete(self, body: bytes) -> Command:
-        """What goes through the log. ``body`` is empty where there is none."""
+        """Return the command to propose. ``body`` is empty if the call has none."""
         command = self.command
         if isinstance(command, Put):
             command = msgspec.structs.replace(command, value=body)
         elif isinstance(command, Append):
             command = msgspec.structs.replace(command, suffix=body)
-        whole = ReturnPrevious(command) if self.returns_previous else command
-        return self.guards.wrap(whole, self.request, body)
+        wrapped = ReturnPrevious(command) if self.returns_previous else command
+        return self.guards.wrap(wrapped, self.request, body)
 
 
 async def write_key(service: Service, request: Request) -> Response:
@@ -327,12 +327,12 @@ async def write_key(service: Service, request: Request) -> Response:
     elif request.method == "POST":
         await request.refuse_body()
     command = encode_command(write.complete(body))
-    asked = service.write_request(command, write.how.timeout_seconds, request)
-    return end_write(service, write, await service.driver.ask(asked))
+    proposal = service.write_request(command, write.how.timeout_seconds, request)
+    return end_write(service, write, await service.driver.ask(proposal))
 
 
 def begin_write(service: Service, request: Request) -> Write:
-    """What is asked, and allowed but for a lease that it names. Raises Refused."""
+    """Parse and authorize a write, except for its lease. Raises Refused."""
     key = _key_of(request)
     write = parse_write(request, key, service.settings.value_bytes_max)
     if request.identify is not None:
@@ -344,7 +344,6 @@ def begin_write(service: Service, request: Request) -> Write:
 
 
 def parse_write(request: Request, key: bytes, value_bytes_max: int) -> Write:
-    """What is asked."""
     method, headers = request.method, request.headers
     condition = write_condition(headers.getall(_IF_MATCH, []), headers.getall(_IF_NONE_MATCH, []))
     given: dict[str, str] = {}
@@ -357,7 +356,7 @@ def parse_write(request: Request, key: bytes, value_bytes_max: int) -> Write:
         command = Put(key, b"", condition, *_lease_of(given))
     elif given.get("op") == "append":
         if "by" in given:
-            raise Refused(BAD_PARAMETER, "by belongs to op=increment")
+            raise Refused(BAD_PARAMETER, "by requires op=increment")
         command = Append(key, b"", value_bytes_max, condition)
     elif given.get("op") == "increment":
         command = Increment(key, _by(given.get("by", "1")), condition)
@@ -373,9 +372,9 @@ def parse_write(request: Request, key: bytes, value_bytes_max: int) -> Write:
 
 
 def _lease_of(given: Mapping[str, str]) -> tuple[int, int]:
-    """The lease that is named, and the ttl of a lease of the key's own; 0 for what is not."""
+    """Return the ``lease`` and ``ttl`` parameters, with 0 for a missing one."""
     if "lease" in given and "ttl" in given:
-        raise Refused(BAD_PARAMETER, "a key has one lease: give either lease or ttl")
+        raise Refused(BAD_PARAMETER, "lease and ttl cannot be combined")
     lease = take.lease("lease", given["lease"]) if "lease" in given else 0
     ttl_ms = take.duration_ms("ttl", given["ttl"]) if "ttl" in given else 0
     return lease, ttl_ms
@@ -384,29 +383,29 @@ def _lease_of(given: Mapping[str, str]) -> tuple[int, int]:
 def _by(text: str) -> int:
     number = int(text) if _INTEGER.fullmatch(text) else 2**63
     if not -(2**63) <= number < 2**63:
-        raise Refused(BAD_PARAMETER, "by is a whole number of 64 bits, as in 5 or -1")
+        raise Refused(BAD_PARAMETER, "by must be a 64-bit integer, such as 5 or -1")
     return number
 
 
-def end_write(service: Service, write: Write, answer: Outcome | Failure) -> Response:
-    """The response to the node's answer."""
+def end_write(service: Service, write: Write, result: Outcome | Failure) -> Response:
+    """Build the response from the node's result."""
     try:
-        done = service.done(answer)
+        done = service.done(result)
     except Refused as refused:
         problem = refused.problem
-        if problem.mod_revision and _names_weak_tag(write.request.headers.getall(_IF_MATCH, [])):
+        if problem.mod_revision and _has_weak_tag(write.request.headers.getall(_IF_MATCH, [])):
             problem = replace(problem, detail=f"{problem.detail}; {WEAK_TAG}")
         raise Refused.because(problem) from None
     return written_response(write.command.key, done)
 
 
-def _names_weak_tag(if_match: Sequence[str]) -> bool:
+def _has_weak_tag(if_match: Sequence[str]) -> bool:
     tags = parse_tags("If-Match", if_match)
     return tags is not None and bool(tags.weak)
 
 
 def written_response(key: bytes, done: Done) -> Response:
-    """``key`` was stored or removed."""
+    """Return the response for a stored or deleted key."""
     outcome, prev = done.outcome, done.previous
     before = item_body(prev) if isinstance(prev, Item) else prev
     if isinstance(outcome, Deleted):
@@ -439,7 +438,7 @@ def _routes(path: str, summaries: Sequence[str]) -> tuple[Route, ...]:
             headers=_CONDITIONS,
             problems=(p.BAD_KEY, KEY_NOT_FOUND, CONDITION_FAILED, p.FUTURE_REVISION, p.COMPACTED),
             is_read=True,
-            answer_headers=_ITEM_HEADERS,
+            response_headers=_ITEM_HEADERS,
         ),
         Route(
             "PUT", path, CLIENT, write_key, put, written,
@@ -449,7 +448,7 @@ def _routes(path: str, summaries: Sequence[str]) -> tuple[Route, ...]:
             is_body_needed=False,
             problems=(p.BAD_KEY, CONDITION_FAILED, p.LEASE_NOT_FOUND, p.LEASE_FULL, p.QUOTA),
             is_write=True,
-            answer_headers=("ETag",),
+            response_headers=("ETag",),
         ),
         Route(
             "DELETE", path, CLIENT, write_key, delete, {200: {JSON: DeletedBody}},
@@ -469,7 +468,7 @@ def _routes(path: str, summaries: Sequence[str]) -> tuple[Route, ...]:
                 p.QUOTA,
             ),
             is_write=True,
-            answer_headers=("ETag",),
+            response_headers=("ETag",),
         ),
     )  # fmt: skip
 
@@ -478,10 +477,10 @@ ROUTES: Final = (
     *_routes(
         "/v1/kv/{key}",
         (
-            "the value of a key, or its JSON item",
+            "get the value of a key, or its JSON item",
             "store the body as the value of a key",
-            "remove a key",
-            "append to a value, or add to a number",
+            "delete a key",
+            "append to a value, or increment a number",
         ),
     ),
     *_routes("/v1/k/{base64url}", ["the same as /v1/kv/{key}, with the key in base64url"] * 4),

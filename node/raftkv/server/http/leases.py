@@ -49,12 +49,12 @@ from raftkv.server.http.calls import (
 from raftkv.server.http.guards import GUARDS, parse_guards
 
 _PAGE_MAX: Final = 1000
-#: Query parameters of a list, beside those of every read.
+#: The query parameters of a list, in addition to those of every read.
 LIST_PARAMETERS: Final = ("cursor", "limit")
 
 
 class GrantBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of `POST /v1/leases`."""
+    """The body of `POST /v1/leases`."""
 
     ttl: Duration
 
@@ -67,7 +67,7 @@ class KeyName(msgspec.Struct):
 
 
 class GrantedLease(msgspec.Struct):
-    """The lease was made or renewed."""
+    """A lease that was granted or renewed."""
 
     id: str
     ttl: str
@@ -75,7 +75,7 @@ class GrantedLease(msgspec.Struct):
 
 
 class RevokedLease(msgspec.Struct):
-    """The lease ended, and ``deleted`` keys with it."""
+    """A revoked lease, and the number of keys deleted with it."""
 
     id: str
     deleted: int
@@ -83,7 +83,7 @@ class RevokedLease(msgspec.Struct):
 
 
 class LeaseBody(msgspec.Struct):
-    """One lease; it lives for at least ``remaining``."""
+    """A lease, which lasts for at least ``remaining``."""
 
     id: str
     ttl: str
@@ -93,7 +93,7 @@ class LeaseBody(msgspec.Struct):
 
 
 class ListedLease(msgspec.Struct):
-    """One lease of a list."""
+    """A lease in a list."""
 
     id: str
     ttl: str
@@ -152,8 +152,7 @@ async def revoke_lease(service: Service, request: Request) -> Response:
 
 
 def _lease_of(request: Request) -> int:
-    """The lease that the path names."""
-    return take.hex_id("a lease's id", request.name, p.BAD_ID)
+    return take.hex_id("the lease id", request.name, p.BAD_ID)
 
 
 def _granted(done: Done, status: int) -> Response:
@@ -174,7 +173,7 @@ async def read_lease(service: Service, request: Request) -> Response:
     reading = await service.read(query, how, LeaseFound, request)
     lease = reading.found.lease
     if lease is None:
-        return not_found(reading, p.LEASE_NOT_FOUND, "there is no such lease")
+        return not_found(reading, p.LEASE_NOT_FOUND, "the lease does not exist")
     request.must_be_allowed(ReadLease(lease.names))
     listed = _listed(lease)
     keys = [KeyName(*text_of(key)) for key in lease.keys]
@@ -183,7 +182,7 @@ async def read_lease(service: Service, request: Request) -> Response:
 
 
 async def list_leases(service: Service, request: Request) -> Response:
-    """`GET /v1/leases`; a page may be shorter for a token that is limited to prefixes."""
+    """`GET /v1/leases`. A token that is limited to prefixes may get shorter pages."""
     how, given = take.parse_read_query(request.query, LIST_PARAMETERS)
     after = take.hex_id("cursor", given["cursor"]) if "cursor" in given else 0
     request.must_be_allowed(AnyRole())
@@ -198,7 +197,7 @@ async def list_leases(service: Service, request: Request) -> Response:
 async def _allowed(
     service: Service, request: Request, how: HowToRead, reading: Reading[LeasesFound]
 ) -> tuple[LeaseInfo, ...]:
-    """The leases of the page all of whose keys the token may read."""
+    """Return the leases of the page whose keys the caller may all read."""
     page, grants = reading.found, request.grants
     if has_every_prefix(grants(), ReadLease):
         return page.leases
@@ -212,7 +211,7 @@ async def _allowed(
 
 
 def page_limit(given: dict[str, str]) -> int:
-    """How much one page of a list holds."""
+    """Parse the page size of a list."""
     if "limit" not in given:
         return _PAGE_MAX
     return take.number("limit", given["limit"], 1, _PAGE_MAX, str(_PAGE_MAX))
@@ -231,7 +230,7 @@ ROUTES: Final = (
         "/v1/leases",
         CLIENT,
         grant_lease,
-        "make a lease",
+        "grant a lease",
         {201: {JSON: GrantedLease}},
         query=take.WRITE_PARAMETERS,
         headers=GUARDS,
@@ -245,7 +244,7 @@ ROUTES: Final = (
         "/v1/leases",
         CLIENT,
         list_leases,
-        "the leases, in pages",
+        "list leases, in pages",
         {200: {JSON: LeasesBody}},
         query=(*LIST_PARAMETERS, *take.READ_PARAMETERS),
         is_read=True,
@@ -255,7 +254,7 @@ ROUTES: Final = (
         "/v1/leases/{id}",
         CLIENT,
         read_lease,
-        "a lease with its keys",
+        "get a lease and its keys",
         {200: {JSON: LeaseBody}},
         query=take.READ_PARAMETERS,
         problems=(p.BAD_ID, p.LEASE_NOT_FOUND),
@@ -266,7 +265,7 @@ ROUTES: Final = (
         "/v1/leases/{id}",
         CLIENT,
         revoke_lease,
-        "end a lease; its keys vanish",
+        "revoke a lease and delete its keys",
         {200: {JSON: RevokedLease}},
         query=take.WRITE_PARAMETERS,
         headers=GUARDS,
@@ -278,7 +277,7 @@ ROUTES: Final = (
         "/v1/leases/{id}/keepalive",
         CLIENT,
         keep_lease_alive,
-        "renew a lease for its whole ttl",
+        "renew a lease for its full TTL",
         {200: {JSON: GrantedLease}},
         query=take.WRITE_PARAMETERS,
         headers=GUARDS,

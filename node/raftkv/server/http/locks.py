@@ -1,4 +1,4 @@
-"""Locks: `/v1/locks`. A token that may write a key may take the lock of that name."""
+"""Locks: `/v1/locks`. Permission to write a key includes the lock of the same name."""
 
 import base64
 import secrets
@@ -43,16 +43,16 @@ _WAIT_SECONDS_MAX: Final = 600.0
 
 
 class AcquireBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of `POST /v1/locks/{name}`."""
+    """The body of `POST /v1/locks/{name}`."""
 
     ttl: Duration
     wait: Duration | None = None
-    owner: str | None = None  # default: a random one
+    owner: str | None = None  # random by default
     owner_encoding: Encoding = "utf-8"
 
 
 class HeldLock(msgspec.Struct):
-    """The lock is held under the fencing token ``token``, the id of ``lease`` as a number."""
+    """An acquired lock. The fencing ``token`` is the id of ``lease`` as a number."""
 
     name: str
     name_encoding: str
@@ -65,7 +65,7 @@ class HeldLock(msgspec.Struct):
 
 
 class ReleasedLock(msgspec.Struct):
-    """The lock went to the next waiter, or nobody."""
+    """A released lock, which passes to the next waiter if there is one."""
 
     name: str
     name_encoding: str
@@ -74,14 +74,14 @@ class ReleasedLock(msgspec.Struct):
 
 
 class Waiter(msgspec.Struct):
-    """Who waits for a lock."""
+    """A client that is waiting for a lock."""
 
     owner: str
     owner_encoding: str
 
 
 class ListedLock(msgspec.Struct):
-    """A lock that is held, for at least ``remaining``; the next waiter first."""
+    """A lock that is held for at least ``remaining``. Waiters are in queue order."""
 
     name: str
     name_encoding: str
@@ -101,7 +101,7 @@ class LockBody(ListedLock):
 
 
 class LocksBody(msgspec.Struct):
-    """A page of the locks that are held, by name."""
+    """A page of held locks, sorted by name."""
 
     revision: int
     locks: list[ListedLock]
@@ -112,10 +112,10 @@ class LocksBody(msgspec.Struct):
 
 
 async def acquire_lock(service: Service, request: Request) -> Response:
-    """`POST /v1/locks/{name}`: at once, or when those before are done."""
+    """`POST /v1/locks/{name}`: acquire the lock, optionally waiting in its queue."""
     name = take.key_of_path(request.name)
     how, _ = take.parse_write_query(request.query)
-    guards = parse_guards(request.headers, is_of_lock=True)
+    guards = parse_guards(request.headers, is_lock_call=True)
     request.must_be_allowed(WriteKey(name))
     redirect(service, request, how)
     body = await request.read_body(JSON_BODY_BYTES_MAX)
@@ -126,27 +126,27 @@ async def acquire_lock(service: Service, request: Request) -> Response:
 
 
 def _random_owner(request: Request, guards: Guards, body: bytes) -> bytes:
-    """An owner for who names none; a retry under an Idempotency-Key is the same one again."""
+    """Generate a default owner, which is the same for retries with one Idempotency-Key."""
     if guards.idempotency_key is not None:
         return fingerprint(request, guards.idempotency_key + b"\0" + body).hex().encode("ascii")
     return secrets.token_hex(16).encode("ascii")
 
 
 def parse_acquire(body: bytes, random_owner: bytes) -> tuple[bytes, int, int]:
-    """Owner, ttl and wait; ``random_owner`` stands for an owner that is not named."""
-    asked = decode_body(body, AcquireBody)
-    ttl_ms = take.duration_ms("ttl", asked.ttl, kind=BAD_BODY)
+    """Return the owner, TTL and wait time. ``random_owner`` is the default owner."""
+    parsed = decode_body(body, AcquireBody)
+    ttl_ms = take.duration_ms("ttl", parsed.ttl, kind=BAD_BODY)
     wait_ms = 0
-    if asked.wait is not None and asked.wait not in ("0s", "0ms", "0", 0):
+    if parsed.wait is not None and parsed.wait not in ("0s", "0ms", "0", 0):
         most = _WAIT_SECONDS_MAX
         wait_ms = take.duration_ms(
-            "wait", asked.wait, most_seconds=most, most_text="10m", kind=BAD_BODY
+            "wait", parsed.wait, most_seconds=most, most_text="10m", kind=BAD_BODY
         )
     owner = random_owner
-    if asked.owner is not None:
-        owner = bytes_field("owner", asked.owner, asked.owner_encoding)
+    if parsed.owner is not None:
+        owner = bytes_field("owner", parsed.owner, parsed.owner_encoding)
     if not 1 <= len(owner) <= _OWNER_BYTES_MAX:
-        raise Refused(BAD_BODY, f"owner has 1 to {_OWNER_BYTES_MAX} bytes")
+        raise Refused(BAD_BODY, f"owner must have 1 to {_OWNER_BYTES_MAX} bytes")
     return owner, ttl_ms, wait_ms
 
 
@@ -173,12 +173,12 @@ async def release_lock(service: Service, request: Request) -> Response:
 
 
 def _holder(request: Request) -> tuple[bytes, int, take.HowToWrite, Guards]:
-    """Name and fencing token of a lock whose holder asks, how, and what guards it."""
+    """Parse a call by a lock's holder into name, fencing token, write options and guards."""
     name = take.key_of_path(request.name)
     how, given = take.parse_write_query(request.query, ("token",))
-    guards = parse_guards(request.headers, is_of_lock=True)
+    guards = parse_guards(request.headers, is_lock_call=True)
     if "token" not in given:
-        raise Refused(BAD_PARAMETER, "token is needed: the fencing token that the lock came with")
+        raise Refused(BAD_PARAMETER, "token is required: the fencing token of the lock")
     token = take.number("token", given["token"], 1, 2**63 - 1, "2^63 - 1")
     request.must_be_allowed(WriteKey(name))
     return name, token, how, guards
@@ -205,13 +205,13 @@ async def read_lock(service: Service, request: Request) -> Response:
     reading = await service.read(GetLock(name), how, LockFound, request)
     lock = reading.found.lock
     if lock is None:
-        return not_found(reading, p.LOCK_NOT_FOUND, "nobody holds this lock")
+        return not_found(reading, p.LOCK_NOT_FOUND, "the lock is not held")
     body = LockBody(**msgspec.structs.asdict(_listed(lock)), revision=reading.found.revision)
     return found_response(reading, body)
 
 
 async def list_locks(service: Service, request: Request) -> Response:
-    """`GET /v1/locks`; a page may be shorter for a token that is limited to prefixes."""
+    """`GET /v1/locks`. A token that is limited to prefixes may get shorter pages."""
     how, given = take.parse_read_query(request.query, LIST_PARAMETERS)
     after = _name_at(given["cursor"]) if "cursor" in given else b""
     query = ListLocks(after, page_limit(given))
@@ -249,7 +249,7 @@ def _name_at(cursor: str) -> bytes:
             return take.key_of_base64url(cursor)
     except Refused:
         pass
-    raise Refused(BAD_PARAMETER, f"cursor {quoted(cursor)} is none of this server")
+    raise Refused(BAD_PARAMETER, f"cursor {quoted(cursor)} is not valid")
 
 
 # ---- routes ---------------------------------------------------------------------------------
@@ -263,7 +263,7 @@ ROUTES: Final = (
         "/v1/locks",
         CLIENT,
         list_locks,
-        "the locks that are held, in pages",
+        "list held locks, in pages",
         {200: {JSON: LocksBody}},
         query=(*LIST_PARAMETERS, *take.READ_PARAMETERS),
         is_read=True,
@@ -273,7 +273,7 @@ ROUTES: Final = (
         "/v1/locks/{name}",
         CLIENT,
         read_lock,
-        "who holds a lock, and who waits",
+        "get the holder and waiters of a lock",
         {200: {JSON: LockBody}},
         query=take.READ_PARAMETERS,
         problems=(p.BAD_KEY, p.LOCK_NOT_FOUND),
@@ -284,7 +284,7 @@ ROUTES: Final = (
         "/v1/locks/{name}",
         CLIENT,
         acquire_lock,
-        "take a lock, perhaps waiting for it",
+        "acquire a lock, optionally waiting for it",
         {200: {JSON: HeldLock}},
         query=take.WRITE_PARAMETERS,
         headers=_ONCE,
@@ -298,7 +298,7 @@ ROUTES: Final = (
         "/v1/locks/{name}",
         CLIENT,
         release_lock,
-        "give a lock back",
+        "release a lock",
         {200: {JSON: ReleasedLock}},
         query=_HOLDER,
         headers=_ONCE,
@@ -310,7 +310,7 @@ ROUTES: Final = (
         "/v1/locks/{name}/keepalive",
         CLIENT,
         keep_lock_alive,
-        "renew a lock for its whole ttl",
+        "renew a lock for its full TTL",
         {200: {JSON: HeldLock}},
         query=_HOLDER,
         headers=_ONCE,

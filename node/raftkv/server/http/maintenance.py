@@ -34,48 +34,48 @@ class Snapshot(msgspec.Struct):
 
 
 async def take_snapshot(service: Service, request: Request) -> Response:
-    """`POST /v1/maintenance/snapshot`: of this node, answered when it is durable."""
+    """`POST /v1/maintenance/snapshot`: snapshot this node, and respond once that is durable."""
     take.parse_query(request.query, ())
     refuse_guards(request.headers)
     await request.refuse_body()
-    wanted = SnapshotRequest(service.driver.next_id())
-    taken = unless_failed(await service.driver.ask(wanted))
-    return json_response(Snapshot(**msgspec.structs.asdict(taken)), service.revision)
+    snapshot_request = SnapshotRequest(service.driver.next_id())
+    snapshot = unless_failed(await service.driver.ask(snapshot_request))
+    return json_response(Snapshot(**msgspec.structs.asdict(snapshot)), service.revision)
 
 
 class CompactBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of `POST /v1/maintenance/compact`."""
+    """The body of `POST /v1/maintenance/compact`."""
 
     revision: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 
 
 class Compaction(msgspec.Struct):
-    """No history from before ``compacted_revision`` is left to be read."""
+    """The history before ``compacted_revision`` has been discarded."""
 
     revision: int
     compacted_revision: int
 
 
 async def compact(service: Service, request: Request) -> Response:
-    """`POST /v1/maintenance/compact`: of the whole cluster."""
+    """`POST /v1/maintenance/compact`: applies to the whole cluster."""
     how, _ = take.parse_write_query(request.query)
     refuse_guards(request.headers)
     redirect(service, request, how)
-    asked = decode_body(await request.read_body(JSON_BODY_BYTES_MAX), CompactBody)
-    done = await service.write(Compact(asked.revision), how.timeout_seconds, request)
+    parsed = decode_body(await request.read_body(JSON_BODY_BYTES_MAX), CompactBody)
+    done = await service.write(Compact(parsed.revision), how.timeout_seconds, request)
     compacted = done.outcome
     assert isinstance(compacted, Compacted)
     return done_response(done, Compaction(compacted.revision, compacted.compacted_revision))
 
 
 class DrainBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of `POST /v1/maintenance/drain`."""
+    """The body of `POST /v1/maintenance/drain`."""
 
     avoid: list[HexId] = []  # members that should not become leader
 
 
 class DrainState(msgspec.Struct):
-    """Whether the node drains."""
+    """Whether the node is draining."""
 
     draining: bool
 
@@ -83,14 +83,14 @@ class DrainState(msgspec.Struct):
 async def drain(service: Service, request: Request) -> Response:
     """`POST` and `DELETE /v1/maintenance/drain`."""
     refuse_guards(request.headers)
-    is_wanted = request.method == "POST"
-    body = await request.read_body(JSON_BODY_BYTES_MAX) if is_wanted else b""
+    should_drain = request.method == "POST"
+    body = await request.read_body(JSON_BODY_BYTES_MAX) if should_drain else b""
     take.parse_query(request.query, ())
     avoid = decode_body(body, DrainBody).avoid if body else []
-    answer = await service.driver.drain(
-        draining=is_wanted, avoid=tuple(int(member, 16) for member in avoid)
+    result = await service.driver.drain(
+        draining=should_drain, avoid=tuple(int(member, 16) for member in avoid)
     )
-    return json_response(DrainState(unless_failed(answer).draining), service.revision)
+    return json_response(DrainState(unless_failed(result).draining), service.revision)
 
 
 # ---- routes ---------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ ROUTES: Final = (
         "/v1/maintenance/compact",
         ADMIN,
         compact,
-        "forget the history before a revision",
+        "discard the history before a revision",
         {200: {JSON: Compaction}},
         query=take.WRITE_PARAMETERS,
         body=CompactBody,
@@ -126,7 +126,7 @@ ROUTES: Final = (
         "/v1/maintenance/drain",
         ADMIN,
         drain,
-        "start the drain of this node",
+        "start draining this node",
         {200: {JSON: DrainState}},
         body=DrainBody,
         is_body_needed=False,
@@ -139,7 +139,7 @@ ROUTES: Final = (
         "/v1/maintenance/drain",
         ADMIN,
         drain,
-        "undo the drain of this node",
+        "stop draining this node",
         {200: {JSON: DrainState}},
         problems=(p.STOPPING, p.UNINITIALISED),
         is_local=True,

@@ -1,6 +1,6 @@
-"""The node, its cluster, and changes of the membership: `/v1/status`, `/v1/cluster`.
+"""Node status, cluster configuration and membership changes: `/v1/status`, `/v1/cluster`.
 
-Whether a change makes sense now is the node's to say; here is only what it means.
+The handlers only parse a change. The node decides whether it is allowed.
 """
 
 import time
@@ -45,7 +45,7 @@ from raftkv.server.http.guards import refuse_guards
 MEMBER_GROUPS: Final = ("voters", "learners", "voters_outgoing", "auto_promote", "removed")
 
 
-# ---- what is there --------------------------------------------------------------------------
+# ---- status ---------------------------------------------------------------------------------
 
 
 async def status(service: Service, request: Request) -> Response:
@@ -54,7 +54,7 @@ async def status(service: Service, request: Request) -> Response:
     take.parse_query(request.query, ())
     status = service.driver.status()
     response = json_response(_status_body(service, status), status.revision)
-    response.headers.update(_shared_with_members(service, request))
+    response.headers.update(_cors_headers(service, request))
     return response
 
 
@@ -80,9 +80,9 @@ async def cluster(service: Service, request: Request) -> Response:
     service.driver.post(PollMembers())
     found = service.cluster_for(request)
     response = json_response(_cluster_body(found), service.revision)
-    # What If-Match of a membership change takes; 0: there is no configuration yet.
+    # For If-Match on a membership change. 0 means that there is no configuration yet.
     response.headers["ETag"] = etag(found.config_index)
-    response.headers.update(_shared_with_members(service, request))
+    response.headers.update(_cors_headers(service, request))
     return response
 
 
@@ -105,19 +105,19 @@ def _hex_or_none(member: NodeId | None) -> str | None:
 
 
 async def preflight(service: Service, request: Request) -> Response:
-    """`OPTIONS`: a browser asks whether a page of another origin may read here, with a token."""
+    """`OPTIONS`: the CORS preflight for a cross-origin read with a token."""
     take.parse_query(request.query, ())
-    headers = _shared_with_members(service, request)
+    headers = _cors_headers(service, request)
     if "Access-Control-Allow-Origin" not in headers:
-        raise Refused(FOREIGN_ORIGIN, "only pages of members may read here")
+        raise Refused(FOREIGN_ORIGIN, "only pages served by members may read this")
     headers["Access-Control-Allow-Methods"] = "GET"
     headers["Access-Control-Allow-Headers"] = "Authorization"
     headers["Access-Control-Max-Age"] = "600"
     return Response(200, headers)
 
 
-def _shared_with_members(service: Service, request: Request) -> dict[str, str]:
-    """Headers that let the console of another member read the answer."""
+def _cors_headers(service: Service, request: Request) -> dict[str, str]:
+    """Return the CORS headers that let another member's console read the response."""
     origin = request.headers.get("Origin")
     if origin is None:
         return {}
@@ -125,7 +125,7 @@ def _shared_with_members(service: Service, request: Request) -> dict[str, str]:
     return {"Vary": "Origin"} | ({} if known is None else {"Access-Control-Allow-Origin": known})
 
 
-# ---- founding -------------------------------------------------------------------------------
+# ---- bootstrap ------------------------------------------------------------------------------
 
 # 1 to 65535.
 _PORT: Final = (
@@ -135,7 +135,7 @@ _HOST_PORT: Final = r"([0-9A-Za-z._-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]):" + _PORT 
 
 
 class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
-    """A node, as a list of members names it."""
+    """A member's identity and addresses."""
 
     id: HexId
     name: Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z._-]{1,253}\Z")]
@@ -143,7 +143,6 @@ class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
     client_url: Annotated[str, msgspec.Meta(pattern="^https?://" + _HOST_PORT)]
 
     def member(self) -> Member:
-        """The same, as the node takes it."""
         return Member(int(self.id, 16), self.name, self.peer_url, self.client_url)
 
 
@@ -152,21 +151,21 @@ ClusterId = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z._-]{1,64}\Z")]
 
 
 class BootstrapBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of `POST /v1/cluster/bootstrap`."""
+    """The body of `POST /v1/cluster/bootstrap`."""
 
     cluster_id: ClusterId
     members: Annotated[list[MemberBody], msgspec.Meta(min_length=1)]
 
 
 class Founder(msgspec.Struct):
-    """A member of a cluster that was founded."""
+    """An initial member of a cluster."""
 
     id: str
     name: str
 
 
 class Foundation(msgspec.Struct):
-    """The cluster that this node founded; ``repeated``: before this call."""
+    """The bootstrapped cluster. ``repeated`` means that it already existed."""
 
     cluster_id: str
     repeated: bool
@@ -175,19 +174,20 @@ class Foundation(msgspec.Struct):
 
 
 async def bootstrap(service: Service, request: Request) -> Response:
-    """`POST /v1/cluster/bootstrap`; the same call again answers 200 with ``repeated``."""
+    """`POST /v1/cluster/bootstrap`. Repeating the call returns 200 with ``repeated``."""
     refuse_guards(request.headers)
     body = await request.read_body(JSON_BODY_BYTES_MAX)
     take.parse_query(request.query, ())
-    asked = decode_body(body, BootstrapBody)
-    members = tuple(each.member() for each in asked.members)
+    parsed = decode_body(body, BootstrapBody)
+    members = tuple(each.member() for each in parsed.members)
     driver = service.driver
-    founding = BootstrapRequest(driver.next_id(), asked.cluster_id, members)
-    founded = unless_failed(await driver.ask(founding))
+    founding = BootstrapRequest(driver.next_id(), parsed.cluster_id, members)
+    bootstrapped = unless_failed(await driver.ask(founding))
     status = driver.status()
     founders = [Founder(hex_id(member.id), member.name) for member in members]
     return json_response(
-        Foundation(founded.cluster_id, founded.repeated, status.state, founders), status.revision
+        Foundation(bootstrapped.cluster_id, bootstrapped.repeated, status.state, founders),
+        status.revision,
     )
 
 
@@ -195,20 +195,20 @@ async def bootstrap(service: Service, request: Request) -> Response:
 
 
 class AddMemberBody(MemberBody, forbid_unknown_fields=True):
-    """Of `POST /v1/cluster/members`."""
+    """The body of `POST /v1/cluster/members`."""
 
     promote: Literal["auto", "manual"] = "manual"
-    rejoin: bool = False  # a removed member, with the data directory that it left with
+    rejoin: bool = False  # a removed member that returns with its old data directory
 
 
 class ReplaceBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of `POST /v1/cluster/members/{id}/replace`."""
+    """The body of `POST /v1/cluster/members/{id}/replace`."""
 
     by: HexId  # a learner that has caught up
 
 
 class ConfigIndex(msgspec.Struct):
-    """The change is in force with the configuration at this index."""
+    """The index of the configuration that contains the change."""
 
     config_index: int
 
@@ -217,9 +217,9 @@ async def add_member(service: Service, request: Request) -> Response:
     """`POST /v1/cluster/members`."""
 
     def add(body: bytes) -> AddLearner:
-        asked = decode_body(body, AddMemberBody)
-        is_auto = asked.promote == "auto"
-        return AddLearner(asked.member(), promote_when_caught_up=is_auto, rejoins=asked.rejoin)
+        parsed = decode_body(body, AddMemberBody)
+        is_auto = parsed.promote == "auto"
+        return AddLearner(parsed.member(), promote_when_caught_up=is_auto, rejoins=parsed.rejoin)
 
     return await _change(service, request, add)
 
@@ -245,23 +245,22 @@ async def remove_member(service: Service, request: Request) -> Response:
 
 
 def _member_of(request: Request) -> NodeId:
-    """The member that the path names."""
-    return take.hex_id("a member's id", request.name, BAD_ID)
+    return take.hex_id("the member id", request.name, BAD_ID)
 
 
 async def _change(
-    service: Service, request: Request, wanted: ConfigChange | Callable[[bytes], ConfigChange]
+    service: Service, request: Request, node_request: ConfigChange | Callable[[bytes], ConfigChange]
 ) -> Response:
-    """One change of the membership, which may have to be read from the body."""
+    """Submit one membership change, which may be built from the request body."""
     how, _ = take.parse_write_query(request.query)
     refuse_guards(request.headers)
     config_index = _config_index(request.headers)
     redirect(service, request, how)
-    if callable(wanted):
-        change = wanted(await request.read_body(JSON_BODY_BYTES_MAX))
+    if callable(node_request):
+        change = node_request(await request.read_body(JSON_BODY_BYTES_MAX))
     else:
         await request.refuse_body()
-        change = wanted
+        change = node_request
     driver = service.driver
     deadline = driver.deadline(how.timeout_seconds)
     changed = unless_failed(
@@ -275,9 +274,9 @@ async def _change(
 
 
 def _config_index(headers: Headers) -> int | None:
-    """The configuration that If-Match makes a change depend on; None: any."""
+    """Return the configuration index that If-Match requires, or None for any."""
     if headers.get("If-None-Match") is not None:
-        raise Refused(BAD_HEADER, "a change of the membership takes If-Match only")
+        raise Refused(BAD_HEADER, "a membership change accepts only If-Match")
     tags = parse_tags("If-Match", headers.getall("If-Match", []))
     if tags is None or tags.is_any:
         return None
@@ -285,7 +284,7 @@ def _config_index(headers: Headers) -> int | None:
         raise Refused(BAD_HEADER, WEAK_TAG)
     index = tags.strong[0] if len(tags.strong) == 1 else ""
     if not (index.isascii() and index.isdigit() and len(index) <= 19 and int(index) < 2**63):
-        raise Refused(BAD_HEADER, 'If-Match names one configuration by its index, as in "7"')
+        raise Refused(BAD_HEADER, 'If-Match must be one configuration index, such as "7"')
     return int(index)
 
 
@@ -293,13 +292,13 @@ def _config_index(headers: Headers) -> int | None:
 
 
 class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of `POST /v1/cluster/leader`."""
+    """The body of `POST /v1/cluster/leader`."""
 
     target: HexId | None = None  # null: the most caught-up voter
 
 
 class NewLeader(msgspec.Struct):
-    """Who leads, and has committed an entry of the term."""
+    """The new leader, which has committed an entry in its term."""
 
     leader: str
     leader_name: str | None
@@ -307,7 +306,7 @@ class NewLeader(msgspec.Struct):
 
 
 async def transfer_leader(service: Service, request: Request) -> Response:
-    """`POST /v1/cluster/leader`: answered when the new leader has committed."""
+    """`POST /v1/cluster/leader`: responds once the new leader has committed an entry."""
     how, _ = take.parse_write_query(request.query)
     refuse_guards(request.headers)
     redirect(service, request, how)
@@ -330,7 +329,7 @@ async def transfer_leader(service: Service, request: Request) -> Response:
 
 _MEMBER: Final = "/v1/cluster/members/{id}"
 _UNAVAILABLE: Final = (p.NO_LEADER, p.UNINITIALISED, p.STOPPING)
-_OF_CHANGE: Final = (
+_CHANGE_PROBLEMS: Final = (
     BAD_ID, p.CHANGE_REFUSED, p.CONFIG_CHANGED, p.UNKNOWN, p.DEADLINE, *_UNAVAILABLE,
 )  # fmt: skip
 _EXAMPLE: Final = {
@@ -361,13 +360,13 @@ def _change_route(
         headers=("If-Match",),
         body=body,
         example=example,
-        problems=_OF_CHANGE,
-        answer_headers=("ETag",),
+        problems=_CHANGE_PROBLEMS,
+        response_headers=("ETag",),
     )
 
 
-# The admin listener shows what its caller needs to know before it changes anything: a network
-# policy may keep the operator from the client port.
+# The admin listener serves these too, because a network policy may block the operator from the
+# client port.
 _BOTH: Final = CLIENT | ADMIN
 
 ROUTES: Final = (
@@ -384,21 +383,21 @@ ROUTES: Final = (
         "/v1/cluster",
         _BOTH,
         cluster,
-        "the configuration and its members",
+        "get the configuration and its members",
         {200: {JSON: {"$ref": "#/components/schemas/Cluster"}}},
-        answer_headers=("ETag",),
+        response_headers=("ETag",),
     ),
     Route(
         "POST",
         "/v1/cluster/bootstrap",
         ADMIN,
         bootstrap,
-        "found a cluster on this node",
+        "bootstrap a cluster on this node",
         {200: {JSON: Foundation}},
         body=BootstrapBody,
         example={"cluster_id": "c1", "members": [_EXAMPLE]},
         problems=(p.INVALID, p.CONFLICT, p.STOPPING),
-        is_founding=True,
+        is_bootstrap=True,
     ),
     _change_route(
         "POST",
@@ -408,13 +407,13 @@ ROUTES: Final = (
         body=AddMemberBody,
         example={**_EXAMPLE, "promote": "auto"},
     ),
-    _change_route("DELETE", _MEMBER, remove_member, "remove a member for good"),
-    _change_route("POST", f"{_MEMBER}/promote", promote_member, "let a learner vote"),
+    _change_route("DELETE", _MEMBER, remove_member, "remove a member permanently"),
+    _change_route("POST", f"{_MEMBER}/promote", promote_member, "promote a learner to voter"),
     _change_route(
         "POST",
         f"{_MEMBER}/replace",
         replace_member,
-        "let a learner vote in the place of a voter",
+        "replace a voter with a learner",
         body=ReplaceBody,
         example={"by": "00000000000000ff"},
     ),
@@ -431,16 +430,16 @@ ROUTES: Final = (
         example={"target": "00000000000000ff"},
         problems=(p.CHANGE_REFUSED, p.UNKNOWN, p.DEADLINE, *_UNAVAILABLE),
     ),
-    # A browser asks before it lets a page of another member read these with a token.
+    # Browsers send a preflight before another member's page reads these with a token.
     *(
         Route(
             "OPTIONS",
             path,
             CLIENT,
             preflight,
-            "ask whether a web page may read it (CORS)",
+            "CORS preflight",
             {200: {}},
-            answer_headers=("Access-Control-Allow-Origin",),
+            response_headers=("Access-Control-Allow-Origin",),
             needs_token=False,
         )
         for path in ("/v1/status", "/v1/cluster")

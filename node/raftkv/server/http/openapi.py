@@ -1,10 +1,11 @@
-"""The OpenAPI 3.1 document of this API, made from the routes and the shapes of their bodies. Pure.
+"""Generates the OpenAPI 3.1 document from the routes and their body types.
 
-What each call takes and answers stands with its route. Here is what many have in common: the
-meaning of parameters and headers, and the problems that every call may have.
+Each route declares its own parameters and responses. This module has what they share: the
+descriptions of parameters and headers, and the common errors.
 """
 
 from collections.abc import Iterable
+from itertools import compress
 from typing import Any, Final
 
 import msgspec
@@ -34,16 +35,16 @@ _HEX: Final[Json] = {"type": "string", "pattern": f"^{HEX_ID}$"}
 _TEXT: Final[Json] = {"type": "string"}
 _ANY_KEY: Final[Json] = {"type": "string", "maxLength": 511}
 
-#: Query parameters: what each takes, and what it means.
+#: The schema and description of each query parameter.
 _QUERY: Final[dict[str, tuple[Json, str]]] = {
     "after": (
         {"type": "integer", "minimum": 0, "maximum": 2**63 - 1},
         "wait until the key has changed after this revision",
     ),
-    "all": (_FLAG, "confirm that a range without a prefix may be open at an end"),
+    "all": (_FLAG, "confirm the deletion of an open-ended range without a prefix"),
     "by": (
         {"type": "integer", "minimum": -(2**63), "maximum": 2**63 - 1, "default": 1},
-        "what `op=increment` adds",
+        "the amount for `op=increment`",
     ),
     "consistency": (
         {
@@ -51,7 +52,7 @@ _QUERY: Final[dict[str, tuple[Json, str]]] = {
             "enum": ["linearizable", "bounded", "local"],
             "default": "linearizable",
         },
-        "how up to date the answer is",
+        "the consistency level of the read",
     ),
     "count_only": (_FLAG, "return only the number of keys"),
     "cursor": (_TEXT, "`next_cursor` of the previous page"),
@@ -60,76 +61,82 @@ _QUERY: Final[dict[str, tuple[Json, str]]] = {
         "group keys up to this text after the prefix, and list the groups in `prefixes`",
     ),
     "end": (_ANY_KEY, "the range ends before this key"),
-    "from": (_TEXT, "a revision or the id of an event: start with the first change after it"),
+    "from": (_TEXT, "start after this revision or event id"),
     "ignore_case": (_FLAG, "make `match` case-insensitive"),
     "key": (_ANY_KEY, "the key to watch"),
-    "keys_only": (_FLAG, "leave the values out"),
+    "keys_only": (_FLAG, "omit the values"),
     "lease": (_HEX, "attach the key to this lease"),
-    "limit": ({"type": "integer", "minimum": 1, "maximum": 10_000}, "the most items in a page"),
+    "limit": (
+        {"type": "integer", "minimum": 1, "maximum": 10_000},
+        "the maximum number of items in a page",
+    ),
     "match": (
         {"type": "string", "minLength": 1, "maxLength": 511},
         "return only the keys that match this glob; a page may be empty and still have a cursor",
     ),
     "match_values": (_FLAG, "also return the keys whose value matches `match`"),
-    "max_stale": (_DURATION, "how old the answer may be with `consistency=bounded`"),
+    "max_stale": (_DURATION, "the maximum staleness for `consistency=bounded`"),
     "min_revision": (
         {"type": "integer", "minimum": 0, "maximum": 2**63 - 1},
         "wait until the node has this revision",
     ),
-    "op": ({"type": "string", "enum": ["append", "increment"]}, "what to do with the value"),
+    "op": (
+        {"type": "string", "enum": ["append", "increment"]},
+        "the operation to apply to the value",
+    ),
     "order": (
         {"type": "string", "enum": ["asc", "desc"], "default": "asc"},
-        "sort keys up or down",
+        "the sort order of the keys",
     ),
-    "prefix": (_ANY_KEY, "keys that begin with these bytes"),
+    "prefix": (_ANY_KEY, "only keys that start with these bytes"),
     "prev": (_FLAG, "also return the previous item"),
     "redirect": (_FLAG, "redirect to the leader (307) instead of forwarding"),
     "revision": (_REVISION, "read the store as of this revision"),
-    "start": (_ANY_KEY, "the range begins at this key"),
-    "timeout": ({**_DURATION, "default": "5s"}, "how long the answer may take, up to 60s"),
-    "token": (_REVISION, "the fencing token that the lock came with"),
+    "start": (_ANY_KEY, "the range starts at this key"),
+    "timeout": ({**_DURATION, "default": "5s"}, "the request timeout, up to 60s"),
+    "token": (_REVISION, "the fencing token of the lock"),
     "ttl": (_DURATION, "delete the key after this time"),
     "wait": ({**_DURATION, "default": "30s"}, "how long to wait for a change, up to 10m"),
     "verbose": ({"type": "boolean"}, "list all checks"),
     "exclude": ({"type": "string"}, "skip the check with this name; may be repeated"),
 }
-#: Parameters that cannot be left out.
-_NEEDED: Final = {("POST", "op"), ("POST", "token"), ("DELETE", "token")}
+#: Required parameters.
+_REQUIRED: Final = {("POST", "op"), ("POST", "token"), ("DELETE", "token")}
 
 _HEADERS: Final[dict[str, tuple[Json, str]]] = {
     "Idempotency-Key": (
         {"type": "string", "pattern": "^[\\x21-\\x7e]{1,128}$"},
-        "the write takes effect once for this key, and retries get the first answer",
+        "the write takes effect once for this key, and retries get the first response",
     ),
     "If-Match": (_TEXT, "only if the key has one of these tags"),
     "If-None-Match": (
         _TEXT,
-        "only if the key has none of these tags; `*` on a write: only if there is no key",
+        "only if the key has none of these tags; `*` on a write: only if the key does not exist",
     ),
-    "Last-Event-ID": (_TEXT, "the id of the last event that was seen"),
+    "Last-Event-ID": (_TEXT, "the id of the last event received"),
     "X-RaftKV-Cluster": (_TEXT, "421 unless the node belongs to this cluster"),
     "X-RaftKV-Fence": (
         {"type": "string", "pattern": "^[^:]+.*:[1-9][0-9]*$"},
         "`<name>:<token>`: only if this token still holds the lock",
     ),
 }
-_ANSWER_HEADERS: Final[dict[str, tuple[Json, str]]] = {
-    "Access-Control-Allow-Origin": (_TEXT, "the page that may read, if a member serves it"),
-    "Content-Security-Policy": (_TEXT, "what the page may do"),
-    "Content-Disposition": (_TEXT, "a name for the file"),
-    "ETag": (_TEXT, "the tag that conditions name"),
-    "Idempotency-Replayed": ({"const": "true"}, "the answer to an earlier request"),
-    "X-RaftKV-Age-Seconds": (_TEXT, "how old a read that asked nobody may be, or `unknown`"),
+_RESPONSE_HEADERS: Final[dict[str, tuple[Json, str]]] = {
+    "Access-Control-Allow-Origin": (_TEXT, "the allowed origin, if it is a member"),
+    "Content-Security-Policy": (_TEXT, "the security policy of the page"),
+    "Content-Disposition": (_TEXT, "the suggested file name"),
+    "ETag": (_TEXT, "the entity tag, for conditional requests"),
+    "Idempotency-Replayed": ({"const": "true"}, "the response of an earlier request"),
+    "X-RaftKV-Age-Seconds": (_TEXT, "the maximum age of a read served locally, or `unknown`"),
     "X-RaftKV-Consistency": (
         {"type": "string", "enum": ["linearizable", "bounded", "local"]},
-        "what the read promises",
+        "the consistency level that the read had",
     ),
     "X-RaftKV-Create-Revision": ({"type": "integer"}, "the revision that created the key"),
     "X-RaftKV-Lease": (_TEXT, "the lease of the key, or 0"),
-    "X-RaftKV-Mod-Revision": ({"type": "integer"}, "the revision that changed the key last"),
-    "X-RaftKV-Node": (_TEXT, "the node that answered"),
+    "X-RaftKV-Mod-Revision": ({"type": "integer"}, "the revision that last modified the key"),
+    "X-RaftKV-Node": (_TEXT, "the node that responded"),
     "X-RaftKV-Revision": ({"type": "integer"}, "the revision of the store that was served"),
-    "X-RaftKV-Version": ({"type": "integer"}, "changes of the key since it was created"),
+    "X-RaftKV-Version": ({"type": "integer"}, "the number of writes since the key was created"),
 }
 _PATH: Final[dict[str, tuple[Json, str]]] = {
     "base64url": (
@@ -140,7 +147,7 @@ _PATH: Final[dict[str, tuple[Json, str]]] = {
     "id": (_HEX, "16 hex digits"),
     "key": (
         {"type": "string", "minLength": 1, "maxLength": 511},
-        "1 to 511 bytes, percent-encoded; slashes may stand as they are",
+        "1 to 511 bytes, percent-encoded; slashes need no encoding",
     ),
     "name": (
         {"type": "string", "minLength": 1, "maxLength": 511},
@@ -148,36 +155,51 @@ _PATH: Final[dict[str, tuple[Json, str]]] = {
     ),
 }
 
-# What may be wrong with any request, with one that has a body, and on the way through the node.
-_OF_ALL: Final = (
+# The common errors: of all calls, of calls other than GET, of reads, and of writes.
+_ALL_PROBLEMS: Final = (
     problems.MALFORMED, problems.BAD_PARAMETER, problems.BAD_HEADER, problems.UNAUTHENTICATED,
     problems.FORBIDDEN, problems.FOREIGN_HOST, problems.UNKNOWN_PATH, problems.METHOD_NOT_ALLOWED,
     problems.TARGET_TOO_LONG, problems.WRONG_CLUSTER, problems.HEAD_TOO_LARGE,
     problems.OVERLOADED, problems.INTERNAL, problems.TOKEN_UNCHECKED,
 )  # fmt: skip
-_OF_CHANGES: Final = (
+_BODY_PROBLEMS: Final = (
     problems.BAD_BODY, problems.FOREIGN_ORIGIN, problems.BODY_TIMEOUT, problems.TOO_LARGE,
     problems.CONTENT_ENCODING, problems.EXPECTATION_FAILED,
 )  # fmt: skip
-_OF_READS: Final = (
+_READ_PROBLEMS: Final = (
     problems.NO_LEADER, problems.UNINITIALISED, problems.STOPPING, problems.DEADLINE,
 )  # fmt: skip
-_OF_WRITES: Final = (
+_WRITE_PROBLEMS: Final = (
     problems.LOCK_LOST, problems.IDEMPOTENCY_MISMATCH, problems.IDEMPOTENCY_FULL,
     problems.NO_LEADER, problems.UNINITIALISED, problems.STOPPING, problems.UNKNOWN,
 )  # fmt: skip
 
 
+#: The groups of common errors, by the calls that can return them.
+COMMON_PROBLEMS: Final = {
+    "all calls": _ALL_PROBLEMS,
+    "methods other than GET": _BODY_PROBLEMS,
+    "reads": _READ_PROBLEMS,
+    "writes": _WRITE_PROBLEMS,
+}
+
+
+def common_groups(route: Route) -> list[str]:
+    """Return the keys of `COMMON_PROBLEMS` that apply to ``route``."""
+    applies = (True, route.method != "GET", route.is_read, route.is_write)
+    return list(compress(COMMON_PROBLEMS, applies))
+
+
 def document(routes: tuple[Route, ...]) -> bytes:
-    """The document as JSON."""
+    """Return the OpenAPI document as JSON."""
     paths: Json = {}
     failures: Json = {}
     for route in routes:
-        described = _operation(route, failures)
+        operation = _operation(route, failures)
         methods = paths.setdefault(route.path, {})
-        methods[route.method.lower()] = described
+        methods[route.method.lower()] = operation
         if route.method == "GET":
-            methods["head"] = _head(described)
+            methods["head"] = _head_operation(operation)
     return encode(
         {
             "openapi": "3.1.0",
@@ -199,7 +221,7 @@ def document(routes: tuple[Route, ...]) -> bytes:
 
 
 def _operation(route: Route, failures: Json) -> Json:
-    described: Json = {
+    operation: Json = {
         "operationId": f"{route.method.lower()}{_camel(route.path)}",
         "summary": route.summary,
         "tags": [_tag(route.path)],
@@ -207,21 +229,21 @@ def _operation(route: Route, failures: Json) -> Json:
         "responses": _responses(route, failures),
     }
     if route.needs_token:
-        # Only where there is a token file.
-        described["security"] = [{"token": []}, {}]
+        # A token is needed only if authentication is enabled.
+        operation["security"] = [{"token": []}, {}]
     if route.body is not None:
-        described["requestBody"] = _request_body(route)
-    return described
+        operation["requestBody"] = _request_body(route)
+    return operation
 
 
-def _head(described: Json) -> Json:
-    """As GET, without bodies."""
+def _head_operation(operation: Json) -> Json:
+    """Derive the HEAD operation from a GET operation."""
     responses = {
         status: {name: part for name, part in response.items() if name != "content"}
-        for status, response in described["responses"].items()
+        for status, response in operation["responses"].items()
     }
-    operation_id = "head" + described["operationId"].removeprefix("get")
-    return {**described, "operationId": operation_id, "responses": responses}
+    operation_id = "head" + operation["operationId"].removeprefix("get")
+    return {**operation, "operationId": operation_id, "responses": responses}
 
 
 def _parameters(route: Route) -> list[Json]:
@@ -237,7 +259,7 @@ def _parameters(route: Route) -> list[Json]:
         if name == "limit" and route.path != "/v1/kv":
             schema = {**schema, "maximum": 1000}
         found.append({"name": name, "in": "query", "description": text, "schema": schema})
-        if (route.method, name) in _NEEDED:
+        if (route.method, name) in _REQUIRED:
             found[-1]["required"] = True
     for name in (*route.headers, "X-RaftKV-Cluster"):
         schema, text = _HEADERS[name]
@@ -254,31 +276,27 @@ def _request_body(route: Route) -> Json:
 
 
 def _responses(route: Route, failures: Json) -> Json:
-    """The answers by status; what may be wrong is added to ``failures`` and named there."""
-    names = ["X-RaftKV-Node", *route.answer_headers]
-    kinds = [*_OF_ALL, *route.problems]
-    if route.method != "GET":
-        kinds += _OF_CHANGES
+    """Return the responses by status. Errors are added to ``failures`` and referenced."""
+    names = ["X-RaftKV-Node", *route.response_headers]
+    first, *others = (COMMON_PROBLEMS[group] for group in common_groups(route))
+    kinds = [*first, *route.problems, *(kind for group in others for kind in group)]
     if route.is_read:
         names += ["X-RaftKV-Consistency", "X-RaftKV-Age-Seconds"]
-        kinds += _OF_READS
-    if route.is_write:
-        kinds += _OF_WRITES
     if "Idempotency-Key" in route.headers:
         names.append("Idempotency-Replayed")
     if route.path.startswith("/v1/") and route.method != "OPTIONS":
         names.append("X-RaftKV-Revision")
     responses: Json = {
         str(status): _response(_REASONS[status], content, names)
-        for status, content in route.answers.items()
+        for status, content in route.responses.items()
     }
     if "redirect" in route.query:
         responses["307"] = _response(_REASONS[307], {}, ["X-RaftKV-Revision"])
     for status in sorted({kind.status for kind in kinds}):
-        of_status = [kind for kind in kinds if kind.status == status]
-        codes = dict.fromkeys(kind.code for kind in of_status)
+        with_status = [kind for kind in kinds if kind.status == status]
+        codes = dict.fromkeys(kind.code for kind in with_status)
         name = "_or_".join([str(status), *codes]) if len(codes) < 3 else f"{status}_{len(codes)}"
-        problem = _problem_response(of_status)
+        problem = _problem_response(with_status)
         while failures.setdefault(name, problem) != problem:
             name += "_"
         responses[str(status)] = {"$ref": f"#/components/responses/{name}"}
@@ -286,12 +304,12 @@ def _responses(route: Route, failures: Json) -> Json:
 
 
 _REASONS: Final = {
-    200: "Done",
+    200: "OK",
     201: "Created",
-    204: "Nothing changed in the time there was",
+    204: "No change before the wait ended",
     304: "Not modified",
-    307: "Ask the leader, at Location",
-    503: "Not now",
+    307: "Redirect to the leader",
+    503: "Service unavailable",
 }
 
 
@@ -299,7 +317,7 @@ def _response(text: str, content: Content, headers: Iterable[str]) -> Json:
     response: Json = {
         "description": text,
         "headers": {
-            name: {"description": _ANSWER_HEADERS[name][1], "schema": _ANSWER_HEADERS[name][0]}
+            name: {"description": _RESPONSE_HEADERS[name][1], "schema": _RESPONSE_HEADERS[name][0]}
             for name in headers
         },
     }
@@ -321,7 +339,7 @@ def _problem_response(kinds: Iterable[Kind]) -> Json:
         "type": f"urn:raftkv:problem:{first.code}",
         "title": first.title,
         "status": first.status,
-        "detail": "a sentence for a person",
+        "detail": "a human-readable explanation",
         "code": first.code,
         "retryable": first.retryable,
         "outcome": first.outcome,
@@ -349,18 +367,18 @@ def _schemas(routes: Iterable[Route]) -> Json:
         for route in routes
         for shape in (
             route.body,
-            *(of for content in route.answers.values() for of in content.values()),
+            *(of for content in route.responses.values() for of in content.values()),
         )
         if isinstance(shape, type)
     }
     by_name = sorted(shapes, key=lambda shape: shape.__name__)
-    wanted = [*by_name, CertificateStatus, TlsStatus, Status, ClusterStatus]
-    _, schemas = msgspec.json.schema_components(wanted, ref_template=_REF)
+    types = [*by_name, CertificateStatus, TlsStatus, Status, ClusterStatus]
+    _, schemas = msgspec.json.schema_components(types, ref_template=_REF)
     schemas["Problem"] = _problem_schema()
-    _spell_ids(schemas)
+    _describe_ids(schemas)
     for schema in schemas.values():
         if schema.get("type") == "object":
-            # Field by field: what is not listed is not there.
+            # Objects have no fields other than the listed ones.
             schema["additionalProperties"] = False
     return {name: _in_ecma(schema) for name, schema in sorted(schemas.items())}
 
@@ -378,8 +396,8 @@ def _problem_schema() -> Json:
     return problem
 
 
-def _spell_ids(schemas: Json) -> None:
-    """Ids are numbers within the node and hex digits in JSON; some fields are added there."""
+def _describe_ids(schemas: Json) -> None:
+    """Describe ids as hex strings, and add the fields that the handlers add."""
     status, cluster, member = (schemas.pop(shape.__name__) for shape in _STATUS_SHAPES)
     maybe_hex = {"anyOf": [_HEX, {"type": "null"}]}
     status["properties"] |= {
@@ -405,7 +423,7 @@ _STATUS_SHAPES: Final = (Status, ClusterStatus, MemberStatus)
 
 
 def _in_ecma(schema: object) -> object:
-    """The same with patterns as JSON Schema has them: there `$` is the very end."""
+    """Convert patterns to the ECMA syntax of JSON Schema, where `$` matches only at the end."""
     if isinstance(schema, dict):
         return {
             name: part.replace("\\Z", "$") if name == "pattern" else _in_ecma(part)

@@ -1,9 +1,9 @@
-"""The path and the query of a request: from how they are spelled to keys and values. Pure.
+"""Parsing of request paths and query strings.
 
-A key is the percent-decoded bytes of the target and nothing else: no decoding to text, no folding
-of dot segments or slashes, no second decoding. Two different byte strings never become one key,
-which is why aiohttp's decoded ``path`` and ``query`` are not used. What is not understood is
-refused by name: unknown and repeated parameters too.
+A key is exactly the percent-decoded bytes of the target. It is not decoded as text or a second
+time, and dot segments and slashes are not normalized. Two different byte strings must never become
+one key, which is why aiohttp's decoded ``path`` and ``query`` are not used. Unknown and repeated
+parameters are rejected by name.
 """
 
 import base64
@@ -27,7 +27,7 @@ from raftkv.server.api.problems import (
 )
 from raftkv.server.api.service import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, HowToRead
 
-#: Of every read, and of every write.
+#: The parameters that every read, and every write, accepts.
 READ_PARAMETERS: Final = ("consistency", "max_stale", "min_revision", "timeout")
 WRITE_PARAMETERS: Final = ("redirect", "timeout")
 
@@ -36,16 +36,16 @@ _REVISION_MAX: Final = 2**63 - 1
 
 _BAD_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _TEN_YEARS_SECONDS: Final = 10 * 366 * 24 * 3600.0
-#: As JSON and queries spell the id of a member or a lease.
+#: The format of member and lease ids in JSON and queries.
 HEX_ID: Final = r"[0-9a-f]{16}"
 _HEX_ID: Final = re.compile(HEX_ID)
 
 
 class HowToWrite(NamedTuple):
-    """What is asked of a write, whatever it writes."""
+    """The options that apply to every write."""
 
     timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
-    may_redirect: bool = False  # answer with the leader's address rather than forward
+    may_redirect: bool = False  # redirect to the leader instead of forwarding
 
 
 WRITE_AS_USUAL: Final = HowToWrite()
@@ -55,38 +55,38 @@ WRITE_AS_USUAL: Final = HowToWrite()
 
 
 def split_target(target: str) -> tuple[str, str]:
-    """Path and query of an origin-form target ("/path?query"); any other form is refused."""
+    """Split an origin-form target ("/path?query"). Other forms are rejected."""
     if not target.startswith("/"):
-        raise Refused(MALFORMED, "the request target must begin with a slash")
+        raise Refused(MALFORMED, "the request target must start with a slash")
     if not target.isascii() or "#" in target:
-        raise Refused(MALFORMED, "the request target holds bytes that must be percent-encoded")
+        raise Refused(MALFORMED, "the request target contains bytes that must be percent-encoded")
     path, _, query = target.partition("?")
     return path, query
 
 
 def key_of_path(text: str) -> bytes:
-    """The key of `/v1/kv/{key}`: the bytes that ``text`` percent-encodes."""
+    """Decode the percent-encoded key of `/v1/kv/{key}`."""
     return _checked(_unquote(text, BAD_KEY))
 
 
 def key_of_base64url(text: str) -> bytes:
-    """The key of `/v1/k/{base64url}`; padding may be left out, another spelling may not."""
+    """Decode the key of `/v1/k/{base64url}`. Padding is optional."""
     encoded = _unquote(text, BAD_KEY).rstrip(b"=")
     padded = encoded + b"=" * (-len(encoded) % 4)
     try:
         key = base64.b64decode(padded, altchars=b"-_", validate=True)
     except binascii.Error:
         key = b""
-    if base64.urlsafe_b64encode(key) != padded:  # one spelling for each key
+    if base64.urlsafe_b64encode(key) != padded:  # reject non-canonical encodings
         raise Refused(BAD_KEY, f"{quoted(text)} is not base64url")
     return _checked(key)
 
 
 def _checked(key: bytes) -> bytes:
     if not key:
-        raise Refused(BAD_KEY, "the key is empty; a key has 1 to 511 bytes")
+        raise Refused(BAD_KEY, "the key is empty; it must have 1 to 511 bytes")
     if len(key) > KEY_BYTES_MAX:
-        raise Refused(BAD_KEY, f"the key has {len(key)} bytes; a key has 1 to 511 bytes")
+        raise Refused(BAD_KEY, f"the key has {len(key)} bytes; it must have 1 to 511 bytes")
     return key
 
 
@@ -104,7 +104,7 @@ def _unquote(text: str, kind: Kind) -> bytes:
 
 
 def parse_read_query(query: str, more: Collection[str] = ()) -> tuple[HowToRead, dict[str, str]]:
-    """How to read, and all parameters; those in ``more`` are the caller's to look at."""
+    """Return the read options and all parameters. ``more`` lists those that the caller handles."""
     if not query:
         return LINEARIZABLE, {}
     given = parse_query(query, (*more, *READ_PARAMETERS))
@@ -112,7 +112,7 @@ def parse_read_query(query: str, more: Collection[str] = ()) -> tuple[HowToRead,
 
 
 def parse_write_query(query: str, more: Collection[str] = ()) -> tuple[HowToWrite, dict[str, str]]:
-    """How to write, and all parameters; those in ``more`` are the caller's to look at."""
+    """Return the write options and all parameters. ``more`` lists those that the caller handles."""
     if not query:
         return WRITE_AS_USUAL, {}
     given = parse_query(query, (*more, *WRITE_PARAMETERS))
@@ -120,13 +120,13 @@ def parse_write_query(query: str, more: Collection[str] = ()) -> tuple[HowToWrit
 
 
 def parse_query(query: str, known: Collection[str]) -> dict[str, str]:
-    """The parameters of a query string, each in ``known`` and given once."""
+    """Parse a query string whose parameters must be in ``known`` and not repeated."""
     given = parse_query_bytes(query, known)
     return {name: query_text(name, value) for name, value in given.items()}
 
 
 def parse_query_bytes(query: str, known: Collection[str]) -> dict[str, bytes]:
-    """As `parse_query`, with values that may be any bytes."""
+    """Like `parse_query`, but return the values as bytes."""
     parameters: dict[str, bytes] = {}
     if not query:
         return parameters
@@ -146,7 +146,7 @@ def _unescaped(text: str) -> bytes:
 
 
 def query_text(name: str, value: bytes) -> str:
-    """The value of the parameter ``name`` as text."""
+    """Decode the value of the parameter ``name`` as UTF-8."""
     try:
         return value.decode()
     except UnicodeDecodeError:
@@ -154,19 +154,19 @@ def query_text(name: str, value: bytes) -> str:
 
 
 def how_to_read(given: Mapping[str, str]) -> HowToRead:
-    """From the parameters that are named in `READ_PARAMETERS`."""
-    promised = _consistency(given.get("consistency"))
+    """Parse the `READ_PARAMETERS`."""
+    level = _consistency(given.get("consistency"))
     least = given.get("min_revision")
     return HowToRead(
-        promised,
+        level,
         0 if least is None else number("min_revision", least, 0, _REVISION_MAX, "2^63 - 1"),
         timeout(given.get("timeout")),
-        _max_stale(given.get("max_stale"), promised),
+        _max_stale(given.get("max_stale"), level),
     )
 
 
 def how_to_write(given: Mapping[str, str]) -> HowToWrite:
-    """From the parameters that are named in `WRITE_PARAMETERS`."""
+    """Parse the `WRITE_PARAMETERS`."""
     return HowToWrite(timeout(given.get("timeout")), flag("redirect", given.get("redirect")))
 
 
@@ -179,43 +179,43 @@ def _consistency(text: str | None) -> Consistency:
         case "bounded":
             return Consistency.BOUNDED
         case _:
-            raise Refused(BAD_PARAMETER, "consistency is linearizable, bounded or local")
+            raise Refused(BAD_PARAMETER, "consistency must be linearizable, bounded or local")
 
 
-def _max_stale(text: str | None, promised: Consistency) -> float:
-    """How old in seconds a bounded read may be; 0 for the others, which take no such limit."""
-    if promised is not Consistency.BOUNDED:
+def _max_stale(text: str | None, level: Consistency) -> float:
+    """Return the staleness limit of a bounded read in seconds, or 0 for other reads."""
+    if level is not Consistency.BOUNDED:
         if text is not None:
-            raise Refused(BAD_PARAMETER, "max_stale belongs to consistency=bounded")
+            raise Refused(BAD_PARAMETER, "max_stale requires consistency=bounded")
         return 0.0
     if text is None:
         raise Refused(BAD_PARAMETER, "consistency=bounded needs max_stale, as in max_stale=5s")
     return duration_ms("max_stale", text) / 1000
 
 
-# ---- values, also of bodies -----------------------------------------------------------------
+# ---- values in queries and bodies -----------------------------------------------------------
 
 
 def revision(text: str | None) -> int:
-    """The revision to read; 0: now."""
+    """Parse the revision to read at. 0 means the current one."""
     return 0 if text is None else number("revision", text, 1, _REVISION_MAX, "2^63 - 1")
 
 
 def number(name: str, text: str, least: int, most: int, most_text: str) -> int:
-    """A decimal number from ``least`` to ``most``, which a problem spells ``most_text``."""
+    """Parse a decimal number in a range. ``most_text`` is the maximum as shown in errors."""
     is_number = text.isascii() and text.isdigit() and len(text) <= 19
     if not (is_number and least <= int(text) <= most):
-        raise Refused(BAD_PARAMETER, f"{name} is a number from {least} to {most_text}")
+        raise Refused(BAD_PARAMETER, f"{name} must be a number from {least} to {most_text}")
     return int(text)
 
 
 def timeout(text: str | None) -> float:
-    """A duration in seconds."""
+    """Parse the timeout into seconds."""
     if text is None:
         return TIMEOUT_SECONDS_DEFAULT
     seconds = _seconds(text)
     if not 0.0 < seconds <= _TIMEOUT_SECONDS_MAX:
-        raise Refused(BAD_PARAMETER, "timeout is a duration above 0 and up to 60s, as in 500ms")
+        raise Refused(BAD_PARAMETER, "timeout must be a duration above 0 and up to 60s, e.g. 500ms")
     return seconds
 
 
@@ -227,16 +227,16 @@ def duration_ms(
     most_text: str = "10 years",
     kind: Kind = BAD_PARAMETER,
 ) -> int:
-    """A duration in whole milliseconds, at least 1."""
+    """Parse a duration into whole milliseconds, at least 1."""
     milliseconds = round(_seconds(text) * 1000)
     if not 1 <= milliseconds <= most_seconds * 1000:
-        detail = f"{name} is a duration of at least 1ms and up to {most_text}, as in 30s or 1m30s"
+        detail = f"{name} must be a duration from 1ms to {most_text}, such as 30s or 1m30s"
         raise Refused(kind, detail)
     return milliseconds
 
 
 def _seconds(text: str | float) -> float:
-    """What ``text`` says, or 0 if it is no duration; a bare number is seconds."""
+    """Parse a duration, or return 0 if it is invalid. A bare number means seconds."""
     try:
         return parse_seconds(str(text))
     except ValueError:
@@ -244,26 +244,26 @@ def _seconds(text: str | float) -> float:
 
 
 def hex_id(name: str, text: str, kind: Kind = BAD_PARAMETER) -> int:
-    """The id of a member or a lease."""
+    """Parse a member or lease id."""
     if _HEX_ID.fullmatch(text) is None:
-        raise Refused(kind, f"{name} is 16 hex digits in lower case, not {quoted(text)}")
+        raise Refused(kind, f"{name} must be 16 lowercase hex digits, not {quoted(text)}")
     return int(text, 16)
 
 
 def lease(name: str, text: str, kind: Kind = BAD_PARAMETER) -> int:
-    """The id of a lease to attach a key to: never 0, which would mean none."""
+    """Parse the id of a lease to attach a key to. 0 is rejected, because it means no lease."""
     number = hex_id(name, text, kind)
     if not number:
-        raise Refused(LEASE_NOT_FOUND, f"{name}: there is no such lease")
+        raise Refused(LEASE_NOT_FOUND, f"{name}: the lease does not exist")
     return number
 
 
 def flag(name: str, text: str | None) -> bool:
-    """True or false; false by default."""
+    """Parse a boolean, which defaults to false."""
     match text:
         case None | "false":
             return False
         case "true":
             return True
         case _:
-            raise Refused(BAD_PARAMETER, f"{name} is true or false")
+            raise Refused(BAD_PARAMETER, f"{name} must be true or false")

@@ -1,4 +1,4 @@
-"""What is asked of any server: `/livez`, `/readyz`, `/metrics`."""
+"""Health checks and metrics: `/livez`, `/readyz`, `/metrics`."""
 
 from typing import Final
 from urllib.parse import unquote_plus
@@ -12,7 +12,7 @@ from raftkv.server.auth.access import AnyRole
 from raftkv.server.http import parameters as take
 from raftkv.server.http.calls import ANY, TEXT, Request, Response, Route
 
-# A node that has not heard of a leader for so long is not ready.
+# A node that has had no leader for this long is not ready.
 LEADER_SEEN_SECONDS_MAX: Final = 10.0
 
 
@@ -25,7 +25,7 @@ async def livez(service: Service, request: Request) -> Response:
 
 
 async def readyz(service: Service, request: Request) -> Response:
-    """`GET /readyz`: failed checks are listed, with ``?verbose`` all."""
+    """`GET /readyz`: lists the failed checks, or all of them with ``?verbose``."""
     query, excluded = _split_excluded(request.query)
     verbose = take.parse_query(query, ("verbose",)).get("verbose")
     is_verbose = verbose == "" or take.flag("verbose", verbose)
@@ -33,11 +33,11 @@ async def readyz(service: Service, request: Request) -> Response:
     if "linearizable_read" in excluded:  # etcd's name for the checks that need a quorum
         excluded |= {"caught up", "knew a leader within 10 s"}
     checks = tuple(check for check in checks if check[0] not in excluded)
-    is_ready = all(is_good for _, is_good in checks)
+    is_ready = all(passed for _, passed in checks)
     if is_ready and not is_verbose:
         return _text(200, "ok\n")
-    shown = [check for check in checks if is_verbose or not check[1]]
-    lines = [f"[{'+' if is_good else '-'}] {name}\n" for name, is_good in shown]
+    listed = [check for check in checks if is_verbose or not check[1]]
+    lines = [f"[{'+' if passed else '-'}] {name}\n" for name, passed in listed]
     return _text(200 if is_ready else 503, "".join(lines))
 
 
@@ -51,7 +51,7 @@ def _split_excluded(query: str) -> tuple[str, set[str]]:
 
 
 def readiness(status: Status) -> tuple[tuple[str, bool], ...]:
-    """The checks of `/readyz`, each with whether it holds."""
+    """Return the name and result of each readiness check."""
     seen = status.seconds_since_leader
     is_initialised = status.cluster_id is not None and status.state is not State.FAILED
     return (
@@ -82,7 +82,7 @@ ROUTES: Final = (
         "/livez",
         ANY,
         livez,
-        "fails when the process is stuck",
+        "liveness probe; fails if the process is stuck",
         {200: {TEXT: "text"}, 503: {TEXT: "text"}},
         query=("verbose", "exclude"),
         needs_token=False,
@@ -92,7 +92,7 @@ ROUTES: Final = (
         "/readyz",
         ANY,
         readyz,
-        "fails when requests should go elsewhere",
+        "readiness probe; fails if requests should go to another node",
         {200: {TEXT: "text"}, 503: {TEXT: "text"}},
         query=("verbose", "exclude"),
         needs_token=False,

@@ -1,8 +1,8 @@
-"""Many keys: `/v1/kv`.
+"""Key ranges: `/v1/kv`.
 
-A range is read in pieces, each short; a page of JSON is made of as many as its limits allow, a
-stream of lines of all. A cursor holds the pinned revision, the place and a checksum of the range it
-belongs to; the client repeats the other parameters.
+A range is read in short chunks. A JSON page has as many as its limits allow, and an NDJSON stream
+has all of them. A cursor holds the pinned revision, the position and a checksum of its range; the
+client repeats the other parameters.
 """
 
 import base64
@@ -44,23 +44,23 @@ from raftkv.server.http.keys import DeletedBody, written_response
 
 LIMIT_DEFAULT: Final = 1000
 LIMIT_MAX: Final = 10_000
-PAGE_BYTES_MAX: Final = 4 << 20  # of keys, values and prefixes; the last piece may go beyond
+PAGE_BYTES_MAX: Final = 4 << 20  # keys, values and prefixes; the last chunk may exceed it
 
-# What one piece may hold and look at, so that it keeps the event loop for about 2 ms.
-_PIECE_BYTES_MAX: Final = 256 << 10
-_PIECE_SCAN_MAX: Final = 500
+# How much one chunk may return and scan, so that it holds the event loop for about 2 ms.
+_CHUNK_BYTES_MAX: Final = 256 << 10
+_CHUNK_SCAN_MAX: Final = 500
 
 _READ_PARAMETERS: Final = (
     "prefix", "start", "end", "limit", "cursor", "keys_only", "count_only", "delimiter", "order",
     "match", "match_values", "ignore_case", "revision", *take.READ_PARAMETERS,
 )  # fmt: skip
 _DELETE_PARAMETERS: Final = ("prefix", "start", "end", "all", *take.WRITE_PARAMETERS)
-_BYTES: Final = frozenset({"prefix", "start", "end", "delimiter"})  # of any value
+_BYTES: Final = frozenset({"prefix", "start", "end", "delimiter"})  # may hold arbitrary bytes
 _UNLIMITED: Final = 2**63 - 1
 
 
 class Page(msgspec.Struct):
-    """A page of a range; with ``count_only`` just the revision and the count."""
+    """A page of a range. With ``count_only`` it has only the revision and the count."""
 
     revision: int
     items: list["ListedItem"] | msgspec.UnsetType = msgspec.UNSET
@@ -70,7 +70,7 @@ class Page(msgspec.Struct):
 
 
 class ListedItem(msgspec.Struct):
-    """An item of a page; with ``keys_only`` it has no value."""
+    """An item of a page. With ``keys_only`` it has no value."""
 
     key: str
     key_encoding: str
@@ -83,7 +83,7 @@ class ListedItem(msgspec.Struct):
 
 
 class Prefix(msgspec.Struct):
-    """What several keys have in common up to the delimiter."""
+    """A common prefix of several keys, up to the delimiter."""
 
     prefix: str
     prefix_encoding: str
@@ -94,7 +94,7 @@ class Prefix(msgspec.Struct):
 
 class _Cursor(msgspec.Struct, frozen=True, array_like=True):
     revision: int
-    checksum: int  # of the range it belongs to
+    checksum: int  # identifies the range
     place: bytes
 
 
@@ -102,19 +102,19 @@ _CURSOR_DECODER: Final = msgspec.msgpack.Decoder(_Cursor)
 
 
 @dataclass(frozen=True, slots=True)
-class ReadOfRange:
-    """What is asked of a range."""
+class RangeRead:
+    """A parsed read of a range."""
 
-    first: kv.Range  # the first piece
+    first: kv.Range  # the query for the first chunk
     how: HowToRead
-    as_lines: bool  # every item is a line of its own, without end
+    as_lines: bool  # stream the whole range, one item per line
     checksum: int
     search: Search | None = None
     match_limit: int = 0  # a search counts matches, while ``first.limit`` counts scanned keys
     keys_only: bool = False
 
     def cursor(self, page: kv.Page) -> str | None:
-        """How the client asks for what follows ``page``; None at the end of the range."""
+        """Return the cursor that continues after ``page``, or None at the end of the range."""
         if page.resume is None:
             return None
         cursor = _Cursor(page.revision, self.checksum, page.resume)
@@ -124,19 +124,19 @@ class ReadOfRange:
 
 async def read_range(service: Service, request: Request) -> Response:
     """`GET` and `HEAD` of a range."""
-    asked = parse_range(request.query, request.headers.getall("Accept", []))
-    first, how = asked.first, asked.how
+    parsed = parse_range(request.query, request.headers.getall("Accept", []))
+    first, how = parsed.first, parsed.how
     request.must_be_allowed(ReadRange(first.start, first.end))
     deadline = time.monotonic() + how.timeout_seconds
     reading = await service.read(first, how, kv.Page, request)
     page = reading.found
-    if asked.as_lines:
-        lines = None if request.method == "HEAD" else _lines(service, asked, page, request.recheck)
+    if parsed.as_lines:
+        lines = None if request.method == "HEAD" else _lines(service, parsed, page, request.recheck)
         return Response(200, read_headers(reading, LINES), stream=lines)
-    if asked.search is not None:
-        page = await asked.search.find(service, first, page, asked.match_limit, deadline)
+    if parsed.search is not None:
+        page = await parsed.search.find(service, first, page, parsed.match_limit, deadline)
         request.recheck()
-        return found_response(reading, _page_body(asked, [page]))
+        return found_response(reading, _page_body(parsed, [page]))
     pages, count, size = [page], page.count, _size_of(page)
     while page.resume is not None and (
         first.count_only or (count < first.limit and size < PAGE_BYTES_MAX)
@@ -146,28 +146,28 @@ async def read_range(service: Service, request: Request) -> Response:
         pages.append(page)
         count += page.count
         size += _size_of(page)
-    return found_response(reading, _page_body(asked, pages))
+    return found_response(reading, _page_body(parsed, pages))
 
 
 async def _lines(
-    service: Service, asked: ReadOfRange, page: kv.Page, check: Callable[[], None]
+    service: Service, parsed: RangeRead, page: kv.Page, check: Callable[[], None]
 ) -> AsyncIterator[bytes]:
-    """All of a range from ``page`` on; each piece has the whole timeout for itself.
+    """Stream the range from ``page`` on. The timeout applies to each chunk.
 
-    ``check`` raises Refused once the client may not see it any more.
+    ``check`` raises Refused once the client has lost permission.
     """
-    first, seconds = asked.first, asked.how.timeout_seconds
+    first, seconds = parsed.first, parsed.how.timeout_seconds
     count = page.count
-    yield _page_lines(asked, page)
+    yield _page_lines(parsed, page)
     while page.resume is not None and count < first.limit:
         page = await service.next_page(first, page, first.limit - count, seconds)
         check()
         count += page.count
-        yield _page_lines(asked, page)
+        yield _page_lines(parsed, page)
 
 
-def parse_range(query: str, accept: list[str]) -> ReadOfRange:
-    """What is asked. The detail of a refusal names the parameter."""
+def parse_range(query: str, accept: list[str]) -> RangeRead:
+    """Parse a range read. Errors name the offending parameter."""
     given = take.parse_query_bytes(query, _READ_PARAMETERS)
     start, end = parse_bounds(given)
     prefix, delimiter = given.get("prefix", b""), given.get("delimiter", b"")
@@ -183,8 +183,8 @@ def parse_range(query: str, accept: list[str]) -> ReadOfRange:
         revision=take.revision(text.get("revision")),
         is_descending=is_descending,
         limit=_limit(text.get("limit"), _UNLIMITED if as_lines else LIMIT_DEFAULT),
-        bytes_max=_PIECE_BYTES_MAX,
-        scan_max=_PIECE_SCAN_MAX,
+        bytes_max=_CHUNK_BYTES_MAX,
+        scan_max=_CHUNK_SCAN_MAX,
         with_values=with_values,
         count_only=take.flag("count_only", text.get("count_only")),
         delimiter=delimiter,
@@ -206,13 +206,13 @@ def parse_range(query: str, accept: list[str]) -> ReadOfRange:
     how = take.how_to_read(text)
     if "cursor" in text:
         first = _at_cursor(first, _cursor(text["cursor"]), checksum)
-        # The revision is chosen already: any node that has reached it gives the same page.
+        # The revision is pinned, so any node that has reached it returns the same page.
         how = how._replace(
             consistency=Consistency.LOCAL, min_revision=max(how.min_revision, first.revision)
         )
     if as_lines and first.count_only:
-        raise Refused(BAD_PARAMETER, "count_only has no lines: ask for application/json")
-    return ReadOfRange(first, how, as_lines, checksum, search, limit, not with_values)
+        raise Refused(BAD_PARAMETER, "count_only cannot be streamed: accept application/json")
+    return RangeRead(first, how, as_lines, checksum, search, limit, not with_values)
 
 
 def _parse_search(text: Mapping[str, str], *, as_lines: bool) -> Search | None:
@@ -231,7 +231,7 @@ def _parse_search(text: Mapping[str, str], *, as_lines: bool) -> Search | None:
 
 def _order(text: str | None) -> str:
     if text not in (None, "asc", "desc"):
-        raise Refused(BAD_PARAMETER, "order is asc or desc")
+        raise Refused(BAD_PARAMETER, "order must be asc or desc")
     return text or "asc"
 
 
@@ -243,8 +243,8 @@ def _cursor(text: str) -> _Cursor:
     try:
         padded = text.encode("ascii") + b"=" * (-len(text) % 4)
         return _CURSOR_DECODER.decode(base64.b64decode(padded, altchars=b"-_", validate=True))
-    except ValueError:  # of ASCII, of Base64, of MessagePack and of UTF-8
-        raise Refused(BAD_PARAMETER, f"cursor {quoted(text)} is none of this server") from None
+    except ValueError:  # from ASCII, base64, MessagePack or UTF-8
+        raise Refused(BAD_PARAMETER, f"cursor {quoted(text)} is not valid") from None
 
 
 def _at_cursor(first: kv.Range, cursor: _Cursor, checksum: int) -> kv.Range:
@@ -256,37 +256,37 @@ def _at_cursor(first: kv.Range, cursor: _Cursor, checksum: int) -> kv.Range:
     return resumed(first, cursor.revision, cursor.place, first.limit)
 
 
-def _page_body(asked: ReadOfRange, pages: list[kv.Page]) -> dict[str, object]:
-    """A `Page`, from its pieces."""
+def _page_body(parsed: RangeRead, pages: list[kv.Page]) -> dict[str, object]:
+    """Combine chunks into the body of a `Page`."""
     revision = pages[0].revision
-    if asked.first.count_only:
+    if parsed.first.count_only:
         return {"revision": revision, "count": sum(page.count for page in pages)}
-    found = [each for page in pages for each in _bodies(asked, page)]
+    found = [each for page in pages for each in _bodies(parsed, page)]
     return {
         "revision": revision,
         "items": [each for each in found if "key" in each],
         "prefixes": [each for each in found if "key" not in each],
-        "next_cursor": asked.cursor(pages[-1]),
+        "next_cursor": parsed.cursor(pages[-1]),
     }
 
 
-def _page_lines(asked: ReadOfRange, page: kv.Page) -> bytes:
-    """A piece as lines of JSON."""
-    return b"".join(encode(each) + b"\n" for each in _bodies(asked, page))
+def _page_lines(parsed: RangeRead, page: kv.Page) -> bytes:
+    """Encode a chunk as NDJSON."""
+    return b"".join(encode(each) + b"\n" for each in _bodies(parsed, page))
 
 
 def _size_of(page: kv.Page) -> int:
-    """What counts towards `PAGE_BYTES_MAX`."""
+    """Return the size that counts towards `PAGE_BYTES_MAX`."""
     return sum(len(item.key) + len(item.value) for item in page.items) + sum(
         len(prefix) for prefix in page.prefixes
     )
 
 
-def _bodies(asked: ReadOfRange, page: kv.Page) -> list[dict[str, object]]:
+def _bodies(parsed: RangeRead, page: kv.Page) -> list[dict[str, object]]:
     bodies: list[dict[str, object]] = []
     for item in page.items:
         body = msgspec.structs.asdict(item_body(item))
-        if asked.keys_only:
+        if parsed.keys_only:
             del body["value"], body["value_encoding"]
         bodies.append(body)
     for prefix in page.prefixes:
@@ -295,7 +295,7 @@ def _bodies(asked: ReadOfRange, page: kv.Page) -> list[dict[str, object]]:
     return bodies
 
 
-# ---- removing -------------------------------------------------------------------------------
+# ---- deleting -------------------------------------------------------------------------------
 
 
 async def delete_range(service: Service, request: Request) -> Response:
@@ -309,9 +309,9 @@ async def delete_range(service: Service, request: Request) -> Response:
 
 
 def parse_delete(query: str, headers: Headers) -> tuple[DeleteRange, take.HowToWrite]:
-    """What is to be removed. A range that is open at an end needs ``all=true``."""
+    """Parse a range delete. An open-ended range requires ``all=true``."""
     if headers.get("If-Match") is not None or headers.get("If-None-Match") is not None:
-        raise Refused(BAD_HEADER, "a condition is about one key: a range takes none")
+        raise Refused(BAD_HEADER, "conditional headers apply only to single keys, not to ranges")
     given = take.parse_query_bytes(query, _DELETE_PARAMETERS)
     start, end = parse_bounds(given)
     text = {
@@ -321,28 +321,28 @@ def parse_delete(query: str, headers: Headers) -> tuple[DeleteRange, take.HowToW
     return DeleteRange(start, end, KEYS_REMOVED_MAX), take.how_to_write(text)
 
 
-# ---- what ranges and transactions share -----------------------------------------------------
+# ---- shared with transactions ---------------------------------------------------------------
 
 
 def check_open(given: Mapping[str, bytes], kind: Kind = BAD_PARAMETER, *, is_all: bool) -> None:
-    """Refuse to remove a range that is open at an end, unless that was said on purpose."""
+    """Reject the deletion of an open-ended range unless it was confirmed."""
     is_open = not given.get("prefix") and not (given.get("start") and given.get("end"))
     if is_open and not is_all:
         name = "all=true" if kind is BAD_PARAMETER else '"all": true'
-        detail = f"a range without a prefix, or open at an end, is removed only with {name}"
+        detail = f"deleting an open-ended range without a prefix requires {name}"
         raise Refused(kind, detail)
 
 
 def parse_bounds(
     given: Mapping[str, bytes], kind: Kind = BAD_PARAMETER
 ) -> tuple[bytes, bytes | None]:
-    """The first key of a range and the first beyond it, from prefix, start and end."""
+    """Return the half-open interval that prefix, start and end describe."""
     for name in sorted(_BYTES & given.keys()):
         if len(given[name]) > KEY_BYTES_MAX:
-            raise Refused(kind, f"{name} is longer than a key can be, 511 bytes")
+            raise Refused(kind, f"{name} is longer than the key limit of 511 bytes")
     start, end = given.get("start", b""), given.get("end") or None
     if end is not None and start > end:
-        raise Refused(kind, "start is beyond end")
+        raise Refused(kind, "start is greater than end")
     prefix = given.get("prefix", b"")
     beyond = kv.end_of_prefix(prefix)
     ends = [each for each in (end, beyond) if each is not None]
@@ -357,7 +357,7 @@ ROUTES: Final = (
         "/v1/kv",
         CLIENT,
         read_range,
-        "the items of a range, in pages or as lines",
+        "list a range of keys, in pages or as a stream",
         {200: {JSON: Page, LINES: "text"}},
         query=_READ_PARAMETERS,
         problems=(p.FUTURE_REVISION, p.COMPACTED),
@@ -368,7 +368,7 @@ ROUTES: Final = (
         "/v1/kv",
         CLIENT,
         delete_range,
-        "remove the keys of a range, all or none",
+        "delete a range of keys atomically",
         {200: {JSON: DeletedBody}},
         query=_DELETE_PARAMETERS,
         headers=GUARDS,

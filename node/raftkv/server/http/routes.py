@@ -1,8 +1,8 @@
-"""All routes, and what is done with every request before and after its handler.
+"""The route table, and the processing before and after every handler.
 
-The path is compared raw: nothing is decoded or normalised, so that `/v1/kv/a//b` and
-`/v1/kv/%2e%2e` reach their keys. A key route takes the rest of the path as the key; a route that
-ends behind the braces takes precedence, so that a lock named `a/keepalive` is `a%2Fkeepalive`.
+Paths are matched raw, without decoding or normalizing, so that `/v1/kv/a//b` and `/v1/kv/%2e%2e`
+reach their keys. A path parameter takes the rest of the path. A route with a suffix takes
+precedence, so a lock named `a/keepalive` must be written `a%2Fkeepalive`.
 """
 
 import ipaddress
@@ -96,7 +96,7 @@ ROUTES: Final[tuple[Route, ...]] = (
 
 _READS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
-# istr: already case-folded, so that looking a header up costs no folding.
+# An istr is already case-folded, which makes header lookups cheaper.
 _AUTHORIZATION: Final = istr("Authorization")
 _CLUSTER: Final = istr("X-RaftKV-Cluster")
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
@@ -106,7 +106,7 @@ _TRANSFER_ENCODING: Final = istr("Transfer-Encoding")
 
 
 class Api:
-    """The calls that one listener serves."""
+    """The routes of one listener."""
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class Api:
         tokens: Tokens | None = None,
         audit: Audit | None = None,
     ) -> None:
-        """``must_be_local``: see `check_head`."""
+        """For ``must_be_local``, see `check_headers`."""
         self.service = service
         self.must_be_local = must_be_local
         self.listener = listener
@@ -133,7 +133,7 @@ class Api:
             if driver.users is not None:
                 self.callers.set_users(driver.users)
         self.audit: Final = audit
-        #: Headers of every answer.
+        #: Headers added to every response.
         self.common: Final = {
             "Server": "raftkv",
             "X-RaftKV-Node": service.settings.node_name,
@@ -141,24 +141,24 @@ class Api:
             "X-Content-Type-Options": "nosniff",
         }
 
-    async def answer(self, request: Request, *, is_guest: bool = False) -> Response:
-        """The answer to ``request``; refusals and failures are answers too.
+    async def respond(self, request: Request, *, is_guest: bool = False) -> Response:
+        """Handle ``request``, converting rejections and failures into error responses.
 
-        ``is_guest``: there are too many connections, see `LimitedServer.admit`.
+        ``is_guest`` means that the connection is over the limit; see `LimitedServer.admit`.
         """
         try:
-            if is_guest and _is_of_clients(request):
-                detail = "this node has as many connections as it can take"
-                raise Refused(OVERLOADED, detail)  # noqa: TRY301 as any other
+            if is_guest and _is_client_call(request):
+                detail = "this node has reached its connection limit"
+                raise Refused(OVERLOADED, detail)  # noqa: TRY301 handled like the rest
             request.read_body = _repeatable(request.read_body)
             response = await self.service.retry_if_outdated(lambda: self._handle(request))
         except Refused as refused:
-            told = await watch.refused(self.service, request, refused.problem)
-            return self.failed(refused.problem) if told is None else told
+            events = await watch.refused(self.service, request, refused.problem)
+            return self.failed(refused.problem) if events is None else events
         except Redirected as redirected:
             response = redirected.response
-        # Fails closed: a handler that forgot to ask is found by the first test with a token.
-        assert request.identify is None or request.is_allowed, "a handler did not ask who may"
+        # Fail closed: the first test with a token catches a handler that does not authorize.
+        assert request.identify is None or request.is_allowed, "the handler did not authorize"
         return response
 
     async def _handle(self, request: Request) -> Response:
@@ -184,31 +184,31 @@ class Api:
             audit.record(request.who, request.address, event)
 
     def failed(self, problem: ApiProblem) -> Response:
-        """The answer to a request that cannot be served."""
+        """Return the error response for ``problem``."""
         return problem_response(problem, self.service.revision)
 
     def admit(self, request: Request) -> Route:
-        """The route that serves ``request``. Raises Refused.
+        """Route ``request`` and apply the common checks. Raises Refused.
 
-        What every request is asked is done then; what it touches is for the handler to say.
+        The handler still has to authorize the keys that the request accesses.
         """
         path, request.query = parameters.split_target(request.target)
         route, request.name = match_route(request.method, path, self.listener)
         request.route = route
         is_write = request.method not in _READS
-        check_head(request.headers, is_write=is_write, must_be_local=self.must_be_local)
+        check_headers(request.headers, is_write=is_write, must_be_local=self.must_be_local)
         if route.needs_token:
             lines = request.headers.getall(_AUTHORIZATION, [])
             self.callers.attach(request, lines, request.certified)
             request.grants()
             if route.listener is ADMIN:
                 request.must_be_allowed(Admin())
-        if not route.is_founding:
+        if not route.is_bootstrap:
             self._check_cluster(request.headers)
         return route
 
     def _check_cluster(self, headers: Headers) -> None:
-        """Whether the client means the cluster that this node belongs to."""
+        """Raise Refused if X-RaftKV-Cluster names a different cluster."""
         if headers.get(_CLUSTER) is None:
             return
         own = self.service.driver.status().cluster_id
@@ -218,7 +218,6 @@ class Api:
 
     @property
     def serves_keys(self) -> bool:
-        """Whether this is a listener for clients."""
         return CLIENT in self.listener
 
 
@@ -241,8 +240,8 @@ def _repeatable(read_body: Callable[[int], Awaitable[bytes]]) -> Callable[[int],
     return read
 
 
-def _is_of_clients(request: Request) -> bool:
-    """Whether neither probes nor administrators ask this."""
+def _is_client_call(request: Request) -> bool:
+    """Return whether this is a client request, as opposed to a probe or an admin call."""
     path = request.target.partition("?")[0]
     try:
         return match_route(request.method, path, ANY)[0].listener is CLIENT
@@ -250,10 +249,10 @@ def _is_of_clients(request: Request) -> bool:
         return True
 
 
-# ---- which route ----------------------------------------------------------------------------
+# ---- routing --------------------------------------------------------------------------------
 
 _Methods = dict[str, Route]
-_Ends = list[tuple[str, _Methods]]  # by what follows the braces
+_Suffixes = list[tuple[str, _Methods]]  # by the suffix after the path parameter
 
 
 def _exact() -> dict[str, _Methods]:
@@ -264,15 +263,17 @@ def _exact() -> dict[str, _Methods]:
     return grouped
 
 
-def _by_prefix() -> tuple[tuple[str, _Methods, _Ends], ...]:
-    """For each prefix the methods of all that begins so, and those of what also ends somehow."""
+def _by_prefix() -> tuple[tuple[str, _Methods, _Suffixes], ...]:
+    """Return each prefix with its routes that have no suffix, and those that have one."""
     grouped: dict[str, dict[str, _Methods]] = {}
     for route in ROUTES:
         prefix, brace, rest = route.path.partition("{")
         if brace:
-            end = rest.partition("}")[2]
-            grouped.setdefault(prefix, {}).setdefault(end, {})[route.method] = route
-    return tuple((prefix, ends.pop(""), list(ends.items())) for prefix, ends in grouped.items())
+            suffix = rest.partition("}")[2]
+            grouped.setdefault(prefix, {}).setdefault(suffix, {})[route.method] = route
+    return tuple(
+        (prefix, suffixes.pop(""), list(suffixes.items())) for prefix, suffixes in grouped.items()
+    )
 
 
 _EXACT: Final = _exact()
@@ -280,19 +281,19 @@ _PREFIXES: Final = _by_prefix()
 
 
 def match_route(method: str, path: str, listener: Listener) -> tuple[Route, str]:
-    """The route for ``method`` and the raw ``path``, and what the path has for its braces.
+    """Return the route for ``method`` and the raw ``path``, and the path parameter.
 
-    Refused with 404 or 405 when there is none.
+    Raises Refused (404 or 405) if there is none.
     """
     name = ""
     methods = _EXACT.get(path)
     if methods is None:
-        for prefix, of_prefix, ends in _PREFIXES:
+        for prefix, prefix_methods, suffixes in _PREFIXES:
             if path.startswith(prefix):
-                methods, name = of_prefix, path[len(prefix) :]
-                for end, of_end in ends:
-                    if name.endswith(end):
-                        methods, name = of_end, name.removesuffix(end)
+                methods, name = prefix_methods, path[len(prefix) :]
+                for suffix, suffix_methods in suffixes:
+                    if name.endswith(suffix):
+                        methods, name = suffix_methods, name.removesuffix(suffix)
                         break
                 break
         else:
@@ -300,24 +301,24 @@ def match_route(method: str, path: str, listener: Listener) -> tuple[Route, str]
     route = methods.get("GET" if method == "HEAD" else method)
     if route is None:
         allowed = ", ".join([*methods, "HEAD"] if "GET" in methods else methods)
-        detail = f"this path serves {allowed}"
+        detail = f"this path allows only {allowed}"
         raise Refused.because(ApiProblem(METHOD_NOT_ALLOWED, detail, allowed_methods=allowed))
     if not route.listener & listener:
         raise Refused(UNKNOWN_PATH, "this path is served on another listener of this node")
     return route, name
 
 
-# ---- what no route accepts ------------------------------------------------------------------
+# ---- header checks --------------------------------------------------------------------------
 
 
-def check_head(headers: Headers, *, is_write: bool, must_be_local: bool) -> None:
-    """Refuse what no route accepts.
+def check_headers(headers: Headers, *, is_write: bool, must_be_local: bool) -> None:
+    """Reject foreign hosts, cross-origin writes and encoded bodies.
 
-    ``must_be_local`` is set on a listener that is bound to loopback: there only a local name may
-    stand in Host, because a web page can make a browser resolve a name of its own to 127.0.0.1.
+    ``must_be_local`` is set on a loopback listener. There the Host header must be a local name,
+    because a web page can resolve its own name to 127.0.0.1 (DNS rebinding).
     """
     host = headers.get(_HOST)
-    # Only HTTP/1.0 may leave Host out, and no browser speaks it.
+    # Only HTTP/1.0 may omit Host, and browsers do not use it.
     if must_be_local and host is not None and not is_local_host(host):
         detail = f"this listener is on loopback, and {quoted(host)} is not a local name"
         raise Refused(FOREIGN_HOST, detail)
@@ -328,12 +329,14 @@ def check_head(headers: Headers, *, is_write: bool, must_be_local: bool) -> None
         raise Refused(FOREIGN_ORIGIN, f"pages of {quoted(origin)} may not write here")
     framing = headers.get(_TRANSFER_ENCODING)
     if headers.get(_CONTENT_ENCODING) is not None or (framing and framing.lower() != "chunked"):
-        raise Refused(CONTENT_ENCODING, "bodies are stored as they are sent, never decoded")
+        raise Refused(
+            CONTENT_ENCODING, "encoded bodies are not supported; values are stored as sent"
+        )
 
 
 @lru_cache(maxsize=256)
 def is_local_host(host: str) -> bool:
-    """Whether a Host header names this machine: localhost, or a loopback address."""
+    """Return whether a Host header is localhost or a loopback address."""
     name = host.lower()
     if name.startswith("["):
         name, _, _ = name[1:].partition("]")
@@ -349,7 +352,7 @@ def is_local_host(host: str) -> bool:
 
 
 def is_own_origin(origin: str, host: str | None) -> bool:
-    """Whether a page of ``origin`` was served by the authority in the Host header."""
+    """Return whether ``origin`` has the same host and port as the Host header."""
     scheme, _, authority = origin.lower().partition("://")
     default_port = {"http": ":80", "https": ":443"}.get(scheme)
     if default_port is None or host is None or not authority:

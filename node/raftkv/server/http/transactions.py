@@ -60,7 +60,7 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class PutOp(msgspec.Struct, tag_field="op", tag="put", forbid_unknown_fields=True):
-    """Store the value; at most one of ``lease`` and ``ttl`` is given."""
+    """Store a value. At most one of ``lease`` and ``ttl`` may be given."""
 
     key: str
     value: str
@@ -71,21 +71,21 @@ class PutOp(msgspec.Struct, tag_field="op", tag="put", forbid_unknown_fields=Tru
 
 
 class GetOp(msgspec.Struct, tag_field="op", tag="get", forbid_unknown_fields=True):
-    """Read the item, as the operations before left it."""
+    """Read a key, including the effects of earlier operations."""
 
     key: str
     key_encoding: Encoding = "utf-8"
 
 
 class DeleteOp(msgspec.Struct, tag_field="op", tag="delete", forbid_unknown_fields=True):
-    """Remove the key, if it is there."""
+    """Delete a key if it exists."""
 
     key: str
     key_encoding: Encoding = "utf-8"
 
 
 class DeleteRangeOp(msgspec.Struct, tag_field="op", tag="delete_range", forbid_unknown_fields=True):
-    """Remove the keys of a range; one that is open at an end needs ``all``."""
+    """Delete a range of keys. An open-ended range requires ``all``."""
 
     prefix: str = ""
     prefix_encoding: Encoding = "utf-8"
@@ -106,7 +106,7 @@ class AppendOp(msgspec.Struct, tag_field="op", tag="append", forbid_unknown_fiel
 
 
 class IncrementOp(msgspec.Struct, tag_field="op", tag="increment", forbid_unknown_fields=True):
-    """Add to the decimal number under the key."""
+    """Add to the decimal number that is stored under the key."""
 
     key: str
     key_encoding: Encoding = "utf-8"
@@ -117,10 +117,10 @@ Op = PutOp | GetOp | DeleteOp | DeleteRangeOp | AppendOp | IncrementOp
 
 
 class CompareBody(msgspec.Struct, forbid_unknown_fields=True):
-    """What must hold of a key.
+    """A condition on a key.
 
-    ``value`` is a string for the target "value" (in ``value_encoding``), the id or "0" for
-    "lease", and a number for the others; all numbers are 0 for a key that does not exist.
+    ``value`` is a string in ``value_encoding`` for the target "value", a lease id or "0" for
+    "lease", and a number otherwise. All numbers of a missing key are 0.
     """
 
     key: str
@@ -132,7 +132,7 @@ class CompareBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class TxnBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Of `POST /v1/txn`."""
+    """The body of `POST /v1/txn`."""
 
     compare: list[CompareBody] = []
     success: list[Op] = []
@@ -140,23 +140,23 @@ class TxnBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class OpResult(msgspec.Struct, omit_defaults=True):
-    """What one operation did."""
+    """The result of one operation."""
 
     op: str
-    key: str | msgspec.UnsetType = msgspec.UNSET  # not of delete_range
+    key: str | msgspec.UnsetType = msgspec.UNSET  # all but delete_range
     key_encoding: str | msgspec.UnsetType = msgspec.UNSET
-    revision: int | msgspec.UnsetType = msgspec.UNSET  # of put, append, increment
+    revision: int | msgspec.UnsetType = msgspec.UNSET  # put, append, increment
     version: int | msgspec.UnsetType = msgspec.UNSET  # likewise
-    value: str | msgspec.UnsetType = msgspec.UNSET  # of increment: the sum
+    value: str | msgspec.UnsetType = msgspec.UNSET  # increment: the sum
     value_encoding: str | msgspec.UnsetType = msgspec.UNSET
-    deleted: int | msgspec.UnsetType = msgspec.UNSET  # of delete, delete_range
-    item: ItemBody | msgspec.UnsetType | None = msgspec.UNSET  # of get; left out of a replay
+    deleted: int | msgspec.UnsetType = msgspec.UNSET  # delete, delete_range
+    item: ItemBody | msgspec.UnsetType | None = msgspec.UNSET  # get; omitted in a replay
 
 
 class TxnResult(msgspec.Struct):
-    """The answer to `POST /v1/txn`."""
+    """The response to `POST /v1/txn`."""
 
-    succeeded: bool  # whether the compares held
+    succeeded: bool  # whether all comparisons held
     revision: int
     results: list[OpResult]
 
@@ -165,23 +165,23 @@ class TxnResult(msgspec.Struct):
 
 
 async def transact(service: Service, request: Request) -> Response:
-    """`POST /v1/txn`: all of one list of operations, or nothing."""
+    """`POST /v1/txn`: apply one of two lists of operations atomically."""
     how, _ = take.parse_write_query(request.query)
     guards = parse_guards(request.headers)
     request.must_be_allowed(AnyRole())
     redirect(service, request, how)
     limit = service.settings.value_bytes_max
-    # Room for one largest value in base64, at least.
+    # Allow at least one value of the maximum size in base64.
     body = await request.read_body(max(BODY_BYTES_MAX, 2 * limit))
-    asked = parse_txn(body, limit, service.settings.txn_ops_max)
-    request.must_be_allowed(*accesses_of(asked), *guards.accesses)
-    for lease in {op.lease for op in (*asked.success, *asked.failure) if isinstance(op, Put)}:
+    parsed = parse_txn(body, limit, service.settings.txn_ops_max)
+    request.must_be_allowed(*accesses_of(parsed), *guards.accesses)
+    for lease in {op.lease for op in (*parsed.success, *parsed.failure) if isinstance(op, Put)}:
         if lease:
             await service.must_be_allowed_lease(request, lease, WriteLease)
-    done = await service.write(guards.wrap(asked, request, body), how.timeout_seconds, request)
+    done = await service.write(guards.wrap(parsed, request, body), how.timeout_seconds, request)
     outcome = done.outcome
     assert isinstance(outcome, TxnDone)
-    return done_response(done, _result(asked, outcome, is_replay=done.is_replay))
+    return done_response(done, _result(parsed, outcome, is_replay=done.is_replay))
 
 
 _TARGETS: Final = {target.name.lower(): target for target in Target}
@@ -194,83 +194,87 @@ _COMPARISONS: Final = {
 
 
 def parse_txn(body: bytes, value_bytes_max: int, ops_max: int = TXN_OPS_DEFAULT) -> Txn:
-    """What is asked. A refusal names the place, as in success[3].key."""
-    asked = decode_body(body, TxnBody)
+    """Parse a transaction. Errors name their location, such as success[3].key."""
+    parsed = decode_body(body, TxnBody)
     for name in ("compare", "success", "failure"):
-        if len(getattr(asked, name)) > ops_max:
+        if len(getattr(parsed, name)) > ops_max:
             raise Refused(BAD_BODY, f"{name} has more than {ops_max} entries (--max-txn-ops)")
     return Txn(
-        tuple(_compare(f"compare[{i}]", each) for i, each in enumerate(asked.compare)),
-        tuple(_op(f"success[{i}]", each, value_bytes_max) for i, each in enumerate(asked.success)),
-        tuple(_op(f"failure[{i}]", each, value_bytes_max) for i, each in enumerate(asked.failure)),
+        tuple(_compare(f"compare[{i}]", each) for i, each in enumerate(parsed.compare)),
+        tuple(_op(f"success[{i}]", each, value_bytes_max) for i, each in enumerate(parsed.success)),
+        tuple(_op(f"failure[{i}]", each, value_bytes_max) for i, each in enumerate(parsed.failure)),
         KEYS_REMOVED_MAX,
         TXN_RESULT_BYTES_MAX,
     )
 
 
-def _compare(place: str, asked: CompareBody) -> Compare:
-    key = key_field(f"{place}.key", asked.key, asked.key_encoding)
-    target = _TARGETS[asked.target]
+def _compare(location: str, parsed: CompareBody) -> Compare:
+    key = key_field(f"{location}.key", parsed.key, parsed.key_encoding)
+    target = _TARGETS[parsed.target]
     value: bytes | int
-    match target, asked.value:
+    match target, parsed.value:
         case Target.VALUE, str(text):
-            value = bytes_field(f"{place}.value", text, asked.value_encoding)
+            value = bytes_field(f"{location}.value", text, parsed.value_encoding)
         case Target.LEASE, str(text):
-            value = 0 if text == NO_LEASE else take.hex_id(f"{place}.value", text, BAD_BODY)
+            value = 0 if text == NO_LEASE else take.hex_id(f"{location}.value", text, BAD_BODY)
         case Target.VALUE | Target.LEASE, _:
-            raise Refused(BAD_BODY, f"{place}.value is a string for the target {asked.target}")
+            raise Refused(
+                BAD_BODY, f"{location}.value must be a string for the target {parsed.target}"
+            )
         case _, int(number):
             value = number
         case _:
-            raise Refused(BAD_BODY, f"{place}.value is a number for the target {asked.target}")
-    return Compare(key, target, _COMPARISONS[asked.op], value)
+            raise Refused(
+                BAD_BODY, f"{location}.value must be a number for the target {parsed.target}"
+            )
+    return Compare(key, target, _COMPARISONS[parsed.op], value)
 
 
-def _op(place: str, asked: Op, value_bytes_max: int) -> TxnOp:
-    if isinstance(asked, DeleteRangeOp):
-        return _delete_range(place, asked)
-    key = key_field(f"{place}.key", asked.key, asked.key_encoding)
-    match asked:
+def _op(location: str, parsed: Op, value_bytes_max: int) -> TxnOp:
+    if isinstance(parsed, DeleteRangeOp):
+        return _delete_range(location, parsed)
+    key = key_field(f"{location}.key", parsed.key, parsed.key_encoding)
+    match parsed:
         case PutOp():
             value = value_field(
-                f"{place}.value", asked.value, asked.value_encoding, value_bytes_max
+                f"{location}.value", parsed.value, parsed.value_encoding, value_bytes_max
             )
-            return Put(key, value, None, *_lease_of(place, asked))
+            return Put(key, value, None, *_lease_of(location, parsed))
         case GetOp():
             return ReadKey(key)
         case DeleteOp():
             return Delete(key)
         case AppendOp():
             suffix = value_field(
-                f"{place}.value", asked.value, asked.value_encoding, value_bytes_max
+                f"{location}.value", parsed.value, parsed.value_encoding, value_bytes_max
             )
             return Append(key, suffix, value_bytes_max)
         case IncrementOp():
-            return Increment(key, asked.by)
+            return Increment(key, parsed.by)
 
 
-def _lease_of(place: str, asked: PutOp) -> tuple[int, int]:
-    """The lease that is named, and the ttl of one of the key's own; 0 for what is not."""
-    if asked.lease is not None and asked.ttl is not None:
-        raise Refused(BAD_BODY, f"{place}: a key has one lease: give either lease or ttl")
-    lease = 0 if asked.lease is None else take.lease(f"{place}.lease", asked.lease, BAD_BODY)
+def _lease_of(location: str, parsed: PutOp) -> tuple[int, int]:
+    """Return the ``lease`` and ``ttl`` of a put, with 0 for a missing one."""
+    if parsed.lease is not None and parsed.ttl is not None:
+        raise Refused(BAD_BODY, f"{location}: lease and ttl cannot be combined")
+    lease = 0 if parsed.lease is None else take.lease(f"{location}.lease", parsed.lease, BAD_BODY)
     ttl_ms = 0
-    if asked.ttl is not None:
-        ttl_ms = take.duration_ms(f"{place}.ttl", asked.ttl, kind=BAD_BODY)
+    if parsed.ttl is not None:
+        ttl_ms = take.duration_ms(f"{location}.ttl", parsed.ttl, kind=BAD_BODY)
     return lease, ttl_ms
 
 
-def _delete_range(place: str, asked: DeleteRangeOp) -> DeleteRange:
+def _delete_range(location: str, parsed: DeleteRangeOp) -> DeleteRange:
     given = {
-        "prefix": bytes_field(f"{place}.prefix", asked.prefix, asked.prefix_encoding),
-        "start": bytes_field(f"{place}.start", asked.start, asked.start_encoding),
-        "end": bytes_field(f"{place}.end", asked.end, asked.end_encoding),
+        "prefix": bytes_field(f"{location}.prefix", parsed.prefix, parsed.prefix_encoding),
+        "start": bytes_field(f"{location}.start", parsed.start, parsed.start_encoding),
+        "end": bytes_field(f"{location}.end", parsed.end, parsed.end_encoding),
     }
     try:
-        check_open(given, BAD_BODY, is_all=asked.all)
+        check_open(given, BAD_BODY, is_all=parsed.all)
         start, end = parse_bounds(given, BAD_BODY)
     except Refused as refused:
-        raise Refused(refused.problem.kind, f"{place}: {refused.problem.detail}") from None
+        raise Refused(refused.problem.kind, f"{location}: {refused.problem.detail}") from None
     return DeleteRange(start, end, KEYS_REMOVED_MAX)
 
 
@@ -284,9 +288,9 @@ _NAMES: Final[dict[type[TxnOp], str]] = {
 }
 
 
-def _result(asked: Txn, done: TxnDone, *, is_replay: bool) -> TxnResult:
-    """What became of the transaction ``asked``."""
-    ops: Sequence[TxnOp] = asked.success if done.succeeded else asked.failure
+def _result(parsed: Txn, done: TxnDone, *, is_replay: bool) -> TxnResult:
+    """Build the response body of a completed transaction."""
+    ops: Sequence[TxnOp] = parsed.success if done.succeeded else parsed.failure
     results = [
         _op_result(op, outcome, is_replay=is_replay)
         for op, outcome in zip(ops, done.results, strict=True)
@@ -320,7 +324,7 @@ ROUTES: Final = (
         "/v1/txn",
         CLIENT,
         transact,
-        "compare, then change and read keys, all or nothing",
+        "compare keys, then read and write atomically",
         {200: {JSON: TxnResult}},
         query=take.WRITE_PARAMETERS,
         headers=GUARDS,

@@ -1,6 +1,6 @@
-"""Following changes: `/v1/watch`, as Server-Sent Events.
+"""Watches: `/v1/watch`, as Server-Sent Events.
 
-A watch that cannot begin is refused with a status, but for browsers: see `refused`.
+A watch that cannot start gets an error status, except in browsers (see `refused`).
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, ApiProblem, Refused
 from raftkv.server.api.service import HowToRead, Service
-from raftkv.server.api.watches import LiveConnection, Stream, Wanted
+from raftkv.server.api.watches import LiveConnection, Stream, Subscription
 from raftkv.server.auth.access import NODE, ReadKey, ReadRange
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
@@ -36,74 +36,78 @@ from raftkv.server.http.calls import (
 )
 from raftkv.server.http.events import encoder_of
 
-# Before a stream without a watch ends: some clients come back at once, whatever they are told.
+# Delay before ending such a stream, because some clients ignore `retry` and reconnect at once.
 _PAUSE_SECONDS: Final = 1.0
 
 _LAST_EVENT_ID: Final = istr("Last-Event-ID")
 _PATH: Final = "/v1/watch"
 _PARAMETERS: Final = ("prefix", "key", "from", "prev", "timeout")
-_BYTES: Final = frozenset({"prefix", "key"})  # of any value
+_BYTES: Final = frozenset({"prefix", "key"})  # may hold arbitrary bytes
 _EVENT_ID: Final = re.compile(r"([0-9a-f]{16}):([0-9]{1,19})")
 _REVISION_MAX: Final = 2**63 - 1
 
 
-# ---- what is asked --------------------------------------------------------------------------
+# ---- parsing --------------------------------------------------------------------------------
 
 
-class Place(NamedTuple):
-    """Where a watch begins: after this revision."""
+class Position(NamedTuple):
+    """The revision after which a watch starts."""
 
     revision: int
-    epoch: str | None  # of the cluster that the revision belongs to; None: not said
+    epoch: str | None  # identifies the revision's cluster, if given
 
 
 @dataclass(frozen=True, slots=True)
 class Watch:
-    """Tell what changes."""
+    """A parsed watch request."""
 
-    wanted: Wanted
-    after: Place | None  # None: begin now
-    timeout_seconds: float  # for finding out what now is
+    subscription: Subscription
+    after: Position | None  # None starts at the current revision
+    timeout_seconds: float  # for reading the current revision
 
     @property
     def access(self) -> ReadKey | ReadRange:
-        """What the client must be allowed to see."""
-        return ReadRange(*self.wanted.bounds) if self.wanted.is_prefix else ReadKey(self.wanted.key)
+        """The access that the client needs."""
+        return (
+            ReadRange(*self.subscription.bounds)
+            if self.subscription.is_prefix
+            else ReadKey(self.subscription.key)
+        )
 
 
 def parse_watch(query: str, headers: Headers) -> Watch:
-    """What is asked. What Last-Event-ID says is newer than what ``from`` said once."""
+    """Parse a watch. Last-Event-ID overrides ``from``, because it is set on reconnection."""
     given = take.parse_query_bytes(query, _PARAMETERS)
     text = {
         name: take.query_text(name, value) for name, value in given.items() if name not in _BYTES
     }
     with_previous = take.flag("prev", text.get("prev"))
-    wanted = Wanted(*_keys(given), with_previous)
+    subscription = Subscription(*_keys(given), with_previous)
     after = None
     if (last := headers.get(_LAST_EVENT_ID)) is not None and last:
-        after = _place(last)
+        after = _position(last)
         if after is None or after.epoch is None:
-            raise Refused(BAD_HEADER, "Last-Event-ID is the id of an event: EPOCH:REVISION")
+            raise Refused(BAD_HEADER, "Last-Event-ID must be an event id: EPOCH:REVISION")
     elif (begin := text.get("from")) is not None:
-        after = _place(begin)
+        after = _position(begin)
         if after is None:
-            raise Refused(BAD_PARAMETER, "from is a revision, or the id of an event")
-    return Watch(wanted, after, take.timeout(text.get("timeout")))
+            raise Refused(BAD_PARAMETER, "from must be a revision or an event id")
+    return Watch(subscription, after, take.timeout(text.get("timeout")))
 
 
 def _keys(given: Mapping[str, bytes]) -> tuple[bytes, bool]:
-    """The key or prefix, and whether it is a prefix."""
+    """Return the key or prefix, and whether it is a prefix."""
     if ("key" in given) == ("prefix" in given):
-        raise Refused(BAD_PARAMETER, "a watch has a key or a prefix; an empty prefix means all")
+        raise Refused(BAD_PARAMETER, "give either key or prefix; an empty prefix watches all keys")
     if "prefix" in given:
         return given["prefix"], True
     key = given["key"]
     if not 1 <= len(key) <= KEY_BYTES_MAX:
-        raise Refused(BAD_KEY, f"a key has 1 to {KEY_BYTES_MAX} bytes, not {len(key)}")
+        raise Refused(BAD_KEY, f"a key must have 1 to {KEY_BYTES_MAX} bytes, not {len(key)}")
     return key, False
 
 
-def _place(text: str) -> Place | None:
+def _position(text: str) -> Position | None:
     if (match := _EVENT_ID.fullmatch(text)) is not None:
         epoch, number = match[1], match[2]
     elif text.isascii() and text.isdigit() and len(text) <= 19:
@@ -111,27 +115,29 @@ def _place(text: str) -> Place | None:
     else:
         return None
     revision = int(number)
-    return Place(revision, epoch) if revision <= _REVISION_MAX else None
+    return Position(revision, epoch) if revision <= _REVISION_MAX else None
 
 
-# ---- beginning ------------------------------------------------------------------------------
+# ---- serving --------------------------------------------------------------------------------
 
 
 async def watch(service: Service, request: Request) -> Response:
     """`GET` and `HEAD` of a watch."""
-    asked = parse_watch(request.query, request.headers)
-    request.must_be_allowed(asked.access)
-    service.watches.check_room()
+    parsed = parse_watch(request.query, request.headers)
+    request.must_be_allowed(parsed.access)
+    service.watches.check_capacity()
     cluster_id = service.driver.status().cluster_id
     if cluster_id is None:
-        raise Refused(p.UNINITIALISED, "this node is in no cluster yet")
-    encoder, after = encoder_of(cluster_id), asked.after
+        raise Refused(p.UNINITIALISED, "this node has not joined a cluster yet")
+    encoder, after = encoder_of(cluster_id), parsed.after
     if after is not None and after.epoch not in (None, encoder.epoch):
-        detail = "the store was restored, or this is another cluster: read afresh, then watch"
+        detail = (
+            "the store was restored, or this is another cluster: read the keys again, then watch"
+        )
         raise Refused(p.EPOCH_CHANGED, detail)
-    wanted = asked.wanted._replace(encoder=encoder)
+    subscription = parsed.subscription._replace(encoder=encoder)
     first = await service.start_watch(
-        wanted, None if after is None else after.revision, asked.timeout_seconds, request
+        subscription, None if after is None else after.revision, parsed.timeout_seconds, request
     )
     request.recheck()
     start = first.revision if after is None else after.revision
@@ -139,7 +145,7 @@ async def watch(service: Service, request: Request) -> Response:
         return Response(200, _headers(start))
 
     async def tell(connection: LiveConnection) -> None:
-        await service.watches.serve(Stream(wanted, start, connection, request.recheck), first)
+        await service.watches.serve(Stream(subscription, start, connection, request.recheck), first)
 
     return Response(200, _headers(start), live=tell)
 
@@ -148,7 +154,7 @@ def _headers(revision: int) -> dict[str, str]:
     return {
         "Content-Type": EVENTS,
         "Cache-Control": "no-store, no-transform",
-        "X-Accel-Buffering": "no",  # nginx would hold events back
+        "X-Accel-Buffering": "no",  # nginx would otherwise buffer the events
         REVISION: str(revision),
     }
 
@@ -157,10 +163,10 @@ def _headers(revision: int) -> dict[str, str]:
 
 
 async def refused(service: Service, request: Request, problem: ApiProblem) -> Response | None:
-    """The answer to a browser's EventSource whose request failed; None: it is none, or must end.
+    """Return a 200 stream for a failed EventSource request, or None to send the error as usual.
 
-    It comes back by itself after the end of a stream, and never again after another status than
-    200. It takes events and nothing else; a client that also accepts problems gets them.
+    An EventSource reconnects when a stream ends, but never after a status other than 200. It is
+    recognized by accepting only events; a client that also accepts problem+json gets the error.
     """
     if request.target.partition("?")[0] != _PATH:
         return None
@@ -168,20 +174,20 @@ async def refused(service: Service, request: Request, problem: ApiProblem) -> Re
     if not weight_of(EVENTS, accept) or weight_of(PROBLEM, accept) or weight_of(JSON, accept):
         return None
     try:
-        words = await _as_events(service, problem)
-    except Refused as other:  # it had to ask the node, which cannot answer now
-        words = await _as_events(service, other.problem)
-    if words is None:
+        events = await _as_events(service, problem)
+    except Refused as other:  # it needed the node, which is unavailable
+        events = await _as_events(service, other.problem)
+    if events is None:
         return None
-    live = None if request.method == "HEAD" else partial(_say, words)
+    live = None if request.method == "HEAD" else partial(_send_and_end, events)
     return Response(200, _headers(service.revision), live=live)
 
 
 async def _as_events(service: Service, problem: ApiProblem) -> bytes | None:
-    """What a stream says in place of ``problem``; None: coming back would not help."""
+    """Return the events that replace ``problem``, or None if reconnecting would not help."""
     kind = problem.kind
     if kind.retryable:
-        # Not all at the same time, and rarely while there are too many.
+        # Spread the reconnections, and slow them down under overload.
         retry_ms = (1000 + secrets.randbelow(1000)) * (5 if kind is p.OVERLOADED else 1)
         return f": {' '.join(problem.detail.split())}\nretry: {retry_ms}\n\n".encode()
     cluster_id, position = service.driver.status().cluster_id, service.revision
@@ -192,14 +198,14 @@ async def _as_events(service: Service, problem: ApiProblem) -> bytes | None:
     oldest = (
         await service.read(LastChange(b"\0"), here, LastChanged, NODE)
     ).found.compacted_revision
-    # The id of another epoch comes first: by that the client library knows what has happened.
+    # Send the new epoch's id first, from which the client library detects the restore.
     first = encoder.progress(position) if kind is p.EPOCH_CHANGED else b""
     return first + encoder.compacted(oldest, position)
 
 
-async def _say(words: bytes, connection: LiveConnection) -> None:
-    """A stream of nothing but ``words``."""
-    await connection.write(words)
+async def _send_and_end(events: bytes, connection: LiveConnection) -> None:
+    """Send ``events``, and end the stream."""
+    await connection.write(events)
     await asyncio.sleep(_PAUSE_SECONDS)
 
 
@@ -211,7 +217,7 @@ ROUTES: Final = (
         _PATH,
         CLIENT,
         watch,
-        "changes as they happen, as Server-Sent Events",
+        "stream changes as Server-Sent Events",
         {200: {EVENTS: "text"}},
         query=_PARAMETERS,
         headers=("Last-Event-ID",),

@@ -197,7 +197,7 @@ async def test_a_bug_in_the_connection_ends_it_and_nothing_else(
         monkeypatch.setattr(served.server._fast.exchanges, "render", fail)
         raw.send(GET)
         assert await raw.until_closed() == b""
-    assert "is a bug of this server" in caplog.text
+    assert "internal error" in caplog.text
 
 
 async def test_ten_thousand_pipelined_reads(served: Served) -> None:

@@ -17,7 +17,7 @@ from raftkv.server.http.fast.head import (
     END,
     HEAD_BYTES_MAX,
     Block,
-    Recogniser,
+    HeaderParser,
     match_line,
     may_become_head,
 )
@@ -34,7 +34,7 @@ def recognise(data: bytes) -> tuple[bytes, bytes, Block] | None:
     end = data.find(END, line.end() - 2)
     if end < 0 or end + 4 > HEAD_BYTES_MAX:
         return None
-    verdict = Recogniser(must_be_local=False).judge(data[line.end() : end + 2])
+    verdict = HeaderParser(must_be_local=False).parse(data[line.end() : end + 2])
     return None if verdict is None else (line[1], line[2], verdict)
 
 
@@ -189,16 +189,16 @@ def test_what_others_might_read_otherwise_is_not_recognised(data: bytes) -> None
 
 
 def test_verdicts_are_remembered_but_for_secrets_and_what_is_new_each_time() -> None:
-    recogniser = Recogniser(must_be_local=True)
+    parser = HeaderParser(must_be_local=True)
     usual = HOST + b"User-Agent: wrk\r\nContent-Length: 256\r\n"
-    assert recogniser.judge(usual) is recogniser.known[usual]
+    assert parser.parse(usual) is parser.known[usual]
     for extra in (b"Authorization: Bearer x\r\n", b"Idempotency-Key: x\r\n", b"X-Trace: 1\r\n"):
-        assert recogniser.judge(HOST + extra) is not None
-    assert recogniser.judge(b"Host: evil.example\r\n") is None
-    assert list(recogniser.known) == [usual]
+        assert parser.parse(HOST + extra) is not None
+    assert parser.parse(b"Host: evil.example\r\n") is None
+    assert list(parser.known) == [usual]
     for number in range(5000):
-        recogniser.judge(HOST + b"User-Agent: %d\r\n" % number)
-    assert len(recogniser.known) <= 1024
+        parser.parse(HOST + b"User-Agent: %d\r\n" % number)
+    assert len(parser.known) <= 1024
 
 
 def test_a_head_in_pieces_is_waited_for_as_long_as_it_may_be_one() -> None:

@@ -1,8 +1,8 @@
-"""Connections on the short way: order, flow control, deadlines, handing over.
+"""Fast-path connections: ordering, flow control, timeouts and the handover to aiohttp.
 
-Answers leave in the order of their requests. Reads of a pipeline are asked side by side, up to a
-bound; a write begins when everything before it is answered, and nothing begins before it is
-(RFC 9112, section 9.3.2). What waits is not parsed, and beyond `READ_BUFFER_BYTES` not read.
+Responses are sent in request order. Pipelined reads run concurrently, up to a limit. A write starts
+after all earlier responses, and blocks later requests (RFC 9112, section 9.3.2). Waiting input is
+not parsed, and beyond `READ_BUFFER_BYTES` not read.
 """
 
 import asyncio
@@ -20,29 +20,27 @@ from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
 from raftkv.server.http.fast.head import (
     END,
     HEAD_BYTES_MAX,
-    Recogniser,
+    HeaderParser,
     match_line,
     may_become_head,
 )
 from raftkv.server.http.routes import Api
 from raftkv.server.sockets import common_name, is_plain, keep_alive, limit_unread
 
-# Reads of one connection that are asked side by side, unless the answers are large.
+# Concurrent reads per connection, unless the responses are large.
 PIPELINED_MAX = 32
-_LARGE_ANSWER_BYTES = 16 << 10
-# Pieces in which a head may come before it is left to aiohttp.
-_HEAD_PIECES_MAX = 8
-# How exact deadlines are, as a part of the shortest one, and at most.
+_LARGE_RESPONSE_BYTES = 16 << 10
+# Headers that arrive in more chunks than this are left to aiohttp.
+_HEADER_CHUNKS_MAX = 8
+# The precision of timeouts: a fraction of the shortest one, with an upper limit.
 _SWEEP_PART: Final = 0.1
 _SWEEP_SECONDS_MAX: Final = 1.0
-_CLOSE_LOOK_SECONDS: Final = 0.02
+_CLOSE_POLL_SECONDS: Final = 0.02
 
 
 class FastConnection(asyncio.Protocol):
-    """One client's connection."""
-
     __slots__ = (
-        "_arrived", "_awaiting", "_body", "_buffer", "_certified", "_deadline", "_head_pieces",
+        "_arrived", "_awaiting", "_body", "_buffer", "_certified", "_deadline", "_header_chunks",
         "_idle_since",
         "_is_blocked", "_is_ended", "_is_paused", "_missing", "_must_hand_over", "_opened_at",
         "_out", "_peer", "_pipelined_max", "_plain", "_queue", "_server", "_transport",
@@ -50,64 +48,58 @@ class FastConnection(asyncio.Protocol):
 
     def __init__(self, server: "FastServer") -> None:
         self._server = server
-        self._transport: asyncio.Transport | None = None  # None before, after, and elsewhere
-        self._queue: deque[Exchange] = deque()  # begun and not answered
+        self._transport: asyncio.Transport | None = None  # None unless we own the connection
+        self._queue: deque[Exchange] = deque()  # started, but not yet responded to
         self._arrived = b""  # since the last turn
-        self._buffer = b""  # not judged yet
-        self._awaiting: Exchange | None = None  # its body is not complete
-        self._body = bytearray()  # as far as it came
-        self._missing = 0  # bytes of the body, or, once ended, of what is discarded
+        self._buffer = b""  # not parsed yet
+        self._awaiting: Exchange | None = None  # waiting for the rest of its body
+        self._body = bytearray()  # received so far
+        self._missing = 0  # bytes of the body still expected, or to discard after the end
         self._peer: object = None  # the client's socket address
         self._certified: str | None = None  # the common name of the client's certificate
-        self._head_pieces = 0
+        self._header_chunks = 0
         self._pipelined_max = PIPELINED_MAX
-        self._deadline: float | None = None  # loop time; of a head, a body or the end
+        self._deadline: float | None = None  # loop time, for headers, a body or closing
         self._opened_at = self._idle_since = perf_counter()
-        self._plain: PlainClient | None = None  # who is to be counted as one
-        self._out: list[bytes] = []  # answers of this turn
+        self._plain: PlainClient | None = None  # set if this client is counted as plain text
+        self._out: list[bytes] = []  # responses of this turn
         self._is_paused = False  # not reading
-        self._is_blocked = False  # the client does not read
-        self._is_ended = False  # what still comes is discarded
-        self._must_hand_over = False  # once all answers have left
+        self._is_blocked = False  # the write buffer is full
+        self._is_ended = False  # further input is discarded
+        self._must_hand_over = False  # once all responses are sent
 
     @property
     def is_idle(self) -> bool:
-        """Whether it waits for a request and owes no answer."""
         if self._queue or self._arrived or self._awaiting is not None or self._transport is None:
             return False
         return not (self._out or self._transport.get_write_buffer_size())
 
     @property
     def idle_seconds(self) -> float:
-        """See `ClientConnection`."""
         if not self.is_idle or self._transport is None or self._transport.is_closing():
             return 0.0
         return perf_counter() - self._idle_since
 
     @property
-    def has_asked(self) -> bool:
-        """See `ClientConnection`."""
+    def has_requested(self) -> bool:
         return self._idle_since != self._opened_at
 
     @property
     def is_plain(self) -> bool:
-        """See `ClientConnection`."""
         return is_plain(self._transport)
 
     def force_close(self) -> None:
-        """See `ClientConnection`."""
         if self._transport is not None:
             self._write()
             self._transport.close()
 
     def abort(self) -> None:
-        """See `ClientConnection`."""
         if self._transport is not None:
             self._transport.abort()
 
     def end(self) -> None:
-        """See `ClientConnection`: nothing more is judged."""
-        self._take_arrived()
+        """Stop parsing, and close after the pending responses."""
+        self._process_arrived()
         self._is_ended = True
         self._buffer = b""
         self._must_hand_over = False
@@ -118,7 +110,7 @@ class FastConnection(asyncio.Protocol):
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast("asyncio.Transport", transport)  # uvloop's are no subclass of asyncio's
+        transport = cast("asyncio.Transport", transport)  # uvloop's do not subclass it
         server = self._server
         server.add(self)
         self._transport = transport
@@ -132,27 +124,27 @@ class FastConnection(asyncio.Protocol):
     @override
     def data_received(self, data: bytes) -> None:
         if self._arrived:
-            self._take_arrived()  # it is more than one read has room for
+            self._process_arrived()  # a second read within one turn
         self._arrived = data
-        self._server.turns.before(self._take_arrived)
+        self._server.turns.before(self._process_arrived)
 
-    def _take_arrived(self) -> None:
-        """For `Turns`."""
+    def _process_arrived(self) -> None:
+        """Process the input of this turn. Called by `Turns`."""
         data, self._arrived = self._arrived, b""
         if not data:
             return
         try:
             if self._awaiting is not None:
-                self._take_body(data)
+                self._process_body(data)
             elif self._is_ended:
                 self._discard(len(data))
             elif self._must_hand_over:
                 self._keep(self._buffer + data)
             elif self._buffer:
-                self._head_pieces += 1
-                self._take(self._buffer + data)
+                self._header_chunks += 1
+                self._process(self._buffer + data)
             else:
-                self._take(data)
+                self._process(data)
         except Exception as error:  # noqa: BLE001 - a bug ends this connection, not the node
             log_bug(error)
             self.abort()
@@ -164,7 +156,7 @@ class FastConnection(asyncio.Protocol):
     @override
     def resume_writing(self) -> None:
         self._is_blocked = False
-        self._go_on()
+        self._proceed()
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
@@ -181,8 +173,8 @@ class FastConnection(asyncio.Protocol):
 
     # ---- requests ---------------------------------------------------------------------------
 
-    def _take(self, data: bytes) -> None:
-        """Begin the requests in ``data`` as far as they are whole and may begin."""
+    def _process(self, data: bytes) -> None:
+        """Start the complete requests in ``data``, as far as ordering allows."""
         server, queue, position, size = self._server, self._queue, 0, len(data)
         while position < size and not (
             self._is_blocked or len(queue) >= self._pipelined_max or (queue and queue[0].is_write)
@@ -190,28 +182,32 @@ class FastConnection(asyncio.Protocol):
             line = match_line(data, position)
             after_line = position if line is None else line.end()
             head_end = data.find(END, max(position, after_line - 2))
-            if line is None and not self.has_asked and data.startswith(self._server.preface[:size]):
+            if (
+                line is None
+                and not self.has_requested
+                and data.startswith(self._server.preface[:size])
+            ):
                 if size < len(self._server.preface):
                     break
                 self._start_http2(data[len(self._server.preface) :])
                 return
             if line is None or head_end < 0:
-                if head_end < 0 and self._is_patient(data[position:]):
+                if head_end < 0 and self._should_wait(data[position:]):
                     break
                 self._hand_over(data[position:])
                 return
             block = data[after_line : head_end + 2]
-            verdict = server.known_blocks.get(block) or server.judge(block)
+            verdict = server.known_blocks.get(block) or server.parse(block)
             body_at = head_end + 4
             exchange = None
             if verdict is not None and body_at - position <= HEAD_BYTES_MAX:
-                exchange = server.exchanges.begin(self.answered, line, verdict, self._certified)
+                exchange = server.exchanges.begin(self.completed, line, verdict, self._certified)
             if exchange is None:
                 self._hand_over(data[position:])
                 return
             if exchange.is_write and queue:
                 break
-            self._head_pieces = 0
+            self._header_chunks = 0
             position = body_at + exchange.body_bytes
             if position > size:
                 self._await_body(exchange, data[body_at:])
@@ -219,20 +215,20 @@ class FastConnection(asyncio.Protocol):
             if self._deadline is not None:
                 self._expect_nothing()
             queue.append(exchange)
-            exchange.ask(server.service, data[body_at:position])
+            exchange.submit(server.service, data[body_at:position])
         if position < size or self._buffer:
             self._keep(data[position:])
 
     def _keep(self, rest: bytes) -> None:
-        """Keep what cannot be begun now."""
+        """Buffer input that cannot be processed yet."""
         self._buffer = rest
-        # While the client does not read, what is kept may be whole requests: theirs is no deadline.
+        # While writes are blocked, the buffer may hold complete requests, which must not time out.
         if rest and not self._queue and not self._is_blocked and self._deadline is None:
             self._expect_within(self._server.settings.head_seconds_max)
         self._pace()
 
     def _pace(self) -> None:
-        """Read no more than there is room for."""
+        """Pause or resume reading, according to the size of the buffer."""
         must_pause = len(self._buffer) > READ_BUFFER_BYTES
         transport = self._transport
         if must_pause == self._is_paused or transport is None or transport.is_closing():
@@ -243,9 +239,9 @@ class FastConnection(asyncio.Protocol):
         else:
             transport.resume_reading()
 
-    def _is_patient(self, start: bytes) -> bool:
-        """Whether the rest of a head that begins so is waited for here."""
-        return self._head_pieces < _HEAD_PIECES_MAX and may_become_head(start)
+    def _should_wait(self, start: bytes) -> bool:
+        """Return whether to wait for the rest of these headers, instead of handing over."""
+        return self._header_chunks < _HEADER_CHUNKS_MAX and may_become_head(start)
 
     def _await_body(self, exchange: Exchange, part: bytes) -> None:
         self._buffer = b""
@@ -255,7 +251,7 @@ class FastConnection(asyncio.Protocol):
         self._expect_within(self._server.settings.body_seconds_max)
         self._pace()
 
-    def _take_body(self, data: bytes) -> None:
+    def _process_body(self, data: bytes) -> None:
         missing = self._missing
         if len(data) < missing:
             self._body += data
@@ -269,41 +265,41 @@ class FastConnection(asyncio.Protocol):
         self._awaiting = None
         self._expect_nothing()
         self._queue.append(exchange)
-        exchange.ask(self._server.service, body)
+        exchange.submit(self._server.service, body)
         self._keep(data[missing:])
 
-    def _go_on(self) -> None:
-        """Something that others waited for is over."""
+    def _proceed(self) -> None:
+        """Continue with buffered input, now that a blocking request has finished."""
         if self._transport is None or self._transport.is_closing():
-            return  # what is begun now would be done, and never answered
-        self._ask_again()
+            return  # a request started now would be executed without a response
+        self._resubmit()
         if self._must_hand_over:
             self._hand_over(self._buffer)
         elif self._buffer and len(self._queue) * 2 <= self._pipelined_max:
-            self._take(self._buffer)
+            self._process(self._buffer)
 
-    # ---- answers ----------------------------------------------------------------------------
+    # ---- responses --------------------------------------------------------------------------
 
-    def answered(self, exchange: Exchange, answer: Result) -> None:
-        """The node has answered. Raises nothing: the caller is in the middle of a turn of it."""
+    def completed(self, exchange: Exchange, result: Result) -> None:
+        """Handle the node's result. Must not raise, because it is called within a turn."""
         transport = self._transport
         if transport is None or not self._queue:
-            return  # nobody takes it: also what came too late to be forgotten
+            return  # the connection is gone, or the cancellation came too late
         try:
-            self._answer(transport, exchange, answer)
+            self._respond(transport, exchange, result)
         except Exception as error:  # noqa: BLE001 - a bug ends this connection, not the node
             log_bug(error)
             transport.abort()
 
-    def _answer(self, transport: asyncio.Transport, exchange: Exchange, answer: Result) -> None:
+    def _respond(self, transport: asyncio.Transport, exchange: Exchange, result: Result) -> None:
         exchanges, queue = self._server.exchanges, self._queue
-        if (self._is_blocked or queue[0] is not exchange) and _is_large(answer):
-            # Many large answers that nobody reads would be held at once.
-            exchange.is_put_off = True
+        if (self._is_blocked or queue[0] is not exchange) and _is_large(result):
+            # Do not buffer many large responses for a client that is not reading.
+            exchange.is_deferred = True
             return
-        raw, closes = exchanges.render(exchange, answer)
+        raw, closes = exchanges.render(exchange, result)
         if exchanges.audits_writes or exchanges.status > 400:
-            exchanges.record(exchange, answer, self._peer)
+            exchanges.record(exchange, result, self._peer)
         if queue[0] is not exchange:
             exchange.raw = raw, closes
             return
@@ -313,9 +309,9 @@ class FastConnection(asyncio.Protocol):
             if self._plain is not None:
                 self._plain.count(exchanges.now)
             self._pipelined_max = PIPELINED_MAX
-            if len(raw) >= _LARGE_ANSWER_BYTES:
+            if len(raw) >= _LARGE_RESPONSE_BYTES:
                 self._pipelined_max = 1
-                self._write()  # the transport says only afterwards that it has enough
+                self._write()  # the transport signals backpressure only after a write
             if closes or (self._is_ended and not queue):
                 self._end_now(transport)
                 return
@@ -324,9 +320,9 @@ class FastConnection(asyncio.Protocol):
             raw, closes = queue[0].raw
         self._idle_since = exchanges.now
         if self._buffer or self._must_hand_over:
-            self._go_on()
+            self._proceed()
         else:
-            self._ask_again()
+            self._resubmit()
 
     def _send(self, raw: bytes) -> None:
         if not self._out:
@@ -334,20 +330,20 @@ class FastConnection(asyncio.Protocol):
         self._out.append(raw)
 
     def _write(self) -> None:
-        """Give the transport what is to be sent."""
+        """Flush this turn's responses to the transport."""
         if self._out and self._transport is not None:
             self._transport.write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
             self._out.clear()
 
-    def _ask_again(self) -> None:
-        """Ask the first read anew if its answer was put off and can be sent now."""
-        if self._queue and self._queue[0].is_put_off and not self._is_blocked:
+    def _resubmit(self) -> None:
+        """Repeat the first read if its result was dropped and can be sent now."""
+        if self._queue and self._queue[0].is_deferred and not self._is_blocked:
             first = self._queue[0]
-            first.is_put_off = False
-            first.ask(self._server.service, b"")
+            first.is_deferred = False
+            first.submit(self._server.service, b"")
 
     def _end_now(self, transport: asyncio.Transport) -> None:
-        """The last answer is written."""
+        """Close after the last response."""
         self._is_ended = True
         self._buffer = b""
         for exchange in self._queue:
@@ -366,7 +362,7 @@ class FastConnection(asyncio.Protocol):
         self._server.timed.discard(self)
 
     def expire(self, now: float) -> None:
-        """Called from time to time while something is expected."""
+        """Enforce the deadline. Called periodically while there is one."""
         if self._deadline is None or now < self._deadline:
             return
         self._expect_nothing()
@@ -374,7 +370,7 @@ class FastConnection(asyncio.Protocol):
         if exchange is None or transport is None:
             self.force_close()
             return
-        # The answer should be seen: what still comes of the body is taken for a while.
+        # Keep discarding the body for a while, so that the client gets to read the response.
         self._awaiting = None
         self._body = bytearray()
         self._is_ended = True
@@ -383,7 +379,7 @@ class FastConnection(asyncio.Protocol):
         self._expect_within(self._server.settings.linger_seconds)
 
     def expire_idle(self, since: float) -> None:
-        """Close if nothing was asked since then."""
+        """Close the connection if it has been idle since ``since``."""
         if self._idle_since < since and self._deadline is None and self.is_idle:
             self.force_close()
 
@@ -396,7 +392,7 @@ class FastConnection(asyncio.Protocol):
     # ---- handing over -----------------------------------------------------------------------
 
     def _start_http2(self, data: bytes) -> None:
-        """Let the gRPC server have the connection; ``data`` follows the preface of HTTP/2."""
+        """Hand the connection to the gRPC server. ``data`` follows the HTTP/2 preface."""
         transport = self._transport
         assert transport is not None
         self._buffer = b""
@@ -405,7 +401,7 @@ class FastConnection(asyncio.Protocol):
         self._server.start_http2(transport, data)
 
     def _hand_over(self, rest: bytes) -> None:
-        """Let aiohttp have the connection, from ``rest`` on, once all answers have left."""
+        """Hand the connection and ``rest`` to aiohttp, once all responses are sent."""
         self._write()
         transport = self._transport
         if self._queue or self._is_blocked or transport is None:
@@ -423,7 +419,7 @@ class FastConnection(asyncio.Protocol):
 
 
 class FastServer:
-    """What the connections of one listener share, and the timer that cuts off slow ones."""
+    """The shared state of a listener's fast connections, and the timer for their deadlines."""
 
     def __init__(
         self,
@@ -432,7 +428,7 @@ class FastServer:
         preface: bytes,
         start_http2: Callable[[asyncio.Transport, bytes], None],
     ) -> None:
-        """``server`` takes over what is not served here, ``start_http2`` what speaks HTTP/2."""
+        """``start_http2`` takes over connections that send ``preface``, ``server`` all others."""
         self.preface = preface
         self.start_http2 = start_http2
         self.settings = server.settings
@@ -440,12 +436,12 @@ class FastServer:
         self.turns = api.service.driver.turns
         self.exchanges = Exchanges(api, server.metrics)
         self.connections: set[FastConnection] = set()
-        #: Connections of which something is expected within a time.
+        #: Connections that have a deadline.
         self.timed: set[FastConnection] = set()
-        recogniser = Recogniser(must_be_local=api.must_be_local)
-        self.known_blocks = recogniser.known
+        parser = HeaderParser(must_be_local=api.must_be_local)
+        self.known_blocks = parser.known
         # The admin listener serves no keys. Its connections start here only to detect gRPC.
-        self.judge = recogniser.judge if api.serves_keys else lambda _block: None
+        self.parse = parser.parse if api.serves_keys else lambda _block: None
         self._server = server
         self._loop = asyncio.get_running_loop()
         limits = self.settings
@@ -454,13 +450,12 @@ class FastServer:
         self._sweeping: asyncio.TimerHandle | None = None
 
     def add(self, connection: FastConnection) -> None:
-        """A new connection."""
         self.connections.add(connection)
         if self._sweeping is None:
             self._sweeping = self._loop.call_later(self._sweep_seconds, self._sweep)
 
     def remove(self, connection: FastConnection) -> None:
-        """It is closed, or served elsewhere."""
+        """Drop a connection that was closed or handed over."""
         self.connections.discard(connection)
         self.timed.discard(connection)
         if not self.connections and self._sweeping is not None:
@@ -468,31 +463,31 @@ class FastServer:
             self._sweeping = None
 
     def hand_over(self, transport: asyncio.Transport, data: bytes, deadline: float | None) -> None:
-        """The connection is aiohttp's from ``data`` on; ``deadline`` is of the head under way."""
-        # Above 0, or it would mean none.
+        """Pass the connection to aiohttp. ``deadline`` applies to incomplete headers."""
+        # It must be positive, because 0 would mean the default.
         left = None if deadline is None else max(0.001, deadline - self._loop.time())
         self._server.take_over(transport, data, left)
 
     async def shutdown(self, seconds_max: float | None) -> None:
-        """Close all connections, those with a request after its answer, or at the limit."""
+        """Close all connections, waiting up to ``seconds_max`` for pending responses."""
         for connection in list(self.connections):
             connection.end()
         deadline = self._loop.time() + (seconds_max or 0.0)
         while self.connections and self._loop.time() < deadline:
             if all(connection.is_idle for connection in self.connections):
                 break
-            await asyncio.sleep(_CLOSE_LOOK_SECONDS)
+            await asyncio.sleep(_CLOSE_POLL_SECONDS)
         for connection in list(self.connections):
             connection.force_close()
             self.remove(connection)
 
     def deadline(self, connection: FastConnection, seconds: float) -> float:
-        """Loop time at which, or soon after, ``connection`` is told to `expire`."""
+        """Return a deadline in loop time, soon after which `expire` is called."""
         self.timed.add(connection)
         return self._loop.time() + seconds
 
     def _sweep(self) -> None:
-        """One timer for all: deadlines are missed by a tenth at most, and usually kept."""
+        """Check all deadlines with one timer. They are overrun by at most a tenth."""
         self._sweeping = self._loop.call_later(self._sweep_seconds, self._sweep)
         now = self._loop.time()
         for connection in list(self.timed):
@@ -502,8 +497,8 @@ class FastServer:
             connection.expire_idle(idle_since)
 
 
-def _is_large(answer: Result) -> bool:
-    found = answer.found if type(answer) is Stale else answer
+def _is_large(result: Result) -> bool:
+    found = result.found if type(result) is Stale else result
     if type(found) is not ReadResult or found.item is None:
         return False
-    return len(found.item.value) >= _LARGE_ANSWER_BYTES
+    return len(found.item.value) >= _LARGE_RESPONSE_BYTES

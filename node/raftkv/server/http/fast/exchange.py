@@ -1,9 +1,8 @@
-"""One request on its way to the node and back, without a task.
+"""One fast-path request, from its headers to the bytes of its response, without a task.
 
-What it means, whether it is allowed and what is answered is decided by the same functions as on
-aiohttp's way (`raftkv.server.http.keys`). Whatever those refuse before the node is asked, and what
-takes more than one question to the node, is not for here: `Exchanges.begin` gives None, and the
-request goes to aiohttp untouched.
+Parsing, authorization and responses use the same functions as the aiohttp path
+(`raftkv.server.http.keys`). If those reject a request, or it needs more than one call to the node,
+`Exchanges.begin` returns None and the request goes to aiohttp untouched.
 """
 
 import logging
@@ -55,7 +54,7 @@ from raftkv.server.metrics import Metrics
 
 _LOG: Final = logging.getLogger(__name__)
 
-#: For metrics: the path of the route, and the method.
+#: The metric labels: route and method.
 Label = tuple[str, str]
 
 _KEYS: Final = b"/v1/kv/"
@@ -64,147 +63,147 @@ _PUT: Final = ("/v1/kv/{key}", "PUT")
 
 
 class Exchange:
-    """One request whose head is recognised and allowed."""
+    """A request that has been parsed and authorized."""
 
     __slots__ = (
-        "answered", "body_bytes", "caller", "is_put_off", "key", "label", "raw", "request_id",
+        "body_bytes", "caller", "completed", "is_deferred", "key", "label", "raw", "request_id",
         "started_at",
     )  # fmt: skip
 
     is_write = False
 
     def __init__(
-        self, answered: "Answered", label: Label, key: bytes, body_bytes: int, started_at: float
+        self, completed: "Completed", label: Label, key: bytes, body_bytes: int, started_at: float
     ) -> None:
-        self.answered = answered
+        self.completed = completed
         self.label = label
         self.key = key
-        self.body_bytes = body_bytes  # that follow the head
+        self.body_bytes = body_bytes  # the Content-Length
         self.started_at = started_at
         self.request_id: RequestId = 0
         self.caller = ANONYMOUS
-        #: The answer, when it must wait for those before it; and whether the connection ends then.
+        #: The response, if it must wait for earlier ones, and whether it closes the connection.
         self.raw: tuple[bytes, bool] | None = None
-        #: The answer was large and could not be sent: it is asked for again.
-        self.is_put_off = False
+        #: The result was large and could not be sent yet, so the read will be repeated.
+        self.is_deferred = False
 
-    def ask(self, service: Service, body: bytes) -> None:
-        """Give it to the node."""
+    def submit(self, service: Service, body: bytes) -> None:
+        """Submit the request to the node."""
         raise NotImplementedError
 
     def _begin(self, service: Service, request: ReadRequest | WriteRequest) -> None:
         self.request_id = request.id
-        service.driver.begin(request, self.on_answer)
+        service.driver.begin(request, self.on_result)
 
-    def respond(self, service: Service, answer: Result) -> Response:
-        """The response to the node's answer. Raises Refused."""
+    def respond(self, service: Service, result: Result) -> Response:
+        """Build the response from the node's result. Raises Refused."""
         raise NotImplementedError
 
-    def on_answer(self, answer: Result) -> None:
-        """For the driver."""
-        self.answered(self, answer)
+    def on_result(self, result: Result) -> None:
+        """Receive the result from the driver."""
+        self.completed(self, result)
 
 
-#: The node has answered.
-Answered = Callable[[Exchange, Result], None]
+#: Called with the node's result.
+Completed = Callable[[Exchange, Result], None]
 
 
 class PlainRead(Exchange):
-    """`GET` of a key with nothing else asked: linearizable, raw."""
+    """`GET` of a key without options: linearizable, raw value."""
 
     __slots__ = ()
 
     @override
-    def ask(self, service: Service, body: bytes) -> None:
+    def submit(self, service: Service, body: bytes) -> None:
         assert not body
         self._begin(service, service.read_request(Get(self.key), LINEARIZABLE, self.caller))
 
     @override
-    def respond(self, service: Service, answer: Result) -> Response:
-        return _read_response(Read(self.key), answer)
+    def respond(self, service: Service, result: Result) -> Response:
+        return _read_response(Read(self.key), result)
 
 
 class AnyRead(Exchange):
-    """`GET` of a key in every other way, but for long polls."""
+    """Any other `GET` of a key, except a long poll."""
 
-    __slots__ = ("asked",)
+    __slots__ = ("parsed",)
 
-    def __init__(self, answered: Answered, label: Label, asked: Read, started_at: float) -> None:
-        super().__init__(answered, label, asked.key, 0, started_at)
-        self.asked = asked
+    def __init__(self, completed: Completed, label: Label, parsed: Read, started_at: float) -> None:
+        super().__init__(completed, label, parsed.key, 0, started_at)
+        self.parsed = parsed
 
     @override
-    def ask(self, service: Service, body: bytes) -> None:
+    def submit(self, service: Service, body: bytes) -> None:
         assert not body
-        asked = self.asked
+        parsed = self.parsed
         self._begin(
-            service, service.read_request(Get(asked.key, asked.revision), asked.how, self.caller)
+            service, service.read_request(Get(parsed.key, parsed.revision), parsed.how, self.caller)
         )
 
     @override
-    def respond(self, service: Service, answer: Result) -> Response:
-        return _read_response(self.asked, answer)
+    def respond(self, service: Service, result: Result) -> Response:
+        return _read_response(self.parsed, result)
 
 
 class PlainPut(Exchange):
-    """`PUT` of a key with nothing else asked."""
+    """`PUT` of a key without options."""
 
     __slots__ = ()
 
     is_write = True
 
     @override
-    def ask(self, service: Service, body: bytes) -> None:
+    def submit(self, service: Service, body: bytes) -> None:
         command = encode_command(Put(self.key, body))
         self._begin(
             service, service.write_request(command, LINEARIZABLE.timeout_seconds, self.caller)
         )
 
     @override
-    def respond(self, service: Service, answer: Result) -> Response:
-        return written_response(self.key, service.done(_write_answer(answer)))
+    def respond(self, service: Service, result: Result) -> Response:
+        return written_response(self.key, service.done(_write_result(result)))
 
 
 class AnyWrite(Exchange):
-    """A write of a key in every other way, but for what must look at a lease first."""
+    """Any other write of a key, unless its lease must be authorized first."""
 
     __slots__ = ("write",)
 
     is_write = True
 
     def __init__(
-        self, answered: Answered, label: Label, write: Write, body_bytes: int, started_at: float
+        self, completed: Completed, label: Label, write: Write, body_bytes: int, started_at: float
     ) -> None:
-        super().__init__(answered, label, write.command.key, body_bytes, started_at)
+        super().__init__(completed, label, write.command.key, body_bytes, started_at)
         self.write = write
 
     @override
-    def ask(self, service: Service, body: bytes) -> None:
+    def submit(self, service: Service, body: bytes) -> None:
         command = encode_command(self.write.complete(body))
         self._begin(
             service, service.write_request(command, self.write.how.timeout_seconds, self.caller)
         )
 
     @override
-    def respond(self, service: Service, answer: Result) -> Response:
-        return end_write(service, self.write, _write_answer(answer))
+    def respond(self, service: Service, result: Result) -> Response:
+        return end_write(service, self.write, _write_result(result))
 
 
-def _read_response(asked: Read, answer: Result) -> Response:
-    assert isinstance(answer, ReadResult | Stale | Failure), "the answer to a read of a key"
-    return read_response(asked, reading(answer, asked.how.consistency, ReadResult))
+def _read_response(parsed: Read, result: Result) -> Response:
+    assert isinstance(result, ReadResult | Stale | Failure), "the result of a read"
+    return read_response(parsed, reading(result, parsed.how.consistency, ReadResult))
 
 
-def _write_answer(answer: Result) -> Outcome | Failure:
-    assert isinstance(answer, Outcome | Failure), "the answer to a write"
-    return answer
+def _write_result(result: Result) -> Outcome | Failure:
+    assert isinstance(result, Outcome | Failure), "the result of a write"
+    return result
 
 
 class Exchanges:
-    """From heads to exchanges, and from the node's answers to bytes, for one listener."""
+    """Creates the exchanges of one listener, and renders their results."""
 
     def __init__(self, api: Api, metrics: Metrics) -> None:
-        # Of the last answer: when it was made, by `perf_counter`, and its status.
+        # The `perf_counter` time and the status of the last response.
         self.now = 0.0
         self.status = 0
         self.audits_writes = api.audit is not None and api.audit.has_writes
@@ -217,11 +216,11 @@ class Exchanges:
         self._wire = Wire(api)
 
     def begin(
-        self, answered: Answered, line: re.Match[bytes], block: Block, certified: str | None
+        self, completed: Completed, line: re.Match[bytes], block: Block, certified: str | None
     ) -> Exchange | None:
-        """The request of this head, allowed and ready to be asked once its body is there.
+        """Return an authorized exchange for these headers, to be submitted once it has its body.
 
-        None: it is not served here, or would be refused.
+        Return None if the request is not served here, or would be rejected.
         """
         method, target = line.groups()
         if (
@@ -236,18 +235,20 @@ class Exchanges:
             if method == b"GET" and block.is_plain_read:
                 if block.body_bytes:
                     return None
-                read = PlainRead(answered, _GET, key, 0, perf_counter())
+                read = PlainRead(completed, _GET, key, 0, perf_counter())
                 if certified is not None:
                     read.caller = self._certified(certified, ReadKey(key))
                 return read
             if method == b"PUT" and block.is_plain_write:
                 if block.body_bytes > self._value_bytes_max:
                     return None
-                put = PlainPut(answered, _PUT, key, block.body_bytes, perf_counter())
+                put = PlainPut(completed, _PUT, key, block.body_bytes, perf_counter())
                 if certified is not None:
                     put.caller = self._certified(certified, WriteKey(key))
                 return put
-        return self._any(answered, method.decode("ascii"), target.decode("ascii"), block, certified)
+        return self._any(
+            completed, method.decode("ascii"), target.decode("ascii"), block, certified
+        )
 
     def _certified(self, common_name: str, access: ReadKey | WriteKey) -> Caller:
         """Return a caller that the node can authorize if users are enabled in the meantime."""
@@ -255,19 +256,19 @@ class Exchanges:
         return Caller(identify=identify, accesses=(access,))
 
     def _any(
-        self, answered: Answered, method: str, target: str, block: Block, certified: str | None
+        self, completed: Completed, method: str, target: str, block: Block, certified: str | None
     ) -> Exchange | None:
         started_at = perf_counter()
         request = Request(method, target, block.headers, _no_body, certified=certified)
         try:
             route = self._api.admit(request)
             if route.handler is read_key:
-                asked = begin_read(request)
-                if block.body_bytes or asked.wait_seconds is not None:
+                parsed = begin_read(request)
+                if block.body_bytes or parsed.wait_seconds is not None:
                     return None
                 if not _is_allowed(request):
                     return None
-                read = AnyRead(answered, (route.path, method), asked, started_at)
+                read = AnyRead(completed, (route.path, method), parsed, started_at)
                 read.caller = request
                 return read
             if route.handler is not write_key:
@@ -280,29 +281,29 @@ class Exchanges:
             return None
         if not _is_allowed(request):
             return None
-        made = AnyWrite(answered, (route.path, method), write, block.body_bytes, started_at)
-        made.caller = request
-        return made
+        created = AnyWrite(completed, (route.path, method), write, block.body_bytes, started_at)
+        created.caller = request
+        return created
 
-    def render(self, exchange: Exchange, answer: Result) -> tuple[bytes, bool]:
-        """The answer's bytes, and whether the connection ends with it. Counts it."""
+    def render(self, exchange: Exchange, result: Result) -> tuple[bytes, bool]:
+        """Count the response, and return its bytes and whether it closes the connection."""
         self.now = now = perf_counter()
         closes = self._driver.draining_since is not None
         status = 200
-        if type(exchange) is PlainRead and type(answer) is ReadResult and answer.item is not None:
-            raw = self._wire.found(answer, answer.item, closes=closes)
-        elif type(exchange) is PlainPut and type(answer) is Written:
+        if type(exchange) is PlainRead and type(result) is ReadResult and result.item is not None:
+            raw = self._wire.found(result, result.item, closes=closes)
+        elif type(exchange) is PlainPut and type(result) is Written:
             self._committed.inc()
-            status = 201 if answer.version == 1 else 200
-            raw = self._wire.written(exchange.key, answer, closes=closes)
+            status = 201 if result.version == 1 else 200
+            raw = self._wire.written(exchange.key, result, closes=closes)
         else:
             try:
-                response = exchange.respond(self._service, answer)
+                response = exchange.respond(self._service, result)
             except Refused as refused:
                 response = self._api.failed(refused.problem)
             except Exception as error:  # noqa: BLE001 - as aiohttp does for its handlers
                 log_bug(error)
-                problem = ApiProblem(INTERNAL, "the server failed; its log says why")
+                problem = ApiProblem(INTERNAL, "internal error; see the server's log")
                 response, closes = self._api.failed(problem), True
             status = response.status
             raw = self._wire.response(response, closes=closes)
@@ -310,15 +311,15 @@ class Exchanges:
         self.status = status
         return raw, closes
 
-    def record(self, exchange: Exchange, answer: Result | None, peer: object) -> None:
-        """Audit the last response. ``answer`` is None if the client left before it."""
+    def record(self, exchange: Exchange, result: Result | None, peer: object) -> None:
+        """Audit the last response. ``result`` is None if the client left before it."""
         audit = self._api.audit
-        status = CLIENT_LEFT if answer is None else self.status
+        status = CLIENT_LEFT if result is None else self.status
         is_write = self.audits_writes and exchange.is_write
         if audit is None or not (is_write or status in (401, 403)):
             return
         path, method = exchange.label
-        revision = None if isinstance(answer, Failure) else getattr(answer, "revision", None)
+        revision = None if isinstance(result, Failure) else getattr(result, "revision", None)
         audit.record(
             exchange.caller.who,
             str(peer[0]) if isinstance(peer, tuple) else None,
@@ -326,23 +327,22 @@ class Exchanges:
         )
 
     def refuse(self, exchange: Exchange, problem: ApiProblem) -> bytes:
-        """The answer to a request that never reached the node. The connection ends with it."""
+        """Render the error for a request that never reached the node. It closes the connection."""
         response = self._api.failed(problem)
         self._observe(*exchange.label, response.status, perf_counter() - exchange.started_at)
         return self._wire.response(response, closes=True)
 
 
 def log_bug(error: Exception) -> None:
-    """Leave a trace of what should not happen."""
-    _LOG.error("a request failed in a way that is a bug of this server", exc_info=error)
+    _LOG.error("internal error while handling a request", exc_info=error)
 
 
 async def _no_body(_bytes_max: int) -> NoReturn:
-    raise AssertionError("the body comes otherwise here")
+    raise AssertionError("the fast path reads the body itself")
 
 
 def _is_allowed(request: Request) -> bool:
-    """Fails closed: `Api.answer` makes a failure of the server of it."""
+    """Fail closed: if the handler did not authorize, `Api.respond` reports an internal error."""
     return request.identify is None or request.is_allowed
 
 
@@ -353,10 +353,10 @@ _NO_BODY: Final = frozenset({204, 304})  # and no Content-Length
 
 
 class Wire:
-    """From an answer to its bytes: the same status, headers and body that aiohttp sends for it.
+    """Serializes responses, with the same status, headers and body that aiohttp would send.
 
-    What most requests are answered with has a template; it is made of the response that the usual
-    functions gave, so that both say the same.
+    The most common responses use templates. These are derived from a response that the regular
+    functions built, so the two paths cannot drift apart.
     """
 
     def __init__(self, api: Api) -> None:
@@ -384,9 +384,9 @@ class Wire:
         self._replaced = self._template(replaced, variable)
 
     def _template(self, sample: Response, variable: dict[str, bytes]) -> bytes:
-        """A format of the ``variable`` headers in their order, length, date, close and body."""
+        """Build a format string for the ``variable`` headers, length, date, close and body."""
         headers = self._common | sample.headers
-        assert variable.keys() <= headers.keys(), "these headers have other names now"
+        assert variable.keys() <= headers.keys(), "a header was renamed"
         head = _status_line(sample.status) + "".join(
             f"{name}: {value}\r\n" for name, value in headers.items() if name not in variable
         )
@@ -395,7 +395,7 @@ class Wire:
         return fixed + varied + b"Content-Length: %d\r\nDate: %b\r\n%b\r\n%b"
 
     def found(self, result: ReadResult, item: Item, *, closes: bool) -> bytes:
-        """200 with the raw value of ``item``, found by a linearizable read."""
+        """Render a 200 with the raw value from a linearizable read."""
         value = item.value
         return self._found % (
             result.revision,
@@ -411,7 +411,7 @@ class Wire:
         )
 
     def written(self, key: bytes, outcome: Written, *, closes: bool) -> bytes:
-        """200 or 201: ``key``, which is ASCII, was stored."""
+        """Render a 200 or 201 for a stored ASCII ``key``."""
         revision = outcome.revision
         body = encode(WrittenBody(key.decode("ascii"), "utf-8", revision, outcome.version))
         template = self._created if outcome.version == 1 else self._replaced
@@ -425,7 +425,7 @@ class Wire:
         )
 
     def response(self, response: Response, *, closes: bool) -> bytes:
-        """Any answer that is neither a stream nor live."""
+        """Render any response that is not streamed."""
         status = response.status
         lines = [_status_line(status)]
         headers = self._common | response.headers

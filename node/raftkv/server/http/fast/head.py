@@ -1,12 +1,12 @@
-"""The strict recogniser of request heads. Pure.
+"""The strict parser for request lines and headers.
 
-Accepts a subset of what any HTTP/1.1 parser accepts, and only where all of them agree: CRLF alone
-ends lines, names are letters, digits and hyphens, values visible ASCII with single-line spaces
-within, no name stands twice, and whatever changes the framing or the connection beyond one plain
-Content-Length is not recognised. Not recognised means: somebody else's, never: wrong.
+It accepts only a subset on which all HTTP/1.1 parsers agree. Lines end in CRLF, names consist of
+letters, digits and hyphens, values are visible ASCII with inner spaces, and no name is repeated.
+Apart from one plain Content-Length, nothing may affect the framing or the connection. An
+unrecognized request is not an error; it is left to aiohttp.
 
-Most clients send the same header lines with every request, so the verdict on a block of lines is
-remembered, unless it holds what belongs to one request or one user.
+Most clients send the same headers with every request, so results are cached by header block, unless
+the block is specific to one request or user.
 """
 
 import re
@@ -17,9 +17,9 @@ from multidict import CIMultiDict
 
 from raftkv.server.api.problems import Refused
 from raftkv.server.http.calls import Headers
-from raftkv.server.http.routes import check_head
+from raftkv.server.http.routes import check_headers
 
-#: Longer heads are aiohttp's, whose limit to a single line is about this.
+#: Longer header blocks go to aiohttp, whose limit for a single line is about the same.
 HEAD_BYTES_MAX: Final = 8000
 _HEADERS_MAX: Final = 100  # aiohttp: 128
 _BLOCKS_MAX: Final = 1024
@@ -36,10 +36,10 @@ match_line: Final[Callable[[bytes, int], re.Match[bytes] | None]] = re.compile(
 _HEADER: Final = re.compile(rb"([A-Za-z][A-Za-z0-9\-]*): ?([!-~](?:[ !-~]*[!-~])?)\r\n")
 _LENGTH: Final = re.compile(rb"0|[1-9][0-9]{0,9}")
 _METHODS: Final = (b"GET /v1/k", b"PUT /v1/k", b"DELETE /v1/k", b"POST /v1/k")
-# Whole lines, or the beginning of one: nothing that no head may hold.
+# Complete lines, or the start of one, without any forbidden bytes.
 _LINES: Final = re.compile(rb"[ -~]*(?:\r\n[ -~]+)*(?:\r|\r\n\r?)?")
 
-# What has to do with framing, the connection or the body's form.
+# Headers that affect the framing, the connection or the body's encoding.
 _NOT_OURS: Final = frozenset(
     {
         "content-encoding",
@@ -54,7 +54,7 @@ _NOT_OURS: Final = frozenset(
         "upgrade",
     }
 )
-# What changes the meaning of a request. Everything else is ignored, here as there.
+# Headers that change the meaning of a request. Both paths ignore all others.
 _MEANT: Final = frozenset(
     {
         "authorization",
@@ -66,7 +66,7 @@ _MEANT: Final = frozenset(
         "x-raftkv-fence",
     }
 )
-# What a client sends with every request alike, and is no secret.
+# Headers that are the same on every request of a client, and are not secret.
 _REMEMBERED: Final = frozenset(
     {
         "accept",
@@ -85,26 +85,26 @@ _REMEMBERED: Final = frozenset(
 
 
 class Block(NamedTuple):
-    """The verdict on the header lines of a request."""
+    """A parsed header block."""
 
     headers: Headers
     body_bytes: int
-    #: Nothing in it changes what a read, or a write, means.
+    #: Whether no header changes the meaning of a read, or of a write.
     is_plain_read: bool
     is_plain_write: bool
 
 
-class Recogniser:
-    """Judges blocks of header lines for one listener."""
+class HeaderParser:
+    """Parses and caches the header blocks of one listener."""
 
     def __init__(self, *, must_be_local: bool) -> None:
-        """``must_be_local``: see `raftkv.server.http.routes.check_head`."""
+        """For ``must_be_local``, see `routes.check_headers`."""
         self._must_be_local = must_be_local
-        #: Verdicts by the bytes of the block; to be asked before `judge`.
+        #: Results by the bytes of the block. Check this before calling `parse`.
         self.known: Final[dict[bytes, Block]] = {}
 
-    def judge(self, block: bytes) -> Block | None:
-        """The verdict on whole lines, each with its CRLF; None: not recognised."""
+    def parse(self, block: bytes) -> Block | None:
+        """Parse complete lines, each ending in CRLF. Return None if they are not recognized."""
         headers: CIMultiDict[str] = CIMultiDict()
         names: set[str] = set()
         position = 0
@@ -137,7 +137,7 @@ class Recogniser:
             return None
         is_plain = not names & _MEANT
         try:
-            check_head(headers, is_write=is_plain, must_be_local=self._must_be_local)
+            check_headers(headers, is_write=is_plain, must_be_local=self._must_be_local)
         except Refused:
             return None
         return Block(
@@ -146,7 +146,7 @@ class Recogniser:
 
 
 def may_become_head(start: bytes) -> bool:
-    """Whether the head that begins so may still be recognised, once it is whole."""
+    """Return whether headers that start like this could still be recognized."""
     if len(start) > HEAD_BYTES_MAX or _LINES.fullmatch(start) is None:
         return False
     return any(start.startswith(method) or method.startswith(start) for method in _METHODS)
