@@ -278,7 +278,7 @@ async def test_service_account_tokens_work_on_both_ports(tmp_path: Path) -> None
         plain = f"{node.url}/v1/kv/a/b"
 
         async def told() -> bool | None:
-            return "https://" in curl(*put, plain) or None
+            return "requires TLS" in curl(*put, plain) or None
 
         await wait_until("plain text is refused", told, 10)
         assert ask(f"{secure}/v1/kv/a/b", None, *put) == 200

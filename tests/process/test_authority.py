@@ -99,7 +99,7 @@ async def test_own_server_certificate_disables_plain_http(tmp_path: Path) -> Non
         for method in ("GET", "PUT"):
             output = curl("-i", "-X", method, "-d", "1" * 100_000, f"{plain}/v1/kv/a")
             assert output.startswith("HTTP/1.1 400")
-            assert "this port takes https alone" in output
+            assert "requires TLS" in output
         async with aiohttp.ClientSession() as session, session.get(f"{plain}/readyz") as response:
             assert response.status == 400
 
