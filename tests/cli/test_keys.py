@@ -313,7 +313,7 @@ def test_default_endpoints_suggest_raftkv_local(
     monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
-    monkeypatch.setattr(common, "_LOCAL_ENDPOINTS", (UNREACHABLE,))
+    monkeypatch.setattr(common, "LOCAL_ENDPOINTS", (UNREACHABLE,))
     failed = raftkv(*command)
     assert failed.exit_code == 1
     assert "`raftkv local`" in failed.stderr

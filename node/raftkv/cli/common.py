@@ -28,6 +28,7 @@ from raftkv.client import (
     ssl_context,
 )
 from raftkv.client.arguments import ArgumentError
+from raftkv.client.defaults import LOCAL_ENDPOINTS
 from raftkv.client.identity import find_identity
 from raftkv.client.wire import parse_endpoint
 from raftkv.text_files import BYTE_ORDER_MARK, decode_text
@@ -38,12 +39,6 @@ else:
     from typing_extensions import override
 
 _DEFAULT_PORT: Final = 7400
-# The nodes of `raftkv local`.
-_LOCAL_ENDPOINTS: Final = (
-    "http://127.0.0.1:7400",
-    "http://127.0.0.1:7410",
-    "http://127.0.0.1:7420",
-)
 
 Result = TypeVar("Result")
 Command = Callable[..., None]
@@ -134,7 +129,7 @@ class Session:
             if url.explicit_port is None:
                 default = url.origin().with_port(_DEFAULT_PORT)
                 return f"\nPort {url.port} was assumed; nodes listen on {default} by default."
-        if self.endpoints != _LOCAL_ENDPOINTS:
+        if self.endpoints != LOCAL_ENDPOINTS:
             return ""
         return "\nStart a cluster with `raftkv local`, or specify a node with --endpoint."
 
@@ -233,11 +228,11 @@ def _endpoints(given: tuple[str, ...]) -> tuple[str, ...]:
             parse_endpoint(endpoint)
         if not all("://" in endpoint for endpoint in endpoints):
             identity = find_identity()
-            if identity is not None and identity.has_authorities:
+            if identity is not None and identity.has_ca:
                 return tuple(each if "://" in each else f"https://{each}" for each in endpoints)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
-    return endpoints or _LOCAL_ENDPOINTS
+    return endpoints or LOCAL_ENDPOINTS
 
 
 def _token(token: str | None, token_file: Path | None) -> str | None:
