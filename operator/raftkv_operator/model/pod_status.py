@@ -74,6 +74,14 @@ def termination(pod: JsonObject, *earlier: str) -> JsonObject | None:
             ended = container.get(state, {}).get("terminated")
             if ended is not None:
                 return dict(ended)
+    status = pod.get("status", {})
+    if status.get("phase") == "Failed":  # evicted or rejected before its container ran
+        return {
+            "exitCode": 1,
+            "reason": status.get("reason"),
+            "message": status.get("message"),
+            "finishedAt": status.get("startTime") or pod["metadata"].get("creationTimestamp"),
+        }
     return None
 
 

@@ -53,7 +53,12 @@ from raftkv_operator.planner.led_cluster import (
 )
 from raftkv_operator.planner.recovery import discard_old_members, recover
 from raftkv_operator.planner.repairs import name_conflict, removals, repairs
-from raftkv_operator.planner.restore import is_restoring, restore_problems, restore_step
+from raftkv_operator.planner.restore import (
+    finishing_restore,
+    is_restoring,
+    restore_problems,
+    restore_step,
+)
 from raftkv_operator.planner.rolling import WAIT_FOR_POD, cure, roll
 from raftkv_operator.planner.scaling import desired_pods, newcomers, scale_down, scale_up
 from raftkv_operator.planner.storage import (
@@ -421,7 +426,7 @@ def _wait(cluster: Cluster, observed: Observed, formation: Formation) -> Wait | 
             listed = ", ".join(f"{name} ({why})" for name, why in faults.items() if why is not None)
             if listed:
                 return Wait(UNHEALTHY_WAIT_SECONDS, f"waiting for {listed}")
-            pending = not_enforced(cluster, observed)
+            pending = not_enforced(cluster, observed) or finishing_restore(observed)
             return None if pending is None else Wait(FORMING_WAIT_SECONDS, pending)
 
 

@@ -48,6 +48,18 @@ def is_restoring(cluster: Cluster, observed: Observed, *, is_formed: bool) -> bo
     return not is_formed or any(termination(pod) is None for pod in observed.restore_pods)
 
 
+def finishing_restore(observed: Observed) -> str | None:
+    """Describe a restore pod that still runs after the cluster has formed.
+
+    Its access is revoked when it exits, so reporting Ready earlier would make the condition flap.
+    """
+    for pod in observed.restore_pods:
+        is_running = pod["status"].get("phase") == "Running" and termination(pod) is None
+        if is_running and not is_deleting(pod):
+            return f"waiting for {pod['metadata']['name']} to finish"
+    return None
+
+
 def restore_status(
     cluster: Cluster, observed: Observed, *, is_formed: bool
 ) -> RestoreStatus | None:

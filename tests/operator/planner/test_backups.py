@@ -324,6 +324,16 @@ async def test_failed_pod_is_deleted_after_its_message_is_recorded(world: World)
     assert "spec.image" in message(world)
 
 
+async def test_pod_that_the_kubelet_rejects_is_a_failure(world: World) -> None:
+    operator = await formed(world, replicas=1, backup={"to": "pvc://nas"})
+    pod = backup_pod("b-1", "")
+    pod["status"] = {"phase": "Failed", "reason": "Evicted", "startTime": "2026-11-21T09:00:00Z"}
+    world.kubernetes.put("pods", pod)
+    await world.settle(operator)
+    assert world.condition("BackedUp") == ("False", "Failed")
+    assert "Evicted" in message(world)
+
+
 async def test_suspended_backups_are_not_overdue(world: World) -> None:
     operator = await formed(world, replicas=1, backup={"to": "s3://b", "suspend": True})
     world.kubernetes.put(

@@ -75,7 +75,9 @@ async def test_cluster_is_restored_from_a_backup(world: World) -> None:
     assert policy is not None
     assert "restore" in json.dumps(policy)
     await send(world)
+    world.kubernetes.get("pods", "demo-restore-x7k2p")["status"]["phase"] = "Running"
     await world.settle(operator)
+    assert world.condition("Ready") == ("False", "Waiting")
     policy = world.kubernetes.get("networkpolicies", "demo")
     assert "restore" in json.dumps(policy), "it still looks whether the member serves"
     end_pod(world, message="{}")
