@@ -18,10 +18,10 @@ from raftkv.client.transport import Transport
 from raftkv.kv.commands import Append, Condition, Delete, Once, Put, encode_command
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
+from tests.addresses import REFUSED
 from tests.server.http.fake_driver import FakeDriver
 
 # The discard port, where nothing listens.
-UNREACHABLE = "http://127.0.0.1:9"
 
 
 def raftkv(*arguments: str, stdin: bytes | None = None) -> Result:
@@ -286,15 +286,15 @@ def test_an_unknown_outcome_is_reported_as_unknown(driver: FakeDriver) -> None:
 @pytest.mark.usefixtures("driver")
 def test_several_endpoints(monkeypatch: pytest.MonkeyPatch) -> None:
     endpoint = os.environ["RAFTKV_ENDPOINTS"]
-    assert raftkv("put", "k", "v", "--endpoint", UNREACHABLE, "--endpoint", endpoint).exit_code == 0
-    monkeypatch.setenv("RAFTKV_ENDPOINTS", f"{UNREACHABLE}, {endpoint}")
+    assert raftkv("put", "k", "v", "--endpoint", REFUSED, "--endpoint", endpoint).exit_code == 0
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", f"{REFUSED}, {endpoint}")
     assert raftkv("get", "k").stdout == "v"
 
 
 def test_nothing_listens() -> None:
-    failed = raftkv("get", "k", "--endpoint", UNREACHABLE)
+    failed = raftkv("get", "k", "--endpoint", REFUSED)
     assert failed.exit_code == 1
-    assert failed.stderr == f"Error: cannot connect to {UNREACHABLE}: connection refused\n"
+    assert failed.stderr == f"Error: cannot connect to {REFUSED}: connection refused\n"
 
 
 def test_endpoint_without_a_port_gets_a_hint(
@@ -313,7 +313,7 @@ def test_default_endpoints_suggest_raftkv_local(
     monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
-    monkeypatch.setattr(common, "LOCAL_ENDPOINTS", (UNREACHABLE,))
+    monkeypatch.setattr(common, "LOCAL_ENDPOINTS", (REFUSED,))
     failed = raftkv(*command)
     assert failed.exit_code == 1
     assert "`raftkv local`" in failed.stderr

@@ -9,11 +9,10 @@ from click.testing import CliRunner, Result
 from raftkv.cli import common
 from raftkv.cli.main import main
 from raftkv.server.api.settings import ApiSettings
+from tests.addresses import REFUSED
 from tests.cli.conftest import in_a_thread
 from tests.server.http.fake_driver import LEADER_ID, FakeDriver
 from tests.server.http.harness import serving
-
-UNREACHABLE = "http://127.0.0.1:9"
 
 
 def status(*arguments: str) -> Result:
@@ -23,13 +22,13 @@ def status(*arguments: str) -> Result:
 def test_piped_output_has_one_line_per_node(driver: FakeDriver) -> None:
     driver.change(role="follower", leader=LEADER_ID, leader_name=None)
     endpoint = os.environ["RAFTKV_ENDPOINTS"]
-    result = status("--endpoint", endpoint, "--endpoint", UNREACHABLE)
+    result = status("--endpoint", endpoint, "--endpoint", REFUSED)
     assert result.exit_code == 0
     first, second = result.stdout.splitlines()
     assert first.split("\t") == [
         endpoint, "n1", "running", "follower", "7", "-", "12", "11", "13", "100",
     ]  # fmt: skip
-    assert second.split("\t") == [UNREACHABLE, *"-" * 9]
+    assert second.split("\t") == [REFUSED, *"-" * 9]
 
 
 def test_warnings_go_to_standard_error() -> None:
@@ -43,12 +42,12 @@ def test_warnings_go_to_standard_error() -> None:
 
 def test_json(driver: FakeDriver) -> None:
     endpoint = os.environ["RAFTKV_ENDPOINTS"]
-    result = status("-o", "json", "--endpoint", endpoint, "--endpoint", UNREACHABLE)
+    result = status("-o", "json", "--endpoint", endpoint, "--endpoint", REFUSED)
     first, second = json.loads(result.stdout)
     assert (first["endpoint"], first["name"], first["term"]) == (endpoint, "n1", 7)
     assert second == {
-        "endpoint": UNREACHABLE,
-        "error": f"cannot connect to {UNREACHABLE}: connection refused",
+        "endpoint": REFUSED,
+        "error": f"cannot connect to {REFUSED}: connection refused",
     }
 
 
@@ -56,7 +55,7 @@ def test_table_fits_80_columns(driver: FakeDriver, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(common, "is_terminal", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")
     header, row, failed = status(
-        "--endpoint", os.environ["RAFTKV_ENDPOINTS"], "--endpoint", UNREACHABLE
+        "--endpoint", os.environ["RAFTKV_ENDPOINTS"], "--endpoint", REFUSED
     ).stdout.splitlines()
     assert header.split()[:5] == ["endpoint", "node", "state", "role", "term"]
     assert row.split()[1:] == [
@@ -66,6 +65,6 @@ def test_table_fits_80_columns(driver: FakeDriver, monkeypatch: pytest.MonkeyPat
 
 
 def test_exits_with_1_if_no_node_responds() -> None:
-    result = status("--endpoint", UNREACHABLE)
+    result = status("--endpoint", REFUSED)
     assert result.exit_code == 1
-    assert result.stderr == f"Error: cannot connect to {UNREACHABLE}: connection refused\n"
+    assert result.stderr == f"Error: cannot connect to {REFUSED}: connection refused\n"

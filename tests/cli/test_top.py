@@ -23,6 +23,7 @@ from raftkv.cli.main import main
 from raftkv.cli.top import Poller
 from raftkv.cli.top_app import Top
 from raftkv.client import ClientError, UnreachableError
+from tests.addresses import REFUSED
 from tests.server.http.fake_driver import FakeDriver
 
 NAMES = ("n1", "n2", "n3")
@@ -276,6 +277,6 @@ def test_without_a_terminal_it_prints_one_table(driver: FakeDriver) -> None:
 
 
 def test_unreachable_cluster_exits_with_1() -> None:
-    done = CliRunner().invoke(main, ["top", "--endpoint", "http://127.0.0.1:1"])
+    done = CliRunner().invoke(main, ["top", "--endpoint", REFUSED])
     assert done.exit_code == 1
-    assert "127.0.0.1:1" in done.output
+    assert REFUSED in done.output

@@ -22,7 +22,7 @@ from raftkv.client.wire import key_path, parse_endpoint
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.http.parameters import key_of_base64url, key_of_path
-from tests.client.addresses import REFUSED
+from tests.addresses import REFUSED
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
 

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 from raftkv.cli.main import main
 from raftkv.client import Client, UnreachableError, ssl_context
 from raftkv.client import identity as module
+from tests.addresses import REFUSED
 from tests.certificates import Authority
-from tests.client.addresses import REFUSED
 from tests.client.contract_server import ContractServer, contract_server
 
 

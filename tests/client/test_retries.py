@@ -18,7 +18,7 @@ from raftkv.client import (
     UnreachableError,
 )
 from raftkv.client.endpoints import EndpointPool
-from tests.client.addresses import REFUSED, blackhole
+from tests.addresses import REFUSED, blackhole
 from tests.client.contract_server import ContractServer, Fault, contract_server
 from tests.server.http.harness import until
 

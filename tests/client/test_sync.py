@@ -30,8 +30,8 @@ from raftkv.client import (
     op,
     sync,
 )
+from tests.addresses import REFUSED
 from tests.cli.conftest import in_a_thread
-from tests.client.addresses import REFUSED
 from tests.client.contract_server import ContractServer, Fault, contract_server
 
 

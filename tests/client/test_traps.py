@@ -25,9 +25,9 @@ from raftkv.client import (
 from raftkv.client.defaults import LOCAL_ENDPOINTS
 from raftkv.client.loop_thread import ClosedError
 from raftkv.client.transport import NotSentError
+from tests.addresses import REFUSED
 from tests.certificates import Authority
 from tests.cli.conftest import in_a_thread
-from tests.client.addresses import REFUSED
 from tests.client.contract_server import Fault, contract_server
 from tests.client.test_identity import context
 from tests.client.test_sync import run, until

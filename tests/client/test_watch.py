@@ -20,7 +20,7 @@ from raftkv.client import (
 from raftkv.client.sse import SseEvent, SseParser
 from raftkv.client.streams import BrokenStreamError, lines
 from raftkv.testing import LocalCluster
-from tests.client.addresses import REFUSED
+from tests.addresses import REFUSED
 from tests.client.contract_server import ContractServer, Fault, contract_server
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import aiohttp
 
+from tests.addresses import REFUSED
 from tests.certificates import DatedCertificate
 from tests.observability.clusters import FaultyCluster, ask, followers, wait_leads
 from tests.process.cluster import Cluster, NodeProcess, wait_until
@@ -69,8 +70,8 @@ async def learner_that_never_comes(lab: Lab) -> AsyncIterator[None]:
     newcomer = {
         "id": _NEWCOMER,
         "name": "n9",
-        "peer_url": "127.0.0.1:9",
-        "client_url": "http://127.0.0.1:9",
+        "peer_url": REFUSED.removeprefix("http://"),
+        "client_url": REFUSED,
     }
     status, answer = await ask(lab.session, "POST", f"{leader.url}/v1/cluster/members", newcomer)
     assert status == 200, answer

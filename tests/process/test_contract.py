@@ -15,6 +15,7 @@ from yarl import URL
 
 from raftkv.server.http.calls import Listener, Route
 from raftkv.server.http.routes import ROUTES, match_route
+from tests.addresses import REFUSED
 from tests.process.cluster import Cluster, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
@@ -23,8 +24,8 @@ _EVERYWHERE = Listener.CLIENT | Listener.ADMIN | Listener.METRICS
 STRANGER = {
     "id": "00000000000000ff",
     "name": "n9",
-    "peer_url": "127.0.0.1:9",
-    "client_url": "http://127.0.0.1:9",
+    "peer_url": REFUSED.removeprefix("http://"),
+    "client_url": REFUSED,
 }
 
 

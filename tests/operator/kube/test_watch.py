@@ -12,6 +12,7 @@ from raftkv_operator.kube.watch import Cache, Caches
 from raftkv_operator.model import names
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.resources import CONFIG_MAP, OWNED_KINDS, POD_MONITOR, SERVICE
+from tests.addresses import REFUSED
 from tests.operator.world import World
 
 
@@ -73,7 +74,7 @@ async def test_cache_follows_and_wakes_the_cluster_of_the_label(world: World) ->
 
 async def test_cache_without_its_watch_is_not_current_until_it_lists_again() -> None:
     """Without a server, the cache must keep retrying and never report that it is current."""
-    kube = Kube(ApiClient(Configuration(host="http://127.0.0.1:1")))
+    kube = Kube(ApiClient(Configuration(host=REFUSED)))
     tried = asyncio.Event()
     original = kube.list
 
