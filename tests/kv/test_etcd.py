@@ -319,3 +319,9 @@ def test_lease_of_a_transaction_skips_an_id_that_a_client_chose(store: Store) ->
     puts = tuple(Put(key, b"", ttl_ms=5) for key in (b"a", b"b", b"c"))
     run(store, Txn((), puts, (), 10, 100))
     assert len({chosen, *(store.get(put.key).lease for put in puts)}) == store.lease_count == 4
+
+
+def test_ending_an_empty_lease_with_a_negative_id_takes_no_revision(store: Store) -> None:
+    lease, revision = ETCD_LEASE - 5, store.revision
+    run(store, EtcdGrantNegative(lease, 1000))
+    assert one(store, RevokeLease(lease)) == LeaseRevoked(revision, 0)

@@ -5,7 +5,7 @@ A lease is due when log time reaches its expiry, but only a command ends it: `Re
 renews it.
 """
 
-from raftkv.kv.commands import ETCD_LEASE, Expire, GrantLease, KeepLeaseAlive, RevokeLease
+from raftkv.kv.commands import NEGATIVE_LEASE_MIN, Expire, GrantLease, KeepLeaseAlive, RevokeLease
 from raftkv.kv.keys import remove_all
 from raftkv.kv.locks import pass_on
 from raftkv.kv.outcomes import LeaseForbidden, LeaseGranted, LeaseNotFound, LeaseRevoked
@@ -59,7 +59,7 @@ def end_of_lock(slice_: Slice, lease: int) -> None:
 
 
 def _end(slice_: Slice, lease: int, record: Lease, keys: list[bytes]) -> None:
-    if lease >= ETCD_LEASE:
+    if lease >= NEGATIVE_LEASE_MIN:
         keys.sort()  # watchers see the deletions in key order, as in etcd
     # Drop the lease first, so that removing its keys does not update its key count.
     slice_.drop_lease(lease, record)

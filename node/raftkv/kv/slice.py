@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.commands import ETCD_LEASE, NEGATIVE_LEASE_MIN
+from raftkv.kv.commands import NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import EngineReader, EngineWriter, Pair, Table
 from raftkv.kv.outcomes import Item, LockGrant, Written
 from raftkv.kv.records import (
@@ -296,7 +296,9 @@ class Slice:
 
     def drop_lease(self, lease: int, known: Lease) -> None:
         """Remove ``lease``. The caller handles its keys and its lock."""
-        if lease < ETCD_LEASE:
+        # A lease of etcd's API takes no revision. Other IDs this high are private leases, whose
+        # key takes it.
+        if lease < NEGATIVE_LEASE_MIN:
             self.take_revision()
         self.set(Table.LEASE, encode_number(lease), None)
         self.set(Table.DEADLINE, deadline_key(known.ends_at_ms, lease), None)

@@ -51,7 +51,7 @@ async def test_clients_may_choose_the_id(client, number):
     await client.put(b"a", lease=number)
     assert [kv.lease for kv in (await client.get(b"a", b"\0")).kvs] == [number, number]
     response = await time_to_live(client, number, keys=True)
-    assert (response.TTL, response.grantedTTL, list(response.keys)) == (60, 60, [b"a", b"b"])
+    assert (response.TTL, response.grantedTTL, list(response.keys)) == (59, 60, [b"a", b"b"])
     gone = await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(ID=number))
     assert gone.header.revision == 4
     assert (await client.get(b"a", b"\0")).count == 0
@@ -85,7 +85,7 @@ async def test_keepalive_responses_are_in_order(client):
     client.driver.apply(encode_command(Stamp(59_000)))
     stream.send(LeaseKeepAliveRequest(ID=number))
     await stream.next()
-    client.driver.apply(encode_command(Stamp(59_000)), encode_command(Expire(number + (1 << 63))))
+    client.driver.apply(encode_command(Stamp(58_500)), encode_command(Expire(number + (1 << 63))))
     assert (await time_to_live(client, number)).TTL == 1
     stream.end()
     await stream.status
@@ -102,7 +102,7 @@ async def test_http_lease_has_a_negative_id(client):
     await client.served.ask("PUT", "/v1/kv/k?ttl=60", body=b"v")
     (item,) = (await client.get(b"k")).kvs
     assert item.lease < 0
-    assert (await time_to_live(client, item.lease)).TTL == 60
+    assert (await time_to_live(client, item.lease)).TTL == 59
 
 
 def keepalives(client, numbers, **metadata):

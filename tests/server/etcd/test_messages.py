@@ -48,7 +48,6 @@ READ = RequestOp(request_range=RangeRequest(key=b"k"))
         [put(b"a"), delete(b"a")],
         [delete(b"a"), put(b"a")],
         [delete(b"a", b"c"), put(b"b")],
-        [delete(b"a", b"\0"), put(b"z")],
         [put(b"a"), txn([put(b"a")])],
         [txn([put(b"a")]), txn([], [put(b"a")])],
         [delete(b"a"), txn([], [put(b"a")])],
@@ -69,6 +68,7 @@ def test_duplicate_keys_are_rejected(ops) -> None:
         [delete(b"a"), delete(b"a", b"c")],
         [txn([put(b"a")], [put(b"a")])],
         [delete(b"a", b"c"), put(b"c")],
+        [delete(b"a", b"\0"), put(b"z")],  # as in etcd
         [put(b"a"), READ, put(b"b")],
     ],
 )

@@ -108,7 +108,8 @@ class Leases:
         return LeaseTimeToLiveResponse(
             header=header,
             ID=request.ID,
-            TTL=known.remaining_ms // 1000,
+            # Log time may not have advanced since the grant, but as in etcd some time has passed.
+            TTL=max(0, known.remaining_ms - 1) // 1000,
             grantedTTL=math.ceil(known.ttl_ms / 1000),
             keys=sorted(known.keys) if request.keys else (),
         )

@@ -196,7 +196,7 @@ def _op(op: RequestOp, ops_max: int) -> EtcdOp:
             raise EtcdError(errors.KEY_NOT_FOUND)
 
 
-_Interval = tuple[bytes, bytes | None]
+_Interval = tuple[bytes, bytes]
 
 
 def _check_writes(ops: Sequence[EtcdOp]) -> tuple[set[bytes], list[_Interval]]:
@@ -205,7 +205,10 @@ def _check_writes(ops: Sequence[EtcdOp]) -> tuple[set[bytes], list[_Interval]]:
     Return the keys that are put and the ranges that are deleted. The two branches of a nested
     transaction are exclusive, so they may put the same key.
     """
-    deleted: list[_Interval] = [(op.start, op.end) for op in ops if isinstance(op, EtcdDelete)]
+    # As in etcd, a delete to the end of the key space conflicts with nothing.
+    deleted = [
+        (op.start, op.end) for op in ops if isinstance(op, EtcdDelete) and op.end is not None
+    ]
     put: set[bytes] = set()
 
     def add(keys: Iterable[bytes]) -> None:
@@ -232,7 +235,7 @@ def _check_writes(ops: Sequence[EtcdOp]) -> tuple[set[bytes], list[_Interval]]:
 
 def _is_within(key: bytes, interval: _Interval) -> bool:
     start, end = interval
-    return key == start if end == b"" else start <= key and (end is None or key < end)
+    return key == start if end == b"" else start <= key < end
 
 
 # ---- responses ------------------------------------------------------------------------------
