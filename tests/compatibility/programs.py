@@ -1,0 +1,74 @@
+"""External programs that the compatibility tests look for on the PATH."""
+
+import asyncio
+import re
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from tests.process.cluster import wait_until
+from tests.process.ports import free_port
+
+
+def require(name: str, version_flag: str = "", minimum: tuple[int, ...] = ()) -> str:
+    """Return the path of a program, or skip the test if it is missing or too old."""
+    path = shutil.which(name)
+    if path is None:
+        pytest.skip(f"{name} is not on the PATH")
+    if minimum:
+        output = subprocess.check_output([path, version_flag], text=True)
+        version = re.search(r"(\d+)\.(\d+)", output)
+        assert version is not None, output
+        if tuple(map(int, version.groups())) < minimum:
+            pytest.skip(f"{name} {version[0]} is older than {'.'.join(map(str, minimum))}")
+    return path
+
+
+async def run(*command: str, stdin: str = "") -> tuple[int, str]:
+    """Run a program, and return its exit code and combined output."""
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    )
+    try:
+        output, _ = await process.communicate(stdin.encode())
+    finally:
+        if process.returncode is None:
+            process.kill()
+    return await process.wait(), output.decode()
+
+
+@asynccontextmanager
+async def real_etcd(directory: Path) -> AsyncIterator[str]:
+    """Run a single etcd member on loopback, and yield its client address."""
+    program = require("etcd", "--version", (3, 7))
+    client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
+    with (directory / "etcd.log").open("wb") as log:
+        process = await asyncio.create_subprocess_exec(
+            *(program, "--data-dir", str(directory / "etcd"), "--unsafe-no-fsync"),
+            *("--listen-client-urls", client, "--advertise-client-urls", client),
+            *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
+            *("--initial-cluster", f"default={peer}", "--bcrypt-cost", "4"),
+            stdout=log,
+            stderr=log,
+        )
+    try:
+        async with aiohttp.ClientSession() as session:
+
+            async def is_healthy() -> bool | None:
+                try:
+                    async with session.get(f"{client}/health") as response:
+                        return response.ok or None
+                except aiohttp.ClientError:
+                    return None
+
+            await wait_until("etcd is healthy", is_healthy, 30)
+        yield client.removeprefix("http://")
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
