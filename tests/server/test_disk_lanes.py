@@ -1,4 +1,4 @@
-"""Both ways to wait for the disk, with a kernel that the test plays, and with the real one."""
+"""Thread and kernel syncs, with a fake kernel and with the real one."""
 
 import asyncio
 import errno
@@ -42,7 +42,7 @@ needs_linux = pytest.mark.skipif(
 
 
 def log_write(number: int, size: int = 512) -> SubmitDisk:
-    """As `Wal.append` submits it."""
+    """Return a submission like that of `Wal.append`."""
     return SubmitDisk(number, (Pwrite(HANDLE, number * size, [bytes(size)]), Fdatasync(HANDLE)))
 
 
@@ -51,7 +51,7 @@ def other(number: int) -> SubmitDisk:
 
 
 class ScriptedKernel:
-    """Syncs end when the test says so."""
+    """A kernel whose syncs complete under the test's control."""
 
     def __init__(self) -> None:
         self.takes = True
@@ -84,7 +84,7 @@ class ScriptedKernel:
 
 
 class Recorder:
-    """A disk that does nothing, and remembers what it was asked in which thread."""
+    """A disk that only records each operation and its thread."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[str, DiskOp]] = []
@@ -128,7 +128,7 @@ async def setting() -> AsyncIterator[Setting]:
     setting.kernel.close()
 
 
-async def test_the_kernel_waits_for_a_write_of_the_log(setting: Setting) -> None:
+async def test_kernel_syncs_log_writes(setting: Setting) -> None:
     write = log_write(1)
     setting.lane.submit(write)
     assert setting.disk.seen == [("loop", write.ops[0])]
@@ -146,7 +146,7 @@ async def test_nothing_is_written_while_the_fdatasync_runs(setting: Setting) -> 
         setting.lane.submit(submission)
     assert len(setting.disk.seen) == 1
     setting.kernel.end()
-    # The second goes to the thread, and what comes behind it as well: it must not overtake.
+    # The second goes to the thread, and so does the next, which must not overtake it.
     await until("all done", lambda: setting.lane.is_idle)
     assert setting.ended == [1, 2, 3, 4]
     assert [where for where, _ in setting.disk.seen] == ["loop", *["thread"] * 5]
@@ -156,7 +156,7 @@ async def test_nothing_is_written_while_the_fdatasync_runs(setting: Setting) -> 
     await until("the last is done", lambda: setting.lane.is_idle)
 
 
-async def test_a_write_waits_behind_what_a_thread_is_doing(setting: Setting) -> None:
+async def test_write_waits_for_the_busy_thread(setting: Setting) -> None:
     setting.disk.gate.clear()
     setting.lane.submit(other(1))
     setting.lane.submit(log_write(2))
@@ -166,7 +166,7 @@ async def test_a_write_waits_behind_what_a_thread_is_doing(setting: Setting) -> 
     assert setting.kernel.started == []
 
 
-async def test_what_is_long_or_not_a_write_of_the_log_goes_to_the_thread(setting: Setting) -> None:
+async def test_large_and_non_log_writes_go_to_the_thread(setting: Setting) -> None:
     longest = log_write(1, LOOP_WRITE_BYTES_MAX)
     too_long = log_write(2, LOOP_WRITE_BYTES_MAX + 1)
     segment = SubmitDisk(3, (Open("wal/1"), *log_write(3).ops))
@@ -180,7 +180,7 @@ async def test_what_is_long_or_not_a_write_of_the_log_goes_to_the_thread(setting
     assert len(setting.synced) == 3
 
 
-async def test_without_a_kernel_that_waits_all_goes_to_the_thread() -> None:
+async def test_without_kernel_support_everything_goes_to_the_thread() -> None:
     disk, done = Recorder(), list[DiskDone]()
     lane = WalLane(disk, done.append, Observed().observe)
     lane.submit(log_write(1))
@@ -189,27 +189,27 @@ async def test_without_a_kernel_that_waits_all_goes_to_the_thread() -> None:
     lane.close()
 
 
-async def test_what_the_kernel_does_not_take_is_done_by_the_thread(setting: Setting) -> None:
+async def test_sync_declined_by_the_kernel_goes_to_the_thread(setting: Setting) -> None:
     setting.kernel.takes = False
     setting.lane.submit(log_write(1))
     await until("done", lambda: setting.done == [DiskDone(1, [None, None])])
     assert [where for where, _ in setting.disk.seen] == ["loop", "thread", "thread"]
 
 
-async def test_a_full_disk_is_the_nodes_business(setting: Setting) -> None:
+async def test_full_disk_is_reported_to_the_node(setting: Setting) -> None:
     setting.disk.fails = NO_SPACE
     setting.lane.submit(log_write(1))
     await until("told", lambda: setting.done == [DiskDone(1, NO_SPACE)])
     assert setting.kernel.started == []
 
 
-async def test_a_failed_fdatasync_is_the_nodes_business(setting: Setting) -> None:
+async def test_failed_fdatasync_is_reported_to_the_node(setting: Setting) -> None:
     setting.lane.submit(log_write(1))
     setting.kernel.end(BROKEN)
     await until("told", lambda: setting.done == [DiskDone(1, BROKEN)])
 
 
-async def test_it_is_known_for_how_long_the_kernel_waits(setting: Setting) -> None:
+async def test_age_of_a_kernel_sync_is_tracked(setting: Setting) -> None:
     assert setting.lane.oldest_age_seconds() == 0.0
     setting.lane.submit(log_write(1))
     await until("it ages", lambda: setting.lane.oldest_age_seconds() > 0.01)
@@ -258,7 +258,7 @@ async def test_the_kernel_makes_writes_durable_one_after_the_other(tmp_path: Pat
 
 
 @needs_linux
-async def test_a_handle_that_is_none_is_not_taken(file: Handle) -> None:
+async def test_invalid_handle_is_declined(file: Handle) -> None:
     sync = opened(file)
     reader, writer = os.pipe()
     for handle in (reader, 1 << 20):
@@ -274,12 +274,12 @@ async def test_a_handle_that_is_none_is_not_taken(file: Handle) -> None:
 
 
 @needs_linux
-async def test_a_failure_that_the_kernel_reports_keeps_its_number(file: Handle) -> None:
+async def test_kernel_error_keeps_its_errno(file: Handle) -> None:
     sync = opened(file)
     ended: list[DiskError | None] = []
     assert sync.start(Fdatasync(file), ended.append)
     assert isinstance(sync, os_disk.LinuxKernelSync)
-    sync._ended((1 << 64) - errno.EIO)  # as caio hands over what the kernel said
+    sync._ended((1 << 64) - errno.EIO)  # caio's encoding of a kernel error
     sync.collect()
     (error,) = ended
     assert error is not None
@@ -291,7 +291,7 @@ async def test_a_failure_that_the_kernel_reports_keeps_its_number(file: Handle) 
 
 
 @needs_linux
-async def test_a_signal_is_no_failure(file: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_signal_is_not_a_failure(file: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
     opened(file)
     calls = []
 
@@ -323,7 +323,7 @@ async def test_a_signal_is_no_failure(file: Handle, monkeypatch: pytest.MonkeyPa
 
 
 @needs_linux
-async def test_what_is_raised_when_a_sync_has_ended_is_not_lost(file: Handle) -> None:
+async def test_exception_in_a_sync_callback_is_not_lost(file: Handle) -> None:
     sync = opened(file)
 
     def done(_: DiskError | None) -> None:
@@ -335,7 +335,7 @@ async def test_what_is_raised_when_a_sync_has_ended_is_not_lost(file: Handle) ->
 
 
 @needs_linux
-async def test_a_system_that_forbids_it_is_found_out_at_the_start(
+async def test_forbidden_kernel_aio_is_detected_at_startup(
     file: Handle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def forbidden(_: int) -> None:
@@ -343,5 +343,5 @@ async def test_a_system_that_forbids_it_is_found_out_at_the_start(
 
     monkeypatch.setattr("caio.linux_aio.Context", forbidden)
     assert open_kernel_sync(file) is None
-    monkeypatch.setattr(os_disk, "linux_aio", None)  # as caio says it, if it tried first
+    monkeypatch.setattr(os_disk, "linux_aio", None)  # how caio reports it
     assert open_kernel_sync(file) is None

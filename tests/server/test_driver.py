@@ -1,4 +1,4 @@
-"""The driver with a fake node: what reaches the node when, and what becomes of its effects."""
+"""The driver with a fake node: when inputs are delivered, and how effects are carried out."""
 
 import asyncio
 import select
@@ -61,7 +61,7 @@ class NoDelay:
 
 
 class Setting:
-    """Makes drivers and closes them."""
+    """Creates drivers, and closes them afterwards."""
 
     def __init__(self) -> None:
         self.drivers: list[Driver] = []
@@ -98,7 +98,7 @@ async def setting() -> AsyncIterator[Setting]:
 
 
 def answering(answer: object) -> Callable[[Event], Sequence[Effect]]:
-    """A node that answers every request at once."""
+    """Return a node that completes every request immediately."""
 
     def react(event: Event) -> Sequence[Effect]:
         if isinstance(event, WriteRequest | ReadRequest | BootstrapRequest | DrainRequest):
@@ -157,7 +157,7 @@ async def test_continue_calls_the_node_again_without_an_event(setting: Setting) 
     assert node.turns == [[Tick()], []]
 
 
-async def test_an_event_from_which_nothing_follows_waits_for_the_next_one(setting: Setting) -> None:
+async def test_event_without_consequences_waits_for_the_next_one(setting: Setting) -> None:
     node = FakeNode(patient=[PollMembers()])
     driver = setting.driver(node)
     driver.post(PollMembers())
@@ -169,7 +169,7 @@ async def test_an_event_from_which_nothing_follows_waits_for_the_next_one(settin
     assert node.turns == [[PollMembers(), Tick()]]
 
 
-async def test_commit_of_a_commit_are_told_once_after_the_last_that_came_soon(
+async def test_commit_timer_fires_once_after_its_last_extension(
     setting: Setting,
 ) -> None:
     effects: dict[type, Sequence[Effect]] = {Tick: [SetCommitTimer(0.01)]}
@@ -183,10 +183,10 @@ async def test_commit_of_a_commit_are_told_once_after_the_last_that_came_soon(
     assert node.events(CommitTimerExpired) == [CommitTimerExpired()]
 
 
-async def test_a_timer_that_is_put_off_does_not_spin(
+async def test_postponed_timer_does_not_spin(
     setting: Setting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A loop that keeps its timers in milliseconds fires one for less of them at once."""
+    """A loop with millisecond timers fires shorter ones immediately."""
     fired: list[float] = []
     on_timer = Driver._on_commit_timer
 
@@ -203,7 +203,7 @@ async def test_a_timer_that_is_put_off_does_not_spin(
     assert max(Counter(fired).values()) <= 2
 
 
-async def test_role_changes_are_told(setting: Setting) -> None:
+async def test_role_changes_are_reported(setting: Setting) -> None:
     change = RoleChanged("leader", 3, 1)
     driver = setting.driver(FakeNode(react=lambda _: [change]))
     driver.post(Tick())
@@ -213,7 +213,7 @@ async def test_role_changes_are_told(setting: Setting) -> None:
 # ---- requests -------------------------------------------------------------------------------
 
 
-async def test_a_request_reaches_the_node_as_it_is(setting: Setting) -> None:
+async def test_request_reaches_the_node_unchanged(setting: Setting) -> None:
     node = FakeNode(react=answering(ReadResult(None, 7)))
     driver = setting.driver(node)
     before = asyncio.get_running_loop().time()
@@ -223,7 +223,7 @@ async def test_a_request_reaches_the_node_as_it_is(setting: Setting) -> None:
     assert node.turns[0] == [request]
 
 
-async def test_bootstrap_and_drain_are_answered(setting: Setting) -> None:
+async def test_bootstrap_and_drain_return_results(setting: Setting) -> None:
     answers: dict[type, object] = {
         BootstrapRequest: Bootstrapped("c1", repeated=False),
         DrainRequest: Drained(draining=True),
@@ -243,7 +243,7 @@ async def test_bootstrap_and_drain_are_answered(setting: Setting) -> None:
     assert first.avoid == (2,)
 
 
-async def test_a_client_that_goes_away_cancels_its_request(setting: Setting) -> None:
+async def test_cancelled_caller_cancels_its_request(setting: Setting) -> None:
     node = FakeNode()
     driver = setting.driver(node)
     waiting = asyncio.ensure_future(write(driver))
@@ -258,7 +258,7 @@ async def test_a_client_that_goes_away_cancels_its_request(setting: Setting) -> 
         await waiting
 
 
-async def test_an_answered_request_is_not_cancelled_any_more(setting: Setting) -> None:
+async def test_completed_request_is_not_cancelled(setting: Setting) -> None:
     node = FakeNode(react=answering(WRITTEN))
     driver = setting.driver(node)
     waiting = asyncio.ensure_future(write(driver))
@@ -270,7 +270,7 @@ async def test_an_answered_request_is_not_cancelled_any_more(setting: Setting) -
     assert node.events(CancelRequest) == []
 
 
-async def test_faults_row_42_requests_beyond_the_bound_are_refused_at_once(
+async def test_requests_beyond_the_limit_are_rejected_immediately(
     setting: Setting,
 ) -> None:
     node = FakeNode()
@@ -287,7 +287,7 @@ async def test_faults_row_42_requests_beyond_the_bound_are_refused_at_once(
 
 
 async def test_an_overloaded_node_can_be_drained(setting: Setting) -> None:
-    """Of all nodes: refused, it would stay ready and lead until it is killed."""
+    """If the drain were rejected, the node would stay ready and lead until it is killed."""
     node = FakeNode(
         react=lambda event: (
             [Reply(event.id, Drained(event.draining))] if isinstance(event, DrainRequest) else []
@@ -322,7 +322,7 @@ async def test_submissions_are_performed_in_order_by_one_thread(setting: Setting
     assert node.events(DiskDone) == [DiskDone(n, [n]) for n in range(1, 51)]
 
 
-async def test_a_failed_operation_is_the_nodes_business(setting: Setting) -> None:
+async def test_failed_operation_is_passed_to_the_node(setting: Setting) -> None:
     error = DiskError(Fdatasync(3), 5, "input/output error")
 
     def perform(_: DiskOps) -> list[DiskResult]:
@@ -343,7 +343,7 @@ async def test_only_durable_writes_are_measured(setting: Setting) -> None:
     assert len(setting.metrics.wal_fsync_seconds) == 1
 
 
-async def test_faults_row_26_a_disk_that_hangs_makes_the_node_stuck(
+async def test_hung_disk_marks_the_node_as_stuck(
     setting: Setting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     release = threading.Event()
@@ -388,7 +388,7 @@ async def test_the_log_does_not_wait_behind_a_snapshot(setting: Setting) -> None
     assert len(setting.metrics.wal_fsync_seconds) == 3
 
 
-async def test_faults_row_26_a_snapshot_may_take_longer_than_the_log(
+async def test_snapshot_may_take_longer_than_the_log(
     setting: Setting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     release = threading.Event()
@@ -426,15 +426,15 @@ async def test_a_late_tick_counts_once(setting: Setting) -> None:
     node = FakeNode()
     driver = setting.driver(node, tick_seconds=0.05)
     await driver.start()
-    threading.Event().wait(0.5)  # the loop stands still for ten ticks
+    threading.Event().wait(0.5)  # block the loop for ten ticks
     for _ in range(10):
         await asyncio.sleep(0)
     assert len(node.events(Tick)) == 1
     assert max(setting.metrics.event_loop_lag_seconds) > 0.4
 
 
-async def test_what_peers_had_sent_comes_before_a_late_tick(setting: Setting) -> None:
-    """Else a process that stood still would hold an election beside a living leader."""
+async def test_peer_frames_are_handled_before_a_late_tick(setting: Setting) -> None:
+    """Otherwise a suspended process would start an election against a live leader."""
     loop = asyncio.get_running_loop()
     ours, theirs = socket.socketpair()
     frame = PeerFrame("c1", 2, 1, (Heartbeat(2, 1, 1, 0, 0, 1),))
@@ -448,8 +448,8 @@ async def test_what_peers_had_sent_comes_before_a_late_tick(setting: Setting) ->
             theirs.send(b"x")
         return ()
 
-    # The only ticks are those that come due while the loop stands still: on a busy machine, others
-    # would be on their way already.
+    # Only ticks that become due during the stall exist. On a busy machine, others would already be
+    # queued.
     driver = setting.driver(FakeNode(react=react), tick_seconds=LONG_TICK_SECONDS)
     address = await driver.transport.listen(Address("127.0.0.1", 0), lambda _: None)
     with socket.create_connection((address.host, address.port)) as peer:
@@ -458,7 +458,7 @@ async def test_what_peers_had_sent_comes_before_a_late_tick(setting: Setting) ->
         (incoming,) = driver.transport._latest.values()
 
         def stand_still() -> None:
-            """In the phase of the loop that is worst: amid its sockets, with the timer next."""
+            """Stall in the worst phase of the loop: while polling sockets, with the timer next."""
             ours.recv(1)
             peer.sendall(b"".join(encode(frame)))
             select.select([incoming._transport.get_extra_info("socket").fileno()], [], [], 10)
@@ -478,7 +478,7 @@ async def test_what_peers_had_sent_comes_before_a_late_tick(setting: Setting) ->
 # ---- the end --------------------------------------------------------------------------------
 
 
-async def test_stop_ends_everything_and_says_why(setting: Setting) -> None:
+async def test_stop_fails_everything_and_reports_the_reason(setting: Setting) -> None:
     node = FakeNode(react=lambda event: [Stop("fsync failed")] if event == Tick() else [])
     driver = setting.driver(node)
     writing = asyncio.ensure_future(write(driver))
@@ -500,7 +500,7 @@ async def test_stop_ends_everything_and_says_why(setting: Setting) -> None:
     assert not node.is_closed
 
 
-async def test_what_is_forgotten_while_the_driver_ends_is_not_answered(setting: Setting) -> None:
+async def test_request_cancelled_during_shutdown_gets_no_result(setting: Setting) -> None:
     driver = setting.driver(FakeNode())
     answers: list[object] = []
 
@@ -516,7 +516,7 @@ async def test_what_is_forgotten_while_the_driver_ends_is_not_answered(setting: 
     assert driver.pending_count == 0
 
 
-async def test_an_exception_in_the_node_stops_it_for_good(setting: Setting) -> None:
+async def test_exception_in_the_node_stops_it_permanently(setting: Setting) -> None:
     def react(_: Event) -> Sequence[Effect]:
         raise AssertionError("match went back")
 
@@ -573,7 +573,7 @@ async def test_close_lets_the_disk_finish_before_it_closes_the_node(setting: Set
     assert node.events(Tick) == []
 
 
-async def test_start_returns_when_the_node_knows_who_it_is(setting: Setting) -> None:
+async def test_start_returns_when_the_node_has_its_identity(setting: Setting) -> None:
     node = FakeNode(identity=None, starting=[SYNC])
     driver = setting.driver(node)
     starting = asyncio.ensure_future(driver.start())

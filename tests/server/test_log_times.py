@@ -5,7 +5,7 @@ from raftkv.server.metrics import LogTimes
 
 
 class Timed:
-    """A `LogTimes` under a clock of the test's own."""
+    """A `LogTimes` with a fake clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -24,7 +24,7 @@ def test_a_leaders_entry_waits_for_the_disk_and_then_for_the_quorum() -> None:
     timed = Timed()
     timed.times.turn(None)
     timed.turn(0.0, last=5, handed_out=5, commit=5)
-    timed.turn(1.0, last=6, handed_out=6, commit=5)  # its write begins at once
+    timed.turn(1.0, last=6, handed_out=6, commit=5)  # its write starts immediately
     timed.turn(2.0, last=7, handed_out=6, commit=5)  # this one waits for the first
     assert (timed.queued, timed.committed) == ([0.0], [])
     timed.turn(4.0, last=7, handed_out=7, commit=6)
@@ -33,7 +33,7 @@ def test_a_leaders_entry_waits_for_the_disk_and_then_for_the_quorum() -> None:
     assert timed.committed == [3.0, 3.0]
 
 
-def test_what_recovery_found_is_not_timed() -> None:
+def test_recovered_entries_are_not_timed() -> None:
     timed = Timed()
     timed.turn(0.0, last=9, handed_out=9, commit=2)
     timed.turn(5.0, last=9, handed_out=9, commit=9)
@@ -52,7 +52,7 @@ def test_only_a_leader_times_the_commit() -> None:
     assert timed.committed == []
 
 
-def test_overwritten_entries_are_forgotten() -> None:
+def test_overwritten_entries_are_discarded() -> None:
     timed = Timed()
     timed.turn(0.0, last=1, handed_out=1, commit=1, is_leader=False)
     timed.turn(1.0, last=4, handed_out=1, commit=1, is_leader=False)
@@ -61,7 +61,7 @@ def test_overwritten_entries_are_forgotten() -> None:
     assert timed.queued == []
 
 
-def test_a_disk_that_does_not_answer_costs_bounded_memory() -> None:
+def test_stalled_disk_costs_bounded_memory() -> None:
     timed = Timed()
     timed.turn(0.0, last=0, handed_out=0, commit=0)
     for index in range(1, 5001):

@@ -1,4 +1,4 @@
-"""Log lines: what each carries, and what none may show."""
+"""Log lines: the fields that they carry, and the data that they must not reveal."""
 
 import json
 import logging
@@ -21,7 +21,7 @@ def _restored_root() -> Iterator[None]:
 
 
 def lines(capsys: pytest.CaptureFixture[str], log_format: str, level: str = "info") -> list[str]:
-    """What two lines and a traceback look like."""
+    """Return the output for two messages and a traceback."""
     context = LogContext("n1")
     configure_logging(context, log_format, level)
     log = logging.getLogger("raftkv.server.test")
@@ -68,7 +68,7 @@ def test_a_traceback_shows_no_variables(
     assert SECRET not in "\n".join(lines(capsys, log_format))
 
 
-def test_the_level_is_kept(capsys: pytest.CaptureFixture[str]) -> None:
+def test_level_is_respected(capsys: pytest.CaptureFixture[str]) -> None:
     [only] = lines(capsys, "json", "error")
     assert json.loads(only)["event"] == "a bug"
 

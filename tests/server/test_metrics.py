@@ -19,7 +19,7 @@ def samples(metrics: Metrics, **changes: object) -> dict[tuple[str, tuple[str, .
     }
 
 
-def test_gauges_are_what_the_node_says_at_the_time_of_the_scrape() -> None:
+def test_gauges_reflect_the_status_at_scrape_time() -> None:
     metrics = Metrics()
     found = samples(metrics)
     expected = {
@@ -43,7 +43,7 @@ def test_gauges_are_what_the_node_says_at_the_time_of_the_scrape() -> None:
     assert samples(metrics, leader=None)["raftkv_has_leader", ()] == 0
 
 
-def test_peers_are_the_other_members_as_long_as_they_are_known() -> None:
+def test_peer_series_follow_the_membership() -> None:
     metrics = Metrics()
     found = samples(metrics)
     assert found["raftkv_peer_lag_entries", ("n2",)] == 4
@@ -73,7 +73,7 @@ def test_histograms_that_the_driver_fills() -> None:
         assert found[f"raftkv_{name}_seconds_count", ()] == 1
 
 
-def test_leader_changes_count_leaders_not_the_moments_without() -> None:
+def test_leader_changes_ignore_periods_without_a_leader() -> None:
     metrics = Metrics()
     for leader in (None, NODE_ID, NODE_ID, None, NODE_ID, LEADER_ID):
         metrics.observe_role(RoleChanged("follower", 7, leader))
@@ -110,13 +110,13 @@ def test_labels_are_bounded_whatever_clients_send() -> None:
     assert counted == {("405", "other", "(none)"): 1000, ("200", "GET", "/v1/kv/{key}"): 2}
 
 
-def test_idempotency_hits_are_counted_by_the_node_since_it_began() -> None:
+def test_idempotency_hits_follow_the_nodes_count() -> None:
     metrics = Metrics()
     assert samples(metrics, idempotency_hits=3)["raftkv_idempotency_hits_total", ()] == 3
     assert samples(metrics, idempotency_hits=5)["raftkv_idempotency_hits_total", ()] == 5
 
 
-def test_what_the_node_knows_of_its_store_is_shown() -> None:
+def test_store_gauges() -> None:
     found = samples(Metrics(), leases=4, locks=2, quota_bytes=10, hash_mismatches=1)
     names = ("leases", "locks", "quota_bytes", "hash_mismatch", "compacted_revision")
     assert [found[f"raftkv_{name}", ()] for name in names] == [4, 2, 10, 1, 0]
@@ -131,7 +131,7 @@ def test_exactly_one_role_and_one_state_hold() -> None:
             assert held == {(value,)}
 
 
-def test_the_configuration_is_shown() -> None:
+def test_configuration_gauges() -> None:
     metrics = Metrics("1.2.3")
     found = samples(metrics)
     names = ("voters", "learners", "is_joint", "fault_tolerance", "snapshot_failing")

@@ -1,4 +1,4 @@
-"""How a node's process uses Python, seen from within a real one."""
+"""The interpreter settings of a real node process."""
 
 import json
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 from tests.process.ports import free_port
 
-# A node of no cluster, which tells about itself once it serves, and ends.
+# A node without a cluster, which prints its settings once it is serving, and exits.
 _PROBE = """
 import gc, json, os, sys
 from raftkv.server import process
@@ -46,7 +46,7 @@ main()
 
 @pytest.fixture(scope="module")
 def said(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    """What the process tells."""
+    """Return what the process printed."""
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     arguments = ("--data", str(tmp_path_factory.mktemp("n1")), "--id", "n1")
     ended = subprocess.run(
@@ -71,13 +71,13 @@ def test_a_thread_waits_half_a_millisecond_for_the_interpreter(
     assert said["switch_seconds"] == pytest.approx(0.0005)
 
 
-def test_what_lives_from_the_start_on_is_never_collected_again(
+def test_startup_objects_are_frozen(
     said: dict[str, Any],
 ) -> None:
     assert said["frozen_before"] == 0
     assert said["frozen"] > 10_000
     assert not said["recovered_is_watched"]
-    # What comes later is collected as ever, but seldom.
+    # Later objects are still collected, but rarely.
     assert said["fresh_is_watched"]
     assert said["enabled"]
     assert said["thresholds"][0] >= 20 * said["thresholds_before"][0]

@@ -15,7 +15,7 @@ GET = b"GET /v1/kv/a" + HOST + b"\r\n"
 
 
 class Trail(list):
-    """Turns whose steps are written down."""
+    """Turns that record their steps."""
 
     def __init__(self):
         self.turns = Turns(lambda: self.append("node"))
@@ -24,7 +24,7 @@ class Trail(list):
         return lambda: self.append(step)
 
 
-async def test_all_are_taken_before_the_node_runs_and_answered_after_it():
+async def test_input_is_processed_before_the_node_runs_and_output_after():
     trail = Trail()
 
     def take():
@@ -41,7 +41,7 @@ async def test_all_are_taken_before_the_node_runs_and_answered_after_it():
     assert len(trail) == 5, "one turn was enough"
 
 
-async def test_what_comes_during_a_turn_has_the_next_one():
+async def test_input_during_a_turn_gets_the_next_one():
     trail = Trail()
     trail.turns.before(lambda: trail.turns.before(trail.add("second")))
     await asyncio.sleep(0)
@@ -50,7 +50,7 @@ async def test_what_comes_during_a_turn_has_the_next_one():
     assert trail == ["node", "second", "node"]
 
 
-async def test_who_writes_outside_of_a_turn_needs_none():
+async def test_write_outside_a_turn_needs_no_turn():
     trail = Trail()
     trail.turns.after(trail.add("write"))
     await asyncio.sleep(0)
@@ -59,7 +59,7 @@ async def test_who_writes_outside_of_a_turn_needs_none():
 
 @pytest.fixture
 def late_turns(monkeypatch):
-    """A driver whose turns come when the test says so."""
+    """A driver whose turns run under the test's control."""
     driver = FakeDriver()
     waiting = []
 
@@ -83,7 +83,7 @@ def late_turns(monkeypatch):
     return driver
 
 
-async def test_who_waits_for_the_turn_is_not_idle(late_turns):
+async def test_connection_waiting_for_its_turn_is_not_idle(late_turns):
     async with serving(late_turns) as served, served.connect() as raw:
         raw.send(GET)
         await until(lambda: late_turns.waiting_for_turn)
@@ -95,7 +95,7 @@ async def test_who_waits_for_the_turn_is_not_idle(late_turns):
         await until(lambda: connection.is_idle)
 
 
-async def test_what_has_come_before_the_end_is_answered(late_turns):
+async def test_input_received_before_shutdown_is_served(late_turns):
     async with serving(late_turns) as served, served.connect() as raw:
         raw.send(GET)
         await until(lambda: late_turns.waiting_for_turn)
@@ -105,7 +105,7 @@ async def test_what_has_come_before_the_end_is_answered(late_turns):
         await ending
 
 
-async def test_who_left_before_the_turn_asks_nothing(late_turns):
+async def test_client_that_left_before_the_turn_submits_nothing(late_turns):
     async with serving(late_turns) as served:
         async with served.connect() as raw:
             raw.send(GET)
@@ -115,7 +115,7 @@ async def test_who_left_before_the_turn_asks_nothing(late_turns):
         assert not late_turns.reads
 
 
-async def test_more_than_one_read_has_room_for_is_taken_in_order(late_turns):
+async def test_input_larger_than_one_read_is_processed_in_order(late_turns):
     async with serving(late_turns) as served, served.connect() as raw:
         raw.send(GET * 2 + GET[:30])
         await until(lambda: late_turns.waiting_for_turn)

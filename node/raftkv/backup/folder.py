@@ -11,6 +11,7 @@ from shutil import copyfileobj
 from typing import BinaryIO, Final
 
 from raftkv.backup.errors import BackupError
+from raftkv.fsync import sync_directory
 
 # The second form was left by earlier releases.
 _TEMPORARY: Final = re.compile(r"\d{8}T[\d.]+Z-r.*\.(backup|json|changes)(\.part|#\d+)")
@@ -128,15 +129,3 @@ def publish(content: BinaryIO, temporary: Path, file: Path) -> None:
     os.fsync(content.fileno())
     temporary.replace(file)
     sync_directory(file.parent)
-
-
-def sync_directory(directory: Path) -> None:
-    """Make the names in a directory durable."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # network file systems that cannot sync directories
-            raise
-    finally:
-        os.close(descriptor)

@@ -26,8 +26,8 @@ from typing import BinaryIO, Final
 import msgspec
 
 from raftkv.backup import etcd_snapshot
-from raftkv.backup.folder import sync_directory
 from raftkv.backup.times import now_ms
+from raftkv.fsync import sync_directory
 from raftkv.kv import restoring
 from raftkv.kv.archive import MAGIC, Segment, read_segments
 from raftkv.kv.engine import Engine, EngineCopy, StoreError

@@ -13,6 +13,7 @@ from typing import BinaryIO, Final, TypeVar
 
 import click
 from click.core import ParameterSource
+from typing_extensions import override
 
 from raftkv.cli.quantity_types import duration
 from raftkv.client import (
@@ -32,11 +33,6 @@ from raftkv.client.defaults import LOCAL_ENDPOINTS
 from raftkv.client.identity import find_identity
 from raftkv.client.wire import parse_endpoint
 from raftkv.text_files import BYTE_ORDER_MARK, decode_text
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 _DEFAULT_PORT: Final = 7400
 

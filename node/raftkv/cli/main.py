@@ -5,21 +5,16 @@ Exit codes: 0 success, 1 error, 2 usage error, 3 not found, 4 condition failed.
 
 import logging
 import re
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from typing import Final
 
 import click
+from typing_extensions import override
 
 from raftkv.cli.escaping import escape
 from raftkv.cli.guesses import Forgiving, hints
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 # \b stops click from rewrapping the next paragraph.
 _HELP: Final = """RaftKV: a replicated key-value store.

@@ -1,16 +1,11 @@
 """Click parameter types for durations, sizes and timestamps."""
 
-import sys
 from collections.abc import Callable
 
 import click
+from typing_extensions import override
 
 from raftkv.quantities import parse_bytes, parse_seconds
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 
 class Quantity(click.ParamType[float]):

@@ -21,6 +21,7 @@ import threading
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from raftkv.fsync import sync_directory
 from raftkv.kv.copies import read_preamble
 from raftkv.kv.engine import Engine, EngineError
 from raftkv.kv.environment import (
@@ -103,13 +104,7 @@ class Files:
         if path.exists():
             shutil.rmtree(path)
 
-    def sync_directory(self, path: Path) -> None:
-        """Make creations, renames and removals in ``path`` durable."""
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+    sync_directory = staticmethod(sync_directory)
 
     def copy_from(self, file: BinaryIO, size: int, target: Path) -> int:
         """Copy up to ``size`` bytes from ``file`` to a new file, and return the count."""

@@ -22,6 +22,7 @@ from typing import Final, Protocol
 
 from typing_extensions import Buffer, override
 
+from raftkv.fsync import sync_directory
 from raftkv.storage.disk import (
     NO_DESCRIPTOR,
     Allocate,
@@ -275,7 +276,7 @@ class OsDisk:
             case Listdir(path):
                 return _list(self._root / path)
             case FsyncDir(path):
-                _fsync_dir(self._root / path)
+                sync_directory(self._root / path)
             case FreeBytes(path):
                 usage = os.statvfs(self._root / path)
                 return usage.f_bavail * usage.f_frsize
@@ -346,11 +347,3 @@ def _list(path: Path) -> list[tuple[str, int]]:
             (entry.name, -1 if entry.is_dir(follow_symlinks=False) else entry.stat().st_size)
             for entry in entries
         )
-
-
-def _fsync_dir(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

@@ -4,10 +4,10 @@ Each action has a ``point``: its name in logs and as a crash point. Tests kill t
 ``before:`` and ``after:`` each one.
 """
 
-import sys
 from typing import ClassVar, assert_never, get_args
 
 from msgspec import Struct
+from typing_extensions import override
 
 from raftkv_operator.model.api import (
     BootstrapMember,
@@ -19,11 +19,6 @@ from raftkv_operator.model.api import (
 )
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.resources import OWNED_KINDS, SWITCHED_KINDS
-
-if sys.version_info >= (3, 12):
-    from typing import override
-else:
-    from typing_extensions import override
 
 
 class Apply(Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""The feed of changes under every interleaving that a seed can find."""
+"""The change feed under seeded random interleavings."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ ALL = Subscription(b"", is_prefix=True, encoder=ENCODER)
 
 
 class Sink:
-    """A connection that keeps what it is sent, and is slow now and then."""
+    """A connection that records its data, and is occasionally slow."""
 
     def __init__(self, rng: random.Random) -> None:
         self.sent = b""
@@ -58,7 +58,7 @@ class Sink:
 
 
 class SlowDriver(FakeDriver):
-    """Answers reads some turns after they were asked, and fails some."""
+    """Completes reads a few turns late, and fails some of them."""
 
     rng: random.Random
 
@@ -90,7 +90,7 @@ def a_command(rng: random.Random) -> Command:
 
 
 def expected(driver: FakeDriver, subscription: Subscription, after: int) -> bytes:
-    """All events in one piece."""
+    """Return all events, concatenated."""
     engine, revision = driver.store.engine, driver.store.revision
     query = ChangesAfter(after, *subscription.bounds, 1 << 20, 1 << 30, subscription.with_previous)
     changes = read_changes(engine, revision, query).changes
@@ -107,13 +107,13 @@ def target_of(subscription: Subscription, after: int | None) -> str:
 
 
 def service_of(driver: FakeDriver) -> Service:
-    """Its streams say something all the time."""
+    """Create a service whose streams send progress constantly."""
     settings = ApiSettings(node_name="n1", watch_progress_seconds=0.0005)
     return Service(driver, settings, Metrics())
 
 
 async def begin(service: Service, query: str, sink: Sink) -> asyncio.Future[None]:
-    """A watch that was granted, and is served to ``sink`` from now on."""
+    """Start serving an authorized watch to ``sink``."""
 
     async def no_body(_: int) -> bytes:
         return b""
@@ -138,7 +138,7 @@ async def run(seed: int) -> int:
         subscription, sink = rng.choice(WANTED), Sink(rng)
         after = rng.choice((None, None, rng.randint(100, driver.revision)))
         serving = await begin(service, target_of(subscription, after), sink)
-        if rng.random() < 0.2:  # goes away
+        if rng.random() < 0.2:  # disconnects
             for _ in range(rng.randrange(30)):
                 await asyncio.sleep(0)
             serving.cancel()
@@ -155,7 +155,7 @@ async def run(seed: int) -> int:
                 driver.apply(*(encode_command(a_command(rng)) for _ in range(rng.choice((1, 4)))))
             for _ in range(rng.choice((0, 1, 2, 9))):
                 await asyncio.sleep(0)
-        # All have been told when the last progress says so.
+        # Every stream is complete once it has the final progress event.
         done = ENCODER.progress(driver.revision)
         async with asyncio.timeout(20):
             while not all(sink.sent.endswith(done) for sink, _ in followed):  # noqa: ASYNC110
@@ -169,7 +169,7 @@ async def run(seed: int) -> int:
 
 
 def check(sent: bytes, subscription: Subscription, driver: FakeDriver) -> None:
-    """Progress first and good-bye last; the ids ascend; the changes are all there are."""
+    """Assert progress first, bye last, ascending ids, and no missing change."""
     blocks = re.findall(rb"(event: (\w+)\ndata: (.*)\n(?:id: \w+:(\d+)\n)?\n)", sent)
     assert b"".join(block for block, *_ in blocks) == sent
     assert (blocks[0][1], blocks[-1][1]) == (b"progress", b"bye")
@@ -181,10 +181,10 @@ def check(sent: bytes, subscription: Subscription, driver: FakeDriver) -> None:
 
 
 @pytest.mark.parametrize("first_seed", range(0, 60, 20))
-async def test_nobody_misses_anything_or_sees_it_twice(
+async def test_no_change_is_missed_or_repeated(
     first_seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Small pieces, so that everything is cut somewhere; short waits.
+    # Small batches, so that every boundary is hit, and short waits.
     monkeypatch.setattr(watches, "FEED_RECORDS_MAX", 2)
     monkeypatch.setattr(watches, "SLICE_STREAMS", 1)
     monkeypatch.setattr(watches, "_RETRY_SECONDS", 0.0)
@@ -192,7 +192,7 @@ async def test_nobody_misses_anything_or_sees_it_twice(
     assert sum(followed) > 50
 
 
-async def test_a_feed_that_fails_cuts_everybody_rather_than_fall_silent() -> None:
+async def test_failed_feed_aborts_all_streams() -> None:
     driver = FakeDriver()
     service = service_of(driver)
     sink = Sink(random.Random(0))
@@ -210,8 +210,8 @@ async def test_a_feed_that_fails_cuts_everybody_rather_than_fall_silent() -> Non
         assert sink.is_aborted
 
 
-async def test_watches_after_a_gap_go_on_while_long_polls_overlap() -> None:
-    """A snapshot took the place of what the feed would have read; somebody always polls."""
+async def test_watches_continue_after_a_gap_while_long_polls_overlap() -> None:
+    """A snapshot replaced the feed's next changes, and a long poll is always open."""
     driver = FakeDriver()
     service = service_of(driver)
     async with service.watches.poll(b"a") as looking, asyncio.timeout(5):

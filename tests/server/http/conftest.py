@@ -10,13 +10,13 @@ from tests.server.http.harness import Served, serving
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, LoopFactory]:
-    """As a node runs, since what a call means does not depend on the loop."""
+    """Use the production event loop only, because these tests do not depend on it."""
     return loops_for(item, "uvloop")
 
 
 @pytest.fixture(params=["fast", "aiohttp"])
 def both_ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Each test on the short way, and with everything served by aiohttp."""
+    """Run each test with the fast path, and with aiohttp alone."""
     way: str = request.param
     monkeypatch.setattr(harness, "is_fast", way == "fast")
     return way

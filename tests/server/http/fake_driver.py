@@ -1,4 +1,4 @@
-"""A node made of a store in memory: answers as `Driver` does, and as a test tells it to."""
+"""A stand-in for `Driver`, backed by an in-memory store, whose results a test can override."""
 
 import asyncio
 from collections.abc import Callable
@@ -116,16 +116,17 @@ def store_at(revision: int) -> Store:
 
 @dataclass
 class FakeDriver:
-    """Keeps values in memory and remembers what it was asked."""
+    """Keeps values in memory, and records the requests."""
 
     state: Status = STATUS
     members: ClusterStatus = CLUSTER
     store: Store = field(default_factory=lambda: store_at(100))
-    failure: Failure | None = None  # the answer to everything, when set
-    outcomes: list[Outcome] = field(default_factory=list)  # of the next writes, not applied then
+    failure: Failure | None = None  # if set, the result of every request
+    # for the next writes, which are not applied
+    outcomes: list[Outcome] = field(default_factory=list)
     finds: dict[type, Found] = field(default_factory=dict)  # by the kind of query
-    age_seconds: float | None = 0.25  # of what is read without asking anybody
-    is_asked: bool = True  # whether a bounded read has to ask
+    age_seconds: float | None = 0.25  # of local reads
+    is_asked: bool = True  # whether a bounded read needs the leader
     lock_waits: list[tuple[bytes, float]] = field(default_factory=list)
     gate: asyncio.Event | None = None  # calls wait for it, when set
     stuck: str | None = None
@@ -169,7 +170,7 @@ class FakeDriver:
 
     @property
     def items(self) -> dict[bytes, Item]:
-        """Everything that is stored now."""
+        """Return all stored items."""
         with self.store.engine.read() as reader:
             keys = [key for key, _ in reader.scan(Table.CUR, b"", None)]
         return {key: item for key in keys if (item := self.store.get(key)) is not None}
@@ -265,7 +266,6 @@ class FakeDriver:
 
     @property
     def identity(self):
-        """See `Driver.identity`."""
         return Identity(self.state.member_id, self.state.cluster_id)
 
     @property

@@ -20,7 +20,7 @@ from raftkv.server.listening import listen
 from raftkv.server.metrics import Metrics
 from tests.server.http.fake_driver import FakeDriver
 
-# Whether listeners serve keys on the short way where they can; `both_ways` tries the other too.
+# Whether listeners use the fast path. `both_ways` also runs each test without it.
 is_fast = True
 
 # Every exchange with a loopback server ends within this, or the test fails.
@@ -29,7 +29,7 @@ SECONDS_MAX = 10.0
 
 @dataclass(frozen=True)
 class Answer:
-    """One parsed answer."""
+    """One parsed response."""
 
     status: int
     headers: CIMultiDict[str]
@@ -39,7 +39,7 @@ class Answer:
         return json.loads(self.body)
 
     def code(self) -> str:
-        """The stable code of a problem; checks the shape that every problem has."""
+        """Return a problem's code, after checking the fields that every problem has."""
         assert self.headers["Content-Type"] == "application/problem+json"
         problem = self.json()
         members = {"type", "title", "status", "detail", "code", "retryable", "outcome"}
@@ -61,7 +61,7 @@ class Raw:
         self.writer.write(data)
 
     async def answer(self, *, is_head: bool = False) -> Answer:
-        """The next answer; interim answers are skipped."""
+        """Read the next response, skipping interim ones."""
         async with asyncio.timeout(SECONDS_MAX):
             while True:
                 head = (await self.reader.readuntil(b"\r\n\r\n")).decode()
@@ -78,7 +78,7 @@ class Raw:
             return Answer(status, headers, await self.reader.readexactly(length))
 
     async def until_closed(self) -> bytes:
-        """Everything that still comes before the server closes the connection."""
+        """Read until the server closes the connection."""
         async with asyncio.timeout(SECONDS_MAX):
             try:
                 return await self.reader.read()
@@ -102,7 +102,7 @@ class Served:
 
     @property
     def watches(self) -> Watches:
-        """Who watches at this listener."""
+        """The listener's watches."""
         return self.server.api.service.watches
 
     @asynccontextmanager
@@ -145,7 +145,7 @@ async def serving(
     audit: Audit | None = None,
     recovery: object = None,
 ) -> AsyncIterator[Served]:
-    """Serve on a free port until the block ends. ``host`` is what the server believes."""
+    """Serve on a free port until the block ends, as if bound to ``host``."""
     driver = driver or FakeDriver()
     metrics = Metrics()
     settings = settings or ApiSettings(node_name="n1")

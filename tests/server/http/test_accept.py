@@ -1,4 +1,4 @@
-"""What Accept and Accept-Encoding prefer."""
+"""Content negotiation with Accept and Accept-Encoding."""
 
 import pytest
 from hypothesis import given
@@ -31,7 +31,7 @@ JSON, BYTES, LINES = "application/json", "application/octet-stream", "applicatio
         (["application/jsonx"], False),
         ([""], False),
         ([",,;q=1,"], False),
-        # What is not named has the weight of `type/*`, and only then of `*/*`.
+        # An unlisted type has the weight of `type/*`, or failing that of `*/*`.
         (["application/json;q=0.5, */*"], False),
         (["application/json;q=0.5, */*;q=0.5"], True),
         (["application/json;q=0.5", "application/*"], False),
@@ -44,7 +44,7 @@ JSON, BYTES, LINES = "application/json", "application/octet-stream", "applicatio
         (["text/html, image/gif, *; q=.2, */*; q=.2"], False),
     ],
 )
-def test_json_is_given_in_place_of_the_raw_value(accept: list[str], expected: bool) -> None:
+def test_json_is_preferred_over_the_raw_value(accept: list[str], expected: bool) -> None:
     assert prefers(JSON, BYTES, accept) is expected
 
 
@@ -60,7 +60,7 @@ def test_json_is_given_in_place_of_the_raw_value(accept: list[str], expected: bo
         ("*/*", False),
     ],
 )
-def test_lines_are_given_in_place_of_a_page(accept: str, expected: bool) -> None:
+def test_ndjson_is_preferred_over_a_page(accept: str, expected: bool) -> None:
     assert prefers(LINES, JSON, [accept]) is expected
 
 
@@ -73,6 +73,6 @@ def test_the_most_specific_entry_decides() -> None:
 
 
 @given(st.text(st.characters(max_codepoint=0xFF), max_size=40))
-def test_any_text_has_a_weight(text: str) -> None:
+def test_any_header_parses_to_a_weight(text: str) -> None:
     assert 0.0 <= weight_of(JSON, [text]) <= 1.0
     assert prefers(JSON, BYTES, [text]) in (True, False)

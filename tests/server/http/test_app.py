@@ -1,4 +1,4 @@
-"""A listener over a real socket: failures, cluster, probes, who may ask, drain."""
+"""A listener on a real socket: errors, cluster calls, probes, origin checks and draining."""
 
 import asyncio
 import json
@@ -44,7 +44,7 @@ async def test_redirect_names_the_configured_address_of_the_leader(served: Serve
 
 
 @pytest.mark.parametrize("leader", [NODE_ID, None, 12345])
-async def test_redirect_is_done_here_when_there_is_nowhere_to_go(
+async def test_redirect_is_skipped_without_a_known_leader(
     served: Served, leader: int | None
 ) -> None:
     served.driver.change(leader=leader)
@@ -62,7 +62,7 @@ async def test_a_request_for_another_cluster_is_421(served: Served) -> None:
     assert len(served.driver.commands) == 1
 
 
-async def test_every_answer_of_a_key_names_the_revision(served: Served) -> None:
+async def test_every_key_response_has_the_revision(served: Served) -> None:
     for method, target, headers in (
         ("GET", "/v1/kv/none", {}),
         ("GET", "/v1/kv/", {}),
@@ -76,7 +76,7 @@ async def test_every_answer_of_a_key_names_the_revision(served: Served) -> None:
         assert answer.headers["X-RaftKV-Revision"] == "100"
 
 
-async def test_a_client_that_goes_away_cancels_its_request(served: Served) -> None:
+async def test_disconnect_cancels_the_request(served: Served) -> None:
     served.driver.gate = asyncio.Event()
     async with served.connect() as raw:
         raw.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -127,7 +127,7 @@ BOOTSTRAP = json.dumps(
 
 async def test_bootstrap(served: Served) -> None:
     served.driver.change(cluster_id=None, state=State.UNINITIALISED)
-    # The header may name the cluster that is being founded.
+    # The header may name the cluster that is being bootstrapped.
     headers = {"X-RaftKV-Cluster": "c9"}
     first = await served.ask("POST", "/v1/cluster/bootstrap", body=BOOTSTRAP, headers=headers)
     assert (first.status, first.json()["repeated"]) == (200, False)
@@ -199,7 +199,7 @@ async def test_readiness(served: Served, changes: dict[str, object], failing: st
         assert f"[-] {failing}" in verbose
 
 
-async def test_liveness_is_about_this_process_only(served: Served) -> None:
+async def test_liveness_depends_only_on_this_process(served: Served) -> None:
     served.driver.change(leader=None, seconds_since_leader=None, caught_up=False)
     assert (await served.ask("GET", "/livez")).status == 200
     served.driver.stuck = "a disk operation has taken 31 s"
@@ -277,13 +277,13 @@ async def test_while_draining_every_response_closes_its_connection(
         served.driver.change(state=State.DRAINING)
         raw.send(request)
         while "Connection" not in (answer := await raw.answer()).headers:
-            raw.send(request)  # the server looks at the state at most ten times a second
-        # Requests are still served, only elsewhere next time.
+            raw.send(request)  # the server checks the state at most ten times a second
+        # Requests are still served, but the client should reconnect elsewhere.
         assert (answer.status, answer.headers["Connection"]) == (404, "close")
         assert await raw.until_closed() == b""
 
 
-async def test_idle_connections_close_at_the_end_busy_ones_do_not(
+async def test_drain_closes_only_idle_connections(
     served: Served,
 ) -> None:
     served.driver.gate = asyncio.Event()
@@ -300,7 +300,7 @@ async def test_idle_connections_close_at_the_end_busy_ones_do_not(
         await until(lambda: served.server.in_flight == 0)
 
 
-async def test_the_drain_is_seen_by_a_listener_that_was_not_told() -> None:
+async def test_drain_affects_every_listener() -> None:
     driver = FakeDriver()
     async with (
         serving(driver, listener=Listener.CLIENT) as client,

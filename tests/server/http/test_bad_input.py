@@ -19,17 +19,17 @@ HOST = b"Host: localhost\r\n"
 PUT = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST
 GET = b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"\r\n"
 
-# What an event loop hands on at once, at most.
+# The most that an event loop delivers in one read.
 RECEIVED_BYTES_MAX = 256 << 10
 
 # Short deadlines, so that the tests need not wait for the real ones.
 IMPATIENT = ApiSettings("n1", head_seconds_max=0.2, body_seconds_max=0.2, linger_seconds=0.05)
-# Shorter still, where all that is awaited is the end of the connection.
+# Even shorter, for tests that only wait for the connection to close.
 CURT = ApiSettings("n1", body_seconds_max=0.05, linger_seconds=0.05)
 
 
 async def drip(raw: Raw, data: bytes) -> None:
-    """Send a byte at a time, each well within any deadline, until the server has had enough."""
+    """Send one byte at a time, each well within any deadline, until the server closes."""
     for byte in data:
         if raw.reader.at_eof() or raw.writer.is_closing():
             return
@@ -37,7 +37,7 @@ async def drip(raw: Raw, data: bytes) -> None:
         await asyncio.sleep(0.02)
 
 
-async def test_a_head_that_drips_is_cut_off_and_others_are_served() -> None:
+async def test_slow_headers_time_out_while_others_are_served() -> None:
     async with serving(settings=IMPATIENT) as served:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
@@ -54,19 +54,19 @@ async def drip_head(served: Served) -> None:
         await asyncio.gather(drip(raw, GET[:-1] * 2), raw.until_closed())
 
 
-async def test_a_connection_that_sends_nothing_is_cut_off() -> None:
+async def test_silent_connection_times_out() -> None:
     async with serving(settings=IMPATIENT) as served, served.connect() as raw:
         assert await raw.until_closed() == b""
 
 
-async def test_a_second_head_has_a_deadline_too() -> None:
+async def test_second_request_has_a_header_timeout_too() -> None:
     async with serving(settings=IMPATIENT) as served, served.connect() as raw:
         raw.send(GET)
         assert (await raw.answer()).status == 404
         await asyncio.gather(drip(raw, GET[:-1] * 2), raw.until_closed())
 
 
-async def test_an_idle_connection_outlives_the_head_deadline() -> None:
+async def test_idle_connection_outlives_the_header_timeout() -> None:
     async with serving(settings=IMPATIENT) as served, served.connect() as raw:
         raw.send(GET)
         await raw.answer()
@@ -76,7 +76,7 @@ async def test_an_idle_connection_outlives_the_head_deadline() -> None:
 
 
 @pytest.mark.parametrize("sent", [b"", b"x" * 10])
-async def test_a_body_that_does_not_come_is_408(sent: bytes) -> None:
+async def test_missing_body_is_408(sent: bytes) -> None:
     async with serving(settings=IMPATIENT) as served, served.connect() as raw:
         raw.send(PUT + b"Content-Length: 1000000\r\n\r\n" + sent)
         answer = await raw.answer()
@@ -86,7 +86,7 @@ async def test_a_body_that_does_not_come_is_408(sent: bytes) -> None:
         assert await raw.until_closed() == b""
 
 
-async def test_a_body_that_drips_is_408() -> None:
+async def test_slow_body_is_408() -> None:
     async with serving(settings=IMPATIENT) as served, served.connect() as raw:
         raw.send(PUT + b"Content-Length: 1000000\r\n\r\n")
         dripping = asyncio.create_task(drip(raw, b"x" * 1000))
@@ -169,7 +169,7 @@ MALFORMED_HEADS = {
 
 
 @pytest.mark.parametrize("head", MALFORMED_HEADS.values(), ids=MALFORMED_HEADS.keys())
-async def test_malformed_heads_are_4xx_or_closed(
+async def test_malformed_headers_are_4xx_or_closed(
     served: Served, head: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with served.connect() as raw:
@@ -177,13 +177,13 @@ async def test_malformed_heads_are_4xx_or_closed(
         try:
             answer = await raw.answer()
         except (asyncio.IncompleteReadError, ConnectionResetError):
-            pass  # closed without a word
+            pass  # closed without a response
         else:
             assert 400 <= answer.status < 500
             assert answer.code()
     assert not served.driver.commands
     assert not served.driver.reads
-    assert not caplog.records  # or anybody could fill the log
+    assert not caplog.records  # otherwise any client could flood the log
     assert (await served.ask("GET", "/livez")).status == 200
 
 
@@ -196,7 +196,7 @@ async def test_malformed_heads_are_4xx_or_closed(
     ],
 )
 @pytest.mark.parametrize("size", [1, 100])
-async def test_what_is_too_long_in_a_head_is_named_with_its_limit(
+async def test_oversized_header_error_names_the_limit(
     served: Served, head: str, status: int, cause: str, size: int
 ) -> None:
     """Also while the client is still sending."""
@@ -211,12 +211,12 @@ async def test_what_is_too_long_in_a_head_is_named_with_its_limit(
 
 
 @pytest.mark.parametrize("header", ["/v1/kv/a", "Bearer x"])
-async def test_a_long_header_is_not_taken_for_the_target(served: Served, header: str) -> None:
+async def test_long_header_is_not_mistaken_for_the_target(served: Served, header: str) -> None:
     answer = await served.ask("GET", "/v1/kv/a", headers={"X": header + "a" * 9000})
     assert (answer.status, answer.code()) == (431, "head_too_large")
 
 
-async def test_a_head_up_to_the_limits_is_served(served: Served) -> None:
+async def test_headers_at_the_limits_are_served(served: Served) -> None:
     target = "/v1/kv/a?" + "&" * (8190 - len("/v1/kv/a?"))
     assert (await served.ask("GET", target)).code() == "bad_parameter"
     assert (await served.ask("GET", target + "&")).status == 414
@@ -270,18 +270,18 @@ async def test_endless_tiny_chunks_end_at_the_body_deadline() -> None:
         dripping.cancel()
 
 
-async def test_pipelined_requests_are_answered_in_order_and_capped(both_ways: str) -> None:
+async def test_pipelined_requests_are_bounded_and_served_in_order(both_ways: str) -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with serving(driver) as served, served.connect() as raw:
         raw.send(GET * 10_000)
         await until(lambda: driver.waiting)
         if both_ways == "fast":
-            # Those at work, and what waits behind them unread, are bounded.
+            # Both the running requests and the unread input are bounded.
             await until(lambda: buffered_bytes(served) > READ_BUFFER_BYTES)
             assert len(driver.reads) == PIPELINED_MAX
             assert buffered_bytes(served) <= READ_BUFFER_BYTES + RECEIVED_BYTES_MAX
         else:
-            # One is at work, and what waits behind it is bounded.
+            # One request is running, and the queue behind it is bounded.
             assert len(driver.reads) == 1
             assert max(len(each._messages) for each in served.server.connections) <= 32
         assert driver.gate is not None
@@ -291,13 +291,13 @@ async def test_pipelined_requests_are_answered_in_order_and_capped(both_ways: st
 
 
 def buffered_bytes(served: Served) -> int:
-    """What the only connection on the short way has received and not begun."""
+    """Return the unprocessed input of the only fast-path connection."""
     assert served.server._fast is not None
     (connection,) = served.server._fast.connections
     return len(connection._buffer)
 
 
-async def test_a_client_that_never_reads_is_paused_and_then_cut_off() -> None:
+async def test_client_that_never_reads_is_paused_and_then_disconnected() -> None:
     settings = ApiSettings("n1", unread_seconds_max=0.2)
     async with serving(settings=settings) as served:
         await served.ask("PUT", "/v1/kv/a", body=b"x" * (1 << 20))
@@ -305,7 +305,7 @@ async def test_a_client_that_never_reads_is_paused_and_then_cut_off() -> None:
             raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
             raw.send(GET * 100)
             await until(lambda: served.server.in_flight)
-            # 100 MiB are asked for; what was read of the store is what the sockets hold.
+            # 100 MiB were requested, but only what fits in the sockets was read from the store.
             await until(lambda: served.server.in_flight == 0)
             assert len(served.driver.reads) < 50
 
@@ -322,12 +322,12 @@ async def test_deep_json_is_400(served: Served) -> None:
         assert (answer.status, answer.code()) == (400, "bad_body")
 
 
-async def test_a_json_body_has_a_limit_of_its_own(served: Served) -> None:
+async def test_json_body_has_its_own_limit(served: Served) -> None:
     answer = await served.ask("POST", "/v1/cluster/bootstrap", body=b" " * 100_000)
     assert answer.status == 413
 
 
-async def test_a_hostile_name_is_shown_escaped(served: Served) -> None:
+async def test_hostile_name_is_escaped(served: Served) -> None:
     answer = await served.ask("GET", "/v1/kv/a?%0D%0AX-Evil:%20y=1")
     assert (answer.status, answer.code()) == (400, "bad_parameter")
     assert "X-Evil" not in answer.headers
@@ -348,7 +348,7 @@ async def test_a_bug_is_a_500_whose_outcome_is_unknown(
     monkeypatch.setattr(keys, "end_write", fail)
     monkeypatch.setattr(exchange, "end_write", fail)
     monkeypatch.setattr(exchange.PlainPut, "respond", fail)
-    monkeypatch.setattr(exchange, "Written", type(None))  # what has a template, too
+    monkeypatch.setattr(exchange, "Written", type(None))  # also breaks the templated path
     answer = await served.ask("PUT", "/v1/kv/a", body=b"v")
     assert (answer.status, answer.code()) == (500, "internal")
     assert answer.json()["outcome"] == "unknown"

@@ -1,6 +1,6 @@
-"""Bad input in keys, values, ranges, revisions and transactions.
+"""Unusual keys, values, ranges, revisions and transactions.
 
-Each is stored byte-exact or refused by name, and nothing is changed by what is refused.
+Each is either stored byte for byte, or rejected with a specific error and no effect.
 """
 
 import base64
@@ -18,7 +18,9 @@ BYTES = (b"\xff\xfe", b"\xed\xa0\x80", b"a\x00b", b"\r\nX-Evil: y", b"\xc0\xaf",
 
 
 @pytest.mark.parametrize("data", BYTES)
-async def test_any_bytes_are_kept_and_never_in_a_header(served: Served, data: bytes) -> None:
+async def test_any_bytes_are_stored_and_never_echoed_in_a_header(
+    served: Served, data: bytes
+) -> None:
     key = "/v1/kv/" + quote_from_bytes(data, safe="")
     put = await served.ask("PUT", key, body=data)
     assert put.status == 201
@@ -60,7 +62,7 @@ async def test_any_bytes_are_kept_and_never_in_a_header(served: Served, data: by
         ("/v1/k/YR", 400),
     ],
 )
-async def test_a_key_is_its_bytes_or_none(served: Served, target: str, status: int) -> None:
+async def test_key_is_stored_exactly_or_rejected(served: Served, target: str, status: int) -> None:
     answer = await served.ask("PUT", target, body=b"v")
     assert answer.status == status
     if status == 400:
@@ -68,7 +70,7 @@ async def test_a_key_is_its_bytes_or_none(served: Served, target: str, status: i
     assert len(served.driver.items) == (status == 201)
 
 
-async def test_two_spellings_of_a_key_are_one(served: Served) -> None:
+async def test_two_encodings_name_the_same_key(served: Served) -> None:
     for target in ("/v1/kv/..", "/v1/kv/%2e%2e", "/v1/kv/%2E.", "/v1/k/Li4", "/v1/k/Li4="):
         await served.ask("PUT", target, body=b"v")
     assert list(served.driver.items) == [b".."]
@@ -88,7 +90,7 @@ async def test_keys_are_compared_as_bytes(served: Served) -> None:
 
 
 @pytest.mark.parametrize("value", [b"", bytes(4096), bytes(1 << 20), b"\xff" * 512, b"0" * 512])
-async def test_values_come_back(served: Served, value: bytes) -> None:
+async def test_values_round_trip(served: Served, value: bytes) -> None:
     await served.ask("PUT", "/v1/kv/a", body=value)
     assert (await served.ask("GET", "/v1/kv/a")).body == value
 
@@ -102,7 +104,7 @@ async def test_values_come_back(served: Served, value: bytes) -> None:
         "limit=1&limit=2",
     ],
 )  # fmt: skip
-async def test_a_range_that_is_none_is_400(served: Served, query: str) -> None:
+async def test_invalid_range_is_400(served: Served, query: str) -> None:
     answer = await served.ask("GET", "/v1/kv?" + query)
     assert (answer.status, answer.code()) == (400, "bad_parameter")
     assert query.partition("=")[0] in answer.json()["detail"]
@@ -121,9 +123,7 @@ async def test_a_range_that_is_none_is_400(served: Served, query: str) -> None:
         ("101", 410, "compacted"),
     ],
 )
-async def test_a_revision_that_cannot_be_read(
-    served: Served, revision: str, status: int, code: str
-) -> None:
+async def test_unreadable_revision(served: Served, revision: str, status: int, code: str) -> None:
     for value in (b"1", b"2", b"3"):
         await served.ask("PUT", "/v1/kv/a", body=value)
     served.driver.apply(encode_command(Compact(102)))
@@ -134,7 +134,7 @@ async def test_a_revision_that_cannot_be_read(
             assert answer.json()["oldest_revision"] == 102
 
 
-async def test_one_key_twice_and_a_compare_of_no_key(served: Served) -> None:
+async def test_repeated_key_and_comparison_with_a_missing_key(served: Served) -> None:
     txn = {
         "compare": [
             {"key": "none", "target": "value", "op": "!=", "value": ""},
@@ -155,8 +155,8 @@ async def test_one_key_twice_and_a_compare_of_no_key(served: Served) -> None:
     assert answer.json() == {"succeeded": False, "revision": 101, "results": []}
 
 
-async def test_a_key_is_for_one_request(served: Served) -> None:
-    """On a real store: the first outcome of a compare-and-set is the one that is told again."""
+async def test_idempotency_key_belongs_to_one_request(served: Served) -> None:
+    """On a real store, a retried compare-and-set replays its first outcome."""
     headers = {"Idempotency-Key": "k", "If-None-Match": "*"}
     first = await served.ask("PUT", "/v1/kv/a", body=b"v", headers=headers)
     again = await served.ask("PUT", "/v1/kv/a", body=b"v", headers=headers)

@@ -1,4 +1,4 @@
-"""Entity tags and conditions, also as proxies change them."""
+"""Entity tags and conditions, including tags that proxies rewrite."""
 
 import pytest
 from hypothesis import given
@@ -22,7 +22,7 @@ from raftkv.server.http.conditions import EntityTags, etag, parse_tags, write_co
         ([',, "7" ,,'], Condition(revisions=(7,))),
         (['W/"7"'], Condition(revisions=())),  # weak tags never match
         (['W/"7", "8"'], Condition(revisions=(8,))),
-        # A proxy compressed the answer that the tag came with.
+        # A proxy compressed the response that carried the tag.
         (['"7-gzip"', '"8-br", "9--gzip", "10-j-gzip"'], Condition(revisions=(7, 8, 9, 10))),
         (['W/"7-gzip"', '"8-xyz", "9gzip", "-gzip"'], Condition(revisions=())),
         # Well-formed tags that no key can have match nothing.
@@ -61,7 +61,7 @@ def test_if_match_compares_strongly_and_if_none_match_weakly() -> None:
 
 
 @given(st.lists(st.integers(1, 2**63 - 1), min_size=1, max_size=5), st.booleans())
-def test_our_own_tags_come_back(revisions: list[int], as_json: bool) -> None:
+def test_own_tags_round_trip(revisions: list[int], as_json: bool) -> None:
     line = ", ".join(etag(revision, as_json=as_json) for revision in revisions)
     expected = Condition(revisions=tuple(sorted(set(revisions))))
     assert write_condition([line], []) == expected

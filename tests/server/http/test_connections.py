@@ -1,4 +1,4 @@
-"""Who is let in when a listener has as many connections as it takes."""
+"""Admission control at a listener's connection limit."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -28,7 +28,7 @@ def _idle_soon(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def full(driver: FakeDriver | None = None) -> AsyncIterator[tuple[Served, Raw, Raw]]:
-    """A listener for two, and both of them, who were answered: the second one first."""
+    """A listener with a limit of two, and two clients. The second was served first."""
     async with (
         serving(driver, settings=ApiSettings("n1", connections_max=2)) as served,
         served.connect() as second,
@@ -51,7 +51,7 @@ def counted(served: Served, name: str) -> float:
 
 
 @pytest.mark.parametrize("request_of_first", [GET, STATUS])
-async def test_a_newcomer_gets_the_place_of_who_was_idle_for_longest(
+async def test_new_client_evicts_the_longest_idle_one(
     request_of_first: bytes,
 ) -> None:
     async with full() as (served, first, second):
@@ -65,7 +65,7 @@ async def test_a_newcomer_gets_the_place_of_who_was_idle_for_longest(
         assert counted(served, "http_connections_refused") == 0
 
 
-async def test_who_connects_and_asks_nothing_is_in_nobodys_way() -> None:
+async def test_silent_client_does_not_block_others() -> None:
     async with full() as (served, _, _):
         for _ in range(5):
             await asyncio.sleep(0.08)
@@ -74,7 +74,7 @@ async def test_who_connects_and_asks_nothing_is_in_nobodys_way() -> None:
                 assert (await served.ask("GET", "/v1/kv/a")).status == 404
 
 
-async def test_who_never_asked_goes_before_who_did() -> None:
+async def test_clients_without_a_request_are_evicted_first() -> None:
     settings = ApiSettings("n1", connections_max=3)
     async with serving(settings=settings) as served, served.connect() as heard:
         assert await ask(heard) == 404
@@ -90,7 +90,7 @@ async def test_who_never_asked_goes_before_who_did() -> None:
                 assert await ask(status, STATUS) == 200
 
 
-async def test_when_all_are_busy_clients_are_told_so_and_probes_and_administrators_are_served(
+async def test_at_the_limit_clients_get_429_and_probes_and_admins_are_served(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     driver = FakeDriver()
@@ -118,7 +118,7 @@ async def test_when_all_are_busy_clients_are_told_so_and_probes_and_administrato
     assert len(told) == 1
 
 
-async def test_places_for_those_who_find_none_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_guest_connections_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "GUESTS_MAX", 1)
     driver = FakeDriver()
     async with full(driver) as (served, first, second):
@@ -127,13 +127,13 @@ async def test_places_for_those_who_find_none_are_bounded(monkeypatch: pytest.Mo
         second.send(GET)
         await until(lambda: driver.waiting == 2)
         async with served.connect() as silent:
-            # The only place for guests is free as soon as who has it was silent for a moment.
+            # The only guest slot is freed once its client has been silent briefly.
             assert (await served.ask("GET", "/livez")).status == 200
             assert await silent.until_closed() == b""
 
 
-async def test_who_is_closing_is_no_longer_idle() -> None:
-    """A client that is slow to take the end of its connection makes room for one, not for many."""
+async def test_closing_connection_is_not_idle() -> None:
+    """A client that is slow to close frees one slot, not many."""
     async with full() as (served, _, _):
         await asyncio.sleep(0.08)
         for each in served.server.each_connection():

@@ -38,7 +38,7 @@ def asked(method: str = "PUT", target: str = "/v1/kv/a", **headers: str) -> Requ
     return Request(method, target, lines, no_body)
 
 
-def test_a_fingerprint_tells_requests_apart() -> None:
+def test_fingerprints_distinguish_requests() -> None:
     requests = [
         (asked(), b""),
         (asked(), b"x"),
@@ -55,10 +55,10 @@ def test_a_fingerprint_tells_requests_apart() -> None:
     assert len(set(prints)) == len(prints)
 
 
-def test_a_fingerprint_is_of_what_the_request_means() -> None:
+def test_fingerprint_ignores_irrelevant_headers() -> None:
     plain = fingerprint(asked(), b"x")
     assert plain == fingerprint(asked(User_Agent="other", X_RaftKV_Cluster="c1"), b"x")
-    # Kept for as long as the records are: it must not change between versions.
+    # Fingerprints are stored with the records, so they must not change between versions.
     assert plain.hex() == "1ce58e1db982faf129ca8e09c3d2b131"
 
 
@@ -82,7 +82,7 @@ def test_a_fence_is_split_at_its_last_colon(text: str, fence: tuple[bytes, int])
     ["", ":7", "a", "a:", "a:0", "a:-1", "a:7 ", "a:7x", "a:07", "%:7", "%2:7", "a b:7", "\xe9:7",
      "a:9223372036854775808", "a:" + "9" * 5000, "a" * 512 + ":7"],
 )  # fmt: skip
-def test_a_fence_that_is_none_is_400(text: str) -> None:
+def test_invalid_fence_is_400(text: str) -> None:
     with pytest.raises(Refused) as caught:
         parse_guards(CIMultiDict({"X-RaftKV-Fence": text}))
     assert caught.value.problem.kind.code == "bad_header"
@@ -98,7 +98,7 @@ def test_an_idempotency_key_is_visible_ascii(text: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["Idempotency-Key", "X-RaftKV-Fence"])
-def test_a_guard_is_given_once(name: str) -> None:
+def test_repeated_guard_is_rejected(name: str) -> None:
     with pytest.raises(Refused):
         parse_guards(CIMultiDict([(name, "a:1"), (name, "a:1")]))
 
@@ -118,7 +118,9 @@ LEASE = "/v1/leases/00000000000000ff"
         ("DELETE", LEASE, b"", RevokeLease),
     ],
 )
-async def test_every_write_takes_guards(method: str, target: str, body: bytes, kind: type) -> None:
+async def test_every_write_accepts_guards(
+    method: str, target: str, body: bytes, kind: type
+) -> None:
     driver = FakeDriver(outcomes=[LockLost(100)])
     async with serving(driver) as served:
         answer = await served.ask(method, target, body=body, headers=GUARDS)
@@ -148,7 +150,7 @@ async def test_every_write_takes_guards(method: str, target: str, body: bytes, k
     ],
 )
 @pytest.mark.parametrize("name", GUARDS)
-async def test_a_call_that_is_no_write_refuses_guards(
+async def test_non_writes_reject_guards(
     served: Served, method: str, target: str, name: str
 ) -> None:
     answer = await served.ask(method, target, body=b"", headers={name: "l:7"})
@@ -157,7 +159,7 @@ async def test_a_call_that_is_no_write_refuses_guards(
     assert not served.driver.drains
 
 
-async def test_a_fence_on_a_call_of_locks_is_400(served: Served) -> None:
+async def test_fence_on_a_lock_call_is_400(served: Served) -> None:
     for method, target in (
         ("POST", "/v1/locks/a"),
         ("POST", "/v1/locks/a/keepalive?token=7"),
@@ -167,7 +169,7 @@ async def test_a_fence_on_a_call_of_locks_is_400(served: Served) -> None:
         assert (answer.status, answer.code()) == (400, "bad_header")
 
 
-async def test_a_retry_gets_the_first_answer_and_is_told_so(served: Served) -> None:
+async def test_retry_gets_the_first_response_marked_as_replayed(served: Served) -> None:
     keyed = {"Idempotency-Key": "k"}
     served.driver.outcomes = [
         Replayed(109, Written(101, 1)),
@@ -187,7 +189,7 @@ async def test_a_retry_gets_the_first_answer_and_is_told_so(served: Served) -> N
     assert "Idempotency-Replayed" not in first.headers
 
 
-async def test_a_replay_leaves_values_out(served: Served) -> None:
+async def test_replay_omits_values(served: Served) -> None:
     written = Returned(Written(102, 2), None)
     served.driver.outcomes = [
         Returned(Written(102, 2), Item(b"a", b"v", 101, 101, 1)),

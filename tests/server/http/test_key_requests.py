@@ -1,4 +1,4 @@
-"""What a request for a key means."""
+"""Parsing of requests for a single key."""
 
 import pytest
 from multidict import CIMultiDict

@@ -55,7 +55,7 @@ async def test_a_value_as_of_a_revision(served: Served) -> None:
     assert "the store is at 103" in future.json()["detail"]
 
 
-async def test_a_write_returns_what_was_there_before(served: Served) -> None:
+async def test_write_returns_the_previous_item(served: Served) -> None:
     created = await served.ask("PUT", "/v1/kv/a?prev=true", body=b"\xff")
     assert (created.status, created.json()["prev"]) == (201, None)
     replaced = await served.ask("POST", "/v1/kv/a?op=append&prev=true", body=b"x")
@@ -158,7 +158,7 @@ async def test_read_parameters_reach_the_node(served: Served) -> None:
     assert served.driver.timeouts == [2.0]
 
 
-async def test_all_256_bytes_are_keys_of_their_own(served: Served) -> None:
+async def test_all_256_bytes_are_distinct_keys(served: Served) -> None:
     for byte in range(256):
         key = bytes((byte,))
         target = "/v1/kv/" + quote_from_bytes(key, safe="")
@@ -231,7 +231,7 @@ async def test_chunked_bodies(served: Served) -> None:
     assert served.driver.items[b"a"].value == b"abcde"
 
 
-async def test_expect_100_continue_is_answered_before_the_body(served: Served) -> None:
+async def test_expect_100_continue_gets_an_interim_response(served: Served) -> None:
     async with served.connect() as raw:
         raw.send(
             b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3\r\n"
@@ -244,7 +244,7 @@ async def test_expect_100_continue_is_answered_before_the_body(served: Served) -
         assert (await raw.answer()).body == b"abc"
 
 
-async def test_a_refused_expectation_spares_the_body(served: Served) -> None:
+async def test_rejected_expectation_skips_the_body(served: Served) -> None:
     async with served.connect() as raw:
         raw.send(
             b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99999999\r\n"
@@ -254,12 +254,12 @@ async def test_a_refused_expectation_spares_the_body(served: Served) -> None:
         assert (answer.status, answer.headers["Connection"]) == (413, "close")
 
 
-# What nginx, Apache, Jetty and Caddy make of the tag "101" when they compress the answer.
+# How nginx, Apache, Jetty and Caddy rewrite the tag "101" when they compress.
 CHANGED_TAGS = ('W/"101"', '"101-gzip"', '"101--gzip"', '"101-br"', 'W/"101-zstd"', '"7", W/"101"')
 
 
 @pytest.mark.parametrize("tag", CHANGED_TAGS)
-async def test_a_tag_that_a_proxy_changed_is_known_to_reads(served: Served, tag: str) -> None:
+async def test_reads_recognize_tags_rewritten_by_proxies(served: Served, tag: str) -> None:
     await served.ask("PUT", "/v1/kv/a", body=b"one")
     headers = {"If-None-Match": tag}
     for method, target in (
@@ -292,7 +292,7 @@ async def test_a_tag_that_a_proxy_changed_is_known_to_reads(served: Served, tag:
         ("DELETE", "", None),
     ],
 )
-async def test_a_weak_tag_never_fits_if_match_and_the_412_says_so(
+async def test_weak_tag_in_if_match_gets_an_explanatory_412(
     served: Served, method: str, query: str, body: bytes | None
 ) -> None:
     await served.ask("PUT", "/v1/kv/a", body=b"1")
@@ -309,7 +309,7 @@ async def test_a_weak_tag_never_fits_if_match_and_the_412_says_so(
     assert (await served.ask(method, target, body=body, headers=strong)).status == 200
 
 
-async def test_the_412_of_a_retry_says_the_same(served: Served) -> None:
+async def test_replayed_412_has_the_same_detail(served: Served) -> None:
     await served.ask("PUT", "/v1/kv/a", body=b"1")
     headers = {"If-Match": 'W/"101"', "Idempotency-Key": "once"}
     first, again = [

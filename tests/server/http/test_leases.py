@@ -41,7 +41,7 @@ async def test_grant(served: Served) -> None:
 
 
 @pytest.mark.parametrize("ttl", ["90s", "1m30s", "1.5m", "0.025h", "90000ms", "90", 90, 90.0])
-async def test_a_ttl_may_be_written_in_many_ways(served: Served, ttl: str | float) -> None:
+async def test_ttl_formats(served: Served, ttl: str | float) -> None:
     await served.ask("POST", "/v1/leases", body=json.dumps({"ttl": ttl}).encode())
     await served.ask("PUT", f"/v1/kv/a?ttl={ttl}", body=b"v")
     grant, put = served.driver.commands
@@ -53,7 +53,7 @@ async def test_a_ttl_may_be_written_in_many_ways(served: Served, ttl: str | floa
     ["0s", "0ms", "-1s", "nan", "NaN", "inf", "1e18s", "1000000000000000000s", "", "s",
      "30 s", "1s1", "999999h", "0.4ms", "३s", 0, -1, 1e18, None, True],
 )  # fmt: skip
-async def test_a_ttl_that_is_none_is_400(served: Served, ttl: object) -> None:
+async def test_invalid_ttl_is_400(served: Served, ttl: object) -> None:
     answer = await served.ask("POST", "/v1/leases", body=json.dumps({"ttl": ttl}).encode())
     assert (answer.status, answer.code()) == (400, "bad_body")
     assert "ttl" in answer.json()["detail"]
@@ -73,7 +73,7 @@ async def test_keepalive_and_revoke(served: Served) -> None:
     assert served.driver.commands == [KeepLeaseAlive(255), RevokeLease(255)]
 
 
-async def test_a_lease_that_is_no_more_is_404(served: Served) -> None:
+async def test_missing_lease_is_404(served: Served) -> None:
     served.driver.outcomes = [LeaseNotFound(300)] * 3
     served.driver.finds[GetLease] = LeaseFound(None, 300)
     for method, target in (
@@ -90,7 +90,7 @@ async def test_a_lease_that_is_no_more_is_404(served: Served) -> None:
 @pytest.mark.parametrize(
     "lease", ["", "7", "00000000000000FF", "00000000000000ff0", "%30" * 16, ".."]
 )
-async def test_an_id_that_is_none_is_400(served: Served, lease: str) -> None:
+async def test_invalid_id_is_400(served: Served, lease: str) -> None:
     for method, end in (("GET", ""), ("DELETE", ""), ("POST", "/keepalive")):
         answer = await served.ask(method, f"/v1/leases/{lease}{end}", body=b"")
         assert (answer.status, answer.code()) == (400, "bad_id")
@@ -163,7 +163,7 @@ async def test_a_full_lease_is_409(served: Served) -> None:
     assert (answer.status, answer.code()) == (409, "lease_full")
 
 
-async def test_a_lease_that_got_a_foreign_key_meanwhile_is_403(served: Served) -> None:
+async def test_lease_that_gained_a_forbidden_key_is_403(served: Served) -> None:
     served.driver.outcomes = [LeaseForbidden(300)]
     answer = await served.ask("DELETE", ONE)
     assert (answer.status, answer.code()) == (403, "forbidden")
@@ -188,7 +188,7 @@ async def test_failures_and_redirects(served: Served) -> None:
 
 
 async def test_no_lease_has_the_id_zero(served: Served) -> None:
-    """A key that was to vanish with its lease must not stay for ever."""
+    """A key that should expire with its lease must not become permanent."""
     zero = "0" * 16
     answer = await served.ask("PUT", f"/v1/kv/a?lease={zero}", body=b"v")
     assert (answer.status, answer.code()) == (404, "lease_not_found")

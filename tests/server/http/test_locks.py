@@ -40,7 +40,7 @@ async def test_acquire(served: Served) -> None:
     assert served.driver.timeouts == [2.0]
 
 
-async def test_an_owner_is_made_up_once_for_each_request(served: Served) -> None:
+async def test_default_owner_is_random_for_each_request(served: Served) -> None:
     served.driver.outcomes = [HELD, HELD]
     first = await served.ask("POST", "/v1/locks/a", body=ask())
     second = await served.ask("POST", "/v1/locks/a", body=ask())
@@ -50,7 +50,7 @@ async def test_an_owner_is_made_up_once_for_each_request(served: Served) -> None
     assert served.driver.lock_waits == [(b"a", 0.0)] * 2
 
 
-async def test_a_retry_under_a_key_is_the_same_owner(served: Served) -> None:
+async def test_idempotent_retry_has_the_same_owner(served: Served) -> None:
     served.driver.outcomes = [HELD, Replayed(301, HELD), HELD]
     for key in ("k", "k", "other"):
         await served.ask("POST", "/v1/locks/a", body=ask(), headers={"Idempotency-Key": key})
@@ -75,10 +75,10 @@ async def test_a_lock_that_another_holds_is_409(served: Served, outcome: Any) ->
 @pytest.mark.parametrize(
     ("wait", "wait_ms"), [(None, 0), ("0s", 0), ("1ms", 1001), ("10m", 601_000)]
 )
-async def test_a_place_in_the_queue_outlives_the_wait(
+async def test_queue_entry_outlasts_the_wait(
     served: Served, wait: str | None, wait_ms: int
 ) -> None:
-    """Log time may be behind when it is taken, and is not when it would end."""
+    """Log time may lag when the entry is queued, and catch up before it expires."""
     served.driver.outcomes = [HELD]
     await served.ask("POST", "/v1/locks/a", body=ask(owner="me", wait=wait))
     assert served.driver.commands == [AcquireLock(b"a", b"me", 30_000, wait_ms, 1000)]
@@ -86,7 +86,7 @@ async def test_a_place_in_the_queue_outlives_the_wait(
     assert round(seconds * 1000) == max(0, wait_ms - 1000)
 
 
-async def test_who_waits_at_a_node_that_drains_is_sent_elsewhere(
+async def test_waiter_on_a_draining_node_is_sent_elsewhere(
     served: Served,
 ) -> None:
     served.driver.outcomes = [LockQueued(300, 299), LockBusy(300, b"other")]
@@ -119,7 +119,7 @@ async def test_a_wrong_token_is_412(served: Served) -> None:
 
 @pytest.mark.parametrize("query", ["", "token=", "token=0", "token=-1", "token=x", "token=ff",
                                    "token=9223372036854775808", "token=1&token=1"])  # fmt: skip
-async def test_a_token_that_is_none_is_400(served: Served, query: str) -> None:
+async def test_invalid_token_is_400(served: Served, query: str) -> None:
     for method, target in (("POST", "/v1/locks/a/keepalive"), ("DELETE", "/v1/locks/a")):
         answer = await served.ask(method, f"{target}?{query}", body=b"")
         assert (answer.status, answer.code()) == (400, "bad_parameter")
@@ -145,13 +145,13 @@ async def test_a_token_that_is_none_is_400(served: Served, query: str) -> None:
         b'{"ttl":"30s","ttl":"30s"}',
     ],
 )
-async def test_a_body_that_is_not_understood_is_400(served: Served, body: bytes) -> None:
+async def test_invalid_body_is_400(served: Served, body: bytes) -> None:
     answer = await served.ask("POST", "/v1/locks/a", body=body)
     assert (answer.status, answer.code()) == (400, "bad_body")
     assert not served.driver.commands
 
 
-async def test_no_wait_can_be_said(served: Served) -> None:
+async def test_wait_may_be_zero(served: Served) -> None:
     served.driver.outcomes = [HELD]
     assert (await served.ask("POST", "/v1/locks/a", body=ask(wait="0s"))).status == 200
     assert served.driver.lock_waits == [(b"a", 0.0)]
@@ -164,7 +164,7 @@ async def test_a_bare_number_is_seconds(served: Served) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "n" * 512, "%"])
-async def test_a_name_that_is_none_is_400(served: Served, name: str) -> None:
+async def test_invalid_name_is_400(served: Served, name: str) -> None:
     for method, target in (("POST", f"/v1/locks/{name}"), ("GET", f"/v1/locks/{name}")):
         answer = await served.ask(method, target, body=ask())
         assert (answer.status, answer.code()) == (400, "bad_key")

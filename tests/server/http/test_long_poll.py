@@ -1,4 +1,4 @@
-"""`GET /v1/kv/{key}?after=&wait=`: the answer comes when the key changes, or when time is over."""
+"""Long polls: `GET /v1/kv/{key}?after=&wait=`."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -35,7 +35,7 @@ def hub(served: Served) -> Watches:
 async def asking(
     served: Served, query: str, headers: dict[str, str] | None = None
 ) -> AsyncIterator[asyncio.Task[Answer]]:
-    """A long poll that waits: it has looked at the key and found nothing new."""
+    """Start a long poll, and return once it is waiting for a change."""
     target = f"/v1/kv/a?{query}"
     asked = asyncio.ensure_future(served.ask("GET", target, headers=headers or {}))
     before = len(served.driver.reads)
@@ -46,7 +46,7 @@ async def asking(
     await asked
 
 
-async def test_what_changed_already_is_answered_at_once(served: Served) -> None:
+async def test_earlier_change_is_returned_immediately(served: Served) -> None:
     change(served, Put(b"a", b"1"), Put(b"b", b""), Put(b"a", b"2"))
     for after in (0, 101, 102):
         answer = await served.ask("GET", f"/v1/kv/a?after={after}&wait=30s")
@@ -58,7 +58,7 @@ async def test_what_changed_already_is_answered_at_once(served: Served) -> None:
     assert answer.json()["mod_revision"] == 103
 
 
-async def test_the_answer_comes_when_the_key_changes(served: Served) -> None:
+async def test_responds_when_the_key_changes(served: Served) -> None:
     change(served, Put(b"a", b"1"))
     async with asking(served, "after=101&wait=30s") as asked:
         change(served, Put(b"b", b"other"), Put(b"a/1", b"other"))
@@ -69,7 +69,7 @@ async def test_the_answer_comes_when_the_key_changes(served: Served) -> None:
     assert (answer.status, answer.body) == (200, b"2")
     assert answer.headers["X-RaftKV-Revision"] == "104"
     assert answer.headers["X-RaftKV-Consistency"] == "linearizable"
-    # The first look asks the cluster, the next one this node, which knows it all.
+    # The first read is linearizable, and the second is local.
     assert [how for _, how, *_ in served.driver.reads if how is Consistency.LINEARIZABLE] != []
     await until(lambda: hub(served).count == 0)
 
@@ -90,7 +90,7 @@ async def test_a_key_that_is_created_or_removed_has_changed(served: Served) -> N
     assert answer.status == 204
 
 
-async def test_when_nothing_changes_the_answer_is_204_at_the_deadline(served: Served) -> None:
+async def test_responds_204_on_timeout(served: Served) -> None:
     change(served, Put(b"a", b"1"))
     answer = await served.ask("GET", "/v1/kv/a?after=101&wait=30ms")
     assert (answer.status, answer.body) == (204, b"")
@@ -107,7 +107,7 @@ async def test_a_tag_may_be_given_instead_of_a_revision(served: Served) -> None:
     async with asking(served, "wait=30s", headers) as asked:
         change(served, Put(b"a", b"1"))
     assert (asked.result().status, asked.result().headers["ETag"]) == (200, '"102"')
-    # "*": whatever it is, until it is gone.
+    # "*" matches any value, so this waits for the deletion.
     async with asking(served, "wait=30s", {"If-None-Match": "*"}) as asked:
         change(served, Put(b"a", b"2"))
         await asyncio.sleep(0.02)
@@ -130,7 +130,7 @@ async def test_a_tag_may_be_given_instead_of_a_revision(served: Served) -> None:
         ("after=101&wait=3s", {}, "future_revision"),
     ],
 )
-async def test_what_cannot_be_waited_for_is_refused(
+async def test_invalid_long_polls_are_rejected(
     served: Served, query: str, headers: dict[str, str], code: str
 ) -> None:
     answer = await served.ask("GET", f"/v1/kv/a?{query}", headers=headers)
@@ -138,8 +138,8 @@ async def test_what_cannot_be_waited_for_is_refused(
     await until(lambda: hub(served).count == 0)
 
 
-async def test_a_key_whose_end_is_forgotten_may_have_changed(served: Served) -> None:
-    """It cannot be told any more, so the client hears what there is now."""
+async def test_compacted_deletion_counts_as_a_change(served: Served) -> None:
+    """The history is gone, so the client gets the current state."""
     change(served, Put(b"a", b"1"), Delete(b"a"), Put(b"b", b""), Compact(103), Sweep(100))
     answer = await served.ask("GET", "/v1/kv/a?after=101&wait=30s")
     assert (answer.status, answer.headers["X-RaftKV-Revision"]) == (404, "103")
@@ -159,7 +159,7 @@ async def test_failures_and_the_limit_of_watches() -> None:
         assert (answer.status, answer.code()) == (503, "no_leader")
 
 
-async def test_a_drain_ends_long_polls_so_that_they_can_go_on_elsewhere(served: Served) -> None:
+async def test_drain_ends_long_polls(served: Served) -> None:
     async with asking(served, "after=100&wait=30s") as asked:
         served.driver.change(state=State.DRAINING)
     assert asked.result().status == 204
@@ -169,15 +169,15 @@ async def test_a_drain_ends_long_polls_so_that_they_can_go_on_elsewhere(served: 
     assert (await served.ask("GET", "/v1/kv/a?after=100&wait=30s")).status == 204
 
 
-async def test_a_client_that_goes_away_is_forgotten(served: Served) -> None:
+async def test_disconnected_client_is_removed(served: Served) -> None:
     async with served.connect() as raw:
         raw.send(b"GET /v1/kv/a?after=100&wait=30s HTTP/1.1\r\nHost: localhost\r\n\r\n")
         await until(lambda: served.driver.reads and hub(served).count == 1)
     await until(lambda: hub(served).count == 0)
 
 
-async def test_no_change_is_missed_between_looking_and_waiting(served: Served) -> None:
-    """A counter that many write and one follows by long polls: every value or a later one."""
+async def test_no_change_is_missed_between_reading_and_waiting(served: Served) -> None:
+    """One client follows a counter that many increment, and never sees it go back."""
     change(served, Put(b"a", b"0"))
     seen, after = 0, 101
 

@@ -1,4 +1,4 @@
-"""Founding, membership, leadership, snapshot and compaction over HTTP."""
+"""Bootstrap, membership, leadership, snapshots and compaction over HTTP."""
 
 import json
 
@@ -44,7 +44,7 @@ async def test_membership_changes(
     assert served.driver.changes == [(change, None), (change, 6)]
 
 
-async def test_a_change_takes_the_tag_of_the_cluster(served: Served) -> None:
+async def test_change_accepts_the_cluster_etag(served: Served) -> None:
     tag = (await served.ask("GET", "/v1/cluster")).headers["ETag"]
     assert tag == '"1"'
     await served.ask("DELETE", f"{MEMBERS}/{ID}", headers={"If-Match": tag})
@@ -62,7 +62,7 @@ async def test_a_condition_names_one_configuration(served: Served, tag: str) -> 
     assert not served.driver.changes
 
 
-async def test_a_tag_of_the_cluster_that_a_proxy_changed(served: Served) -> None:
+async def test_cluster_etag_rewritten_by_a_proxy(served: Served) -> None:
     await served.ask("DELETE", f"{MEMBERS}/{ID}", headers={"If-Match": '"6-gzip"'})
     assert served.driver.changes == [(RemoveMember(255), 6)]
     weak = await served.ask("DELETE", f"{MEMBERS}/{ID}", headers={"If-Match": 'W/"6"'})
@@ -77,7 +77,7 @@ async def test_another_configuration_is_412(served: Served) -> None:
 
 
 @pytest.mark.parametrize("reason", RefusalReason)
-async def test_a_refused_change_says_why(served: Served, reason: RefusalReason) -> None:
+async def test_refused_change_has_a_reason(served: Served, reason: RefusalReason) -> None:
     served.driver.failure = Failure(FailureCode.REFUSED, "a sentence", reason=reason)
     answer = await served.ask("DELETE", f"{MEMBERS}/{ID}")
     assert (answer.status, answer.code()) == (409, "change_refused")
@@ -113,7 +113,7 @@ async def test_ids_are_16_hex_digits(served: Served, member: str) -> None:
         ("/v1/maintenance/snapshot", b"{}"),
     ],
 )
-async def test_bodies_that_are_not_understood(served: Served, target: str, body: bytes) -> None:
+async def test_invalid_bodies(served: Served, target: str, body: bytes) -> None:
     answer = await served.ask("POST", target, body=body)
     assert (answer.status, answer.code()) == (400, "bad_body")
     assert not served.driver.changes
@@ -217,7 +217,7 @@ async def test_a_stale_read_states_its_age(served: Served) -> None:
     assert answer.headers["X-RaftKV-Age-Seconds"] == "unknown"
 
 
-async def test_a_bounded_read_says_what_it_was(served: Served) -> None:
+async def test_bounded_read_reports_its_consistency(served: Served) -> None:
     await served.ask("PUT", "/v1/kv/a", body=b"v")
     bounded = "/v1/kv/a?consistency=bounded&max_stale=1500ms"
     asked = await served.ask("GET", bounded)
@@ -232,14 +232,14 @@ async def test_a_bounded_read_says_what_it_was(served: Served) -> None:
     assert (listed.status, listed.headers["X-RaftKV-Consistency"]) == (200, "bounded")
 
 
-async def test_a_minimal_revision_that_is_not_reached_is_504_not_committed(served: Served) -> None:
+async def test_unreached_min_revision_is_504_not_committed(served: Served) -> None:
     served.driver.failure = Failure(FailureCode.DEADLINE, "the store is at 100")
     answer = await served.ask("GET", "/v1/kv/a?min_revision=999&timeout=1ms")
     assert (answer.status, answer.code()) == (504, "deadline")
     assert answer.json()["outcome"] == "not_committed"
 
 
-async def test_the_own_id_is_no_special_case(served: Served) -> None:
+async def test_own_id_is_not_a_special_case(served: Served) -> None:
     await served.ask("DELETE", f"{MEMBERS}/{NODE_ID:016x}")
     assert served.driver.changes == [(RemoveMember(NODE_ID), None)]
 

@@ -1,4 +1,4 @@
-"""`/openapi.json` is a valid document, and says of every call what the code says."""
+"""`/openapi.json` is valid, and matches the code for every call."""
 
 import json
 from typing import Any
@@ -18,19 +18,19 @@ KINDS = {kind for kind in vars(problems).values() if isinstance(kind, Kind)}
 DOCUMENT: dict[str, Any] = json.loads(document(ROUTES))
 
 
-def test_it_is_an_openapi_document() -> None:
+def test_document_is_valid_openapi() -> None:
     pytest.importorskip("openapi_spec_validator").validate(DOCUMENT)
     assert DOCUMENT["openapi"] == "3.1.0"
 
 
-async def test_it_is_served_to_everybody(served: Served) -> None:
+async def test_document_needs_no_token(served: Served) -> None:
     answer = await served.ask("GET", "/openapi.json")
     assert (answer.status, answer.headers["Content-Type"]) == (200, "application/json")
     assert answer.json() == DOCUMENT
     assert (await served.ask("GET", "/openapi.json?x=1")).code() == "bad_parameter"
 
 
-def test_it_has_the_rows_of_the_route_table_and_no_others() -> None:
+def test_document_has_exactly_the_routes() -> None:
     served = {(route.method, route.path) for route in ROUTES}
     listed = {
         (method.upper(), path)
@@ -48,7 +48,7 @@ def test_it_has_the_rows_of_the_route_table_and_no_others() -> None:
 
 
 def target_of(route: Route) -> str:
-    """A path of the row, without a query."""
+    """Return a concrete path for the route, without a query."""
     segments = {"key": "a", "base64url": "YQ", "id": "00000000000000ff", "name": "a"}
     segments["file"] = "console.css"
     return route.path.format(**segments)
@@ -56,7 +56,7 @@ def target_of(route: Route) -> str:
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_every_parameter_is_known_to_the_call(served: Served, route: Route) -> None:
-    """And no other: the name of one that it does not list is refused as unknown."""
+    """Any parameter that is not listed is rejected as unknown."""
     operation = DOCUMENT["paths"][route.path][route.method.lower()]
     listed = {each["name"] for each in operation["parameters"] if each["in"] == "query"}
     everywhere = {
@@ -67,7 +67,7 @@ async def test_every_parameter_is_known_to_the_call(served: Served, route: Route
         if each["in"] == "query"
     }
     for name in sorted(everywhere | {"x"}):
-        # Given twice, so that no call is ever done; a name that is unknown is refused before that.
+        # Repeating it makes every call fail. An unknown name is rejected before that.
         answer = await served.ask(
             route.method, f"{target_of(route)}?{name}=%00&{name}=%00", body=b""
         )
@@ -84,7 +84,7 @@ async def test_every_parameter_is_known_to_the_call(served: Served, route: Route
     [route for route in ROUTES if isinstance(route.body, type)],
     ids=lambda route: f"{route.method} {route.path}",
 )
-def test_every_example_of_a_body_is_one(route: Route) -> None:
+def test_body_examples_are_valid(route: Route) -> None:
     assert decode_body(msgspec.json.encode(route.example), route.body)
 
 

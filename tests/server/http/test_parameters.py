@@ -27,12 +27,12 @@ def refused_code(call: object, *arguments: object) -> str:
 
 
 @given(KEYS, st.sampled_from(["", "/", "/~!$&'()*+,;=:@"]))
-def test_every_key_comes_back_from_its_percent_encoding(key: bytes, safe: str) -> None:
+def test_percent_encoding_round_trips(key: bytes, safe: str) -> None:
     assert key_of_path(quote_from_bytes(key, safe=safe)) == key
 
 
 @given(KEYS, st.booleans())
-def test_every_key_comes_back_from_base64url(key: bytes, has_padding: bool) -> None:
+def test_base64url_round_trips(key: bytes, has_padding: bool) -> None:
     encoded = base64.urlsafe_b64encode(key).decode()
     assert key_of_base64url(encoded if has_padding else encoded.rstrip("=")) == key
 
@@ -80,18 +80,18 @@ def test_key_is_the_decoded_bytes_and_nothing_else(text: str, key: bytes) -> Non
 
 
 @pytest.mark.parametrize("text", ["", "%", "a%", "%4", "%zz", "%4g", "x" * (KEY_BYTES_MAX + 1)])
-def test_not_a_key(text: str) -> None:
+def test_invalid_keys(text: str) -> None:
     assert refused_code(key_of_path, text) == "bad_key"
 
 
 @pytest.mark.parametrize(
     "text",
     [
-        "", "=", "a", "YQ=a", "Y Q", "YQ+", "YQ/", "%", "YR",  # YR: bits that spell nothing
+        "", "=", "a", "YQ=a", "Y Q", "YQ+", "YQ/", "%", "YR",  # YR: non-zero padding bits
         base64.urlsafe_b64encode(b"x" * (KEY_BYTES_MAX + 1)).decode(),
     ],
 )  # fmt: skip
-def test_not_a_base64url_key(text: str) -> None:
+def test_invalid_base64url_keys(text: str) -> None:
     assert refused_code(key_of_base64url, text) == "bad_key"
 
 
@@ -130,7 +130,7 @@ def test_in_a_query_plus_is_a_space() -> None:
         ("after=7&wait=3s", "bad_parameter", "'after'"),
     ],
 )
-def test_a_parameter_that_is_not_understood_is_named(query: str, code: str, named: str) -> None:
+def test_invalid_parameter_is_named(query: str, code: str, named: str) -> None:
     with pytest.raises(Refused) as caught:
         parse_query(query, ("a",))
     assert caught.value.problem.kind.code == code

@@ -22,7 +22,7 @@ COUNT = 1203
 
 @pytest.fixture
 def driver() -> FakeDriver:
-    """Holds more keys than one piece looks at, and than a default page holds."""
+    """Has more keys than one chunk scans, and than a default page holds."""
     driver = FakeDriver()
     puts = [encode_command(Put(b"k%04d" % number, b"v")) for number in range(COUNT)]
     driver.apply(*puts)
@@ -98,7 +98,7 @@ async def test_every_page_of_a_cursor_is_read_at_one_revision(
             assert (answer.status, page["revision"]) == (200, 100 + COUNT)
             assert answer.headers["X-RaftKV-Revision"] == str(100 + COUNT)
             keys += [item["key"] for item in page["items"]]
-            # What happens between two pages is not in them.
+            # Changes between two pages are not visible in them.
             await served.ask("DELETE", "/v1/kv/k0600")
             await served.ask("PUT", "/v1/kv/k0601x", body=b"new")
             if page["next_cursor"] is None:
@@ -148,7 +148,7 @@ async def test_a_page_is_bounded_in_bytes(served: Served) -> None:
     assert page["next_cursor"] is not None
 
 
-async def test_lines_have_no_limit(driver: FakeDriver) -> None:
+async def test_ndjson_has_no_limit(driver: FakeDriver) -> None:
     async with serving(driver) as served, aiohttp.ClientSession() as session:
         url = f"http://127.0.0.1:{served.port}/v1/kv"
         headers = {"Accept": "application/x-ndjson"}
@@ -163,7 +163,7 @@ async def test_lines_have_no_limit(driver: FakeDriver) -> None:
 
 
 class FailsLater(FakeDriver):
-    """Answers the first piece of a range, and fails on the next."""
+    """Returns the first chunk of a range, and fails on the next."""
 
     @override
     async def read(self, request: ReadRequest) -> Found | Stale | Failure:
@@ -172,7 +172,7 @@ class FailsLater(FakeDriver):
         return await super().read(request)
 
 
-async def test_lines_that_cannot_be_finished_break_the_connection(driver: FakeDriver) -> None:
+async def test_incomplete_stream_aborts_the_connection(driver: FakeDriver) -> None:
     failing = FailsLater(store=driver.store)
     async with serving(failing) as served, aiohttp.ClientSession() as session:
         url = f"http://127.0.0.1:{served.port}/v1/kv"
@@ -195,7 +195,7 @@ async def test_lines_that_cannot_be_finished_break_the_connection(driver: FakeDr
         ("start=a&all=true", b"a", None),
     ],
 )
-def test_what_is_removed(query: str, start: bytes, end: bytes | None) -> None:
+def test_delete_bounds(query: str, start: bytes, end: bytes | None) -> None:
     command, _ = parse_delete(query, CIMultiDict())
     assert command == DeleteRange(start, end, 10_000)
 
@@ -203,7 +203,7 @@ def test_what_is_removed(query: str, start: bytes, end: bytes | None) -> None:
 @pytest.mark.parametrize(
     "query", ["", "prefix=", "start=a", "end=b", "start=a&end=", "prefix=&all=false", "limit=1"]
 )
-def test_an_open_range_is_not_removed_by_mistake(query: str) -> None:
+def test_open_range_needs_confirmation(query: str) -> None:
     with pytest.raises(Refused) as caught:
         parse_delete(query, CIMultiDict())
     assert caught.value.problem.kind.code == "bad_parameter"
@@ -226,7 +226,7 @@ async def test_a_range_is_removed_at_one_revision(driver: FakeDriver) -> None:
         assert page.json()["count"] == COUNT
 
 
-async def test_more_than_10000_keys_are_too_many_and_stay(served: Served) -> None:
+async def test_deleting_more_than_10000_keys_fails_without_effect(served: Served) -> None:
     puts = [encode_command(Put(b"%05d" % number, b"")) for number in range(10_001)]
     served.driver.apply(*puts)
     refused = await served.ask("DELETE", "/v1/kv?all=true")
@@ -237,8 +237,8 @@ async def test_more_than_10000_keys_are_too_many_and_stay(served: Served) -> Non
     assert list(served.driver.items) == [b"10000"]
 
 
-async def test_the_head_of_lines_is_that_of_the_lines(served: Served) -> None:
-    """And nothing is read for it beyond the first piece."""
+async def test_head_request_has_the_headers_of_the_stream(served: Served) -> None:
+    """It reads no more than the first chunk."""
     served.driver.apply(*(encode_command(Put(b"%d/" % n, b"")) for n in range(2000)))
     lines = {"Accept": "application/x-ndjson"}
     head = await served.ask("HEAD", "/v1/kv?delimiter=/", headers=lines)

@@ -1,4 +1,4 @@
-"""Responses from what the node answers."""
+"""Responses built from the node's results."""
 
 import json
 from typing import Any
@@ -82,7 +82,7 @@ def test_json_item() -> None:
     }
 
 
-def test_bytes_that_are_not_text_travel_as_base64() -> None:
+def test_binary_data_is_base64() -> None:
     body = json.loads(read(Item(b"\xff", b"\xfe\xff", 1, 1, 1, lease=255), as_json=True).body)
     assert (body["key"], body["key_encoding"]) == ("/w==", "base64")
     assert (body["value"], body["value_encoding"]) == ("/v8=", "base64")
@@ -200,7 +200,7 @@ def test_every_failure_of_the_node_is_rendered() -> None:
         assert problem_of(Failure(code, "why")).kind.status >= 400
 
 
-async def test_status_and_cluster_spell_ids_in_sixteen_hex_digits(served: Served) -> None:
+async def test_status_and_cluster_format_ids_as_sixteen_hex_digits(served: Served) -> None:
     status = (await served.ask("GET", "/v1/status")).json()
     assert status["member_id"] == status["leader"] == f"{NODE_ID:016x}" == "00abcdef01234567"
     assert 0.0 <= status["uptime_seconds"] < 60.0
@@ -212,7 +212,7 @@ async def test_status_and_cluster_spell_ids_in_sixteen_hex_digits(served: Served
     assert body["joint"] is False
 
 
-async def test_every_answer_has_the_headers_that_keep_browsers_and_caches_out(
+async def test_every_response_has_the_security_and_cache_headers(
     served: Served,
 ) -> None:
     for target in ("/v1/kv/a", "/v1/status", "/v1/nothing", "/livez"):

@@ -1,4 +1,4 @@
-"""Which route serves a request, and what every request must fulfil."""
+"""Routing, and the checks that apply to every request."""
 
 import pytest
 from multidict import CIMultiDict
@@ -112,7 +112,7 @@ def test_keys_are_served_to_clients_only() -> None:
     assert not is_served("GET", "/v1/kv/a", Listener.ADMIN | Listener.METRICS)
 
 
-def test_the_metrics_listener_serves_probes_and_metrics_alone() -> None:
+def test_metrics_listener_serves_only_probes_and_metrics() -> None:
     served = {route.path for route in ROUTES if route.listener & Listener.METRICS}
     assert served == set(PROBES)
 
@@ -207,7 +207,7 @@ def test_any_content_encoding_is_refused(coding: str) -> None:
 
 
 @pytest.mark.parametrize("coding", ["gzip, chunked", "GZIP,chunked", "chunked, gzip, chunked"])
-def test_a_coding_of_the_transfer_that_would_be_stored_is_refused(coding: str) -> None:
+def test_unsupported_transfer_encoding_is_refused(coding: str) -> None:
     with pytest.raises(Refused) as caught:
         check_headers(headers(Transfer_Encoding=coding), is_write=True, must_be_local=False)
     assert caught.value.problem.kind.status == 415

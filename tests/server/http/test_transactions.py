@@ -162,7 +162,7 @@ NUL_KEY = b'{"success":[{"op":"get","key":"'
         ({"compare": [COMPARE | {"target": "lease", "value": "7"}]}, "compare[0].value"),
     ],
 )
-def test_a_body_that_is_not_understood_is_400_and_named(body: Any, named: str) -> None:
+def test_invalid_body_is_400_with_its_location(body: Any, named: str) -> None:
     data = body if isinstance(body, bytes) else json.dumps(body).encode()
     with pytest.raises(Refused) as caught:
         parse_txn(data, LIMIT)
@@ -178,7 +178,7 @@ def test_a_value_beyond_the_limit_is_413() -> None:
     assert len(parse(success=[PUT | {"value": "v" * LIMIT}]).success) == 1
 
 
-def test_all_that_a_transaction_touches_is_stated() -> None:
+def test_all_accesses_of_a_transaction_are_authorized() -> None:
     txn = parse(
         compare=[COMPARE],
         success=[PUT | {"key": "b"}, {"op": "get", "key": "c"}, {"op": "increment", "key": "d"}],
@@ -222,7 +222,7 @@ DONE = TxnDone(
 )
 
 
-async def test_what_came_of_it(served: Served) -> None:
+async def test_results(served: Served) -> None:
     served.driver.outcomes = [DONE]
     answer = await served.ask("POST", "/v1/txn?timeout=2s", body=json.dumps(OPS).encode())
     assert (answer.status, answer.headers["X-RaftKV-Revision"]) == (200, "101")
@@ -246,7 +246,7 @@ async def test_what_came_of_it(served: Served) -> None:
     }  # fmt: skip
 
 
-async def test_a_replay_leaves_items_out(served: Served) -> None:
+async def test_replay_omits_items(served: Served) -> None:
     results = (*DONE.results[:5], Got(None), Got(None))
     served.driver.outcomes = [Replayed(109, TxnDone(101, succeeded=True, results=results))]
     keyed = {"Idempotency-Key": "k"}
@@ -258,7 +258,7 @@ async def test_a_replay_leaves_items_out(served: Served) -> None:
     ]
 
 
-async def test_the_other_list(served: Served) -> None:
+async def test_failure_branch(served: Served) -> None:
     served.driver.outcomes = [TxnDone(101, succeeded=False, results=(Written(101, 1),))]
     answer = await served.ask("POST", "/v1/txn", body=json.dumps(OPS).encode())
     assert (answer.json()["succeeded"], len(answer.json()["results"])) == (False, 1)
@@ -274,7 +274,7 @@ async def test_the_other_list(served: Served) -> None:
         (LeaseNotFound(100), 404, "lease_not_found"),
     ],
 )
-async def test_an_operation_that_cannot_be_done_is_named(
+async def test_failed_operation_is_identified(
     served: Served, reason: Any, status: int, code: str
 ) -> None:
     served.driver.outcomes = [TxnFailed(100, succeeded=False, op=0, reason=reason)]
@@ -310,7 +310,7 @@ async def test_only_post(served: Served) -> None:
     assert (answer.status, answer.headers["Allow"]) == (405, "POST")
 
 
-async def test_an_empty_transaction_is_one() -> None:
+async def test_empty_transaction_is_valid() -> None:
     driver = FakeDriver(outcomes=[TxnDone(100, succeeded=True, results=())])
     async with serving(driver) as served:
         answer = await served.ask("POST", "/v1/txn", body=b"{}")

@@ -53,7 +53,7 @@ class Events:
         self.is_ended = False
 
     async def block(self) -> str:
-        """The next lines up to an empty one; nothing when the stream ends."""
+        """Return the lines up to the next empty one, or nothing at the end of the stream."""
         while b"\n\n" not in self._text:
             if not await self._more():
                 return ""
@@ -72,7 +72,7 @@ class Events:
         return [await self.next() for _ in range(count)]
 
     async def last_words(self) -> list[Event]:
-        """All that comes before the end, which must be one."""
+        """Return all remaining events. The stream must end cleanly."""
         events = []
         while b"\n\n" in self._text or await self._more():
             if b"\n\n" in self._text:
@@ -95,7 +95,7 @@ class Events:
 async def watching(
     served: Served, query: str = "prefix=", headers: dict[str, str] | None = None
 ) -> AsyncIterator[Events]:
-    """An open watch whose head was read."""
+    """Open a watch, and read its response headers."""
     async with served.connect() as raw:
         lines = "".join(f"{name}: {value}\r\n" for name, value in (headers or {}).items())
         raw.send(f"GET /v1/watch?{query} HTTP/1.1\r\nHost: localhost\r\n{lines}\r\n".encode())
@@ -123,7 +123,7 @@ def item(key: str, value: str, revision: int, version: int = 1, create: int = 0)
     }
 
 
-async def test_a_watch_begins_with_progress_and_tells_what_follows(served: Served) -> None:
+async def test_watch_starts_with_progress_and_then_sends_changes(served: Served) -> None:
     change(served, Put(b"a/old", b""))
     async with watching(served, "prefix=a/") as events:
         assert events.headers["Content-Type"] == "text/event-stream"
@@ -145,7 +145,7 @@ async def test_a_watch_begins_with_progress_and_tells_what_follows(served: Serve
         ]
 
 
-async def test_a_watch_of_one_key_leaves_out_those_that_begin_like_it(served: Served) -> None:
+async def test_key_watch_ignores_keys_with_that_prefix(served: Served) -> None:
     async with watching(served, "key=a%FF") as events:
         await events.next()
         change(served, Put(b"a", b""), Put(b"a\xff\x00", b""), Put(b"a\xff", b"\xfe"))
@@ -155,7 +155,7 @@ async def test_a_watch_of_one_key_leaves_out_those_that_begin_like_it(served: Se
 
 
 async def test_the_start_is_found_by_a_linearizable_read_and_has_no_gap(served: Served) -> None:
-    """What is written while the watch is being set up is told exactly once."""
+    """A write during the setup of the watch is delivered exactly once."""
     served.driver.gate = asyncio.Event()
     async with served.connect() as raw:
         raw.send(b"GET /v1/watch?prefix= HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -171,8 +171,8 @@ async def test_the_start_is_found_by_a_linearizable_read_and_has_no_gap(served: 
 
 
 @pytest.mark.parametrize("count", [1, 30, 700])
-async def test_from_tells_the_past_and_then_the_present(served: Served, count: int) -> None:
-    """More than one piece of it, while it goes on."""
+async def test_from_replays_history_and_then_continues_live(served: Served, count: int) -> None:
+    """The history spans several chunks, and writes continue meanwhile."""
     for number in range(count):
         change(served, Put(b"a/%d" % number, b"x" * 1000), Put(b"b", b""))
     async with watching(served, "prefix=a/&from=100") as events:
@@ -188,7 +188,7 @@ async def test_from_tells_the_past_and_then_the_present(served: Served, count: i
     ]
 
 
-async def test_last_event_id_counts_more_than_from(served: Served) -> None:
+async def test_last_event_id_overrides_from(served: Served) -> None:
     change(served, Put(b"a", b"1"), Put(b"a", b"2"))
     for query, headers in (
         ("key=a&from=100", {"Last-Event-ID": f"{EPOCH}:101"}),
@@ -200,7 +200,7 @@ async def test_last_event_id_counts_more_than_from(served: Served) -> None:
             assert [event.revision for event in await events.take(2)] == [101, 102]
 
 
-async def test_previous_items_are_told_when_asked_for(served: Served) -> None:
+async def test_previous_items_are_sent_on_request(served: Served) -> None:
     async with watching(served, "key=a&prev=true") as told, watching(served, "key=a") as plain:
         for events in (told, plain):
             await events.next()
@@ -227,7 +227,7 @@ async def test_events_of_one_revision_come_together_and_the_last_has_the_id(
         change(served, Txn((), (*puts, Put(b"z", b"")), (), 9, 9), DeleteRange(b"a/", b"a0", 9))
         expected = [None, None, f"{EPOCH}:101", None, None, f"{EPOCH}:102"]
         assert [event.id for event in await live.take(6)] == expected
-        # The last of those that are told: another may be left out.
+        # The last event that is sent has the id, even if a later one was filtered out.
         assert [event.id for event in await one.take(2)] == [f"{EPOCH}:101", f"{EPOCH}:102"]
     async with watching(served, "prefix=a/&from=100") as past:
         await past.next()
@@ -255,19 +255,19 @@ async def test_events_of_one_revision_come_together_and_the_last_has_the_id(
         ("prefix=a&from=0123456789abcdef:1", {}, 410, "epoch_changed"),
     ],
 )
-async def test_what_cannot_be_watched_is_refused(
+async def test_invalid_watches_are_rejected(
     served: Served, query: str, headers: dict[str, str], status: int, code: str
 ) -> None:
     answer = await served.ask("GET", f"/v1/watch?{query}", headers=headers)
     assert (answer.status, answer.code()) == (status, code)
 
 
-async def test_head_has_the_headers_alone(served: Served) -> None:
+async def test_head_request_has_only_the_headers(served: Served) -> None:
     answer = await served.ask("HEAD", "/v1/watch?prefix=")
     assert (answer.status, answer.headers["X-RaftKV-Revision"]) == (200, "100")
 
 
-async def test_a_node_without_a_cluster_or_a_leader_says_so(served: Served) -> None:
+async def test_node_without_a_cluster_or_leader_returns_an_error(served: Served) -> None:
     served.driver.failure = Failure(FailureCode.NO_LEADER, "none")
     answer = await served.ask("GET", "/v1/watch?prefix=")
     assert (answer.status, answer.code()) == (503, "no_leader")
@@ -282,7 +282,7 @@ async def test_a_compacted_start_is_410_and_a_compacted_stream_ends(served: Serv
     assert (answer.status, answer.code()) == (410, "compacted")
     async with watching(served, "prefix=&from=102") as events:
         await events.next()
-        # As a snapshot does that this node takes over: the history is gone in one step.
+        # As when the node installs a snapshot: the history disappears in one step.
         real, served.driver.failure = (
             served.driver.failure,
             Failure(FailureCode.COMPACTED, "gone", revision=105),
@@ -311,7 +311,7 @@ async def test_more_watches_than_allowed_are_refused() -> None:
             await three.next()
 
 
-async def test_progress_is_told_while_nothing_happens() -> None:
+async def test_progress_is_sent_while_idle() -> None:
     settings = ApiSettings(node_name="n1", watch_progress_seconds=0.05)
     async with serving(settings=settings) as served, watching(served, "key=a") as events:
         assert [event.revision for event in await events.take(3)] == [100, 100, 100]
@@ -322,7 +322,7 @@ async def test_progress_is_told_while_nothing_happens() -> None:
         assert event == Event("progress", {"revision": 101}, f"{EPOCH}:101")
 
 
-async def test_a_draining_node_says_good_bye_and_serves_those_that_come_until_it_ends(
+async def test_draining_node_sends_bye_and_serves_new_watches_until_it_stops(
     served: Served,
 ) -> None:
     async with watching(served, "key=a") as events:
@@ -345,8 +345,8 @@ async def test_a_draining_node_says_good_bye_and_serves_those_that_come_until_it
     assert served.server.in_flight == 0
 
 
-async def test_a_node_that_is_cut_off_sends_its_watchers_elsewhere(served: Served) -> None:
-    """They would see nothing, and could not tell that from a store in which nothing happens."""
+async def test_isolated_node_sends_its_watchers_elsewhere(served: Served) -> None:
+    """Otherwise they could not distinguish it from an idle store."""
     async with watching(served, "key=a") as events:
         await events.next()
         served.driver.change(seconds_since_leader=10.5, leader=None)
@@ -354,7 +354,7 @@ async def test_a_node_that_is_cut_off_sends_its_watchers_elsewhere(served: Serve
     served.driver.failure = Failure(FailureCode.NO_LEADER, "none")
     answer = await served.ask("GET", "/v1/watch?key=a&from=100")
     assert (answer.status, answer.code()) == (503, "no_leader")
-    # A moment without a leader matters to those who begin now alone.
+    # A brief loss of the leader affects only new watches.
     served.driver.change(seconds_since_leader=9.5)
     answer = await served.ask("GET", "/v1/watch?key=a")
     assert answer.status == 503
@@ -375,7 +375,7 @@ async def test_http_1_0_gets_the_stream_without_chunks(served: Served) -> None:
         assert (await raw.until_closed()).startswith(b"event: bye\n")
 
 
-async def test_a_client_that_goes_away_is_forgotten(served: Served) -> None:
+async def test_disconnected_client_is_removed(served: Served) -> None:
     async with watching(served) as events:
         await events.next()
         hub = served.watches
@@ -384,14 +384,14 @@ async def test_a_client_that_goes_away_is_forgotten(served: Served) -> None:
     feed = hub._feed
     assert feed is not None
     await until(feed.done)
-    # The next one is served as if nothing had been.
+    # The next client is served normally.
     async with watching(served) as events:
         await events.next()
         change(served, Put(b"a", b""))
         assert (await events.next()).revision == 101
 
 
-async def test_a_slow_reader_is_cut_and_goes_on_behind_what_it_has_read() -> None:
+async def test_slow_reader_is_disconnected_and_can_resume() -> None:
     async with serving() as served, watching(served) as slow, watching(served) as quick:
         await slow.next()
         await quick.next()
@@ -405,7 +405,7 @@ async def test_a_slow_reader_is_cut_and_goes_on_behind_what_it_has_read() -> Non
                 change(served, Put(b"a", value))
                 seen.append((await quick.next()).revision)
         assert seen == list(range(101, 101 + len(seen)))
-        # What is kept for it is bounded, whatever the kernel takes.
+        # Its buffer is bounded, however much the kernel accepts.
         assert hub.count == 1
         transport.resume_reading()  # type: ignore[attr-defined]
         read = await until_cut(slow)
@@ -417,7 +417,7 @@ async def test_a_slow_reader_is_cut_and_goes_on_behind_what_it_has_read() -> Non
 
 
 async def until_cut(events: Events) -> list[Event]:
-    """All that can be read of a stream that was cut off."""
+    """Return everything that can be read from an aborted stream."""
     read: list[Event] = []
     try:
         while True:
@@ -426,7 +426,7 @@ async def until_cut(events: Events) -> list[Event]:
         return read
 
 
-async def test_a_thousand_changes_at_once_to_many_kinds_of_watches(served: Served) -> None:
+async def test_thousand_concurrent_changes_reach_many_kinds_of_watches(served: Served) -> None:
     queries = ["prefix=", "prefix=k/1", "key=k/10", "prefix=k/&prev=true", "key=none"]
     expected = {
         "prefix=": range(1000),
@@ -460,7 +460,7 @@ async def test_a_thousand_changes_at_once_to_many_kinds_of_watches(served: Serve
 
 
 class EventSource:
-    """As a browser's: comes back after the end of a stream, and never after another status."""
+    """Like a browser's: reconnects when a stream ends, but not after an error status."""
 
     def __init__(self, served: Served, query: str) -> None:
         self._served = served
@@ -512,7 +512,7 @@ def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
         (FailureCode.OVERLOADED, 5000),
     ],
 )
-async def test_an_event_source_comes_back_until_it_can_be_served(
+async def test_event_source_reconnects_until_it_is_served(
     served: Served, code: FailureCode, retry_ms_min: int
 ) -> None:
     source = EventSource(served, "key=a")
@@ -531,7 +531,7 @@ async def test_an_event_source_comes_back_until_it_can_be_served(
 
 
 @pytest.mark.usefixtures("_no_pause")
-async def test_an_event_source_waits_for_the_cluster_and_for_room() -> None:
+async def test_event_source_waits_for_the_cluster_and_for_capacity() -> None:
     async with serving(settings=ApiSettings(node_name="n1", watchers_max=1)) as served:
         served.driver.change(cluster_id=None)
         source = EventSource(served, "key=a")
@@ -550,7 +550,7 @@ async def test_an_event_source_waits_for_the_cluster_and_for_room() -> None:
 
 
 @pytest.mark.usefixtures("_no_pause")
-async def test_an_event_source_waits_for_a_place_among_the_connections() -> None:
+async def test_event_source_waits_for_a_connection_slot() -> None:
     driver = FakeDriver()
     settings = ApiSettings(node_name="n1", connections_max=1)
     async with serving(driver, settings=settings) as served, served.connect() as busy:
@@ -568,7 +568,7 @@ async def test_an_event_source_waits_for_a_place_among_the_connections() -> None
 
 
 @pytest.mark.usefixtures("_no_pause")
-async def test_an_event_source_is_told_what_is_forgotten_and_goes_on(served: Served) -> None:
+async def test_event_source_gets_compacted_and_continues(served: Served) -> None:
     change(served, Put(b"a", b"1"), Put(b"a", b"2"), Compact(102), Put(b"a", b"3"))
     for last_id in (f"{EPOCH}:101", "0123456789abcdef:7"):
         source = EventSource(served, "key=a&from=100")
@@ -581,7 +581,7 @@ async def test_an_event_source_is_told_what_is_forgotten_and_goes_on(served: Ser
 
 
 @pytest.mark.usefixtures("_no_pause")
-async def test_an_event_source_comes_back_if_what_is_left_cannot_be_read(served: Served) -> None:
+async def test_event_source_reconnects_if_the_revision_cannot_be_read(served: Served) -> None:
     served.driver.failure = Failure(FailureCode.STOPPED, "the node is stopping")
     source = EventSource(served, "key=a")
     source.last_id = "0123456789abcdef:7"
@@ -595,14 +595,14 @@ async def test_an_event_source_comes_back_if_what_is_left_cannot_be_read(served:
 @pytest.mark.parametrize(
     "accept", ["*/*", "text/event-stream, */*;q=0.1", "text/event-stream, application/problem+json"]
 )
-async def test_who_takes_problems_gets_them(served: Served, accept: str) -> None:
+async def test_client_that_accepts_problems_gets_them(served: Served, accept: str) -> None:
     served.driver.failure = Failure(FailureCode.NO_LEADER, "none")
     answer = await served.ask("GET", "/v1/watch?prefix=", headers={"Accept": accept})
     assert (answer.status, answer.code()) == (503, "no_leader")
 
 
-async def test_an_event_source_is_not_kept_waiting_in_vain(served: Served) -> None:
-    """What would be refused again is refused with its status, and the browser stops."""
+async def test_event_source_gets_permanent_errors_as_a_status(served: Served) -> None:
+    """A request that would fail again gets its status, so that the browser stops."""
     headers = {"Accept": "text/event-stream"}
     for query, status in (("", 400), ("key=a&from=999", 400), ("key=a&x=1", 400)):
         assert (await served.ask("GET", f"/v1/watch?{query}", headers=headers)).status == status

@@ -1,4 +1,4 @@
-"""Connections on the short way: order, bodies in pieces, handing over, deadlines, the end."""
+"""Fast-path connections: ordering, chunked arrival, handover, timeouts and shutdown."""
 
 import asyncio
 from dataclasses import replace
@@ -38,7 +38,7 @@ def fast_connections(served: Served) -> list[FastConnection]:
     return list(served.server._fast.connections)
 
 
-async def test_a_write_waits_for_what_is_before_it_and_holds_what_is_behind() -> None:
+async def test_write_waits_for_earlier_requests_and_blocks_later_ones() -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with serving(driver) as served, served.connect() as raw:
         raw.send(GET + GET + put(b"1") + put(b"2") + GET)
@@ -53,7 +53,7 @@ async def test_a_write_waits_for_what_is_before_it_and_holds_what_is_behind() ->
         assert len(fast_connections(served)) == 1
 
 
-async def test_reads_are_answered_in_order_whichever_is_done_first(served: Served) -> None:
+async def test_read_responses_are_in_request_order(served: Served) -> None:
     driver = served.driver
     for number in range(PIPELINED_MAX):
         driver.apply_put(b"%d" % number)
@@ -69,7 +69,7 @@ async def test_reads_are_answered_in_order_whichever_is_done_first(served: Serve
         assert [(await raw.answer()).body for _ in range(9)] == [b"%d" % n for n in range(9)]
 
 
-async def test_a_body_in_pieces(served: Served) -> None:
+async def test_body_in_several_chunks(served: Served) -> None:
     value = bytes(range(256)) * 4096  # 1 MiB
     async with served.connect() as raw:
         raw.send(put(value)[:100])
@@ -83,7 +83,7 @@ async def test_a_body_in_pieces(served: Served) -> None:
         assert len(fast_connections(served)) == 1
 
 
-async def test_a_head_in_pieces(served: Served) -> None:
+async def test_headers_in_several_chunks(served: Served) -> None:
     async with served.connect() as raw:
         for piece in (GET[:1], GET[1:20], GET[20:-1], GET[-1:] + GET[:10], GET[10:]):
             raw.send(piece)
@@ -93,7 +93,7 @@ async def test_a_head_in_pieces(served: Served) -> None:
 
 
 @pytest.mark.parametrize("other", [STATUS, b"HEAD" + GET[3:], b"nonsense\r\n\r\n"])
-async def test_a_connection_is_handed_over_behind_its_answers(other: bytes) -> None:
+async def test_handover_waits_for_pending_responses(other: bytes) -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with serving(driver) as served, served.connect() as raw:
         raw.send(GET + GET + other[:12])
@@ -113,7 +113,7 @@ async def test_a_connection_is_handed_over_behind_its_answers(other: bytes) -> N
     await until(lambda: not served.server.connection_count)
 
 
-async def test_a_head_that_began_here_keeps_its_deadline_when_handed_over() -> None:
+async def test_header_deadline_survives_the_handover() -> None:
     settings = ApiSettings("n1", head_seconds_max=0.5)
     async with serving(settings=settings) as served, served.connect() as raw:
         loop = asyncio.get_running_loop()
@@ -124,7 +124,7 @@ async def test_a_head_that_began_here_keeps_its_deadline_when_handed_over() -> N
         await until(lambda: not served.server.connection_count)
 
 
-async def test_a_client_that_leaves_is_forgotten_by_the_node() -> None:
+async def test_disconnect_cancels_the_request() -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with serving(driver) as served:
         async with served.connect() as raw:
@@ -134,7 +134,7 @@ async def test_a_client_that_leaves_is_forgotten_by_the_node() -> None:
         await until(lambda: not served.server.connection_count)
 
 
-async def test_an_idle_connection_is_closed_in_the_end() -> None:
+async def test_idle_connection_times_out() -> None:
     settings = replace(ApiSettings("n1"), keepalive_seconds=0.2, linger_seconds=0.2)
     async with serving(settings=settings) as served, served.connect() as raw:
         raw.send(GET)
@@ -142,7 +142,7 @@ async def test_an_idle_connection_is_closed_in_the_end() -> None:
         assert await raw.until_closed() == b""
 
 
-async def test_large_answers_are_given_one_by_one(served: Served) -> None:
+async def test_large_responses_are_sent_one_at_a_time(served: Served) -> None:
     async with served.connect() as raw:
         raw.send(put(b"x" * 100_000))
         assert (await raw.answer()).status == 201
@@ -157,7 +157,7 @@ async def test_large_answers_are_given_one_by_one(served: Served) -> None:
             assert len((await raw.answer()).body) == 100_000
 
 
-async def test_at_the_end_requests_are_answered_and_idle_connections_closed() -> None:
+async def test_shutdown_finishes_requests_and_closes_idle_connections() -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with serving(driver) as served, served.connect() as idle, served.connect() as busy:
         idle.send(GET.replace(b"kv/a", b"kv/%"))  # refused by aiohttp
@@ -174,7 +174,7 @@ async def test_at_the_end_requests_are_answered_and_idle_connections_closed() ->
         await ending
 
 
-async def test_what_no_answer_comes_for_is_cut_at_the_end() -> None:
+async def test_shutdown_aborts_requests_without_a_result() -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with serving(driver) as served, served.connect() as raw:
         raw.send(GET)
@@ -184,7 +184,7 @@ async def test_what_no_answer_comes_for_is_cut_at_the_end() -> None:
         await until(lambda: driver.cancelled == 1)
 
 
-async def test_a_bug_in_the_connection_ends_it_and_nothing_else(
+async def test_internal_error_closes_only_that_connection(
     served: Served, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:
@@ -213,7 +213,7 @@ async def test_ten_thousand_pipelined_reads(served: Served) -> None:
         assert len(fast_connections(served)) == 1
 
 
-async def test_large_answers_that_nobody_reads_are_not_held(served: Served) -> None:
+async def test_unread_large_responses_are_not_buffered(served: Served) -> None:
     large = 1 << 20
     async with served.connect() as raw:
         raw.send(put(b"x" * large) + put(b"s", b"small"))
@@ -239,7 +239,7 @@ async def test_large_answers_that_nobody_reads_are_not_held(served: Served) -> N
 
 
 class FullDriver(FakeDriver):
-    """Refuses reads as the real one does: soon, and without a trace."""
+    """Rejects reads like the real driver: asynchronously, and without keeping state."""
 
     @override
     def begin(self, request: ReadRequest, done: Done) -> None:
@@ -248,10 +248,10 @@ class FullDriver(FakeDriver):
 
     @override
     def forget(self, request_id: RequestId) -> None:
-        """There is nothing to forget."""
+        """There is nothing to cancel."""
 
 
-async def test_what_is_behind_the_last_answer_of_a_drain_harms_nothing(
+async def test_input_after_the_last_response_of_a_drain_is_harmless(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     driver = FullDriver()
@@ -266,7 +266,7 @@ async def test_what_is_behind_the_last_answer_of_a_drain_harms_nothing(
 
 
 async def fill(served: Served, raw: Raw) -> int:
-    """Ask for a MiB until the client's side takes no more; how often that was."""
+    """Request 1 MiB until the client's buffers are full, and return the number of requests."""
     raw.send(put(b"x" * (1 << 20)))
     assert (await raw.answer()).status == 201
     [connection] = fast_connections(served)
@@ -282,7 +282,7 @@ async def fill(served: Served, raw: Raw) -> int:
     return count
 
 
-async def test_a_client_that_reads_slowly_has_no_deadline_for_what_it_has_sent(
+async def test_slow_readers_buffered_requests_do_not_time_out(
     served: Served,
 ) -> None:
     async with served.connect() as raw:
@@ -297,7 +297,7 @@ async def test_a_client_that_reads_slowly_has_no_deadline_for_what_it_has_sent(
         assert [(await raw.answer()).status for _ in range(2)] == [201, 200]
 
 
-async def test_a_connection_that_is_closing_begins_nothing(served: Served) -> None:
+async def test_closing_connection_starts_no_request(served: Served) -> None:
     async with served.connect() as raw:
         await fill(served, raw)
         raw.send(put(b"1", b"b"))

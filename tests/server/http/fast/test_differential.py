@@ -1,4 +1,4 @@
-"""The same bytes to the short way and to aiohttp: both answer, and ask of the node, the same."""
+"""Given the same bytes, the fast path and aiohttp make the same node requests and responses."""
 
 import asyncio
 import re
@@ -35,13 +35,15 @@ DATE = re.compile(rb"[a-z]{3}, \d\d [a-z]{3} \d{4} \d\d:\d\d:\d\d gmt")
 LIMITS = ApiSettings("n1", value_bytes_max=1000, linger_seconds=0.05)
 TOKEN = "abc"
 
-# What is sent, piece by piece, and how many answers are waited for.
+# The chunks to send, and the number of responses to wait for.
 Step = tuple[list[bytes], int]
 
 
 class AtOnce:
-    """In place of `Turns`: what came so far decides whether a connection stays open after a
-    refusal, so both listeners must look at the same moment."""
+    """Replaces `Turns`, so that both listeners process input at the same moment.
+
+    Whether a connection stays open after an error depends on how much has arrived.
+    """
 
     def before(self, take: Work) -> None:
         take()
@@ -57,7 +59,7 @@ def driver_without_turns() -> FakeDriver:
 
 
 class Pair:
-    """A listener of each kind, with nodes that are alike."""
+    """A listener of each kind, with identical nodes."""
 
     def __init__(self, fast: Served, usual: Served) -> None:
         self.fast, self.usual = fast, usual
@@ -74,10 +76,11 @@ class Pair:
             driver.timeouts.clear()
 
     async def compare(self, steps: list[Step]) -> list[bytes]:
-        """Send the same to both, and check that all is the same; the answers."""
+        """Send the same bytes to both, assert equal behavior, and return the responses."""
         fast, usual = await asyncio.gather(exchange(self.fast, steps), exchange(self.usual, steps))
         if len(usual) == 2 and usual[0].startswith(b"HTTP/1.0 400"):
-            # It refuses whatever came together with a bad head; here the good ones are served.
+            # aiohttp rejects everything that arrives with bad headers; the fast path serves the
+            # good requests.
             assert fast[-2:] == usual
             return fast
         assert fast == usual
@@ -88,7 +91,7 @@ class Pair:
 
 
 async def exchange(served: Served, steps: list[Step]) -> list[bytes]:
-    """What comes back until all answers have come or the server closes, comparable."""
+    """Return the normalized responses, until all have arrived or the server closes."""
     got: list[bytes] = []
     async with asyncio.timeout(SECONDS_MAX), served.connect() as raw:
         try:
@@ -104,7 +107,7 @@ async def exchange(served: Served, steps: list[Step]) -> list[bytes]:
 
 
 async def answer(reader: asyncio.StreamReader) -> bytes:
-    """The next answer with its headers sorted; interim answers are skipped."""
+    """Read the next response with its headers sorted, skipping interim ones."""
     head = b"HTTP/1.1 100 "
     while head.startswith(b"HTTP/1.1 100 "):
         head = await reader.readuntil(b"\r\n\r\n")
@@ -240,14 +243,14 @@ def pieces(data: bytes, cuts: list[int]) -> list[bytes]:
     st.lists(st.integers(0, 1000), max_size=2),
     st.none() | st.none() | st.sampled_from(FAILURES),
 )
-def test_made_up_requests(
+def test_generated_requests(
     both: Both, asked: list[bytes], cuts: list[int], failure: Failure | None
 ) -> None:
     both.pair.reset(failure)
     both.compare(*((pieces(each, cuts), 1) for each in asked))
 
 
-# aiohttp refuses all that came together with a bad head, so these are good.
+# aiohttp rejects everything that arrives with bad headers, so these are all valid.
 good_requests = st.builds(
     request,
     st.sampled_from(("GET", "GET", "PUT", "DELETE")),
@@ -274,7 +277,7 @@ def test_requests_with_a_byte_changed(both: Both, asked: bytes, data: st.DataObj
     at = data.draw(st.integers(0, asked.index(b"\r\n\r\n") - 1))
     bad = (b"", b"\r", b"\n", b" ", b"\t", b":", b"\x00", b"\xff", b"%")
     changed = asked[:at] + data.draw(st.sampled_from(bad)) + asked[at + 1 :]
-    # What follows ends the exchange, also if it was taken for a part of the first.
+    # This ends the exchange, even if it is parsed as part of the first request.
     last = request("GET", "kv/a", ["Connection: close"], None, has_token=True)
     both.compare(([changed + last], 3))
 
@@ -307,8 +310,8 @@ def test_items_of_every_kind(both: Both) -> None:
             assert answer.startswith((b"HTTP/1.1 200 OK", b"HTTP/1.1 201 Created"))
 
 
-def test_the_short_way_was_taken(both: Both) -> None:
-    """Or all of the above would compare aiohttp with itself."""
+def test_fast_path_was_used(both: Both) -> None:
+    """Otherwise these tests would compare aiohttp with itself."""
     both.pair.reset()
 
     async def ask() -> None:

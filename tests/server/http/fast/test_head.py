@@ -1,4 +1,4 @@
-"""What the short way recognises, aiohttp's parser reads as exactly the same request."""
+"""Whatever the fast path recognizes, aiohttp parses as exactly the same request."""
 
 import asyncio
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ GET = b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"\r\n"
 
 
 def recognise(data: bytes) -> tuple[bytes, bytes, Block] | None:
-    """Method, target and verdict of the head that ``data`` begins with, as `FastConnection`."""
+    """Parse the method, target and headers at the start of ``data``, like `FastConnection`."""
     line = match_line(data, 0)
     if line is None:
         return None
@@ -57,7 +57,7 @@ def parse(data: bytes) -> Sequence[tuple[Any, Any]]:
 
 
 def check_agreement(data: bytes) -> bool:
-    """Whether ``data`` begins with a recognised head; then aiohttp must read the same."""
+    """Return whether the fast path recognizes ``data``. If so, assert that aiohttp agrees."""
     found = recognise(data)
     if found is None:
         return False
@@ -130,13 +130,13 @@ head = st.builds(
 @settings(max_examples=200, deadline=None)
 @given(head)
 @example(b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 3\r\n\r\n")
-def test_a_recognised_head_is_read_alike_by_aiohttp(data: bytes) -> None:
+def test_recognized_headers_parse_the_same_in_aiohttp(data: bytes) -> None:
     check_agreement(data)
 
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_a_recognised_head_with_one_byte_changed_is_read_alike_by_aiohttp(
+def test_mutated_headers_parse_the_same_in_aiohttp(
     data: st.DataObject,
 ) -> None:
     good = (
@@ -149,7 +149,7 @@ def test_a_recognised_head_with_one_byte_changed_is_read_alike_by_aiohttp(
     check_agreement(good[:at] + byte + good[at + length :])
 
 
-def test_the_checks_recognise_something() -> None:
+def test_generated_inputs_are_sometimes_recognized() -> None:
     good = b"PUT /v1/kv/a?ttl=5s HTTP/1.1\r\n" + HOST
     assert check_agreement(GET)
     assert check_agreement(good + b"Content-Length: 12\r\nUser-Agent: a/1 (b; c)\r\n\r\n")
@@ -184,11 +184,11 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("data", REFUSED.values(), ids=REFUSED.keys())
-def test_what_others_might_read_otherwise_is_not_recognised(data: bytes) -> None:
+def test_ambiguous_headers_are_not_recognized(data: bytes) -> None:
     assert recognise(data) is None
 
 
-def test_verdicts_are_remembered_but_for_secrets_and_what_is_new_each_time() -> None:
+def test_results_are_cached_except_for_secrets_and_unique_headers() -> None:
     parser = HeaderParser(must_be_local=True)
     usual = HOST + b"User-Agent: wrk\r\nContent-Length: 256\r\n"
     assert parser.parse(usual) is parser.known[usual]
@@ -201,7 +201,7 @@ def test_verdicts_are_remembered_but_for_secrets_and_what_is_new_each_time() -> 
     assert len(parser.known) <= 1024
 
 
-def test_a_head_in_pieces_is_waited_for_as_long_as_it_may_be_one() -> None:
+def test_partial_headers_are_awaited_while_they_could_be_valid() -> None:
     for end in range(1, len(GET)):
         assert may_become_head(GET[:end])
     for start in (b"HEAD", b"GET /livez", b"\x16\x03\x01", b"GET /v1/kv/a\n", b"GET /v1/kv/a\r\r"):
@@ -209,6 +209,6 @@ def test_a_head_in_pieces_is_waited_for_as_long_as_it_may_be_one() -> None:
     assert not may_become_head(b"GET /v1/kv/" + b"a" * HEAD_BYTES_MAX)
 
 
-def test_malformed_data_is_refused_by_the_parser_that_is_compared_with() -> None:
+def test_reference_parser_rejects_malformed_data() -> None:
     with pytest.raises(HttpProcessingError):
         parse(REFUSED["two lengths"])

@@ -1,4 +1,4 @@
-"""Limits at speed: overload is told at once and ends when it is over; idle sockets cost little."""
+"""Overload is reported immediately and passes, and idle sockets are cheap."""
 
 import asyncio
 import tracemalloc
@@ -31,7 +31,7 @@ PENDING_MAX = 10
 
 
 class LazyNode(FakeNode):
-    """Answers nothing until it is told to."""
+    """Holds back all results until it is woken."""
 
     def __init__(self) -> None:
         super().__init__(react=self.ask)
@@ -49,7 +49,7 @@ class LazyNode(FakeNode):
         return [Reply(read.id, ReadResult(None, 1)) for read in reads]
 
 
-async def test_ten_times_too_many_requests_are_told_so_at_once_and_then_served_again() -> None:
+async def test_tenfold_overload_is_rejected_immediately_and_then_recovers() -> None:
     node = LazyNode()
     disk, metrics = FakeDisk(), FakeMetrics()
     most = PENDING_MAX
@@ -79,7 +79,7 @@ async def test_ten_times_too_many_requests_are_told_so_at_once_and_then_served_a
         asking = [asyncio.create_task(ask()) for _ in range(10 * PENDING_MAX)]
         refused = 9 * PENDING_MAX
         await until(lambda: sum(task.done() for task in asking) == refused)
-        # What is in flight is bounded, and nobody else waits.
+        # The requests in flight are bounded, and no others are queued.
         assert len(node.asked) == driver.pending_count == PENDING_MAX
         assert {task.result() for task in asking if task.done()} == {429}
         node.is_awake = True
@@ -90,7 +90,7 @@ async def test_ten_times_too_many_requests_are_told_so_at_once_and_then_served_a
         assert driver.pending_count == 0
 
 
-# In one process each has two descriptors, of which 1024 are a common limit.
+# Within one process each connection takes two descriptors, and 1024 is a common limit.
 SOCKETS = 400
 
 
@@ -113,7 +113,7 @@ COUNT = 2000
 
 
 async def test_an_idle_connection_takes_little_memory() -> None:
-    """Of ours: sockets and their transports are the loop's and the kernel's."""
+    """Counts only our own objects, not sockets and transports."""
     async with serving() as served:
         fast = served.server._fast
         assert fast is not None
