@@ -75,7 +75,7 @@ async def write_until_it_ends(cluster: Cluster, node: NodeProcess) -> dict[str, 
 
 
 def fatal_error(node: NodeProcess) -> str:
-    lines = [line for line in node.log.read_text().splitlines() if "cannot go on" in line]
+    lines = [line for line in node.log.read_text().splitlines() if "cannot continue" in line]
     assert lines, node.log_tail()
     return lines[-1]
 
@@ -282,7 +282,7 @@ async def test_disk_that_hangs_over_20_s_stops_the_node(
             stopped = asyncio.create_task(hold(made.of(node), stop, 35.0))
 
             async def gave_up() -> bool | None:
-                return "cannot go on" in node.log.read_text() or not node.is_running or None
+                return "cannot continue" in node.log.read_text() or not node.is_running or None
 
             await wait_until("it gives up", gave_up, 34.0)
             assert not stopped.done()

@@ -195,9 +195,9 @@ async def test_second_signal_shortens_the_drain(node: DrainingNode, listeners: L
     draining = asyncio.ensure_future(drain(node, listeners, 8.0, hurry))
     await until("not ready", lambda: node.draining_since is not None)
     assert not draining.done()
-    hurry.begin()
+    hurry.start()
     since = hurry.since
-    hurry.begin()
+    hurry.start()
     assert hurry.since == since
     async with asyncio.timeout(5):
         await draining

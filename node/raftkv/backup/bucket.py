@@ -7,7 +7,6 @@ PUT is needed to avoid overwriting, and repeating a PUT is harmless.
 import io
 import os
 import re
-import sys
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -17,14 +16,9 @@ from typing import Any, BinaryIO, Final
 
 from obstore.exceptions import BaseError, PermissionDeniedError
 from obstore.store import ObjectStore, S3Store, from_url
+from typing_extensions import Buffer, override
 
 from raftkv.backup.errors import BackupError
-
-if sys.version_info >= (3, 12):
-    from collections.abc import Buffer
-    from typing import override
-else:
-    from typing_extensions import Buffer, override
 
 # Two parts in flight keep an upload of any size within 50 MB of memory.
 _PART_BYTES: Final = 8 << 20

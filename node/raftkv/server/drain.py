@@ -71,7 +71,7 @@ class Hurry:
     def __init__(self) -> None:
         self.since: float | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         if self.since is None:
             self.since = asyncio.get_running_loop().time()
 

@@ -169,7 +169,7 @@ class NodeProcess:
         finally:
             await self._close()
         if stopped.done():
-            _LOG.error("the node cannot go on: %s", stopped.result())
+            _LOG.error("the node cannot continue: %s", stopped.result())
             return 1
         _LOG.info("stopped")
         return 0
@@ -201,7 +201,7 @@ class NodeProcess:
 
     def _on_signal(self, drain_seconds: float) -> None:
         if self._shutdown.done():
-            self._hurry.begin()
+            self._hurry.start()
         else:
             self._shutdown.set_result(drain_seconds)
 

@@ -53,7 +53,7 @@ class Watchdog:
             self._missed += 1
             if self._missed > self._missed_max:
                 _LOG.critical(
-                    "the node cannot go on: its event loop has hung for %d s, "
+                    "the node cannot continue: its event loop has hung for %d s, "
                     "probably on an unresponsive disk",
                     self._missed_max,
                 )

@@ -212,7 +212,7 @@ async def test_goaway_lets_running_calls_finish(client):
 
 
 async def test_only_stalled_clients_are_cut_off():
-    settings = ApiSettings(node_name="n1", head_seconds_max=10, body_seconds_max=30)
+    settings = ApiSettings(node_name="n1", header_seconds_max=10, body_seconds_max=30)
     client = Client(Server(settings=settings))
     connection = client.server.connection
     stream = client.call(ECHO, message(b"abc")[:-1], is_last=False)

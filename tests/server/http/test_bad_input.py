@@ -23,7 +23,7 @@ GET = b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"\r\n"
 RECEIVED_BYTES_MAX = 256 << 10
 
 # Short deadlines, so that the tests need not wait for the real ones.
-IMPATIENT = ApiSettings("n1", head_seconds_max=0.2, body_seconds_max=0.2, linger_seconds=0.05)
+IMPATIENT = ApiSettings("n1", header_seconds_max=0.2, body_seconds_max=0.2, linger_seconds=0.05)
 # Even shorter, for tests that only wait for the connection to close.
 CURT = ApiSettings("n1", body_seconds_max=0.05, linger_seconds=0.05)
 
@@ -70,7 +70,7 @@ async def test_idle_connection_outlives_the_header_timeout() -> None:
     async with serving(settings=IMPATIENT) as served, served.connect() as raw:
         raw.send(GET)
         await raw.answer()
-        await asyncio.sleep(2 * IMPATIENT.head_seconds_max)
+        await asyncio.sleep(2 * IMPATIENT.header_seconds_max)
         raw.send(GET)
         assert (await raw.answer()).status == 404
 

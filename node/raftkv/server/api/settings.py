@@ -56,7 +56,7 @@ class ApiSettings:
     certificates: Callable[[], tuple[CertificateStatus, ...]] = tuple
 
     # Limits for slow or greedy clients, whether hostile or just broken.
-    head_seconds_max: float = 10.0  # to complete the headers, from connecting or their first byte
+    header_seconds_max: float = 10.0  # to complete the headers, from connecting or their first byte
     body_seconds_max: float = 30.0
     unread_seconds_max: float = 30.0  # for a response that the client does not read
     # How long the rest of a rejected body is discarded, so that the client sees the error.

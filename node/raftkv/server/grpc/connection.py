@@ -553,7 +553,7 @@ class GrpcConnection(asyncio.Protocol):
             self._has_progress, self._progress_at = False, now
         is_partial = self._buffer or self._open_block is not None or not self._has_settings
         since = self._progress_at if self._has_settings else self._opened_at
-        if is_partial and now - since > settings.head_seconds_max:
+        if is_partial and now - since > settings.header_seconds_max:
             self.abort()
             return
         if self._is_closing:

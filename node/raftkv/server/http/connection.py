@@ -38,7 +38,7 @@ IDLE_SECONDS_MIN: Final = 2.0
 SILENT_SECONDS_MIN: Final = 0.25
 # Extra connections allowed when none can be evicted, and their time to send a request.
 GUESTS_MAX: Final = 16
-GUEST_HEAD_SECONDS_MAX: Final = 2.0
+GUEST_HEADER_SECONDS_MAX: Final = 2.0
 # Scanning for idle connections is slow, so collect many at a time, and rate-limit scans.
 _CANDIDATES_MAX: Final = 256
 _RESCAN_SECONDS: Final = 0.1
@@ -126,11 +126,11 @@ class LimitedServer(web.Server):
         if now - self._logged_at >= _LOG_INTERVAL_SECONDS:
             self._logged_at = now
             _LOG.warning("rejecting clients: all %d connections are in use", limit)
-        return Connection(self, GUEST_HEAD_SECONDS_MAX, is_guest=True)
+        return Connection(self, GUEST_HEADER_SECONDS_MAX, is_guest=True)
 
     def refuse_plain(self) -> asyncio.Protocol:
         """Return a protocol that responds 400 to a plain-text client of a TLS-only port."""
-        return Connection(self, GUEST_HEAD_SECONDS_MAX, needs_tls=True)
+        return Connection(self, GUEST_HEADER_SECONDS_MAX, needs_tls=True)
 
     @property
     def connection_count(self) -> int:
@@ -165,13 +165,13 @@ class LimitedServer(web.Server):
         return [each for each in self._connections if isinstance(each, Connection)]
 
     def take_over(
-        self, transport: asyncio.Transport, data: bytes, head_seconds: float | None
+        self, transport: asyncio.Transport, data: bytes, header_seconds: float | None
     ) -> None:
         """Adopt a connection from the fast path. ``data`` is its unparsed input.
 
-        ``head_seconds`` is the time left for an incomplete header block.
+        ``header_seconds`` is the time left for an incomplete header block.
         """
-        connection = Connection(self, head_seconds)
+        connection = Connection(self, header_seconds)
         transport.set_protocol(connection)
         connection.connection_made(transport)
         if data:
@@ -209,18 +209,18 @@ def _is_evictable(connection: ClientConnection) -> bool:
 
 class Connection(RequestHandler):
     __slots__ = (
-        "_first_head_seconds", "_head_deadline", "_limits", "_server", "is_guest", "needs_tls"
+        "_first_header_seconds", "_header_deadline", "_limits", "_server", "is_guest", "needs_tls"
     )  # fmt: skip
 
     def __init__(
         self,
         server: LimitedServer,
-        head_seconds_max: float | None = None,
+        header_seconds_max: float | None = None,
         *,
         is_guest: bool = False,
         needs_tls: bool = False,
     ) -> None:
-        """``head_seconds_max`` overrides the header timeout of the first request.
+        """``header_seconds_max`` overrides the header timeout of the first request.
 
         For ``is_guest`` see `LimitedServer.admit`, for ``needs_tls`` `LimitedServer.refuse_plain`.
         """
@@ -242,8 +242,8 @@ class Connection(RequestHandler):
         self._server = server
         self._limits = limits
         # Runs while headers are expected: after connecting, and from a request's first byte.
-        self._head_deadline: asyncio.TimerHandle | None = None
-        self._first_head_seconds = head_seconds_max or limits.head_seconds_max
+        self._header_deadline: asyncio.TimerHandle | None = None
+        self._first_header_seconds = header_seconds_max or limits.header_seconds_max
 
     @property
     def is_idle(self) -> bool:
@@ -286,7 +286,7 @@ class Connection(RequestHandler):
         transport = cast("asyncio.Transport", transport)
         limit_unread(transport, self._limits.unread_seconds_max)
         super().connection_made(transport)
-        self._expect_head(self._first_head_seconds)
+        self._expect_headers(self._first_header_seconds)
 
     @override
     def data_received(self, data: bytes) -> None:
@@ -296,17 +296,17 @@ class Connection(RequestHandler):
         is_busy = self._request_count > 0 and (waiter is None or waiter.done())
         if self._messages or is_busy:
             # The headers are complete. The body and the handler have their own timeouts.
-            if self._head_deadline is not None:
-                self._head_deadline.cancel()
-                self._head_deadline = None
-        elif self._head_deadline is None:
-            self._expect_head(self._limits.head_seconds_max)
+            if self._header_deadline is not None:
+                self._header_deadline.cancel()
+                self._header_deadline = None
+        elif self._header_deadline is None:
+            self._expect_headers(self._limits.header_seconds_max)
 
     @override
     def connection_lost(self, exc: BaseException | None) -> None:
-        if self._head_deadline is not None:
-            self._head_deadline.cancel()
-            self._head_deadline = None
+        if self._header_deadline is not None:
+            self._header_deadline.cancel()
+            self._header_deadline = None
         super().connection_lost(exc)
 
     @override
@@ -323,8 +323,8 @@ class Connection(RequestHandler):
         response.force_close()
         return response
 
-    def _expect_head(self, seconds: float) -> None:
-        self._head_deadline = self._loop.call_later(seconds, self.force_close)
+    def _expect_headers(self, seconds: float) -> None:
+        self._header_deadline = self._loop.call_later(seconds, self.force_close)
 
 
 def body_timeout(settings: ApiSettings) -> ApiProblem:

@@ -43,8 +43,8 @@ def _file(request: Request, file: File, policy: str) -> Response:
         "Cross-Origin-Opener-Policy": "same-origin",
         "Cross-Origin-Resource-Policy": "same-origin",
     }
-    wanted = parse_tags("If-None-Match", request.headers.getall("If-None-Match", []))
-    if wanted is not None and wanted.matches_weakly(tag):
+    tags = parse_tags("If-None-Match", request.headers.getall("If-None-Match", []))
+    if tags is not None and tags.matches_weakly(tag):
         return Response(304, headers)
     headers = {"Content-Type": file.content_type, **headers}
     if is_packed:

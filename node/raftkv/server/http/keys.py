@@ -1,7 +1,7 @@
 """Single keys: `/v1/kv/{key}` and `/v1/k/{base64url}`.
 
 Nearly all requests come here, so optional features are checked for before they are parsed. The fast
-path uses the same functions: `begin_read` and `begin_write`, then `read_response` and `end_write`.
+path shares `prepare_read` and `prepare_write`, then `read_response` and `end_write`.
 """
 
 import asyncio
@@ -134,7 +134,7 @@ class Read:
 
 async def read_key(service: Service, request: Request) -> Response:
     """`GET` and `HEAD` of a key."""
-    parsed = begin_read(request)
+    parsed = prepare_read(request)
     if parsed.wait_seconds is not None:
         async with service.until_revoked(request):
             return await _wait_for_change(service, request, parsed, parsed.wait_seconds)
@@ -142,7 +142,7 @@ async def read_key(service: Service, request: Request) -> Response:
     return read_response(parsed, found)
 
 
-def begin_read(request: Request) -> Read:
+def prepare_read(request: Request) -> Read:
     """Parse and authorize a read. Raises Refused."""
     parsed = parse_read(_key_of(request), request.query, request.headers)
     if request.identify is not None:
@@ -317,7 +317,7 @@ class Write(NamedTuple):
 
 async def write_key(service: Service, request: Request) -> Response:
     """`PUT`, `DELETE` and `POST` of a key."""
-    write = begin_write(service, request)
+    write = prepare_write(service, request)
     if write.lease:
         await service.must_be_allowed_lease(request, write.lease, WriteLease)
     redirect(service, request, write.how)
@@ -331,7 +331,7 @@ async def write_key(service: Service, request: Request) -> Response:
     return end_write(service, write, await service.driver.ask(proposal))
 
 
-def begin_write(service: Service, request: Request) -> Write:
+def prepare_write(service: Service, request: Request) -> Write:
     """Parse and authorize a write, except for its lease. Raises Refused."""
     key = _key_of(request)
     write = parse_write(request, key, service.settings.value_bytes_max)

@@ -36,7 +36,7 @@ from raftkv.server.http.calls import (
 )
 from raftkv.server.http.events import encoder_of
 
-# Delay before ending such a stream, because some clients ignore `retry` and reconnect at once.
+# Delay before ending such a stream, because some clients ignore `retry` and reconnect instantly.
 _PAUSE_SECONDS: Final = 1.0
 
 _LAST_EVENT_ID: Final = istr("Last-Event-ID")
@@ -88,8 +88,8 @@ def parse_watch(query: str, headers: Headers) -> Watch:
         after = _position(last)
         if after is None or after.epoch is None:
             raise Refused(BAD_HEADER, "Last-Event-ID must be an event id: EPOCH:REVISION")
-    elif (begin := text.get("from")) is not None:
-        after = _position(begin)
+    elif (origin := text.get("from")) is not None:
+        after = _position(origin)
         if after is None:
             raise Refused(BAD_PARAMETER, "from must be a revision or an event id")
     return Watch(subscription, after, take.timeout(text.get("timeout")))
@@ -144,10 +144,10 @@ async def watch(service: Service, request: Request) -> Response:
     if request.method == "HEAD":
         return Response(200, _headers(start))
 
-    async def tell(connection: LiveConnection) -> None:
+    async def serve(connection: LiveConnection) -> None:
         await service.watches.serve(Stream(subscription, start, connection, request.recheck), first)
 
-    return Response(200, _headers(start), live=tell)
+    return Response(200, _headers(start), live=serve)
 
 
 def _headers(revision: int) -> dict[str, str]:

@@ -114,7 +114,7 @@ async def test_handover_waits_for_pending_responses(other: bytes) -> None:
 
 
 async def test_header_deadline_survives_the_handover() -> None:
-    settings = ApiSettings("n1", head_seconds_max=0.5)
+    settings = ApiSettings("n1", header_seconds_max=0.5)
     async with serving(settings=settings) as served, served.connect() as raw:
         loop = asyncio.get_running_loop()
         began_at = loop.time()

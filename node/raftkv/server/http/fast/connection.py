@@ -17,12 +17,12 @@ from raftkv.node.events import ReadResult, Result, Stale
 from raftkv.server.api.plain_clients import PlainClient
 from raftkv.server.http.connection import READ_BUFFER_BYTES, LimitedServer, body_timeout
 from raftkv.server.http.fast.exchange import Exchange, Exchanges, log_bug
-from raftkv.server.http.fast.head import (
+from raftkv.server.http.fast.headers import (
     END,
     HEAD_BYTES_MAX,
     HeaderParser,
     match_line,
-    may_become_head,
+    may_be_recognized,
 )
 from raftkv.server.http.routes import Api
 from raftkv.server.sockets import common_name, is_plain, keep_alive, limit_unread
@@ -52,7 +52,7 @@ class FastConnection(asyncio.Protocol):
         self._queue: deque[Exchange] = deque()  # started, but not yet responded to
         self._arrived = b""  # since the last turn
         self._buffer = b""  # not parsed yet
-        self._awaiting: Exchange | None = None  # waiting for the rest of its body
+        self._awaiting: Exchange | None = None  # waiting for the remainder of its body
         self._body = bytearray()  # received so far
         self._missing = 0  # bytes of the body still expected, or to discard after the end
         self._peer: object = None  # the client's socket address
@@ -119,7 +119,7 @@ class FastConnection(asyncio.Protocol):
             self._plain = server.settings.plain_clients.find(transport)
         keep_alive(transport)
         limit_unread(transport, server.settings.unread_seconds_max)
-        self._expect_within(server.settings.head_seconds_max)
+        self._expect_within(server.settings.header_seconds_max)
 
     @override
     def data_received(self, data: bytes) -> None:
@@ -181,7 +181,7 @@ class FastConnection(asyncio.Protocol):
         ):
             line = match_line(data, position)
             after_line = position if line is None else line.end()
-            head_end = data.find(END, max(position, after_line - 2))
+            headers_end = data.find(END, max(position, after_line - 2))
             if (
                 line is None
                 and not self.has_requested
@@ -191,17 +191,17 @@ class FastConnection(asyncio.Protocol):
                     break
                 self._start_http2(data[len(self._server.preface) :])
                 return
-            if line is None or head_end < 0:
-                if head_end < 0 and self._should_wait(data[position:]):
+            if line is None or headers_end < 0:
+                if headers_end < 0 and self._should_wait(data[position:]):
                     break
                 self._hand_over(data[position:])
                 return
-            block = data[after_line : head_end + 2]
+            block = data[after_line : headers_end + 2]
             verdict = server.known_blocks.get(block) or server.parse(block)
-            body_at = head_end + 4
+            body_at = headers_end + 4
             exchange = None
             if verdict is not None and body_at - position <= HEAD_BYTES_MAX:
-                exchange = server.exchanges.begin(self.completed, line, verdict, self._certified)
+                exchange = server.exchanges.create(self.completed, line, verdict, self._certified)
             if exchange is None:
                 self._hand_over(data[position:])
                 return
@@ -219,12 +219,12 @@ class FastConnection(asyncio.Protocol):
         if position < size or self._buffer:
             self._keep(data[position:])
 
-    def _keep(self, rest: bytes) -> None:
+    def _keep(self, remainder: bytes) -> None:
         """Buffer input that cannot be processed yet."""
-        self._buffer = rest
+        self._buffer = remainder
         # While writes are blocked, the buffer may hold complete requests, which must not time out.
-        if rest and not self._queue and not self._is_blocked and self._deadline is None:
-            self._expect_within(self._server.settings.head_seconds_max)
+        if remainder and not self._queue and not self._is_blocked and self._deadline is None:
+            self._expect_within(self._server.settings.header_seconds_max)
         self._pace()
 
     def _pace(self) -> None:
@@ -240,8 +240,8 @@ class FastConnection(asyncio.Protocol):
             transport.resume_reading()
 
     def _should_wait(self, start: bytes) -> bool:
-        """Return whether to wait for the rest of these headers, instead of handing over."""
-        return self._header_chunks < _HEADER_CHUNKS_MAX and may_become_head(start)
+        """Return whether to wait for the remainder of these headers, instead of handing over."""
+        return self._header_chunks < _HEADER_CHUNKS_MAX and may_be_recognized(start)
 
     def _await_body(self, exchange: Exchange, part: bytes) -> None:
         self._buffer = b""
@@ -400,22 +400,22 @@ class FastConnection(asyncio.Protocol):
         self._server.remove(self)
         self._server.start_http2(transport, data)
 
-    def _hand_over(self, rest: bytes) -> None:
-        """Hand the connection and ``rest`` to aiohttp, once all responses are sent."""
+    def _hand_over(self, remainder: bytes) -> None:
+        """Hand the connection and ``remainder`` to aiohttp, once all responses are sent."""
         self._write()
         transport = self._transport
         if self._queue or self._is_blocked or transport is None:
             self._must_hand_over = True
-            self._keep(rest)
+            self._keep(remainder)
             return
-        rest += self._arrived
+        remainder += self._arrived
         self._arrived = self._buffer = b""
         self._transport = None
         deadline = self._deadline
         self._server.remove(self)
         if self._is_paused:
             transport.resume_reading()
-        self._server.hand_over(transport, rest, deadline)
+        self._server.hand_over(transport, remainder, deadline)
 
 
 class FastServer:
@@ -445,7 +445,7 @@ class FastServer:
         self._server = server
         self._loop = asyncio.get_running_loop()
         limits = self.settings
-        shortest = min(limits.head_seconds_max, limits.body_seconds_max, limits.linger_seconds)
+        shortest = min(limits.header_seconds_max, limits.body_seconds_max, limits.linger_seconds)
         self._sweep_seconds = min(_SWEEP_SECONDS_MAX, shortest * _SWEEP_PART)
         self._sweeping: asyncio.TimerHandle | None = None
 

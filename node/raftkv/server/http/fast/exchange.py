@@ -2,7 +2,7 @@
 
 Parsing, authorization and responses use the same functions as the aiohttp path
 (`raftkv.server.http.keys`). If those reject a request, or it needs more than one call to the node,
-`Exchanges.begin` returns None and the request goes to aiohttp untouched.
+`Exchanges.create` returns None and the request goes to aiohttp untouched.
 """
 
 import logging
@@ -36,14 +36,14 @@ from raftkv.server.auth.access import ANONYMOUS, Caller, ReadKey, WriteKey
 from raftkv.server.auth.audit import CLIENT_LEFT, AuditEvent
 from raftkv.server.http.bodies import lease_text
 from raftkv.server.http.calls import Request, Response, encode
-from raftkv.server.http.fast.head import Block
+from raftkv.server.http.fast.headers import Block
 from raftkv.server.http.keys import (
     Read,
     Write,
     WrittenBody,
-    begin_read,
-    begin_write,
     end_write,
+    prepare_read,
+    prepare_write,
     read_key,
     read_response,
     write_key,
@@ -91,7 +91,7 @@ class Exchange:
         """Submit the request to the node."""
         raise NotImplementedError
 
-    def _begin(self, service: Service, request: ReadRequest | WriteRequest) -> None:
+    def _submit(self, service: Service, request: ReadRequest | WriteRequest) -> None:
         self.request_id = request.id
         service.driver.begin(request, self.on_result)
 
@@ -116,7 +116,7 @@ class PlainRead(Exchange):
     @override
     def submit(self, service: Service, body: bytes) -> None:
         assert not body
-        self._begin(service, service.read_request(Get(self.key), LINEARIZABLE, self.caller))
+        self._submit(service, service.read_request(Get(self.key), LINEARIZABLE, self.caller))
 
     @override
     def respond(self, service: Service, result: Result) -> Response:
@@ -136,7 +136,7 @@ class AnyRead(Exchange):
     def submit(self, service: Service, body: bytes) -> None:
         assert not body
         parsed = self.parsed
-        self._begin(
+        self._submit(
             service, service.read_request(Get(parsed.key, parsed.revision), parsed.how, self.caller)
         )
 
@@ -155,7 +155,7 @@ class PlainPut(Exchange):
     @override
     def submit(self, service: Service, body: bytes) -> None:
         command = encode_command(Put(self.key, body))
-        self._begin(
+        self._submit(
             service, service.write_request(command, LINEARIZABLE.timeout_seconds, self.caller)
         )
 
@@ -180,7 +180,7 @@ class AnyWrite(Exchange):
     @override
     def submit(self, service: Service, body: bytes) -> None:
         command = encode_command(self.write.complete(body))
-        self._begin(
+        self._submit(
             service, service.write_request(command, self.write.how.timeout_seconds, self.caller)
         )
 
@@ -215,7 +215,7 @@ class Exchanges:
         self._observe = metrics.observe_request
         self._wire = Wire(api)
 
-    def begin(
+    def create(
         self, completed: Completed, line: re.Match[bytes], block: Block, certified: str | None
     ) -> Exchange | None:
         """Return an authorized exchange for these headers, to be submitted once it has its body.
@@ -263,7 +263,7 @@ class Exchanges:
         try:
             route = self._api.admit(request)
             if route.handler is read_key:
-                parsed = begin_read(request)
+                parsed = prepare_read(request)
                 if block.body_bytes or parsed.wait_seconds is not None:
                     return None
                 if not _is_allowed(request):
@@ -273,7 +273,7 @@ class Exchanges:
                 return read
             if route.handler is not write_key:
                 return None
-            write = begin_write(self._service, request)
+            write = prepare_write(self._service, request)
         except Refused:
             return None
         limit = self._value_bytes_max if write.has_body else 0
@@ -387,11 +387,11 @@ class Wire:
         """Build a format string for the ``variable`` headers, length, date, close and body."""
         headers = self._common | sample.headers
         assert variable.keys() <= headers.keys(), "a header was renamed"
-        head = _status_line(sample.status) + "".join(
+        preamble = _status_line(sample.status) + "".join(
             f"{name}: {value}\r\n" for name, value in headers.items() if name not in variable
         )
         varied = b"".join(b"%b: %b\r\n" % (name.encode(), form) for name, form in variable.items())
-        fixed = head.encode("utf-8").replace(b"%", b"%%")
+        fixed = preamble.encode("utf-8").replace(b"%", b"%%")
         return fixed + varied + b"Content-Length: %d\r\nDate: %b\r\n%b\r\n%b"
 
     def found(self, result: ReadResult, item: Item, *, closes: bool) -> bytes:
@@ -432,9 +432,9 @@ class Wire:
         lines += [f"{name}: {value}\r\n" for name, value in headers.items()]
         if status not in _NO_BODY:
             lines.append(f"Content-Length: {len(response.body)}\r\n")
-        head = "".join(lines).encode("utf-8")
+        preamble = "".join(lines).encode("utf-8")
         close = _CLOSE if closes else b""
-        return b"%bDate: %b\r\n%b\r\n%b" % (head, self._date_line(), close, response.body)
+        return b"%bDate: %b\r\n%b\r\n%b" % (preamble, self._date_line(), close, response.body)
 
     def _date_line(self) -> bytes:
         now = int(time.time())

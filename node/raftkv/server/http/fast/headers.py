@@ -145,7 +145,7 @@ class HeaderParser:
         )
 
 
-def may_become_head(start: bytes) -> bool:
+def may_be_recognized(start: bytes) -> bool:
     """Return whether headers that start like this could still be recognized."""
     if len(start) > HEAD_BYTES_MAX or _LINES.fullmatch(start) is None:
         return False

@@ -13,13 +13,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from multidict import CIMultiDict
 
-from raftkv.server.http.fast.head import (
+from raftkv.server.http.fast.headers import (
     END,
     HEAD_BYTES_MAX,
     Block,
     HeaderParser,
     match_line,
-    may_become_head,
+    may_be_recognized,
 )
 
 HOST = b"Host: localhost\r\n"
@@ -203,10 +203,10 @@ def test_results_are_cached_except_for_secrets_and_unique_headers() -> None:
 
 def test_partial_headers_are_awaited_while_they_could_be_valid() -> None:
     for end in range(1, len(GET)):
-        assert may_become_head(GET[:end])
+        assert may_be_recognized(GET[:end])
     for start in (b"HEAD", b"GET /livez", b"\x16\x03\x01", b"GET /v1/kv/a\n", b"GET /v1/kv/a\r\r"):
-        assert not may_become_head(start)
-    assert not may_become_head(b"GET /v1/kv/" + b"a" * HEAD_BYTES_MAX)
+        assert not may_be_recognized(start)
+    assert not may_be_recognized(b"GET /v1/kv/" + b"a" * HEAD_BYTES_MAX)
 
 
 def test_reference_parser_rejects_malformed_data() -> None:
