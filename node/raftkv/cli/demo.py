@@ -225,8 +225,9 @@ def _step_number(text: str) -> int:
 
 def _invariant_message(error: AssertionError) -> str:
     """Describe a failed assertion, which only injected messages or logs can cause."""
+    reason = str(error).partition("\n")[0]
     return (
-        f"Raft's invariants are broken: {error}. A real node would stop here; `reset` starts over."
+        f"Raft's invariants are broken: {reason}. A real node would stop here; `reset` starts over."
     )
 
 
