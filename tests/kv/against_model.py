@@ -91,10 +91,12 @@ def without_swept_history(
     if outcomes is None or expected is None:
         return outcomes
     return tuple(
-        replace(outcome, count=wanted.count)
-        if isinstance(outcome, Swept) and isinstance(wanted, Swept) and outcome.count > wanted.count
+        replace(outcome, count=requested.count)
+        if isinstance(outcome, Swept)
+        and isinstance(requested, Swept)
+        and outcome.count > requested.count
         else outcome
-        for outcome, wanted in zip(outcomes, expected, strict=True)
+        for outcome, requested in zip(outcomes, expected, strict=True)
     )
 
 
@@ -131,11 +133,11 @@ def check_due(store: Store, model: Model) -> None:
     """Apply due commands until none are left, and check that nothing expired remains."""
     now = model.log_time_ms
     for _ in range(100):
-        wanted = store.due(now, 3)
-        assert len(wanted) <= 3
-        if not wanted:
+        requested = store.due(now, 3)
+        assert len(requested) <= 3
+        if not requested:
             break
-        run(store, *wanted)
+        run(store, *requested)
     assert store.due(now, 3) == []
     assert all(lease.ends_at_ms > now for _, lease in list_leases(store.engine, 0, 1000))
     assert store.once_count == sum(once.ends_at_ms > now for once in model.once.values())

@@ -51,9 +51,9 @@ def copy_of(engine: Engine) -> bytes:
 
 
 def install(factory: EngineFactory, copy: bytes) -> Engine:
-    begun = factory.start_install()
-    begun.read_from(io.BytesIO(copy), len(copy))
-    return begun.finish()
+    started = factory.start_install()
+    started.read_from(io.BytesIO(copy), len(copy))
+    return started.finish()
 
 
 @pytest.mark.parametrize("kind", ENGINES)
@@ -75,11 +75,11 @@ def test_copy_holds_the_state_from_when_it_was_started(kind: str, tmp_path: Path
 
         old = Store(target.open())
         old.apply([entry(1, Put(b"of another history", b""))])
-        begun = target.start_install()
+        started = target.start_install()
         file.seek(6)
-        begun.read_from(file, len(file.getvalue()) - 6)
+        started.read_from(file, len(file.getvalue()) - 6)
         assert old.get(b"of another history") is not None, "the open engine is served until finish"
-        installed = Store(begun.finish())
+        installed = Store(started.finish())
         assert dump(installed.engine, KEYS) == expected
         assert (installed.applied_index, installed.chain_hash) == (3, chain_hash)
         with pytest.raises(EngineError):
@@ -169,9 +169,9 @@ def test_copy_in_another_thread_does_not_block_apply(tmp_path: Path) -> None:
         copy.close()
         target.open()
         with path.open("rb", buffering=0) as file:
-            begun = target.start_install()
-            begun.read_from(file, path.stat().st_size)
-        assert dump(begun.finish(), KEYS) == expected
+            started = target.start_install()
+            started.read_from(file, path.stat().st_size)
+        assert dump(started.finish(), KEYS) == expected
         assert Store(source.open()).applied_index == index
 
 
@@ -227,17 +227,17 @@ def test_invalid_copy_is_refused_and_the_open_engine_keeps_working(
             "record format": bytes(future),
         }
         for message, data in refused.items():
-            begun = target.start_install()
+            started = target.start_install()
             with pytest.raises(EngineError, match=message):
-                begun.read_from(io.BytesIO(data), len(data))
-            begun.abort()
+                started.read_from(io.BytesIO(data), len(data))
+            started.abort()
         for length in (PREAMBLE_BYTES, len(copy) // 2, len(copy) - 1):
             # The announced size is consistent, but the data file is truncated.
             for size in (length, len(copy)):
-                begun = target.start_install()
+                started = target.start_install()
                 with pytest.raises(EngineError):
-                    begun.read_from(io.BytesIO(copy[:length]), size)
-                begun.abort()
+                    started.read_from(io.BytesIO(copy[:length]), size)
+                started.abort()
         assert store.applied_index == 3
         assert store.get(b"a") is not None
         assert sorted(path.name for path in (tmp_path / "2").glob("kv/env*")) == (
@@ -253,15 +253,15 @@ def test_an_aborted_install_leaves_the_open_engine(kind: str, tmp_path: Path) ->
         original.apply(LOG)
         copy = copy_of(original.engine)
         store = Store(target.open())
-        begun = target.start_install()
-        begun.read_from(io.BytesIO(copy), len(copy))
-        begun.abort()
-        begun.abort()
+        started = target.start_install()
+        started.read_from(io.BytesIO(copy), len(copy))
+        started.abort()
+        started.abort()
         store.apply(LOG)
         store.engine.commit()
         assert Store(target.open()).applied_index == 3
         with pytest.raises(AssertionError):
-            begun.finish()
+            started.finish()
 
 
 def test_a_file_that_cannot_be_written_is_an_os_error(tmp_path: Path) -> None:
@@ -291,9 +291,9 @@ def test_a_file_that_cannot_be_read_leaves_the_open_engine(tmp_path: Path) -> No
 
     with factory_of("lmdb", tmp_path / "1") as target:
         store = Store(target.open())
-        begun = target.start_install()
+        started = target.start_install()
         file: BinaryIO = Broken()
         with pytest.raises(OSError, match="injected"):
-            begun.read_from(file, 1 << 20)
-        begun.abort()
+            started.read_from(file, 1 << 20)
+        started.abort()
         store.apply(LOG)

@@ -58,11 +58,11 @@ def once(command: ClientCommand, key: bytes = b"key", fingerprint: bytes = PRINT
 
 def test_duplicates_have_one_effect_and_one_outcome_also_after_a_restart() -> None:
     store = Store(MemoryEngine())
-    wanted = once(Append(b"k", b"x", 9))
+    requested = once(Append(b"k", b"x", 9))
     # Concurrent duplicates may be in one entry; a retry comes later.
-    assert run(store, wanted, wanted) == [Written(1, 1), Replayed(1, Written(1, 1))]
+    assert run(store, requested, requested) == [Written(1, 1), Replayed(1, Written(1, 1))]
     run(store, Put(b"other", b""))
-    assert one(Store(store.engine), wanted) == Replayed(2, Written(1, 1))
+    assert one(Store(store.engine), requested) == Replayed(2, Written(1, 1))
     assert store.get(b"k") == Item(b"k", b"x", 1, 1, 1)
 
 
@@ -127,30 +127,30 @@ def test_every_applied_outcome_is_kept_without_values(
 
 def test_queued_lock_outcome_is_not_stored() -> None:
     store = Store(MemoryEngine())
-    wanted = once(AcquireLock(b"l", b"b", 50, 500, 9))
+    requested = once(AcquireLock(b"l", b"b", 50, 500, 9))
     run(store, AcquireLock(b"l", b"a", 50, 0, 9))
-    assert run(store, wanted, wanted) == [LockQueued(2, 2), LockQueued(3, 3)]
-    assert run(store, ReleaseLock(b"l", 1), wanted) == [LockReleased(4), LockHeld(4, 4, 50)]
-    assert one(store, wanted) == Replayed(4, LockHeld(4, 4, 50))
+    assert run(store, requested, requested) == [LockQueued(2, 2), LockQueued(3, 3)]
+    assert run(store, ReleaseLock(b"l", 1), requested) == [LockReleased(4), LockHeld(4, 4, 50)]
+    assert one(store, requested) == Replayed(4, LockHeld(4, 4, 50))
     busy = once(AcquireLock(b"l", b"c", 50, 0, 9), b"second")
     assert run(store, busy, busy) == [LockBusy(4, b"b"), Replayed(4, LockBusy(4, b"b"))]
 
 
 def test_a_record_ends_only_by_a_sweep_after_its_time() -> None:
     store = Store(MemoryEngine())
-    wanted = once(Put(b"k", b""))
-    run(store, wanted)
+    requested = once(Put(b"k", b""))
+    run(store, requested)
     assert store.is_time_needed
     assert store.due(999, 9) == []
     assert store.due(1000, 9) == [Sweep(SWEEP_RECORDS)]
-    assert run(store, Stamp(999), Sweep(9), wanted) == [
+    assert run(store, Stamp(999), Sweep(9), requested) == [
         Swept(1, 0),
         Swept(1, 0),
         Replayed(1, Written(1, 1)),
     ]
     # Expired but not swept yet, so it is still replayed.
-    assert run(store, Stamp(1), wanted) == [Swept(1, 0), Replayed(1, Written(1, 1))]
-    assert run(store, Sweep(9), wanted) == [Swept(1, 1), Written(2, 2)]
+    assert run(store, Stamp(1), requested) == [Swept(1, 0), Replayed(1, Written(1, 1))]
+    assert run(store, Sweep(9), requested) == [Swept(1, 1), Written(2, 2)]
 
 
 def test_records_are_counted_and_swept_in_bounded_batches() -> None:

@@ -127,7 +127,7 @@ class Life:
         compare = Compare(other, Target.LEASE, Comparison.GREATER, 0)
         ops = tuple(self.random.choices([*plain, ReadKey(other)], k=self.below(5)))
         ranges = (DeleteRange(key, None, 4),) if self.below(3) == 0 else ()
-        wanted: list[Command] = [
+        requested: list[Command] = [
             *plain,
             *plain,
             ReturnPrevious(self.random.choice(plain)),
@@ -135,30 +135,30 @@ class Life:
             Txn((compare,), (*ops, private, *ranges), (*ranges, *ops, attached), 6, 99),
             Txn((), (private, Put(other, b"y", None, 0, 5), *ops), (), 6, 99),
         ]
-        return self.random.choice(wanted)
+        return self.random.choice(requested)
 
     def lease(self) -> Command:
         lease = self.a_lease()
-        wanted: list[Command] = [
+        requested: list[Command] = [
             GrantLease(1 + self.below(90), self.below(4)),
             GrantLease(1 + self.below(90), 3),
             KeepLeaseAlive(lease),
             RevokeLease(lease, self.random.choice((b"", b"", b"a"))),
         ]
-        return self.random.choice(wanted)
+        return self.random.choice(requested)
 
     def queue(self) -> Command:
         name = self.random.choice(NAMES)
         owner, ttl_ms = self.random.choice(OWNERS), 1 + self.below(60)
         acquire = AcquireLock(name, owner, ttl_ms, self.below(3) * 40, 2)
         token = self.a_token(name)
-        wanted: list[Command] = [
+        requested: list[Command] = [
             acquire,
             acquire,
             KeepLockAlive(name, token),
             ReleaseLock(name, token),
         ]
-        return self.random.choice(wanted)
+        return self.random.choice(requested)
 
     def lock(self) -> Command:
         if self.below(4):
@@ -174,7 +174,7 @@ class Life:
         return Fenced(name, self.a_token(name), inner)  # type: ignore[arg-type]
 
     def house(self) -> Command:
-        wanted: list[Command] = [
+        requested: list[Command] = [
             Stamp(self.below(40)),
             Stamp(self.below(40)),
             Expire(self.a_lease()),
@@ -182,7 +182,7 @@ class Life:
             Sweep(self.below(4)),
             Compact(max(0, self.model.revision - self.below(20))),
         ]
-        return self.random.choice(wanted)
+        return self.random.choice(requested)
 
 
 def test_leases_locks_and_records_match_the_model() -> None:

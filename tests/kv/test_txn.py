@@ -102,8 +102,8 @@ def test_each_target_is_compared_in_each_way(
     run(store, Put(b"k", b"a"), Put(b"k", b"m"))
 
     def holds(comparison: Comparison, with_: bytes | int) -> bool:
-        wanted = (Compare(b"k", target, comparison, with_),)
-        outcome = one(store, Txn(wanted, (), (), 0, 0))
+        requested = (Compare(b"k", target, comparison, with_),)
+        outcome = one(store, Txn(requested, (), (), 0, 0))
         assert isinstance(outcome, TxnDone)
         return outcome.succeeded
 
@@ -122,9 +122,9 @@ def test_each_target_is_compared_in_each_way(
 def test_a_missing_key_has_no_value_and_numbers_of_zero() -> None:
     store = Store(MemoryEngine())
     for comparison in Comparison:
-        wanted = (Compare(b"k", Target.VALUE, comparison, b""),)
+        requested = (Compare(b"k", Target.VALUE, comparison, b""),)
         expected = comparison is Comparison.NOT_EQUAL
-        assert one(store, Txn(wanted, (), (), 0, 0)) == TxnDone(0, expected, ())
+        assert one(store, Txn(requested, (), (), 0, 0)) == TxnDone(0, expected, ())
     for target in Target:
         if target is not Target.VALUE:
             zero = (Compare(b"k", target, Comparison.EQUAL, 0),)
@@ -137,8 +137,8 @@ def test_failure_branch_runs_when_one_compare_does_not_hold() -> None:
         Compare(b"k", Target.VERSION, Comparison.EQUAL, 0),
         Compare(b"k", Target.VERSION, Comparison.EQUAL, 1),
     )
-    wanted = Txn(compares, (Put(b"yes", b""),), (Put(b"no", b""),), 9, 9)
-    assert one(store, wanted) == TxnDone(1, False, (Written(1, 1),))
+    requested = Txn(compares, (Put(b"yes", b""),), (Put(b"no", b""),), 9, 9)
+    assert one(store, requested) == TxnDone(1, False, (Written(1, 1),))
     assert store.get(b"yes") is None
     assert store.get(b"no") is not None
 

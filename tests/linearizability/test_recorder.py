@@ -14,7 +14,7 @@ PUT = Operation(1, "a/b", Kind.PUT, 0, argument="v1")
 
 @asynccontextmanager
 async def server(answers: Callable[[int], bytes]) -> AsyncIterator[tuple[str, list[bytes]]]:
-    """Answers request number n of all connections with ``answers(n)``; b"": cut the connection."""
+    """Responds to the nth request with ``answers(n)``, or disconnects if that is empty."""
     seen: list[bytes] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -33,9 +33,9 @@ def _status_removed(machine: Machine, script: Script) -> bool:
 
 def test_change_sent_to_a_follower_completes_when_it_is_committed() -> None:
     script, leader, (follower, _) = _script()
-    answer = script.change(follower, AddLearner(member_of(script.spares[0])))
-    assert isinstance(answer, ConfigChanged)
-    assert _committed(script, leader) == answer.config_index
+    result = script.change(follower, AddLearner(member_of(script.spares[0])))
+    assert isinstance(result, ConfigChanged)
+    assert _committed(script, leader) == result.config_index
     (learner,) = script.raft(leader).conf_state.learners
     assert learner == member_id(script.spares[0])
 
@@ -44,15 +44,15 @@ def test_change_does_not_complete_before_it_is_committed() -> None:
     script, leader, followers = _script()
     script.only_links([leader], followers)
     change = AddLearner(member_of(script.spares[0]))
-    answers = script.ask(leader, lambda rid, until: ConfigChangeRequest(rid, change, None, until))
+    results = script.ask(leader, lambda rid, until: ConfigChangeRequest(rid, change, None, until))
     script.until(lambda: script.raft(leader).config_index > FOUNDING_INDEX, "the change to begin")
-    assert answers == []
+    assert results == []
     # A partitioned leader never commits it: another leader overwrites it, which is a definite
     # failure.
     new = script.elected(followers)
     script.only_links(script.cluster.machines)
-    script.until(lambda: bool(answers), "an answer")
-    (failure,) = answers
+    script.until(lambda: bool(results), "a response")
+    (failure,) = results
     assert isinstance(failure, Failure)
     assert failure.code is FailureCode.NO_LEADER
     assert script.raft(new).conf_state.learners == ()
@@ -65,12 +65,12 @@ def test_one_change_at_a_time_and_only_on_the_expected_configuration() -> None:
     assert isinstance(stale, Failure)
     assert stale.code is FailureCode.PRECONDITION
 
-    answers = [
+    results = [
         script.ask(leader, lambda rid, until: ConfigChangeRequest(rid, first, 1, until)),
         script.ask(leader, lambda rid, until: ConfigChangeRequest(rid, second, None, until)),
     ]
-    script.until(lambda: all(answers), "both answers")
-    (done,), (refused,) = answers
+    script.until(lambda: all(results), "both answers")
+    (done,), (refused,) = results
     assert isinstance(done, ConfigChanged)
     assert isinstance(refused, Failure)
     assert (refused.code, refused.reason) == (FailureCode.REFUSED, "change_in_progress")
@@ -130,14 +130,14 @@ def test_removed_node_reports_its_removal() -> None:
 def test_forwarded_request_is_unknown_when_the_link_breaks() -> None:
     script, leader, (follower, _) = _script()
     change = AddLearner(member_of(script.spares[0]))
-    answers = script.ask(follower, lambda rid, until: ConfigChangeRequest(rid, change, None, until))
+    results = script.ask(follower, lambda rid, until: ConfigChangeRequest(rid, change, None, until))
     script.until(
         lambda: len(_orders(follower)) == 1 and not _orders(follower).pending.held_count,
         "it to leave",
     )
     script.cluster.kill(leader)
-    script.until(lambda: bool(answers), "an answer")
-    (failure,) = answers
+    script.until(lambda: bool(results), "a response")
+    (failure,) = results
     assert isinstance(failure, Failure)
     assert failure.code is FailureCode.UNKNOWN
 
@@ -160,12 +160,12 @@ def test_admin_requests_are_bounded() -> None:
     script, leader, followers = _script()
     script.only_links([leader], followers)
     script.until(lambda: script.raft(followers[0]).leader_id is None, "it to miss its leader")
-    answers = [
+    results = [
         script.ask(followers[0], lambda rid, until: TransferRequest(rid, None, until))
         for _ in range(65)
     ]
-    script.until(lambda: any(answers), "one to be refused")
-    (refused,) = [answer for got in answers for answer in got]
+    script.until(lambda: any(results), "one to be refused")
+    (refused,) = [result for got in results for result in got]
     assert isinstance(refused, Failure)
     assert refused.code is FailureCode.OVERLOADED
 
@@ -173,12 +173,12 @@ def test_admin_requests_are_bounded() -> None:
 def test_transfer_completes_when_the_new_leader_has_committed() -> None:
     script, leader, (target, other) = _script()
     term = script.raft(leader).term
-    answer = script.transfer(other, member_id(target))
-    assert answer == Transferred(member_id(target), term + 1)
+    result = script.transfer(other, member_id(target))
+    assert result == Transferred(member_id(target), term + 1)
     raft = script.raft(target)
     assert raft.term_of(raft.commit_index) == term + 1
     # A transfer to the current leader does nothing.
-    assert script.transfer(other, member_id(target)) == answer
+    assert script.transfer(other, member_id(target)) == result
 
 
 def test_transfer_without_a_target_picks_a_responsive_voter() -> None:
@@ -186,9 +186,9 @@ def test_transfer_without_a_target_picks_a_responsive_voter() -> None:
     script.cluster.kill(dead)
     later = script.world.now + 1.0
     script.until(lambda: script.world.now > later, "the silence to be noticed")
-    answer = script.transfer(leader, None)
-    assert isinstance(answer, Transferred)
-    assert answer.leader == member_id(alive)
+    result = script.transfer(leader, None)
+    assert isinstance(result, Transferred)
+    assert result.leader == member_id(alive)
 
 
 def test_transfer_to_an_ineligible_target_is_refused_with_the_reason() -> None:
@@ -213,9 +213,9 @@ def test_transfer_that_its_target_declines_is_aborted() -> None:
     script, leader, (target, _) = _script()
     assert target.process is not None
     target.process.is_paused = True
-    answers = script.ask(leader, lambda rid, until: TransferRequest(rid, member_id(target), until))
-    script.until(lambda: bool(answers), "an answer")
-    (refused,) = answers
+    results = script.ask(leader, lambda rid, until: TransferRequest(rid, member_id(target), until))
+    script.until(lambda: bool(results), "a response")
+    (refused,) = results
     assert isinstance(refused, Failure)
     assert (refused.code, refused.reason) == (FailureCode.REFUSED, "not_transferred")
     script.cluster.resume(target)

@@ -47,13 +47,13 @@ class Harness:
     """A `LockWaits` that records its responses and writes."""
 
     def __init__(self) -> None:
-        self.answers: dict[RequestId, Result] = {}
+        self.results: dict[RequestId, Result] = {}
         self.written: list[tuple[Command, Then]] = []
-        self.waits = LockWaits(self._answer, self._write)
+        self.waits = LockWaits(self._respond, self._write)
 
-    def _answer(self, request: RequestId, answer: Result) -> None:
-        assert request not in self.answers, "a second answer"
-        self.answers[request] = answer
+    def _respond(self, request: RequestId, result: Result) -> None:
+        assert request not in self.results, "a second response"
+        self.results[request] = result
 
     def _write(self, command: bytes, then: Then) -> None:
         self.written.append((decode_command(command), then))
@@ -75,12 +75,12 @@ class Harness:
 
 
 @pytest.mark.parametrize(
-    "answer", [GRANTED, LockBusy(3, b"other"), UNKNOWN, Replayed(3, GRANTED)], ids=repr
+    "result", [GRANTED, LockBusy(3, b"other"), UNKNOWN, Replayed(3, GRANTED)], ids=repr
 )
-def test_outcome_other_than_queued_completes_the_request(answer: Result) -> None:
+def test_outcome_other_than_queued_completes_the_request(result: Result) -> None:
     node = Harness()
-    node.ask(1)(answer)
-    assert node.answers == {1: answer}
+    node.ask(1)(result)
+    assert node.results == {1: result}
     assert node.is_clean()
 
 
@@ -88,9 +88,9 @@ def test_waiter_is_completed_by_the_grant_of_its_ticket() -> None:
     node = Harness()
     node.ask(1)(QUEUED)
     node.waits.granted((LockGrant(NAME, TICKET + 1, 8, 1), LockGrant(b"another", TICKET, 8, 1)))
-    assert node.answers == {}
+    assert node.results == {}
     node.waits.granted((GRANT,))
-    assert node.answers == {1: GRANTED}
+    assert node.results == {1: GRANTED}
     assert node.is_clean()
 
 
@@ -99,7 +99,7 @@ def test_grant_may_be_applied_before_the_ticket_arrives() -> None:
     then = node.ask(1)
     node.waits.granted((GRANT,))
     then(QUEUED)
-    assert node.answers == {1: GRANTED}
+    assert node.results == {1: GRANTED}
     assert node.is_clean()
 
 
@@ -122,9 +122,9 @@ def test_timed_out_waiter_leaves_the_queue_before_it_gets_its_response() -> None
     node.waits.expire(11.0)
     ((command, left),) = node.written
     assert command == LeaveLock(NAME, TICKET, releases=False)
-    assert node.answers == {}
+    assert node.results == {}
     left(LockReleased(20))
-    assert node.answers == {1: LockQueued(20, TICKET)}
+    assert node.results == {1: LockQueued(20, TICKET)}
     assert node.is_clean()
 
 
@@ -138,7 +138,7 @@ def test_a_lock_that_came_while_leaving_is_kept(is_seen_here_first: bool) -> Non
         node.waits.granted((GRANT,))
     left(GRANTED)
     node.waits.granted((GRANT,))
-    assert node.answers == {1: GRANTED}
+    assert node.results == {1: GRANTED}
     assert node.is_clean()
 
 
@@ -148,9 +148,9 @@ def test_a_queue_that_could_not_be_left_is_unknown() -> None:
     node.waits.expire(10.0)
     ((_, left),) = node.written
     left(Failure(FailureCode.NO_LEADER, ""))
-    answer = node.answers[1]
-    assert isinstance(answer, Failure)
-    assert answer.code is FailureCode.UNKNOWN
+    result = node.results[1]
+    assert isinstance(result, Failure)
+    assert result.code is FailureCode.UNKNOWN
 
 
 def test_client_that_disconnects_while_waiting_leaves_and_releases() -> None:
@@ -159,12 +159,12 @@ def test_client_that_disconnects_while_waiting_leaves_and_releases() -> None:
     node.waits.cancel(1, is_dropped=False)
     assert node.commands() == [LeaveLock(NAME, TICKET, releases=True)]
     node.waits.granted((GRANT,))
-    assert node.answers == {}
+    assert node.results == {}
     assert node.is_clean()
 
 
 @pytest.mark.parametrize(
-    ("answer", "undone"),
+    ("result", "undone"),
     [
         (QUEUED, LeaveLock(NAME, TICKET, releases=True)),
         (GRANTED, LeaveLock(NAME, TOKEN, releases=True)),
@@ -174,14 +174,14 @@ def test_client_that_disconnects_while_waiting_leaves_and_releases() -> None:
     ids=repr,
 )
 def test_client_that_disconnects_while_acquiring_leaves_no_trace(
-    answer: Result, undone: Command | None
+    result: Result, undone: Command | None
 ) -> None:
     node = Harness()
     then = node.ask(1)
     node.waits.cancel(1, is_dropped=False)
-    then(answer)
+    then(result)
     assert node.commands() == ([] if undone is None else [undone])
-    assert node.answers == {}
+    assert node.results == {}
     assert node.is_clean()
 
 
@@ -210,7 +210,7 @@ def test_another_request_of_the_same_owner_keeps_place_and_lock() -> None:
     node.waits.cancel(1, is_dropped=False)
     assert node.commands() == []
     node.waits.granted((GRANT,))
-    assert node.answers == {2: GRANTED}
+    assert node.results == {2: GRANTED}
 
     first, _second = node.ask(3), node.ask(4)
     node.waits.cancel(3, is_dropped=False)
@@ -223,7 +223,7 @@ def test_late_ticket_after_an_unknown_outcome_is_withdrawn() -> None:
     then = node.ask(1)
     then(UNKNOWN)
     then(QUEUED)
-    assert node.answers == {1: UNKNOWN}
+    assert node.results == {1: UNKNOWN}
     assert node.commands() == [LeaveLock(NAME, TICKET, releases=True)]
     assert node.is_clean()
 
@@ -247,7 +247,7 @@ def test_waiter_granted_the_lock_in_a_snapshot_is_notified(is_asking: bool) -> N
     node.waits.reconcile(TOKEN, _lock_now(TICKET))
     if is_asking:
         then(QUEUED)
-    assert node.answers == {1: GRANTED}
+    assert node.results == {1: GRANTED}
     assert node.is_clean()
 
 
@@ -257,9 +257,9 @@ def test_waiter_queued_in_or_after_a_snapshot_keeps_waiting(revision: int) -> No
     node.ask(1)(QUEUED)
     find = _lock_now(0, TICKET) if revision == TOKEN else _lock_now(TICKET - 2)
     node.waits.reconcile(revision, find)
-    assert (node.answers, node.written) == ({}, [])
+    assert (node.results, node.written) == ({}, [])
     node.waits.granted((GRANT,))
-    assert node.answers == {1: GRANTED}
+    assert node.results == {1: GRANTED}
 
 
 def test_waiter_that_had_and_lost_the_lock_in_a_snapshot_stops_waiting() -> None:
@@ -269,7 +269,7 @@ def test_waiter_that_had_and_lost_the_lock_in_a_snapshot_stops_waiting() -> None
     ((command, left),) = node.written
     assert command == LeaveLock(NAME, TICKET, releases=False)
     left(LockReleased(20))
-    assert node.answers == {1: LockQueued(20, TICKET)}
+    assert node.results == {1: LockQueued(20, TICKET)}
     assert node.is_clean()
 
 
@@ -282,16 +282,16 @@ def _lock(script: Script, machine: Machine, owner: bytes, wait_seconds: float) -
     return script.ask(machine, lambda rid, deadline: LockRequest(rid, data, NAME, until, deadline))
 
 
-def _token(script: Script, answers: list[Result]) -> int:
-    script.until(lambda: bool(answers), "the lock")
-    assert isinstance(answers[0], LockHeld)
-    return answers[0].token
+def _token(script: Script, results: list[Result]) -> int:
+    script.until(lambda: bool(results), "the lock")
+    assert isinstance(results[0], LockHeld)
+    return results[0].token
 
 
 def _release(script: Script, machine: Machine, token: int) -> None:
     data = encode_command(ReleaseLock(NAME, token))
-    answer = script.call(machine, lambda rid, deadline: WriteRequest(rid, data, deadline))
-    assert isinstance(answer, LockReleased)
+    result = script.call(machine, lambda rid, deadline: WriteRequest(rid, data, deadline))
+    assert isinstance(result, LockReleased)
 
 
 def test_waiters_on_any_node_get_the_lock_in_turn_also_after_a_leader_change() -> None:
@@ -305,10 +305,10 @@ def test_waiters_on_any_node_get_the_lock_in_turn_also_after_a_leader_change() -
         script.until(partial(_has_places, script, [machine, second], len(waiters)), "its place")
     script.cluster.kill(leader)
     script.elected([first, second])
-    for answers in waiters:
-        assert answers == []
+    for results in waiters:
+        assert results == []
         _release(script, second, held)
-        token = _token(script, answers)
+        token = _token(script, results)
         assert token > held
         held = token
 
@@ -318,11 +318,11 @@ def test_draining_node_ends_its_lock_waits_and_leaves_the_queue() -> None:
     leader = script.elected(script.voters)
     leaving, other = (machine for machine in script.voters if machine is not leader)
     held = _token(script, _lock(script, leader, b"a", 1.0))
-    answers = _lock(script, leaving, b"b", 600.0)
+    results = _lock(script, leaving, b"b", 600.0)
     script.until(lambda: _waiting(script, other) == 1, "its place")
     script.call(leaving, lambda rid, _deadline: DrainRequest(rid, draining=True))
-    script.until(lambda: bool(answers), "the end of the wait")
-    assert isinstance(answers[0], LockQueued)
+    script.until(lambda: bool(results), "the end of the wait")
+    assert isinstance(results[0], LockQueued)
     script.until(lambda: _waiting(script, other) == 0, "the queue left")
     late = _lock(script, leaving, b"b", 600.0)
     script.until(lambda: bool(late), "the end of the wait")
@@ -371,7 +371,7 @@ def test_a_waiter_whose_node_was_sent_a_snapshot_gets_the_lock() -> None:
     leader = script.elected(script.voters)
     follower = next(machine for machine in script.voters if machine is not leader)
     held = _token(script, _lock(script, leader, b"a", 1.0))
-    answers = _lock(script, follower, b"b", 60.0)
+    results = _lock(script, follower, b"b", 60.0)
     script.until(lambda: _waiting(script, follower) == 1, "its place")
     script.only_links([m for m in script.voters if m is not follower], [follower])
     _release(script, leader, held)
@@ -380,4 +380,4 @@ def test_a_waiter_whose_node_was_sent_a_snapshot_gets_the_lock() -> None:
         script.call(leader, lambda rid, deadline: WriteRequest(rid, data, deadline))
     assert script.raft(leader).first_index > script.raft(follower).last_index + 1
     script.only_links(script.voters)
-    assert _token(script, answers) > held
+    assert _token(script, results) > held

@@ -293,16 +293,16 @@ class Reading:
     """Reads as clients see them."""
 
     def __init__(self, count_max=10):
-        self.answers = {}
+        self.results = {}
         self.store = Store(MemoryEngine())
         self.reads = Reads(
-            self.answers.__setitem__, first_context=1, retry_ticks=3, count_max=count_max
+            self.results.__setitem__, first_context=1, retry_ticks=3, count_max=count_max
         )
 
     def code(self, number):
-        answer = self.answers[number]
-        assert isinstance(answer, Failure)
-        return answer.code
+        result = self.results[number]
+        assert isinstance(result, Failure)
+        return result.code
 
 
 def test_reads_are_bounded_wherever_they_wait():
@@ -310,13 +310,13 @@ def test_reads_are_bounded_wherever_they_wait():
     for number in (1, 2, 3):
         client.reads.on_read(_read(number, Consistency.LOCAL, min_revision=9))
     client.reads.serve(client.store, now=0.0)
-    assert list(client.answers) == [3]
+    assert list(client.results) == [3]
     assert client.code(3) is FailureCode.OVERLOADED
     client.reads.cancel(1)
     client.reads.cancel(1)
     client.reads.on_read(_read(4, Consistency.LOCAL))
     client.reads.serve(client.store, now=0.0)
-    assert client.answers[4] == Stale(ReadResult(None, 0), None)
+    assert client.results[4] == Stale(ReadResult(None, 0), None)
     assert client.reads.count == 1
 
 
@@ -324,11 +324,11 @@ def test_local_read_reports_its_maximum_age():
     client = Reading()
     client.reads.on_read(_read(1, Consistency.LOCAL))
     client.reads.serve(client.store, now=1.0)
-    assert client.answers == {1: Stale(ReadResult(None, 0), None)}
+    assert client.results == {1: Stale(ReadResult(None, 0), None)}
     client.reads.confirm(client.reads.start_round(2.0), index=0)
     client.reads.on_read(_read(2, Consistency.LOCAL))
     client.reads.serve(client.store, now=2.25)
-    assert client.answers[2] == Stale(ReadResult(None, 0), 0.25)
+    assert client.results[2] == Stale(ReadResult(None, 0), 0.25)
 
 
 def test_a_revision_that_is_not_reached_by_the_deadline_is_no_missing_leader():

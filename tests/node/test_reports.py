@@ -64,7 +64,7 @@ class Members:
         found = self.reports[number].of(member, self.rafts[number], STORE, self.now)
         return None if found is None else msgspec.structs.asdict(found)
 
-    def look(self, number: int) -> None:
+    def poll(self, number: int) -> None:
         self.reports[number].poll(self.rafts[number], self.now)
 
 
@@ -81,7 +81,7 @@ def test_nothing_is_sent_without_a_poll() -> None:
 
 def test_a_follower_shows_what_the_leader_knows() -> None:
     members = Members()
-    members.look(FOLLOWER)
+    members.poll(FOLLOWER)
     leader, slow = members.seen_by(FOLLOWER, LEADER), members.seen_by(FOLLOWER, SLOW)
     assert leader == {
         "role": "leader",
@@ -102,7 +102,7 @@ def test_a_node_shows_itself_as_of_the_moment_of_the_others() -> None:
     """Otherwise a follower would appear to be ahead of its leader."""
     for shows, match in ((FOLLOWER, 80), (LEADER, 89)):
         members = Members()
-        members.look(shows)
+        members.poll(shows)
         raft = members.rafts[shows]
         before = raft.last_index
         members.now += 0.5
@@ -122,20 +122,20 @@ def test_a_node_shows_itself_as_of_the_moment_of_the_others() -> None:
 def test_concurrent_polls_send_one_request() -> None:
     members = Members()
     for _ in range(10):
-        members.look(SLOW)
+        members.poll(SLOW)
     assert len(members.sent) == 4  # two requests, two reports
     members.now += POLL_SECONDS_MIN
-    members.look(SLOW)
+    members.poll(SLOW)
     assert len(members.sent) == 8
 
 
 def test_silent_member_ages_and_a_removed_one_is_dropped() -> None:
     members = Members()
-    members.look(FOLLOWER)
+    members.poll(FOLLOWER)
     members.silent = SLOW
     for _ in range(5):
         members.now += 1.0
-        members.look(FOLLOWER)
+        members.poll(FOLLOWER)
     slow = members.seen_by(FOLLOWER, SLOW)
     assert slow is not None
     assert slow["age_seconds"] == 5.0
@@ -144,7 +144,7 @@ def test_silent_member_ages_and_a_removed_one_is_dropped() -> None:
     raft = members.rafts[FOLLOWER]
     raft.conf_state.members = [each for each in raft.conf_state.members if each.id != SLOW]
     members.now += 1.0
-    members.look(FOLLOWER)
+    members.poll(FOLLOWER)
     assert members.seen_by(FOLLOWER, SLOW) is None
     report = Report("follower", 4, 1, 1, 1, 1, 1)
     members.reports[FOLLOWER].received(SLOW, report, raft, STORE, members.now)
@@ -153,19 +153,19 @@ def test_silent_member_ages_and_a_removed_one_is_dropped() -> None:
 
 def test_pause_in_polling_is_not_mistaken_for_silence() -> None:
     members = Members()
-    members.look(FOLLOWER)
+    members.poll(FOLLOWER)
     assert members.seen_by(FOLLOWER, SLOW) is not None
     members.now += 60.0
     assert members.seen_by(FOLLOWER, SLOW) is None
     members.silent = SLOW
-    members.look(FOLLOWER)
+    members.poll(FOLLOWER)
     assert members.seen_by(FOLLOWER, SLOW) is None
     assert members.seen_by(FOLLOWER, LEADER) is not None
 
 
 def test_matches_of_a_leader_of_another_term_are_not_shown() -> None:
     members = Members()
-    members.look(FOLLOWER)
+    members.poll(FOLLOWER)
     members.rafts[FOLLOWER].term = 5
     slow = members.seen_by(FOLLOWER, SLOW)
     assert slow is not None

@@ -51,19 +51,19 @@ def files_in(machine: Machine, directory: str) -> list[str]:
     return [path for path in machine.disk.paths() if path.startswith(directory + "/")]
 
 
-def put(script: Script, machine: Machine, count: int, answers: list[Result]) -> None:
+def put(script: Script, machine: Machine, count: int, results: list[Result]) -> None:
     """Write ``count`` values, a few at a time, and wait for all responses."""
     for number in range(count):
         command = encode_command(Put(b"key %d" % (number % 50), VALUE))
         deadline = script.world.now + 5.0
         script.cluster.request(
-            machine, partial(WriteRequest, command=command, deadline=deadline), answers.append
+            machine, partial(WriteRequest, command=command, deadline=deadline), results.append
         )
         if number % 5 == 4:
-            wanted = len(answers)
-            script.until(lambda wanted=wanted: len(answers) > wanted, "an answer")  # type: ignore[misc]
-    script.until(lambda: len(answers) == count, "all answers")
-    assert not any(isinstance(answer, Failure) for answer in answers)
+            expected = len(results)
+            script.until(lambda expected=expected: len(results) > expected, "a response")  # type: ignore[misc]
+    script.until(lambda: len(results) == count, "all answers")
+    assert not any(isinstance(result, Failure) for result in results)
 
 
 def leave_behind(
@@ -205,7 +205,7 @@ def test_transfer_resumes_where_it_was_interrupted(monkeypatch: pytest.MonkeyPat
     script.only_links(machines)
     script.until(lambda: bool(snapshots_of(leader).sending), "a new offer")
     (second,) = snapshots_of(leader).sending.values()
-    script.until(lambda: second.acked_bytes > 0, "an answer")
+    script.until(lambda: second.acked_bytes > 0, "a response")
     assert second.acked_bytes >= half, "what was received is not sent again"
     script.until(lambda: converged(script, machines), "all to be alike")
 
@@ -291,10 +291,10 @@ def test_requested_snapshot_completes_when_it_is_durable() -> None:
     (machine,) = script.cluster.machines
     script.elected([machine])
     put(script, machine, 10, [])
-    answers: list[Result] = []
-    script.cluster.request(machine, SnapshotRequest, answers.append)
-    script.until(lambda: bool(answers), "the snapshot")
-    (taken,) = answers
+    results: list[Result] = []
+    script.cluster.request(machine, SnapshotRequest, results.append)
+    script.until(lambda: bool(results), "the snapshot")
+    (taken,) = results
     assert isinstance(taken, SnapshotTaken)
     assert (taken.index, taken.revision) == (applied_of(script, machine), 10)
     assert files_in(machine, SNAPSHOTS) == [f"{SNAPSHOTS}/{taken.name}"]
@@ -307,13 +307,13 @@ def test_snapshot_that_does_not_fit_is_refused_and_the_node_continues() -> None:
     put(script, machine, 10, [])
     machine.disk.capacity_bytes = sum(len(machine.disk.read(p)) for p in machine.disk.paths())
     machine.disk.capacity_bytes += 1000
-    answers: list[Result] = []
-    script.cluster.request(machine, SnapshotRequest, answers.append)
-    script.until(lambda: bool(answers), "an answer")
-    (answer,) = answers
-    assert isinstance(answer, Failure)
-    assert answer.code is FailureCode.REFUSED
-    assert "does not fit" in answer.detail
+    results: list[Result] = []
+    script.cluster.request(machine, SnapshotRequest, results.append)
+    script.until(lambda: bool(results), "a response")
+    (result,) = results
+    assert isinstance(result, Failure)
+    assert result.code is FailureCode.REFUSED
+    assert "does not fit" in result.detail
     machine.disk.capacity_bytes = None
     put(script, machine, 10, [])
 
@@ -322,9 +322,9 @@ def test_damaged_snapshot_of_the_leader_is_recreated() -> None:
     script = Script(8, 3, NEVER)
     leader, _ = leave_behind(script)
     machines = script.cluster.machines
-    answers: list[Result] = []
-    script.cluster.request(leader, SnapshotRequest, answers.append)
-    script.until(lambda: bool(answers), "the snapshot")
+    results: list[Result] = []
+    script.cluster.request(leader, SnapshotRequest, results.append)
+    script.until(lambda: bool(results), "the snapshot")
     (path,) = files_in(leader, SNAPSHOTS)
     leader.disk.flip_bit(path, HEADER_BYTES + 1000)
     script.only_links(machines)
@@ -369,15 +369,15 @@ def test_snapshot_requested_around_an_install_completes(moment: str) -> None:
     script = Script(11, 3, NEVER)
     leader, follower = leave_behind(script)
     machines = script.cluster.machines
-    answers: list[Result] = []
+    results: list[Result] = []
     script.only_links(machines)
     if moment == "before":
         script.until(lambda: script.raft(follower).log.is_installing, "the core to take it")
     else:
         script.until(lambda: snapshots_of(follower).is_installing, "the installation")
-    script.cluster.request(follower, SnapshotRequest, answers.append)
-    script.until(lambda: bool(answers), "an answer")
-    (taken,) = answers
+    script.cluster.request(follower, SnapshotRequest, results.append)
+    script.until(lambda: bool(results), "a response")
+    (taken,) = results
     assert isinstance(taken, SnapshotTaken)
     assert taken.index >= script.raft(leader).first_index - 1
 
@@ -387,17 +387,17 @@ def test_concurrent_backups_are_bounded() -> None:
     (machine,) = script.cluster.machines
     script.elected([machine])
     put(script, machine, 10, [])
-    answers: list[Result] = []
+    results: list[Result] = []
     for _ in range(BACKUPS_MAX + 2):
-        script.cluster.request(machine, BackupRequest, answers.append)
-    script.until(lambda: len(answers) == BACKUPS_MAX + 2, "all answers")
-    opened = [answer for answer in answers if isinstance(answer, BackupOpened)]
-    refused = [answer for answer in answers if isinstance(answer, Failure)]
+        script.cluster.request(machine, BackupRequest, results.append)
+    script.until(lambda: len(results) == BACKUPS_MAX + 2, "all answers")
+    opened = [result for result in results if isinstance(result, BackupOpened)]
+    refused = [result for result in results if isinstance(result, Failure)]
     assert (len(opened), len(refused)) == (BACKUPS_MAX, 2)
     assert {failure.code for failure in refused} == {FailureCode.OVERLOADED}
-    script.cluster.request(machine, BackupRequest, answers.append)
-    script.until(lambda: len(answers) == BACKUPS_MAX + 3, "one more answer")
-    assert isinstance(answers[-1], Failure)
+    script.cluster.request(machine, BackupRequest, results.append)
+    script.until(lambda: len(results) == BACKUPS_MAX + 3, "one more response")
+    assert isinstance(results[-1], Failure)
 
 
 def test_a_snapshot_has_all_that_was_written_before_it_was_asked_for() -> None:
@@ -412,7 +412,7 @@ def test_a_snapshot_has_all_that_was_written_before_it_was_asked_for() -> None:
     assert first == [], "the first is still being made"
     script.cluster.request(machine, SnapshotRequest, second.append)
     script.until(lambda: bool(first and second), "both")
-    revisions = [answer.revision for answer in first + second if isinstance(answer, SnapshotTaken)]
+    revisions = [result.revision for result in first + second if isinstance(result, SnapshotTaken)]
     assert revisions == [10, 11]
 
 
@@ -421,23 +421,23 @@ def test_abandoned_backup_is_not_confused_with_the_next_one() -> None:
     (machine,) = script.cluster.machines
     script.elected([machine])
     put(script, machine, 10, [])
-    answers: list[Result] = []
-    script.cluster.request(machine, BackupRequest, answers.append)
-    script.until(lambda: len(answers) == 1, "a backup")
+    results: list[Result] = []
+    script.cluster.request(machine, BackupRequest, results.append)
+    script.until(lambda: len(results) == 1, "a backup")
     given_up_at = script.world.now + IDLE_SECONDS
     while script.world.now < given_up_at + 1.0:
         script.world.step()
-    script.cluster.request(machine, BackupRequest, answers.append)
-    script.until(lambda: len(answers) == 2, "another")
-    first, second = answers
+    script.cluster.request(machine, BackupRequest, results.append)
+    script.until(lambda: len(results) == 2, "another")
+    first, second = results
     assert isinstance(first, BackupOpened)
     assert isinstance(second, BackupOpened)
     assert machine.process is not None
     script.cluster.deliver(machine, machine.process, BackupEndRequest(first.handle))
     for opened in (first, second):
         read = partial(BackupReadRequest, handle=opened.handle, offset=0, size=10)
-        script.cluster.request(machine, read, answers.append)
-    script.until(lambda: len(answers) == 4, "both pieces")
-    refused = [answer for answer in answers if isinstance(answer, Failure)]
+        script.cluster.request(machine, read, results.append)
+    script.until(lambda: len(results) == 4, "both pieces")
+    refused = [result for result in results if isinstance(result, Failure)]
     assert [failure.code for failure in refused] == [FailureCode.DEADLINE]
-    assert any(isinstance(answer, BackupChunk) for answer in answers)
+    assert any(isinstance(result, BackupChunk) for result in results)

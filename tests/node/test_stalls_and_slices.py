@@ -163,10 +163,10 @@ def test_apply_runs_in_slices_that_give_the_loop_back() -> None:
     alone.settle()
     turns = 0
     while any(isinstance(effect, Continue) for effect in alone.effects):
-        answered = sum(isinstance(effect, Reply) for effect in alone.effects)
+        completed = sum(isinstance(effect, Reply) for effect in alone.effects)
         alone.effects.clear()
         # A slice ends with the entry that fills it, and an entry has at most 256 commands.
-        assert answered <= SETTINGS.slice_commands_max + SETTINGS.batch_commands_max
+        assert completed <= SETTINGS.slice_commands_max + SETTINGS.batch_commands_max
         alone.handle()
         turns += 1
     assert turns >= 3
@@ -185,15 +185,15 @@ def test_heavy_requests_that_come_together_are_slices_of_their_own() -> None:
     alone.effects.clear()
     alone.handle(*[WriteRequest(3000 + n, (delete, put)[n % 2], 100.0) for n in range(4)])
     alone.settle()
-    answered = []
+    completed = []
     while True:
-        answered.append([e.id for e in alone.effects if isinstance(e, Reply)])
+        completed.append([e.id for e in alone.effects if isinstance(e, Reply)])
         if not any(isinstance(effect, Continue) for effect in alone.effects):
             break
         alone.effects.clear()
         alone.handle()
     # The first deletes two thousand keys, the next one.
-    assert answered == [[3000], [3001, 3002, 3003]]
+    assert completed == [[3000], [3001, 3002, 3003]]
 
 
 @pytest.mark.parametrize("consistency", [Consistency.LINEARIZABLE, Consistency.LOCAL])
@@ -212,8 +212,8 @@ def test_large_results_are_spread_over_several_turns(consistency: Consistency) -
         alone.handle()
         turns.append([effect.id for effect in alone.effects if isinstance(effect, Reply)])
     assert [len(turn) for turn in turns] == [6, *[3] * 14, 1]
-    answered = [number for turn in turns for number in turn]
-    assert answered == [number for number in range(10, 60) if number != 50]
+    completed = [number for turn in turns for number in turn]
+    assert completed == [number for number in range(10, 60) if number != 50]
 
 
 def test_revision_is_reported_once_per_turn() -> None:

@@ -40,7 +40,7 @@ class Harness:
 
     def __init__(self, **changes: Any) -> None:
         settings = NodeSettings("n1", "n1:1", "http://n1", "test", **changes)
-        self.answers: dict[RequestId, Result] = {}
+        self.results: dict[RequestId, Result] = {}
         self.sent: list[tuple[NodeId, PeerMessage]] = []
         self.raft: Any = FakeRaft()
         self.store = Store(MemoryEngine())
@@ -48,14 +48,14 @@ class Harness:
         self.writes = Writes(
             settings,
             incarnation=99,
-            respond=self._answer,
+            respond=self._respond,
             send=lambda peer, message: self.sent.append((peer, message)),
         )
         self.writes.pending.peer_up(LEADER)
 
-    def _answer(self, request: RequestId, answer: Result) -> None:
-        assert request not in self.answers, "a second answer"
-        self.answers[request] = answer
+    def _respond(self, request: RequestId, result: Result) -> None:
+        assert request not in self.results, "a second response"
+        self.results[request] = result
 
     def write(self, number: RequestId, command: bytes = COMMAND) -> None:
         """A client's write, given to the leader."""
@@ -77,9 +77,9 @@ class Harness:
 
     def code(self, number: RequestId) -> FailureCode:
         """Why a request was refused."""
-        answer = self.answers[number]
-        assert isinstance(answer, Failure)
-        return answer.code
+        result = self.results[number]
+        assert isinstance(result, Failure)
+        return result.code
 
 
 def _replies(harness: Harness) -> list[bytes | int | None]:
@@ -113,7 +113,7 @@ def test_returned_write_goes_to_the_same_leader_only_after_a_tick() -> None:
     node.writes.tick(node.now)
     node.offer()
     assert node.forwarded() == [[1], [1]]
-    assert node.answers == {}
+    assert node.results == {}
 
 
 def test_returned_write_goes_to_another_leader_immediately() -> None:
@@ -140,9 +140,9 @@ def test_only_the_node_that_was_asked_can_respond() -> None:
     node = Harness()
     node.write(1)
     node.reply(1, encode_outcome(Written(1, 1)), sender=FOLLOWER)
-    assert node.answers == {}
+    assert node.results == {}
     node.reply(1, encode_outcome(Written(1, 1)))
-    assert node.answers == {1: Written(1, 1)}
+    assert node.results == {1: Written(1, 1)}
 
 
 def test_writes_beyond_the_bound_stay_held_and_are_not_committed() -> None:
@@ -196,7 +196,7 @@ def test_write_waits_while_proposals_may_still_free_space() -> None:
     leader.raft = Taking()
     for number in (1, 2, 3):
         leader.write(number)
-    assert not leader.answers
+    assert not leader.results
     assert len(leader.raft.proposed) == 2, "the third one finds no room beside them"
     entry = Entry(1, 1, EntryType.NORMAL, leader.raft.proposed[0])
     (applied,) = leader.store.apply([entry])
@@ -216,7 +216,7 @@ def test_outcomes_are_matched_to_writes_after_leader_commands() -> None:
     assert leader.raft.commands() == [Stamp(30), Put(b"a", b"v"), Put(b"b", b"v")]
     (applied,) = leader.store.apply([Entry(1, 1, EntryType.NORMAL, leader.raft.proposed[0])])
     leader.writes.settle_entry(applied)
-    assert leader.answers == {1: Written(1, 1), 2: Written(2, 1)}
+    assert leader.results == {1: Written(1, 1), 2: Written(2, 1)}
     assert leader.store.log_time_ms == 30
 
 
@@ -228,5 +228,5 @@ def test_replayed_outcome_is_counted() -> None:
         leader.write(number, once)
         entry = Entry(1, number, EntryType.NORMAL, leader.raft.proposed[-1])
         leader.writes.settle_entry(leader.store.apply([entry])[0])
-    assert leader.answers == {1: Written(1, 1), 2: Replayed(1, Written(1, 1))}
+    assert leader.results == {1: Written(1, 1), 2: Replayed(1, Written(1, 1))}
     assert leader.writes.replayed_count == 1

@@ -187,7 +187,7 @@ def test_majorities_of_adjacent_configurations_overlap(data: Any, size: int) -> 
         assert decode_conf_state(encode_conf_state(after)) == after
         for majority in majorities(conf):
             assert all(majority & other for other in majorities(after))
-        # Every member is described and has a session; nobody is in two sets of one half.
+        # Every member is described and has a session; none is in two sets of one half.
         assert [member for member, _ in after.sessions] == list(after.ids)
         assert [member.id for member in after.members] == list(after.ids)
         assert not set(after.voters) & set(after.learners)

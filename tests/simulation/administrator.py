@@ -190,7 +190,7 @@ class Administrator:
         self,
         machine: Machine,
         make: Callable[[int, float], ConfigChangeRequest | TransferRequest],
-        answered: Callable[[Result | None], None],
+        responded: Callable[[Result | None], None],
     ) -> None:
         process = machine.process
         assert process is not None
@@ -202,7 +202,7 @@ class Administrator:
             nonlocal over
             if not over and (result is None or machine.process is process):
                 over = True
-                answered(result)
+                responded(result)
                 self._pause()
 
         self._cluster.request(machine, lambda rid: make(rid, deadline), finish)

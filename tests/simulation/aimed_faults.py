@@ -188,7 +188,7 @@ class AimedFaults:
         oracle, query = self._oracle, Range()
         least = oracle.acknowledged
 
-        def answered(result: Result) -> None:
+        def responded(result: Result) -> None:
             if machine.process is process:
                 oracle.read_answered(query, least, result)
 
@@ -196,7 +196,7 @@ class AimedFaults:
         self._cluster.request(
             machine,
             lambda rid: ReadRequest(rid, query, Consistency.LINEARIZABLE, 0, until),
-            answered,
+            responded,
         )
 
 

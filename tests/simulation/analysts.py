@@ -160,20 +160,20 @@ class _Task:
         machine = self._analysts.random.choice(alive)
         process = machine.process
         assert process is not None
-        answered = partial(self._answered, self._attempt, machine, process)
+        responded = partial(self._on_response, self._attempt, machine, process)
         until = self._cluster.clock(machine) + TIMEOUT_SECONDS
         command, query = self._command, self._query
         if command is not None:
-            self._cluster.request(machine, lambda rid: WriteRequest(rid, command, until), answered)
+            self._cluster.request(machine, lambda rid: WriteRequest(rid, command, until), responded)
         else:
             assert query is not None
             linearizable = Consistency.LINEARIZABLE
             self._cluster.request(
-                machine, lambda rid: ReadRequest(rid, query, linearizable, 0, until), answered
+                machine, lambda rid: ReadRequest(rid, query, linearizable, 0, until), responded
             )
         self._world.after(TIMEOUT_SECONDS + 0.3, partial(self._give_up, self._attempt))
 
-    def _answered(self, try_: int, machine: Machine, process: Process, result: Result) -> None:
+    def _on_response(self, try_: int, machine: Machine, process: Process, result: Result) -> None:
         if try_ != self._attempt or machine.process is not process:
             return  # from a dead process, or for an abandoned attempt
         if self._command is not None:

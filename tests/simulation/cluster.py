@@ -281,13 +281,13 @@ class Cluster:
         self,
         machine: Machine,
         make: Callable[[RequestId], Event],
-        answered: Callable[[Result], None],
+        responded: Callable[[Result], None],
     ) -> RequestId:
         """Submit a client's request to the machine's running process, and return its id."""
         process = machine.process
         assert process is not None
         self._request_id += 1
-        process.requests[self._request_id] = answered
+        process.requests[self._request_id] = responded
         self.deliver(machine, process, make(self._request_id))
         return self._request_id
 
@@ -452,7 +452,7 @@ class Cluster:
     def found(
         self,
         cluster_id: str,
-        answered: Callable[[Result], None],
+        responded: Callable[[Result], None],
         founders: list[Machine] | None = None,
     ) -> None:
         """Bootstrap the cluster on the first machine, with ``founders`` or all as members.
@@ -463,7 +463,7 @@ class Cluster:
         self.request(
             self.machines[0],
             lambda request_id: BootstrapRequest(request_id, cluster_id, listed),
-            answered,
+            responded,
         )
 
 

@@ -99,7 +99,7 @@ class _Follower:
         self._cluster.request(
             machine,
             lambda rid: self._request(rid, until),
-            lambda result: self._answered(try_, result),
+            lambda result: self._on_response(try_, result),
         )
         self._world.after(PATIENCE_SECONDS, lambda: self._give_up(try_))
 
@@ -116,7 +116,7 @@ class _Follower:
         if try_ == self._attempt:
             self.pause()
 
-    def _answered(self, try_: int, result: Result) -> None:
+    def _on_response(self, try_: int, result: Result) -> None:
         if try_ != self._attempt:
             return
         found = result.found if isinstance(result, Stale) else result

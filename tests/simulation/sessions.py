@@ -305,8 +305,8 @@ class _Walk:
         machine = self._machine = self._sessions.random.choice(alive)
         process = machine.process
         assert process is not None
-        answered = partial(self._answered, self._attempt, machine, process)
-        cancel = CancelRequest(self._cluster.request(machine, self._request, answered))
+        responded = partial(self._on_response, self._attempt, machine, process)
+        cancel = CancelRequest(self._cluster.request(machine, self._request, responded))
         # A paused or killed node never responds, and a client may also time out early.
         patience = self._sessions.random.choice((0.05, TRY_SECONDS + 0.2))
         self._world.after(patience, partial(self._give_up, self._attempt, machine, process, cancel))
@@ -344,7 +344,7 @@ class _Walk:
         self._attempt += 1
         self._world.after(self._sessions.random.uniform(0.0, 0.05), self._send)
 
-    def _answered(
+    def _on_response(
         self, try_: int, machine: Machine, process: Process | None, result: Result
     ) -> None:
         if try_ != self._attempt or machine.process is not process:

@@ -184,14 +184,14 @@ class _Request:
             self._cluster.request(
                 self._machine,
                 lambda rid: ReadRequest(rid, query, Consistency.LINEARIZABLE, 0, deadline),
-                self._answered,
+                self._on_response,
             )
         else:
             command = self._sent = encode_command(self._command())
             if self._argument:
                 self._clients.oracle.sent_once(command)
             self._cluster.request(
-                self._machine, lambda rid: WriteRequest(rid, command, deadline), self._answered
+                self._machine, lambda rid: WriteRequest(rid, command, deadline), self._on_response
             )
         self._world.after(timeout + 0.3, self._give_up)
         self._watch()
@@ -233,7 +233,7 @@ class _Request:
             certainty = Certainty.NOT_COMMITTED if self._kind is Kind.GET else Certainty.UNKNOWN
             self._finish(certainty=certainty)
 
-    def _answered(self, result: Result) -> None:
+    def _on_response(self, result: Result) -> None:
         if self._is_over or self._machine.process is not self._process:
             return  # a dead process cannot have sent this
         oracle = self._clients.oracle

@@ -336,7 +336,7 @@ def test_no_file_descriptor_costs_the_snapshot_only(
 ) -> None:
     for make in (
         lambda: write_snapshot(meta_of(LAST), blob_of(LAST)),
-        lambda: begun(sent, SnapshotReceiver.abandon),
+        lambda: started(sent, SnapshotReceiver.abandon),
     ):
         disk.fail_at(disk.op_count + 2, number)  # free space is asked for first
         nothing_changed(disk, make(), reason)
@@ -434,7 +434,7 @@ def test_transfer_resumes_where_it_stopped(disk: SimDisk, sent: Sent) -> None:
     assert disk.read(PATH) == sent.content
 
 
-def begun(sent: Sent, then: Callable[[SnapshotReceiver], DiskTask[Any]]) -> DiskTask[Any]:
+def started(sent: Sent, then: Callable[[SnapshotReceiver], DiskTask[Any]]) -> DiskTask[Any]:
     """Receive the first half of a snapshot, then continue."""
     receiver = SnapshotReceiver(sent.info)
     yield from receiver.start()
@@ -446,16 +446,16 @@ def test_what_is_not_as_offered_is_refused(disk: SimDisk, sent: Sent) -> None:
     content = sent.content
     nothing_changed(
         disk,
-        begun(sent, lambda receiver: receiver.write(1001, b"x")),
+        started(sent, lambda receiver: receiver.write(1001, b"x")),
         "was rejected: bytes 1001 to 1002 came after byte 1000",
     )
     nothing_changed(
         disk,
-        begun(sent, lambda receiver: receiver.write(500, content[500:] + b"x")),
+        started(sent, lambda receiver: receiver.write(500, content[500:] + b"x")),
         f"was rejected: bytes 500 to {len(content) + 1} came after byte 1000",
     )
     nothing_changed(
-        disk, begun(sent, SnapshotReceiver.finish), f"1000 of {len(content)} bytes were received"
+        disk, started(sent, SnapshotReceiver.finish), f"1000 of {len(content)} bytes were received"
     )
     for offset in range(0, len(content), 4001):
         changed = bytearray(content)
@@ -493,18 +493,18 @@ def test_a_disk_that_fills_up_while_receiving_costs_the_snapshot_only(
     # Free space is asked for first; then open, truncate, allocate and write may find none.
     for number in range(2, 6):
         disk.fail_at(disk.op_count + number, errno.ENOSPC)
-        task = begun(sent, SnapshotReceiver.abandon)
+        task = started(sent, SnapshotReceiver.abandon)
         nothing_changed(disk, task, "was rejected: No space left on device")
         assert not open_snapshots(disk)
 
 
 def test_an_abandoned_transfer_leaves_nothing(disk: SimDisk, sent: Sent) -> None:
     before = disk.paths()
-    run_task(disk, begun(sent, SnapshotReceiver.abandon))
+    run_task(disk, started(sent, SnapshotReceiver.abandon))
     assert disk.paths() == before
     assert not open_snapshots(disk)
     # One that a crash ended is removed at the next start.
-    run_task(disk, begun(sent, lambda receiver: receiver.write(0, b"")))
+    run_task(disk, started(sent, lambda receiver: receiver.write(0, b"")))
     assert disk.paths() == sorted([*before, PATH + ".receiving.tmp"])
     open_on(disk)
     assert disk.paths() == before
