@@ -278,6 +278,15 @@ async def test_api_stays_disabled_while_a_member_is_older(monkeypatch):
         assert (await client.put(b"k")).header.revision == 2
 
 
+async def test_range_works_while_the_api_cannot_be_enabled(monkeypatch):
+    monkeypatch.setattr(service, "_READ_WAIT_SECONDS", 0.01)
+    async with etcd(FakeDriver(knows_etcd=False)) as client:
+        client.driver.apply_put(b"k")
+        assert (await client.get(b"k", serializable=True)).count == 1
+        assert (await client.get(b"a", b"z")).count == 1
+        assert not client.driver.etcd_enabled
+
+
 def two_tokens() -> Tokens:
     """Return the tokens "all" and "some", which is limited to a prefix."""
     grants = {b"all": Grant(AccessRole.ADMIN), b"some": Grant(AccessRole.WRITE, b"a/")}

@@ -184,7 +184,7 @@ def _reject(etcd: EtcdService, rpc: Rpc, call: Call, _message: bytes) -> None:
 
 def _bind(etcd: EtcdService, rpc: Rpc, handler: Callable[..., Any]) -> Method:
     if rpc.style is Style.CALLBACK:
-        handler = etcd.callback_method(handler)
+        handler = etcd.callback_method(handler, is_read=rpc.audit is AuditClass.READ)
     elif rpc.style in (Style.ASYNC, Style.UNGATED):
         handler = etcd.async_method(rpc.request_type, handler, is_gated=rpc.style is Style.ASYNC)
     return Method(handler, rpc.style is Style.STREAM, status_of, require_leader=etcd.require_leader)

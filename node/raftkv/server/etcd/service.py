@@ -42,6 +42,8 @@ _POLL_SECONDS: Final = 0.1
 #: A stream that requires a leader ends after this long without one: about three elections.
 _LEADERLESS_SECONDS_MAX: Final = 3.0
 _LEADER_POLL_SECONDS: Final = 0.5
+# How long a read waits for the API to be enabled, which moves an empty store to revision 1.
+_READ_WAIT_SECONDS: Final = 2.0
 _REFUSALS: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
 # Refusals that etcd reports with other codes.
 _NOT_AUTHENTICATED: Final = (errors.NO_CREDENTIALS, errors.AUTH_FAILED, errors.NO_PASSWORD)
@@ -111,7 +113,9 @@ class EtcdService:
 
     # ---- methods ----------------------------------------------------------------------------
 
-    def callback_method(self, handler: Callable[[Call, Caller, bytes], None]) -> Handler:
+    def callback_method(
+        self, handler: Callable[[Call, Caller, bytes], None], *, is_read: bool
+    ) -> Handler:
         """Wrap a handler that starts a request and responds from the driver's callback."""
 
         def start(call: Call, message: bytes) -> None:
@@ -141,8 +145,11 @@ class EtcdService:
             return is_refused
 
         async def handle_when_enabled(call: Call, message: bytes) -> None:
-            await self.admit(call, is_gated=True)
-            handle(call, message)
+            if await self._admit_or_time_out(call, _READ_WAIT_SECONDS if is_read else None):
+                handle(call, message)
+            else:  # a read proposes no command, so it also works while the API cannot be enabled
+                handler(call, caller := self.caller(call), message)
+                _assert_authorized(caller)
 
         async def retry(call: Call, message: bytes, refused: Refused, users: Users | None) -> None:
             if not await self.service.may_retry(refused, users):
@@ -167,6 +174,14 @@ class EtcdService:
             call.run(self.service.retry_if_outdated(partial(attempt, call, request)))
 
         return handle
+
+    async def _admit_or_time_out(self, call: Call, seconds: float | None) -> bool:
+        try:
+            async with asyncio.timeout(seconds):
+                await self.admit(call, is_gated=True)
+        except TimeoutError:
+            return False
+        return True
 
     async def admit(self, call: Call, *, is_gated: bool) -> Caller:
         """Authenticate first, so that a stranger cannot make the cluster enable this API."""
