@@ -42,7 +42,7 @@ async def test_member_moves_to_another_peer_address(tmp_path: Path) -> None:
         moved = cluster.new_node(old.name, (old.port, free_port()), ())
         urls = [f"http://127.0.0.1:{moved.peer_port}"]
         updated = await post(other, "cluster/member/update", ID=member, peerURLs=urls)
-        assert urls in [each["peerURLs"] for each in updated["members"]]
+        assert urls in [each["peerURLs"] for each in updated.get("members", ())], updated
         old.kill()
         cluster.nodes[cluster.nodes.index(old)] = moved
         moved.start()
