@@ -1,10 +1,10 @@
-"""Provoke every alert on live clusters, under a real Prometheus: `make test-observability`.
+"""Trigger every alert on live clusters under a real Prometheus: `make test-observability`.
 
-1. Every query of every dashboard has data.
-2. Each alert goes inactive -> firing -> inactive when its fault comes and goes, with thresholds and
-   ranges of production (only `for` is shortened), and the fault shows on a panel.
+Checks that every dashboard query returns data, that each alert fires during its fault and resolves
+afterwards, and that the fault is visible on a panel. The rules use production thresholds and
+ranges; only `for` is shortened.
 
-Minutes, most of them the ten that RaftKVLeaderFlapping looks back.
+The ten-minute range of RaftKVLeaderFlapping accounts for most of the run time.
 """
 
 import argparse
@@ -37,7 +37,7 @@ _TOKEN = "observability-admin"
 
 
 class OperatorProcess:
-    """`tests.observability.operator_process`, which can be killed and started again."""
+    """Runs `tests.observability.operator_process`, and can kill and restart it."""
 
     def __init__(self, directory: Path) -> None:
         self.port = free_port()
@@ -66,7 +66,7 @@ class Setting:
 
 @asynccontextmanager
 async def setting(directory: Path, wanted: Collection[str]) -> AsyncIterator[Setting]:
-    """Clusters, operator, load, and a Prometheus that sees it all; the jobs that are ``wanted``."""
+    """Start the clusters, operator and load for the selected jobs, and a Prometheus."""
     for name in ("kills", "faults", "single"):
         (directory / name).mkdir()
     tokens = directory / "tokens"
@@ -120,7 +120,7 @@ async def setting(directory: Path, wanted: Collection[str]) -> AsyncIterator[Set
 
 
 async def check_panels(at: Setting) -> list[str]:
-    """What is wrong with the dashboards: panels without data."""
+    """Return a failure for each panel without data."""
     for node in at.lab.kills.nodes:
         status, answer = await ask(at.lab.session, "POST", f"{node.url}/v1/maintenance/snapshot")
         assert status == 200, answer
@@ -133,7 +133,7 @@ async def check_panels(at: Setting) -> list[str]:
 
 
 async def check_alerts(at: Setting, names: Sequence[str]) -> list[str]:
-    """What went wrong with the alerts; the jobs side by side."""
+    """Test the alerts of all jobs concurrently, and return the failures."""
     by_job: dict[str, dict[Provoke, list[str]]] = {}
     for name, provocation in PROVOCATIONS.items():
         if name in names:
@@ -144,7 +144,7 @@ async def check_alerts(at: Setting, names: Sequence[str]) -> list[str]:
 
 
 async def track(at: Setting, groups: dict[Provoke, list[str]]) -> list[str]:
-    """The provocations of one job, one after the other."""
+    """Run the provocations of one job sequentially."""
     failures: list[str] = []
     waiting: list[asyncio.Task[list[str]]] = []
     for provoke, names in groups.items():
@@ -156,7 +156,7 @@ async def track(at: Setting, groups: dict[Provoke, list[str]]) -> list[str]:
             continue
         ending = asyncio.create_task(ended(at, names, healed))
         waiting.append(ending)
-        if PROVOCATIONS[names[0]].job != "faults":  # there, no fault is the next one's, too
+        if PROVOCATIONS[names[0]].job != "faults":  # these faults are independent
             await ending
     for ending in waiting:
         failures += await ending
@@ -164,7 +164,7 @@ async def track(at: Setting, groups: dict[Provoke, list[str]]) -> list[str]:
 
 
 async def provoked(at: Setting, provoke: Provoke, names: Sequence[str]) -> float:
-    """Let the fault come and go; returns when it was gone."""
+    """Inject and then remove the fault. Return the time of its removal."""
     for name in names:
         await at.prometheus.wait_state(name, PROVOCATIONS[name].job, "inactive", 120.0)
     began_at = monotonic()
@@ -180,7 +180,7 @@ async def provoked(at: Setting, provoke: Provoke, names: Sequence[str]) -> float
 
 
 async def fire(at: Setting, names: Sequence[str], began_at: float) -> None:
-    """Wait until the alerts fire, are worded well, and show."""
+    """Wait until the alerts fire, then check their text and their panels."""
     for name in names:
         job = PROVOCATIONS[name].job
         await at.prometheus.wait_state(name, job, "firing", FIRING_SECONDS_MAX)
@@ -192,7 +192,7 @@ async def fire(at: Setting, names: Sequence[str], began_at: float) -> None:
 
 
 async def check_shown(prometheus: Prometheus, name: str, provocation: Provocation) -> None:
-    """The panel shows it; a graph that is drawn from rates may need some more scrapes."""
+    """Wait until the panel shows the fault. A rate may need a few more scrapes."""
     for _ in range(20):
         shown = await panel_values(
             prometheus, provocation.dashboard, provocation.panel, provocation.job, 60.0
@@ -218,7 +218,7 @@ async def ended(at: Setting, names: Sequence[str], healed_at: float) -> list[str
 
 
 async def until_told_to_end(work: Coroutine[None, None, int]) -> int:
-    """Do the work; SIGTERM and SIGINT end it in order, with every process that it started."""
+    """Run the work. SIGTERM and SIGINT cancel it and stop all of its processes."""
     task = asyncio.ensure_future(work)
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)

@@ -19,7 +19,7 @@ from tests.process.ports import free_port
 
 @dataclass
 class FaultyNode(NodeProcess):
-    """A node on a machine that fails as its file of faults says."""
+    """A node with the faults that are listed in its fault file."""
 
     def __post_init__(self) -> None:
         self.command = [sys.executable, "-m", "tests.observability.faulty_node", str(self.faults)]
@@ -29,14 +29,14 @@ class FaultyNode(NodeProcess):
         return self.log.with_suffix(".faults")
 
     def fail(self, **faults: Any) -> None:
-        """From now on the machine has these faults and no others."""
+        """Replace the set of active faults."""
         whole = self.faults.with_suffix(".new")
         whole.write_text(json.dumps(faults))
         whole.rename(self.faults)
 
 
 class FaultyCluster(Cluster):
-    """Three nodes on such machines; what peers send to the last one goes through ``proxy``."""
+    """Three such nodes. Peer traffic to the last one passes through ``proxy``."""
 
     def __init__(self, directory: Path, extra: Sequence[str] = ()) -> None:
         super().__init__(directory, extra=extra)
@@ -66,7 +66,7 @@ class FaultyCluster(Cluster):
 
 @dataclass
 class Load:
-    """Some of everything, a few requests a second, whatever becomes of them."""
+    """Send a light mixed load, and ignore the results."""
 
     urls: Sequence[str]
     token: str | None = None
@@ -139,7 +139,7 @@ def job_of(name: str, cluster: Cluster, token: str | None = None) -> Job:
 async def ask(
     session: aiohttp.ClientSession, method: str, url: str, body: dict[str, Any] | None = None
 ) -> tuple[int, Any]:
-    """Status and JSON."""
+    """Return the response's status and JSON body."""
     timeout = aiohttp.ClientTimeout(total=20.0)
     async with session.request(method, url, json=body, timeout=timeout) as response:
         return response.status, await response.json(content_type=None)
@@ -151,7 +151,7 @@ async def followers(cluster: Cluster) -> list[NodeProcess]:
 
 
 async def wait_leads(cluster: Cluster, other_than: NodeProcess) -> NodeProcess:
-    """Until another node leads."""
+    """Wait until another node is the leader."""
 
     async def look() -> NodeProcess | None:
         leader = await cluster.leader()

@@ -1,4 +1,4 @@
-"""A TCP proxy on loopback that hands bytes on late: a slow network in front of one node."""
+"""A TCP proxy on loopback that delays traffic, to simulate a slow network to one node."""
 
 import asyncio
 from contextlib import suppress
@@ -48,7 +48,7 @@ class DelayProxy:
             group.create_task(self._forward(there[0], writer))
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Each piece leaves when it has waited for the delay, in order."""
+        """Forward each chunk after the delay, in order."""
         loop = asyncio.get_running_loop()
         queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_QUEUED_MAX)
 

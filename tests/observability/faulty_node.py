@@ -1,10 +1,10 @@
-"""A `raftkv` node whose machine fails on demand.
+"""A `raftkv` node with injectable hardware faults.
 
     python -m tests.observability.faulty_node FILE node ...
 
-FILE holds JSON, read again every 50 ms, such as {"fdatasync_seconds": 0.8}, {"is_full": true} or
-{"is_wrong": true}. The node's own code is what runs; what changes is what the machine below it
-does: a slow disk, a full one, and memory that lies (one bit of the state hash after each entry).
+FILE holds JSON and is reloaded every 50 ms. The node's code is unchanged. {"fdatasync_seconds":
+0.8} simulates a slow disk, {"is_full": true} a full disk, and {"is_wrong": true} memory corruption
+(one bit of the state hash flips after each entry).
 """
 
 import json
@@ -22,7 +22,7 @@ _POLL_SECONDS = 0.05
 
 
 class Faults:
-    """What the file says."""
+    """The contents of the fault file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -38,7 +38,7 @@ class Faults:
                 self._told = {}
 
     def delay(self) -> None:
-        """Be slow."""
+        """Sleep for the configured fdatasync delay."""
         seconds = float(self._told.get("fdatasync_seconds", 0.0))
         if seconds:
             self._never.wait(seconds)
@@ -53,7 +53,7 @@ class Faults:
 
 
 def install(faults: Faults) -> None:
-    """Put the faults between the node and its machine."""
+    """Patch the disk and the store to inject the faults."""
     sync, free, apply_entry = os.fdatasync, os.statvfs, store._apply_entry
 
     def slow_sync(descriptor: int) -> None:
@@ -61,10 +61,10 @@ def install(faults: Faults) -> None:
         sync(descriptor)
 
     def no_room(path: str) -> os.statvfs_result:
-        told = list(free(path))
+        fields = list(free(path))
         if faults.is_full:
-            told[3] = told[4] = 0  # f_bfree, f_bavail
-        return os.statvfs_result(told)
+            fields[3] = fields[4] = 0  # f_bfree, f_bavail
+        return os.statvfs_result(fields)
 
     def lie(*arguments: Any) -> Any:
         outcomes, chain_hash, size_bytes = apply_entry(*arguments)
@@ -74,7 +74,7 @@ def install(faults: Faults) -> None:
 
     replace(os, [("fdatasync", slow_sync), ("statvfs", no_room)])
     replace(store, [("_apply_entry", lie)])
-    # All nodes of the cluster run this: they compare hashes sooner than every 1024 entries.
+    # Compare hashes more often than every 1024 entries. All nodes of the cluster do this.
     store.HASH_INTERVAL = 16  # type: ignore[misc]
 
 

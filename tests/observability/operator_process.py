@@ -2,9 +2,9 @@
 
     python -m tests.observability.operator_process PORT FILE
 
-Work queue, reconciler and metrics are the operator's own; Kubernetes is the fake one of the unit
-tests, over HTTP, and so are the nodes. FILE holds JSON, read before every look at the world:
-{"is_refusing": true, "is_silent": true, "has_old_backups": true}.
+It uses the real work queue, reconciler and metrics, with the unit tests' fake Kubernetes and fake
+nodes over HTTP. FILE holds JSON and is reloaded before each observation: {"is_refusing": true,
+"is_silent": true, "has_old_backups": true}.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ REFUSED = "PATCH services/demo"
 
 
 def follow(world: World, path: Path) -> None:
-    """Make the world as the file says."""
+    """Apply the faults that the file lists."""
     try:
         told = json.loads(path.read_text())
     except (OSError, ValueError):

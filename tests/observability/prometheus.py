@@ -1,4 +1,4 @@
-"""A real Prometheus on loopback, which scrapes what it is told and evaluates the rules."""
+"""A real Prometheus on loopback that scrapes the given jobs and evaluates the rules."""
 
 import asyncio
 import shutil
@@ -18,16 +18,16 @@ from tests.process.cluster import ClusterError, wait_until
 from tests.process.ports import free_port
 
 SCRAPE_SECONDS = 2
-#: In the place of the production durations. Nothing else of the rules is changed.
+#: Replaces the production `for` durations. The rules are otherwise unchanged.
 HOLD = "6s"
 
 
 @dataclass(frozen=True)
 class Job:
-    """A job of Prometheus: one cluster, or the operator."""
+    """A scrape job: one cluster, or the operator."""
 
     name: str
-    targets: Mapping[str, int]  # name of the instance: its port on loopback
+    targets: Mapping[str, int]  # loopback port by instance name
     token: str | None = None
 
     def config(self) -> dict[str, Any]:
@@ -44,7 +44,7 @@ class Job:
 
 
 class Prometheus:
-    """Use it with ``async with``."""
+    """A Prometheus process. Use it as an async context manager."""
 
     def __init__(self, directory: Path, jobs: Sequence[Job]) -> None:
         self._directory = directory
@@ -146,7 +146,7 @@ class Prometheus:
         return list(data["result"])
 
     async def state_of(self, alert: str, job: str) -> str:
-        """inactive, pending or firing: the highest of the alert's instances in this job."""
+        """Return the alert's most severe state in this job: inactive, pending or firing."""
         assert self._session is not None
         async with self._session.get(f"{self.url}/api/v1/alerts") as response:
             found = (await response.json())["data"]["alerts"]
@@ -158,7 +158,7 @@ class Prometheus:
         return next((state for state in ("firing", "pending") if state in states), "inactive")
 
     async def annotations_of(self, alert: str, job: str) -> dict[str, str]:
-        """The texts of a firing alert, as they would be sent."""
+        """Return the rendered annotations of a firing alert."""
         assert self._session is not None
         async with self._session.get(f"{self.url}/api/v1/alerts") as response:
             found = (await response.json())["data"]["alerts"]
@@ -170,12 +170,12 @@ class Prometheus:
         return dict(texts[0]) if texts else {}
 
     async def wait_state(self, alert: str, job: str, state: str, seconds: float) -> None:
-        """Until the alert is in this state. Raises ClusterError after ``seconds``."""
+        """Wait until the alert is in this state. Raises ClusterError after ``seconds``."""
 
         async def look() -> bool | None:
             return (await self.state_of(alert, job)) == state or None
 
-        # Seldom: what changes comes with a scrape.
+        # Poll slowly, because the state changes only after a scrape.
         deadline = asyncio.get_running_loop().time() + seconds
         while await look() is None:
             if asyncio.get_running_loop().time() > deadline:

@@ -1,7 +1,7 @@
-"""One way to provoke each alert on a live cluster, and to end it.
+"""Faults that trigger each alert on a live cluster.
 
-A provocation is an async context manager: inside of it the fault is there. `PROVOCATIONS` says for
-each alert which one it is, and on which panel of which dashboard a person would see it.
+A provocation is an async context manager that injects a fault on entry and removes it on exit.
+`PROVOCATIONS` maps each alert to its provocation and to the dashboard panel that shows the fault.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ _NEWCOMER = "00000000000abcde"
 
 @dataclass
 class Lab:
-    """Everything that can be hurt."""
+    """The targets of fault injection."""
 
     kills: Cluster
     faults: FaultyCluster
@@ -43,7 +43,7 @@ class Lab:
 
 @asynccontextmanager
 async def one_node_killed(lab: Lab) -> AsyncIterator[None]:
-    """SIGKILL to a follower."""
+    """Kill a follower."""
     victim = (await followers(lab.kills))[0]
     victim.kill()
     yield
@@ -53,7 +53,7 @@ async def one_node_killed(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def two_nodes_killed(lab: Lab) -> AsyncIterator[None]:
-    """SIGKILL to both followers: no quorum."""
+    """Kill both followers, so that the quorum is lost."""
     victims = await followers(lab.kills)
     for victim in victims:
         victim.kill()
@@ -65,7 +65,7 @@ async def two_nodes_killed(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def learner_that_never_comes(lab: Lab) -> AsyncIterator[None]:
-    """A learner is added at an address where nobody listens."""
+    """Add a learner at an unreachable address."""
     leader = await lab.kills.wait_leader(30.0)
     newcomer = {
         "id": _NEWCOMER,
@@ -86,19 +86,19 @@ async def learner_that_never_comes(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def leadership_handed_round(lab: Lab) -> AsyncIterator[None]:
-    """Four transfers of leadership, one after the other."""
+    """Transfer leadership four times."""
     for _ in range(4):
         leader = await lab.faults.wait_leader(30.0)
         await ask(lab.session, "POST", f"{leader.url}/v1/cluster/leader")
         await wait_leads(lab.faults, leader)
-        # Counters are seen when they are scraped.
+        # Wait for the counter to be scraped.
         await asyncio.sleep(2.5)
     yield
 
 
 @asynccontextmanager
 async def slow_disk(lab: Lab) -> AsyncIterator[None]:
-    """Every fdatasync of a follower takes 0.8 s more."""
+    """Delay every fdatasync of a follower by 0.8 s."""
     node = lab.faults.faulty((await followers(lab.faults))[0])
     node.fail(fdatasync_seconds=0.8)
     yield
@@ -107,7 +107,7 @@ async def slow_disk(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def full_disk(lab: Lab) -> AsyncIterator[None]:
-    """The volume of a follower has no room left, and somebody wants a snapshot."""
+    """Fill a follower's volume, then request a snapshot."""
     node = lab.faults.faulty((await followers(lab.faults))[-1])
     url = f"{node.url}/v1/maintenance/snapshot"
     node.fail(is_full=True)
@@ -127,7 +127,7 @@ async def full_disk(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def slow_network(lab: Lab) -> AsyncIterator[None]:
-    """What peers send to one node arrives 0.3 s later."""
+    """Delay peer traffic to one node by 0.3 s."""
     lab.faults.proxy.delay_seconds = 0.3
     yield
     lab.faults.proxy.delay_seconds = 0.0
@@ -135,7 +135,7 @@ async def slow_network(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def starved_process(lab: Lab) -> AsyncIterator[None]:
-    """A follower gets no CPU for half a second, again and again (SIGSTOP, SIGCONT)."""
+    """Repeatedly pause a follower for half a second with SIGSTOP."""
     node = (await followers(lab.faults))[0]
 
     async def starve() -> None:
@@ -156,7 +156,7 @@ async def starved_process(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def memory_that_lies(lab: Lab) -> AsyncIterator[None]:
-    """A follower's state differs from the others' by one bit. It is removed; the others restart."""
+    """Corrupt one bit of a follower's state. Afterwards, remove it and restart the others."""
     wrong = lab.faults.faulty((await followers(lab.faults))[0])
     wrong_status = await lab.faults.status(wrong)
     assert wrong_status is not None
@@ -178,7 +178,7 @@ async def memory_that_lies(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def quota_filled(lab: Lab) -> AsyncIterator[None]:
-    """Values until the node refuses the next one; then they are deleted and compacted."""
+    """Write until the quota is exceeded. Afterwards, delete the keys and compact."""
     node: NodeProcess = lab.single.nodes[0]
     headers = {"Authorization": f"Bearer {lab.admin_token}"}
     number = 0
@@ -202,7 +202,7 @@ async def quota_filled(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def broken_token_file(lab: Lab) -> AsyncIterator[None]:
-    """Somebody saves a token file that is none."""
+    """Write an invalid token file."""
     lab.tokens.write_text("this is not a token file\n")
     yield
     lab.tokens.write_text(token_line(lab.admin_token))
@@ -225,7 +225,7 @@ def token_line(token: str) -> str:
 
 @asynccontextmanager
 async def rights_withdrawn(lab: Lab) -> AsyncIterator[None]:
-    """The API server refuses the Service that the operator wants to repair."""
+    """Make the API server reject the operator's repair of a Service."""
     lab.operator_faults.write_text('{"is_refusing": true}')
     yield
     lab.operator_faults.write_text("{}")
@@ -233,7 +233,7 @@ async def rights_withdrawn(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def silent_nodes(lab: Lab) -> AsyncIterator[None]:
-    """No node of the cluster answers the operator."""
+    """Make all nodes unreachable for the operator."""
     lab.operator_faults.write_text('{"is_silent": true}')
     yield
     lab.operator_faults.write_text("{}")
@@ -241,7 +241,7 @@ async def silent_nodes(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def backups_that_never_came(lab: Lab) -> AsyncIterator[None]:
-    """They were asked for years ago, and an archive with them."""
+    """Backdate the backup schedule and the archive by several years."""
     lab.operator_faults.write_text('{"has_old_backups": true}')
     yield
     lab.operator_faults.write_text("{}")
@@ -249,7 +249,7 @@ async def backups_that_never_came(lab: Lab) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def operator_killed(lab: Lab) -> AsyncIterator[None]:
-    """SIGKILL to the operator."""
+    """Kill the operator."""
     lab.kill_operator()
     yield
     lab.restart_operator()
@@ -262,7 +262,7 @@ Provoke = Callable[[Lab], AbstractAsyncContextManager[None]]
 
 @dataclass(frozen=True)
 class Provocation:
-    """How an alert of a job is provoked, and what its panel then shows."""
+    """The fault that triggers an alert, and the panel value that it should cause."""
 
     job: str
     provoke: Provoke

@@ -1,7 +1,7 @@
-"""Pictures of the dashboards for docs/images, from a live cluster whose leader is killed.
+"""Screenshots of the dashboards for docs/images, from a live cluster whose leader is killed.
 
-`make screenshots-dashboards`. Needs Prometheus and Chromium. There is no Grafana in it: the pages
-are drawn by observability/draw.py from the dashboards' own queries, and say so.
+Run `make screenshots-dashboards`, which needs Prometheus and Chromium. Grafana is not used:
+observability/draw.py renders the dashboards' queries, and each page says so.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ _CHROMIUM_SECONDS_MAX = 120.0
 async def series_of(
     prometheus: Prometheus, panel: dict[str, Any], job: str, end: float
 ) -> list[Series]:
-    """What Grafana would draw in the panel."""
+    """Return the data that Grafana would draw in the panel."""
     found = []
     for target in panel["targets"]:
         expr = target["expr"].replace("$job", job).replace("$__rate_interval", RATE_INTERVAL)
@@ -63,7 +63,7 @@ def legend(template: str, labels: dict[str, str]) -> str:
 
 
 async def draw(prometheus: Prometheus, name: str, job: str, directory: Path, *, end: float) -> Path:
-    """The picture of a dashboard."""
+    """Render a dashboard."""
     dashboard = json.loads((DASHBOARDS / f"{name}.json").read_text())
     drawn = {
         panel["id"]: await series_of(prometheus, panel, job, end)
@@ -121,7 +121,7 @@ async def run(directory: Path) -> int:
             say("it is back")
             await asyncio.sleep(SHOWN_SECONDS * 0.3)
             IMAGES.mkdir(exist_ok=True)
-            end = time()  # of all pictures, however long they take
+            end = time()  # the same for all screenshots, however long they take
             for name in ("cluster", "latency", "storage", "watches", "operator"):
                 job = "operator" if name == "operator" else "demo"
                 image = await draw(prometheus, name, job, directory, end=end)

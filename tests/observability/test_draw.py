@@ -1,4 +1,4 @@
-"""The pictures: what is drawn is what the dashboard's file says (`observability.draw`)."""
+"""`observability.draw` renders what a dashboard's file defines."""
 
 import json
 
@@ -26,7 +26,7 @@ SPAN = Span(1000.0, 1060.0, 30.0)
         (41.0, "reqps", "41/s"),
     ],
 )
-def test_values_are_written_as_people_read_them(value: float, unit: str, text: str) -> None:
+def test_values_are_formatted_with_readable_units(value: float, unit: str, text: str) -> None:
     assert number_text(value, unit) == text
 
 

@@ -1,4 +1,4 @@
-"""Dashboards and rules: from Python, about metrics that exist, each alert with a runbook."""
+"""Dashboards and rules match their source, use existing metrics, and have runbooks."""
 
 import json
 import re
@@ -19,12 +19,12 @@ from tests.operator import render_manifests as rendered
 PAGE = (Path(__file__).parents[2] / "docs" / "monitoring.md").read_text()
 DASHBOARDS = {name: json.loads(text) for name, text in dashboards().items()}
 _METRIC = re.compile(r"\b(?:raftkv|process)_[a-z_]+")
-# Of the metrics themselves they are about processes of any kind.
+# Generic process metrics.
 _SUFFIXES = ("_bucket", "_count", "_sum")
 
 
-def test_chart_holds_what_the_builder_makes() -> None:
-    """`make dashboards` was forgotten if this fails."""
+def test_generated_chart_files_are_current() -> None:
+    """If this fails, run `make dashboards`."""
     assert outdated() == []
 
 
@@ -45,7 +45,7 @@ def panels(dashboard: dict[str, Any]) -> list[dict[str, Any]]:
     return [panel for panel in dashboard["panels"] if panel["type"] != "row"]
 
 
-def test_dashboards_and_alerts_ask_for_metrics_that_exist() -> None:
+def test_dashboards_and_alerts_query_existing_metrics() -> None:
     known = known_metrics()
     asked = [expr for dashboard in DASHBOARDS.values() for expr in queries(dashboard)]
     for expr in [*asked, *(alert.expr for alert in ALERTS)]:
@@ -55,13 +55,13 @@ def test_dashboards_and_alerts_ask_for_metrics_that_exist() -> None:
             assert family in known or name in known, expr
 
 
-def test_every_metric_of_ours_is_on_a_dashboard_or_in_an_alert() -> None:
+def test_every_metric_is_on_a_dashboard_or_in_an_alert() -> None:
     text = "\n".join(expr for page in DASHBOARDS.values() for expr in queries(page))
     text += "\n" + "\n".join(alert.expr for alert in ALERTS)
     ours = {name for name in known_metrics() if name.startswith("raftkv_")}
     unseen = {name for name in ours if not re.search(rf"\b{name}(_bucket|_count|_sum)?\b", text)}
     assert unseen == {
-        # For looking things up by hand.
+        # Intended for ad hoc queries.
         "raftkv_build_info",
         "raftkv_operator_build_info",
         "raftkv_state",
@@ -77,7 +77,7 @@ def test_every_metric_of_ours_is_on_a_dashboard_or_in_an_alert() -> None:
 
 @pytest.mark.parametrize("name", sorted(DASHBOARDS))
 def test_dashboard_can_be_imported_anywhere(name: str) -> None:
-    """No data source of ours is named, ids are unique, and panels do not overlap."""
+    """No data source is hard-coded, IDs are unique, and panels do not overlap."""
     dashboard = DASHBOARDS[name]
     variables = [item["name"] for item in dashboard["templating"]["list"]]
     assert variables == ["datasource", "job"]
@@ -133,7 +133,7 @@ def test_chart_renders_rules_and_dashboards() -> None:
 
 
 @pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
-def test_chart_refuses_a_duration_for_an_alert_that_is_not_there() -> None:
+def test_chart_rejects_a_duration_for_an_unknown_alert() -> None:
     options = ("--set", "prometheusRule.enabled=true,prometheusRule.for.NoSuch=7m")
     with pytest.raises(subprocess.CalledProcessError) as failed:
         rendered.render_chart(*options)

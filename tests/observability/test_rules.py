@@ -1,7 +1,7 @@
-"""Every alert by `promtool test rules`: pending, firing and quiet, with production durations.
+"""Tests each alert with `promtool test rules`, using production durations.
 
-Each case says in Prometheus' own notation what three nodes tell; whatever it leaves out is as in a
-healthy cluster. Thresholds are met from just above and from just below.
+Each case lists the samples of three nodes in Prometheus notation; omitted series have healthy
+values. Thresholds are tested from just above and just below.
 """
 
 import json
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 NODES = ("n1", "n2", "n3")
-# The alert's condition holds from the first sample on; it is kept up for 18 minutes.
+# The alert's condition holds from the first sample, for 18 minutes.
 SAMPLES = 72
 INTERVAL_SECONDS = 15
 
@@ -36,7 +36,7 @@ def of_operator(name: str) -> str:
 
 
 def buckets(metric: str, le_of_all: str, instance: str = "n1") -> dict[str, str]:
-    """A histogram into which four values a scrape go, all of them into the bucket ``le_of_all``."""
+    """Return a histogram with four observations per scrape, all in the bucket ``le_of_all``."""
     found = {}
     for le in ("0.1", "0.2", "0.3", "0.5", "1.0", "+Inf"):
         step = 4 if float(le) >= float(le_of_all) else 0
@@ -60,7 +60,7 @@ HEALTHY: dict[str, str] = {
     of_operator("raftkv_operator_backup_interval_seconds"): always(3600),
     'raftkv_operator_reconcile_total{job="operator",instance="o"}': growing(3),
     'up{job="operator",instance="o"}': always(1),
-    # Another job, which is none of our business.
+    # An unrelated job, which the rules must ignore.
     'up{job="stranger",instance="s"}': always(0),
 }
 for _name in NODES:
@@ -86,7 +86,7 @@ for _name in NODES:
 HEALTHY[node("raftkv_peer_rtt_seconds", 'peer="n2"')] = always(0.14)
 
 DOWN = {node("up"): always(0)}
-# Two of three are gone, and what they told is stale but for the first moment.
+# Two of three nodes are down, and their series go stale after the first sample.
 NO_QUORUM = {
     series: text
     for name in ("n1", "n2")
@@ -122,7 +122,7 @@ FIRING: dict[str, Mapping[str, str]] = {
     },
     "RaftKVOperatorDown": {'up{job="operator",instance="o"}': always(0)},
 }
-# One cause may be told by several alerts.
+# One cause may trigger several alerts.
 ALSO = {"RaftKVInsufficientMembers": {"RaftKVNodeDown"}}
 QUIET: dict[str, Mapping[str, str]] = {
     "a healthy cluster, just below every threshold": {},
@@ -183,7 +183,7 @@ def run(
         "tests": cases,
     }
     path = directory / "rules_test.yaml"
-    path.write_text(json.dumps(document))  # YAML too, and much sooner written
+    path.write_text(json.dumps(document))  # JSON is valid YAML, and much faster to write
     done = subprocess.run(
         ["promtool", "test", "rules", str(path)], capture_output=True, text=True, check=False
     )
@@ -203,7 +203,7 @@ def test_every_alert_fires_when_its_condition_has_held_for_its_duration(tmp_path
     for alert in ALERTS:
         hold = seconds(alert.hold)
         also = ALSO.get(alert.name, set())
-        # A rate needs a second sample before there is a condition at all.
+        # A rate needs two samples before the condition can hold.
         begin = 2 * INTERVAL_SECONDS
         late = begin + max(hold, *(seconds(a.hold) for a in ALERTS if a.name in also), 0)
         expected = [expectation(late, {alert.name} | also)]
@@ -225,8 +225,8 @@ def test_no_alert_fires_without_a_cause(tmp_path: Path) -> None:
 
 
 def test_an_outage_is_told_until_it_ends(tmp_path: Path) -> None:
-    """Also after hours, and also when a pod that is gone is no target any more."""
-    interval_seconds = 60  # as many servers scrape; it is about hours
+    """The alert keeps firing for hours, even if a deleted pod is no longer a target."""
+    interval_seconds = 60  # a common scrape interval, fine enough for hours
     samples = 3 * 3600 // interval_seconds
     told: dict[str, str] = {
         'up{job="operator",instance="o"}': "1 stale",
@@ -287,7 +287,7 @@ def test_cluster_without_any_target_has_no_quorum_unless_that_is_wanted(
 
 
 def test_a_wrong_expectation_is_noticed(tmp_path: Path) -> None:
-    """Or the tests above could not fail."""
+    """Guard against the tests above passing vacuously."""
     wrong = case("wrong", DOWN, [expectation(600, {"RaftKVNoLeader"})])
     with pytest.raises(AssertionError):
         run(tmp_path, [wrong])

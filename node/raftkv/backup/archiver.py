@@ -64,7 +64,7 @@ class Archiver:
         self._last_error = ""
 
     async def run(self, client: Client, stop: asyncio.Event) -> None:
-        """Archive until ``stop`` is set. Wait for the cluster, but only after a first success."""
+        """Archive until ``stop`` is set. Retry connection failures only after a first success."""
         while not stop.is_set():
             try:
                 await self._resume(client, stop)

@@ -27,7 +27,7 @@ _BATCH_RECORDS: Final = 1000
 _BATCH_BYTES: Final = 4 << 20
 # A key of etcd's bucket "key": revision (8 bytes), "_", sub-revision (8), and "t" for a deletion.
 _REVISION_KEY_BYTES: Final = 17
-_COUNT_MAX: Final = 0xFFFF  # of keys per lease and puts per revision
+_COUNT_MAX: Final = 0xFFFF  # keys per lease, and puts per revision
 _VALUE_BYTES_MAX: Final = 16 << 20
 _READ: Final = 0
 _WRITE: Final = 1

@@ -24,7 +24,7 @@ LAG_MS: Final = 1000
 IDLE_MS: Final = 60_000
 _CLOCK_STEP_MS: Final = 500
 _SEGMENT_BYTES: Final = 8 << 20
-_CHANGE_OVERHEAD_BYTES: Final = 200  # of memory, roughly
+_CHANGE_OVERHEAD_BYTES: Final = 200  # approximate memory per change
 
 
 class Instant(NamedTuple):

@@ -45,7 +45,7 @@ class Manifest(msgspec.Struct, frozen=True):
     cluster_id: str
     revision: int
     keys: int
-    version: str  # of the RaftKV that verified it
+    version: str  # the RaftKV version that verified it
     verified_at: str
     # If the cluster was restored: see `raftkv.kv.restoring.Origin`.
     ancestors: tuple[str, ...] = ()
@@ -89,7 +89,7 @@ class SegmentInfo(msgspec.Struct, frozen=True):
 class Listing(NamedTuple):
     """The content of a repository."""
 
-    backups: list[BackupInfo]  # by time
+    backups: list[BackupInfo]  # oldest first
     segments: list[SegmentInfo]
 
 

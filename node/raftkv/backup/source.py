@@ -29,7 +29,7 @@ class Source:
     """The input of a restore."""
 
     content: BinaryIO  # the backup or etcd snapshot
-    url: str  # of that file
+    url: str  # the file's URL
     cluster_id: str
     revision: int | None  # advances as `segments` is read; unknown for an etcd snapshot
     at_ms: int | None = None  # the time of the state, if it was selected from a folder

@@ -187,7 +187,7 @@ class Timeline:
         return not segment.is_partial and segment not in self._misdated
 
     def _starts(self) -> list[int]:
-        """Return the time of each backup, but no later than that of any backup after it."""
+        """Return each backup's time, capped at the earliest time of any later backup."""
         starts = [each.taken_ms for each in self.backups]
         for index in reversed(range(len(starts) - 1)):
             starts[index] = min(starts[index], starts[index + 1])

@@ -1,4 +1,4 @@
-"""Restoring into a running node that belongs to no cluster yet."""
+"""Restoring into a running, uninitialised node."""
 
 import asyncio
 import io

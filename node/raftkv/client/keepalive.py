@@ -103,7 +103,7 @@ class KeptAlive(LoopBound):
 
     async def __aenter__(self) -> Self:
         self._check_loop()
-        self._loss = None  # of an earlier block
+        self._loss = None  # clear the loss from an earlier block
         self.lost.clear()
         await self._acquire()
         return self

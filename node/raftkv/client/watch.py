@@ -182,7 +182,7 @@ class Watch(LoopBound):
             case "put" | "delete":
                 group.append(_event(event.kind, event))
                 if len(group) > _GROUP_EVENTS_MAX:
-                    raise BrokenStreamError("a revision with too many events")
+                    raise BrokenStreamError("a revision has too many events")
             case "compacted":
                 body = decode_line(event.data or b"{}", _PositionBody)
                 oldest = body.oldest_revision

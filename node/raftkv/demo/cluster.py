@@ -135,7 +135,7 @@ class Host:
         self.rng = rng
         self.settings = settings
         self.write: Write | None = None  # started, not durable yet
-        self.applied: list[Entry] = []  # by this process; a restart applies from the start
+        self.applied: list[Entry] = []  # since the last restart, which reapplies the log
         self.to_apply: list[Entry] = []  # handed out, not applied yet
         self.state: list[Entry] = []  # the state machine: every entry ever applied
         # Received snapshots, keyed by their last entry.
@@ -276,7 +276,7 @@ class DemoCluster:
     # ---- building ---------------------------------------------------------------------------
 
     def add_empty(self, ids: Iterable[NodeId]) -> None:
-        """Add nodes that belong to no cluster yet."""
+        """Add uninitialised nodes."""
         for node_id in ids:
             self._add(node_id, DemoDisk())
 

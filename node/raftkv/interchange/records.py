@@ -31,7 +31,7 @@ class Record(NamedTuple):
     key: bytes
     value: bytes
     is_leased: bool = False
-    ttl_seconds: float | None = None  # of the lease, if known
+    ttl_seconds: float | None = None  # the lease's TTL, if known
     flags: int = 0  # Consul only
 
 

@@ -38,7 +38,7 @@ class ChangesAfter(msgspec.Struct, frozen=True):
     start: bytes = b""
     end: bytes | None = None
     records_max: int = 500  # records to scan, whether or not they are in the range
-    bytes_max: int = 1 << 20  # of all scanned records and previous values
+    bytes_max: int = 1 << 20  # counts all scanned records and previous values
     with_previous: bool = False
     # Also accept the changes at the compacted revision itself, if they still exist.
     may_start_compacted: bool = False

@@ -89,8 +89,8 @@ class EngineFactory(Protocol):
 class Circumstances(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The facts that must be unchanged for the page cache to be trusted."""
 
-    boot_id: str  # of the running kernel
-    device: int  # of the environment's data file
+    boot_id: str  # identifies the running kernel
+    device: int  # the device that holds the data file
     inode: int
     mount_nonce: str  # random, and lost when the volume is unmounted
 

@@ -213,7 +213,7 @@ class _MemoryWriter(_View):
         greatest = islice(self.scan(table, b"", None, reverse=True), 1)
         keys = [key for key, _ in (*greatest, *pairs)]
         if any(before >= after for before, after in pairwise(keys)):
-            raise EngineError("the keys do not ascend")
+            raise EngineError("the keys are not in ascending order")
         self.putmulti(table, pairs)
 
     def delete(self, table: Table, key: bytes) -> bool:

@@ -124,7 +124,7 @@ TxnReason = (
     | TooManyKeys
     | LeaseNotFound
     | LeaseFull
-    | ConditionFailed  # of the operation's own condition
+    | ConditionFailed  # the operation's own condition failed
 )
 
 
@@ -250,7 +250,7 @@ EtcdOutcome = Written | Returned | Selected | Removed | Branched
 
 
 class EtcdReason(IntEnum):
-    """Why a command of etcd's API was refused."""
+    """The reason for rejecting an etcd command."""
 
     KEY_NOT_FOUND = 1  # a put that keeps the value or lease needs an existing key
     LEASE_NOT_FOUND = 2

@@ -46,7 +46,7 @@ class Meta(msgspec.Struct, frozen=True, gc=False):
     """The ``state`` record in META, which summarizes the whole state machine."""
 
     applied_index: int = 0  # the last entry whose effects are in the tables
-    revision: int = 0  # of the last command that changed something
+    revision: int = 0  # assigned to the last command that changed something
     key_count: int = 0  # keys that exist now: the entries of CUR
     # Size of REV, leases, locks and idempotency records. The quota is measured against this.
     logical_bytes: int = 0
@@ -177,7 +177,7 @@ class Waiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ticket: int  # the revision that queued it
     owner: bytes
     ttl_ms: int
-    until_ms: int  # of log time
+    until_ms: int  # in log time
 
 
 class Lock(msgspec.Struct, frozen=True, array_like=True):

@@ -41,7 +41,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True):
     roles: dict[str, RolePermissions] = msgspec.field(default_factory=dict)
 
 
-#: Of a cluster that has never had a user or a role. The hot path compares it by identity.
+#: The state before any user or role is created. The hot path compares it by identity.
 NO_USERS: Final = Users()
 
 # Each step doubles the time of a login; this one takes several seconds. etcd's default is 10.

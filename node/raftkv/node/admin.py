@@ -62,7 +62,7 @@ class _AdminRequest(Pending, eq=False):
     """An admin request. ``command`` is an encoded change, or empty for a transfer."""
 
     config_index: int | None = None  # the change applies only to this configuration
-    target: NodeId | None = None  # of a transfer; None picks the best voter
+    target: NodeId | None = None  # the transfer's target; None picks the best voter
     # The leader's latest temporary refusal, reported if the deadline passes.
     refusal: Failure | None = None
 
@@ -75,7 +75,7 @@ class _RunningChange(msgspec.Struct, eq=False):
 class _RunningTransfer(msgspec.Struct, eq=False):
     admin: _AdminRequest
     target: NodeId
-    term: Term  # of the leader that hands over
+    term: Term  # the outgoing leader's term
 
 
 class AdminRequests:

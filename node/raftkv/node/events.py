@@ -117,7 +117,7 @@ class Stale(msgspec.Struct, frozen=True):
 class SnapshotTaken(msgspec.Struct, frozen=True):
     """A durable snapshot of the state after ``index``."""
 
-    name: str  # of the file
+    name: str  # the file name
     index: int
     revision: int
     size_bytes: int

@@ -24,7 +24,7 @@ class FailureCode(IntEnum):
     UNKNOWN = 2  # the write may have reached the log and may or may not take effect
     DEADLINE = 3  # a read timed out; nothing was changed
     OVERLOADED = 4  # not committed; too much is in flight
-    UNINITIALISED = 5  # not committed; this node belongs to no cluster yet
+    UNINITIALISED = 5  # not committed; this node is not in a cluster yet
     CONFLICT = 6  # a bootstrap request that contradicts the node's cluster
     INVALID = 7  # a malformed request, such as a bootstrap list without this node
     STOPPED = 8  # not committed; the node is stopping
@@ -73,7 +73,7 @@ class ForwardWrites(msgspec.Struct, frozen=True, array_like=True, tag=101):
 
     incarnation: int
     writes: tuple[tuple[RequestId, bytes], ...]
-    users_revision: int = 0  # of the users that authorized them: see `raftkv.node.authorization`
+    users_revision: int = 0  # the user table's revision at authorization (`node/authorization.py`)
 
 
 class ForwardAdmin(msgspec.Struct, frozen=True, array_like=True, tag=103):

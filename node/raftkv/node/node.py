@@ -152,7 +152,7 @@ class Node:
         self.round_trips = RoundTrips()
         self._commit_notices = CommitNotices(settings.commit_notice_seconds, self._emit)
         self.applying = Applying(settings.slice_commands_max, self.reads, self.writes)
-        self._reported_revision = 0  # by `Advanced`
+        self._reported_revision = 0  # last reported in `Advanced`
         self._reported_users: Users | None = None
         self._is_tick_taken = False  # in this turn
         self.leader_seen_at: float | None = None

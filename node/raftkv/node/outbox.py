@@ -117,7 +117,7 @@ class CommitNotices:
         self._soon = SetCommitTimer(seconds)
         self._emit = emit
         self._held: dict[NodeId, Append] = {}
-        self._notice_at: float | None = None  # of the last notification, until an entry follows it
+        self._notice_at: float | None = None  # last notification time, until an entry follows
         self._is_worth_waiting = True
 
     def hold(self, message: Append, now: float) -> bool:

@@ -39,7 +39,7 @@ class Origin(msgspec.Struct, frozen=True):
     peer: NodeId
     incarnation: int
     id: RequestId
-    users_revision: int = UNKNOWN_REVISION  # of the users that the peer authorized it against
+    users_revision: int = UNKNOWN_REVISION  # the user table's revision when the peer authorized it
 
     def is_outdated(self, users: Users) -> bool:
         """Return whether the peer authorized the request against other users than these."""

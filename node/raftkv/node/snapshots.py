@@ -95,9 +95,9 @@ class Snapshots:
         self.newest: SnapshotInfo | None = None
         # For status and metrics.
         self.taken_at: float | None = None  # when this process created or installed `newest`
-        self.duration_seconds: float | None = None  # of the last creation
+        self.duration_seconds: float | None = None  # time taken by the last snapshot
         self.last_refusal = ""  # why the last attempt failed, or ""
-        self.made_count = 0  # by this process
+        self.made_count = 0  # since the process started
         self.installed_count = 0
         self.is_installing = False
         self._settings = settings

@@ -32,7 +32,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     match_index: int | None  # None if unknown here
     lag_entries: int | None  # the leader's last index minus match_index
     last_contact_seconds: float | None  # since the member last responded to this leader
-    rtt_seconds: float | None  # of the last quorum round
+    rtt_seconds: float | None  # measured in the last quorum round
     healthy: bool | None  # responded within an election timeout
     # Its state differed from this node's at the same index, so one of the two is wrong.
     diverged: bool = False
@@ -109,7 +109,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     auto_promote: tuple[NodeId, ...] = ()  # learners that will vote once they have caught up
     removed: tuple[NodeId, ...] = ()  # recently removed ids, which are never reused
     hash_mismatches: int = 0  # found between this node and a peer since startup
-    role_changes: tuple[RoleChange, ...] = ()  # of this node, oldest first
+    role_changes: tuple[RoleChange, ...] = ()  # this node's changes, oldest first
 
 
 def status_of(node: Node, now: float) -> Status:

@@ -110,7 +110,7 @@ class Writes:
         self._send = send
         self._admission = Admission(settings)
         self._last_own_id = 0
-        self._now = 0.0  # of the turn
+        self._now = 0.0  # the time of the current turn
 
     def __len__(self) -> int:
         return len(self.pending) + len(self.locks)

@@ -54,7 +54,7 @@ class DurabilityQueue:
 
     durable: HardState  # what a restart is guaranteed to read back
     _in_flight: Write | None = None
-    _number: int = 0  # of the last write issued
+    _number: int = 0  # the number of the last write issued
     _handed_out: HardState = field(init=False)  # the latest hard state included in a write
     # Pairs of (index that must be durable, message). Index 0 waits only for the hard state.
     _waiting: list[tuple[Index, Message]] = field(default_factory=list)

@@ -28,7 +28,7 @@ class Observation(msgspec.Struct, frozen=True):
     applying: Index
     first_index: Index
     last_index: Index
-    commit_term: Term | None  # of the entry at ``commit``
+    commit_term: Term | None  # the term of the entry at ``commit``
 
 
 def observe(raft: RaftState) -> Observation:

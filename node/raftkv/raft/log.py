@@ -131,7 +131,7 @@ class RaftLog:
         self._entries: list[Entry] = list(entries)
         # Equals the base's index if there are no entries. Stored because it is read constantly.
         self.last_index: Index = base.index + len(entries)
-        self.data_bytes = _data_bytes(entries)  # of all entries in memory
+        self.data_bytes = _data_bytes(entries)  # total for all entries in memory
         self._configurations = Configurations(config_index, base_conf)
         self._configurations.append(entries)
         self.durable: Index = self.last_index  # on disk up to here

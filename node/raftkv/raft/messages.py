@@ -104,7 +104,7 @@ class SnapshotBase(msgspec.Struct, frozen=True, array_like=True):
     """The log position of a snapshot, which replaces all entries up to ``last``."""
 
     last: EntryId  # the last entry included
-    config_index: Index  # of the entry that holds ``conf``, at or below ``last``
+    config_index: Index  # the entry that holds ``conf``, at or below ``last``
     conf: ConfState  # in effect at ``last``
 
 

@@ -60,7 +60,7 @@ class ReadRound:
 class LeaderReads:
     """Reads waiting for a round, and rounds waiting for a quorum (`raftkv.raft.reading`)."""
 
-    number: int = 0  # of the latest round; every heartbeat carries it
+    number: int = 0  # the latest round; every heartbeat carries it
     waiting: list[WaitingRead] = field(default_factory=list)
     in_flight: deque[ReadRound] = field(default_factory=deque)
     # The peers that formed the last quorum. The next round contacts only these, or all if empty.
@@ -72,7 +72,7 @@ class Follower:
     """Accepts entries and votes. Learners and nodes without a cluster are followers too."""
 
     kind: ClassVar[Role] = Role.FOLLOWER
-    leader_id: NodeId | None = None  # of the current term, if known
+    leader_id: NodeId | None = None  # the current term's leader, if known
     # Outstanding ReadIndex requests: context -> ticks waited.
     reads: dict[int, int] = field(default_factory=dict)
 

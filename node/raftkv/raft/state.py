@@ -59,7 +59,7 @@ class Config:
     # a full window travel in one larger Append.
     inflight_appends_max: int = 4
     uncommitted_bytes_max: int = 64 << 20  # proposals beyond this are dropped
-    apply_bytes_max: int = 4 << 20  # of one Ready.committed_entries
+    apply_bytes_max: int = 4 << 20  # limits each Ready.committed_entries
     # A learner that lags by more entries is not promoted, because a quorum that depends on it could
     # not commit until it has caught up (thesis 4.2.1).
     promote_lag_entries_max: int = 1000

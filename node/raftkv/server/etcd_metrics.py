@@ -47,7 +47,7 @@ _RTT_SECONDS: Final = tuple(0.0001 * 2**power for power in range(16))  # etcd's 
 
 @dataclass(slots=True)
 class Traffic:
-    """What was exchanged with one peer, or with all gRPC clients."""
+    """Traffic counters for one peer, or for all gRPC clients."""
 
     sent_bytes: int = 0
     received_bytes: int = 0

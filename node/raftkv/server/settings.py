@@ -132,7 +132,7 @@ class ServerSettings:
     token_file: Path | None
     access_file: Path | None  # TLS mode and grants, written by the operator
     audits_writes: bool  # in addition to denied requests and cluster changes
-    token_ttl_seconds: float | None  # of etcd users' tokens; None: they do not expire
+    token_ttl_seconds: float | None  # for etcd user tokens; None means no expiry
     peers: PeerList | None  # None: wait for bootstrap, or to be added
     data: Path
     runtime_dir: Path | None  # None: the system's temporary directory

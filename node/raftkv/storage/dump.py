@@ -44,7 +44,7 @@ class Damage(msgspec.Struct, frozen=True):
     path: str
     reason: str
     offset: int | None = None
-    sequence: int | None = None  # of the expected frame
+    sequence: int | None = None  # the expected frame's number
 
 
 class Tail(msgspec.Struct, frozen=True):
@@ -152,7 +152,7 @@ class SegmentReader:
         self.newest: SnapshotRef | None = None  # the latest snapshot that the log refers to
         self._disk = disk
         self._previous: Frame | None = None  # the last valid frame
-        self._number: int | None = None  # of the segment read last
+        self._number: int | None = None  # the last segment read
 
     def read(self, segment: SegmentFile, *, is_last: bool) -> Iterator[Finding] | None:
         """Return the findings in a segment, in order, or None if the file was removed."""

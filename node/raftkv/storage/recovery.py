@@ -88,7 +88,7 @@ class Recovered:
     hard_state: HardState
     base: EntryId  # the entries in memory follow this one
     base_conf: ConfState  # the configuration as of ``base``
-    base_config_index: Index  # of the entry that holds it
+    base_config_index: Index  # the entry that holds that configuration
     # The snapshot that the log continues from, or None for the empty state. Its header and trailer
     # are verified; `raftkv.storage.snapshots.load` verifies the blob.
     snapshot: SnapshotInfo | None
@@ -273,11 +273,11 @@ class _Replay:
         self.sealed: list[SealedSegment] = []
         self.bytes_since_snapshot = 0
         self.torn_bytes = 0
-        self.salt = 0  # of the segment read last
+        self.salt = 0  # from the last segment read
         self.end = 0  # where its valid frames end
-        self.frames: FrameReader | None = None  # of that segment
+        self.frames: FrameReader | None = None  # reads that segment
         self._frame_count = 0  # valid frames in that segment
-        self._number = 0  # of the segment read last, or 0
+        self._number = 0  # the last segment read, or 0
         self._path = ""
         self._identity = identity
         self._kept_bytes = kept_bytes

@@ -84,10 +84,10 @@ _EXHAUSTED: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG}) | NO_DE
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: str
     last: EntryId  # the last entry included
-    config_index: Index  # of the entry that holds ``conf``
+    config_index: Index  # the entry that holds ``conf``
     conf: ConfState  # as of ``last``
-    chain_hash: bytes  # of the state machine as of ``last``
-    revision: int  # of the store
+    chain_hash: bytes  # the state machine's hash at ``last``
+    revision: int  # the store's revision
     state_bytes: int  # storage used by the engine, which approximates the blob's size
     # The format of the state machine's records in the blob. 0 if written before it was recorded.
     record_format: int = 0
@@ -97,7 +97,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True, array_like=True):
     """A complete snapshot file. A leader also sends this to offer the file to a follower."""
 
     name: str  # in the directory `SNAPSHOTS`
-    size_bytes: int  # of the whole file
+    size_bytes: int  # the size of the whole file
     digest: bytes  # blake2b-256 of header and blob
     meta: SnapshotMeta
 
@@ -147,7 +147,7 @@ def decode_header(block: bytes) -> tuple[SnapshotMeta, int]:
     except ValueError as error:
         raise ValueError(f"the header cannot be decoded: {error}") from None
     if not 0 <= header.blob_bytes <= _BLOB_BYTES_MAX:
-        raise ValueError(f"the header announces a blob of {header.blob_bytes} bytes")
+        raise ValueError(f"the header has an invalid blob size: {header.blob_bytes} bytes")
     return header.meta, header.blob_bytes
 
 

@@ -64,10 +64,10 @@ class SnapshotRef(msgspec.Struct, frozen=True, array_like=True):
     """The log's reference to a snapshot file (`raftkv.storage.snapshots`)."""
 
     last: EntryId  # the log continues after this entry
-    config_index: Index  # of the entry that holds ``conf``
+    config_index: Index  # the entry that holds ``conf``
     conf: ConfState  # as of ``last``
-    chain_hash: bytes  # of the state machine as of ``last``
-    name: str  # of the file
+    chain_hash: bytes  # the state machine's hash at ``last``
+    name: str  # the file name
 
 
 class SegmentStart(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -228,9 +228,9 @@ class ActiveSegment:
 class LogTail:
     """The durable state that the next frame continues from."""
 
-    sequence: int  # of the last frame; 0 if there is none
-    crc: int  # of the last frame; 0 if there is none
-    last: EntryId  # of the log
+    sequence: int  # the last frame's number, or 0
+    crc: int  # the last frame's CRC, or 0
+    last: EntryId  # the log's last entry
     hard_state: HardState
     snapshot: SnapshotRef | None = None  # the newest one
 

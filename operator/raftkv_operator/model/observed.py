@@ -28,7 +28,7 @@ class NodeTls(Struct, frozen=True, kw_only=True):
     issued_by: str = ""  # fingerprint of the CA that issued its certificate
     plain_links: int = 0  # open peer connections without TLS
     plain_clients: int = 0  # seen in the last 10 minutes
-    access_sha256: str | None = None  # of the access file in force; older images omit it
+    access_sha256: str | None = None  # identifies the loaded access file; older images omit it
 
 
 class NodeCertificate(Struct, frozen=True, kw_only=True):

@@ -110,7 +110,7 @@ class Reading(msgspec.Struct, Generic[FoundT], frozen=True):
     found: FoundT
     consistency: Consistency
     is_stale: bool = False
-    age_seconds: float | None = None  # of a stale result; None if unknown
+    age_seconds: float | None = None  # set for a stale result; None if unknown
 
 
 class Done(NamedTuple):

@@ -31,10 +31,10 @@ _UNSAFE: Final = re.compile(r"[^\x20-\x7e]")
 
 
 class AuditClass(Enum):
-    """What a call does, which decides whether it is logged. Refusals are always logged."""
+    """The category of a call, which decides whether it is logged. Refusals are always logged."""
 
     READ = auto()
-    WRITE = auto()  # of keys or leases; logged with `--audit writes`
+    WRITE = auto()  # changes keys or leases; logged with `--audit writes`
     CHANGE = auto()  # changes or copies the cluster
 
 

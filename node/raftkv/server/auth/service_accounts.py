@@ -27,7 +27,7 @@ class Holder(NamedTuple):
 
     subject: str  # system:serviceaccount:NAMESPACE:NAME
     valid_until: float
-    key_id: str  # of the key that signed it
+    key_id: str  # identifies the signing key
 
 
 class ServiceAccounts:

@@ -75,7 +75,7 @@ def issue_token(name: str, user: User, proof: bytes, issued_at_ms: int | None) -
 
 
 def verify_token(users: Users, token: str) -> VerifiedToken | None:
-    """Return the contents of a token, or None if it belongs to none of ``users``."""
+    """Return the contents of a token, or None if it is not valid for any of ``users``."""
     try:
         encoded_name, proof, *expiry = token.split(".")
         name = _decode(encoded_name).decode()

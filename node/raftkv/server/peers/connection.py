@@ -120,7 +120,7 @@ class ProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=13):
     state: str
     peer_url: str
     client_url: str
-    peers_digest: str | None  # of its --peers list; None if it has none
+    peers_digest: str | None  # the digest of its --peers list, if it has one
     # Whether its configuration contains the sender of the probe; None without a configuration.
     lists_sender: bool | None
     incarnation: int = 0  # as in `Hello`
