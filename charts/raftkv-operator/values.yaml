@@ -65,7 +65,7 @@ serviceMonitor:
   labels: {}
 
 prometheusRule:
-  # Alerts, for the Prometheus operator; their sources are in files/alerts.yaml.
+  # Alerting rules for the Prometheus operator, defined in files/alerts.yaml.
   enabled: false
   labels: {}
   # Override how long an alert is pending before it fires: {RaftKVNodeDown: 10m}

@@ -32,7 +32,7 @@ _FORM_SECONDS = 1800.0
 
 @dataclass(frozen=True)
 class Sample:
-    """The operator's counters at a moment."""
+    """A sample of the operator's counters."""
 
     at: float
     cpu_seconds: float

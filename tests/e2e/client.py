@@ -46,7 +46,7 @@ class Response:
 
 
 class Client:
-    """The pods that are RaftKV's clients."""
+    """The client pods."""
 
     def __init__(self, kubectl: Kubectl, namespace: str, image: str) -> None:
         self._kubectl = kubectl
@@ -98,7 +98,7 @@ class Client:
         timeout_seconds: float = 10,
         pod: str | None = None,
     ) -> Response:
-        """One request from inside the cluster: from the first machine's client, or from ``pod``."""
+        """Send one request from ``pod``, or from the first machine's client pod."""
         asked = {
             "method": method,
             "url": url,

@@ -8,7 +8,7 @@ _LOG_LINES = 40
 
 
 def collect(kubectl: Kubectl, cluster_namespaces: Iterable[str], operator_namespace: str) -> str:
-    """The clusters, their pods and events, and the ends of all logs."""
+    """Collect the clusters, their pods and events, and the tail of each log."""
     parts: list[str] = []
     for namespace in cluster_namespaces:
         parts += [

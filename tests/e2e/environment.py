@@ -38,7 +38,7 @@ def open_cluster(image: str, *, keep: bool) -> Iterator[Kubectl]:
         return
     with tempfile.TemporaryDirectory() as folder:
         kubectl = Kubectl(str(Path(folder, "kubeconfig")))
-        # kind's own variable: `kind load` and the like need no --name.
+        # kind reads this variable, so commands such as `kind load` need no --name.
         kubectl.environment["KIND_CLUSTER_NAME"] = _KIND_CLUSTER
         try:
             _create_kind_cluster(kubectl)

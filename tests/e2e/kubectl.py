@@ -27,11 +27,11 @@ class CommandError(E2EError):
 
 
 class NotYetError(Exception):
-    """Raised by a probe of `wait_until`: what is still missing."""
+    """Raised by a `wait_until` probe to describe the unmet condition."""
 
 
 def restricted_pod(name: str, image: str, **container: Any) -> JsonObject:
-    """The spec of a pod with one container, fit for the Pod Security standard `restricted`."""
+    """Return a single-container pod spec that meets the `restricted` Pod Security standard."""
     return {
         "terminationGracePeriodSeconds": 0,
         "automountServiceAccountToken": False,
@@ -111,7 +111,7 @@ def run_command(
 
 
 class Kubectl:
-    """kubectl with one kubeconfig. Call it with arguments; the output comes back as text."""
+    """Runs kubectl with a fixed kubeconfig and returns its output."""
 
     def __init__(self, kubeconfig: str) -> None:
         self.environment = {"KUBECONFIG": kubeconfig}
@@ -141,7 +141,7 @@ class Kubectl:
         return text
 
     def find(self, *args: str) -> JsonObject | None:
-        """One object, or None when there is none."""
+        """Return the object, or None if it does not exist."""
         path = path_of(args)
         if path is None:
             text = self("get", *args, "-o", "json", "--ignore-not-found")

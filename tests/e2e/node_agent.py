@@ -20,7 +20,7 @@ class NodeAgent:
         self._image = image
 
     def start(self) -> None:
-        """Create it in its namespace and wait until it runs everywhere."""
+        """Deploy the agent and wait until it runs on every machine."""
         self._kubectl.apply(_daemon_set(self._namespace, self._image))
         wait_until("the agents run", self._require_running, seconds=60)
 

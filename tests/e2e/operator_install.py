@@ -17,34 +17,34 @@ EXAMPLE = _ROOT / "manifests" / "example-cluster.yaml"
 
 
 class OperatorInstall:
-    """The operator in its namespace, which must exist for Helm."""
+    """An operator installation. Helm requires its namespace to exist."""
 
     def __init__(self, kubectl: Kubectl, image: str) -> None:
         self._kubectl = kubectl
         self._image = image
 
     def install_chart(self) -> None:
-        """`helm install`, and wait until the operator runs."""
+        """Run `helm install` and wait until the operator is ready."""
         self._install(_RELEASE, NAMESPACE)
         self.wait_running()
 
     def uninstall_chart(self) -> None:
-        """`helm uninstall`; the CRD and the clusters stay."""
+        """Run `helm uninstall`, which keeps the CRD and the clusters."""
         self._helm("uninstall", _RELEASE, "--ignore-not-found", "--wait", "--timeout=60s")
         wait_until("the operator is gone", self._require_gone, seconds=60)
 
     def install_released(self, source: Path, image: str) -> None:
-        """`helm install` of the chart and image of an earlier version."""
+        """Install the chart and image of an earlier version."""
         self._install(_RELEASE, NAMESPACE, source=source, image=image)
         self.wait_running()
 
     def upgrade_chart(self) -> None:
-        """`helm upgrade` to the chart and image under test."""
+        """Upgrade to the chart and image under test."""
         self._install(_RELEASE, NAMESPACE, "--reuse-values", command="upgrade")
         self.wait_running()
 
     def roll_back_chart(self) -> None:
-        """`helm rollback` to the chart and image before."""
+        """Roll back to the previous chart and image."""
         self._helm("rollback", _RELEASE, "--wait", "--timeout=90s")
         self.wait_running()
 
@@ -60,13 +60,13 @@ class OperatorInstall:
         )  # fmt: skip
 
     def apply_manifest(self) -> None:
-        """`kubectl apply` of the rendered manifest, and wait until the operator runs."""
+        """Apply the rendered manifest and wait until the operator is ready."""
         text = _MANIFEST.read_text().replace("raftkv:dev", self._image)
         self._kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", stdin=text)
         self.wait_running()
 
     def delete_manifest(self) -> None:
-        """Delete what `apply_manifest` made, its namespace and the CRD included."""
+        """Delete the objects from `apply_manifest`, including the namespace and the CRD."""
         self._kubectl(
             "delete", "--ignore-not-found", "--timeout=90s", "-f", str(_MANIFEST), seconds=100
         )
@@ -87,7 +87,7 @@ class OperatorInstall:
         return self._kubectl.items("pods", "-n", NAMESPACE, "-l", _SELECTOR)
 
     def log_lines(self) -> list[str]:
-        """What the running operator has logged."""
+        """Return the running operator's log."""
         return self._kubectl(
             "logs", "-n", NAMESPACE, "-l", _SELECTOR, "--tail=-1", "--limit-bytes=50000000"
         ).splitlines()
@@ -114,7 +114,7 @@ class OperatorInstall:
         self._wait_rolled_out()
 
     def restart(self) -> None:
-        """`kubectl rollout restart`, and wait until the new one runs."""
+        """Restart the operator and wait until the new pod is ready."""
         self._kubectl("rollout", "restart", "deployment", "-n", NAMESPACE, "-l", _SELECTOR)
         self._wait_rolled_out()
 
@@ -126,7 +126,7 @@ class OperatorInstall:
         self.wait_running()
 
     def wait_crashed(self, point: str) -> None:
-        """Wait until the armed operator has died."""
+        """Wait until the operator has crashed at its failpoint."""
 
         def require_crash() -> None:
             if not any(restart_count(pod) for pod in self.pods()):

@@ -28,7 +28,7 @@ class RaftCluster:
     # ---- the custom resource ----------------------------------------------------------------
 
     def manifest(self, **spec: Any) -> JsonObject:
-        """The object, with three small replicas unless ``spec`` says otherwise."""
+        """Build the resource, with three small replicas unless ``spec`` overrides them."""
         return {
             "apiVersion": "raftkv.io/v1alpha1",
             "kind": "RaftKVCluster",
@@ -51,7 +51,7 @@ class RaftCluster:
         self.kubectl.patch("raftkvcluster", self.name, self.namespace, {"spec": spec})
 
     def delete(self, seconds: float = 60) -> None:
-        """Delete it and wait until it and its pods are gone. Claims stay."""
+        """Delete the cluster and wait for its pods to terminate. Claims are kept."""
         self.kubectl.delete("raftkvcluster", self.name, "-n", self.namespace, seconds=seconds)
         wait_until("the pods are gone", self._require_no_pods, seconds=seconds)
 
@@ -62,11 +62,11 @@ class RaftCluster:
         self.kubectl("delete", "pvc,secret", "-l", self.selector, *where)
 
     def object(self) -> JsonObject:
-        """The object as it is now."""
+        """Fetch the current resource."""
         return self.kubectl.get("raftkvcluster", self.name, "-n", self.namespace)
 
     def status(self) -> JsonObject:
-        """Its status; empty before the operator saw it."""
+        """Return the status, which is empty until the first reconcile."""
         status: JsonObject = self.object().get("status", {})
         return status
 
@@ -149,7 +149,7 @@ class RaftCluster:
         return wait_until(f"{self.name} has a leader", require_leader, seconds=20)
 
     def wait_settled(self, *, seconds: float = 60) -> None:
-        """Wait until all pods are Ready members of one cluster with one leader, and reported so."""
+        """Wait until all pods are Ready members under one leader, and the status reports it."""
 
         def require_settled() -> None:
             pods = self.pods()
@@ -173,7 +173,7 @@ class RaftCluster:
         self.wait_condition("Available", "True", seconds=20)
 
     def lose_volume(self, pod: str) -> None:
-        """Delete a pod together with its claim; both come back, empty."""
+        """Delete a pod and its claim. Both are recreated empty."""
         claim = f"data-{pod}"
         old = self.kubectl.get("pvc", claim, "-n", self.namespace)["metadata"]["uid"]
         self.kubectl("delete", "pvc", claim, "-n", self.namespace, "--wait=false")

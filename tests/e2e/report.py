@@ -21,7 +21,7 @@ _HEADER = ("scenario", "behaviour", "seconds", "sent", "failed", "retried", "wri
 
 
 def render(rows: list[Row]) -> str:
-    """The table: a line for each scenario; without a load its columns stay empty."""
+    """Format one row per scenario. The load columns are empty if it had no load."""
     lines = [_HEADER, *(_cells(row) for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(_HEADER))]
     numeric = range(2, 7)
@@ -37,7 +37,7 @@ def render(rows: list[Row]) -> str:
 
 
 def render_page(rows: list[Row], about: str) -> str:
-    """The table as Markdown, for docs; ``about`` is the machine and the whole time."""
+    """Format the table as Markdown. ``about`` describes the machine and the total time."""
     lines = [
         "# End-to-end scenarios: one run",
         "",

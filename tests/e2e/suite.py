@@ -60,7 +60,7 @@ _SHARED_SPEC: JsonObject = {
 
 
 class Suite:
-    """Everything under test on one Kubernetes."""
+    """The test environment on one Kubernetes cluster."""
 
     def __init__(self, kubectl: Kubectl, image: str) -> None:
         self.kubectl = kubectl
@@ -138,7 +138,7 @@ class Suite:
         return webhook
 
     def cluster(self, name: str, namespace: str = CLUSTERS_NAMESPACE) -> RaftCluster:
-        """A cluster under test; not created by this."""
+        """Return a handle for a cluster, without creating it."""
         self.create_namespace(namespace)
         return RaftCluster(self.kubectl, self.client, namespace, name, self.image)
 
@@ -175,7 +175,7 @@ class Suite:
         is_silence_a_break: bool = False,
         without: Collection[str] = (),
     ) -> None:
-        """Start a load on keys of this scenario's own; see `Settings` for the switches."""
+        """Start a load on keys private to this scenario. See `Settings` for the options."""
         self.client.start_load(
             cluster.endpoint,
             f"{self.row.name}/{len(self.row.loads)}",

@@ -150,13 +150,13 @@ async def track(at: Setting, groups: dict[Provoke, list[str]]) -> list[str]:
     for provoke, names in groups.items():
         try:
             healed = await provoked(at, provoke, names)
-        except Exception as error:  # noqa: BLE001 - the other alerts are still to be seen
+        except Exception as error:  # noqa: BLE001 - continue with the other alerts
             say(f"FAILED {provoke.__name__}: {type(error).__name__}: {error}")
             failures.append(f"{provoke.__name__} ({', '.join(names)}): {error}")
             continue
         ending = asyncio.create_task(ended(at, names, healed))
         waiting.append(ending)
-        if PROVOCATIONS[names[0]].job != "faults":  # these faults are independent
+        if PROVOCATIONS[names[0]].job != "faults":  # that job's faults are independent
             await ending
     for ending in waiting:
         failures += await ending
@@ -172,7 +172,7 @@ async def provoked(at: Setting, provoke: Provoke, names: Sequence[str]) -> float
     async with provoke(at.lab):
         try:
             await fire(at, names, began_at)
-        except Exception as error:  # noqa: BLE001 - the fault must go also then
+        except Exception as error:  # noqa: BLE001 - remove the fault even after a failure
             failed = error
     if failed is not None:
         raise failed
@@ -213,11 +213,11 @@ async def ended(at: Setting, names: Sequence[str], healed_at: float) -> list[str
             failures.append(str(error))
             say(f"FAILED {error}")
         else:
-            say(f"{name}: inactive {monotonic() - healed_at:.0f} s after its cause had gone")
+            say(f"{name}: inactive {monotonic() - healed_at:.0f} s after the fault was removed")
     return failures
 
 
-async def until_told_to_end(work: Coroutine[None, None, int]) -> int:
+async def run_until_signalled(work: Coroutine[None, None, int]) -> int:
     """Run the work. SIGTERM and SIGINT cancel it and stop all of its processes."""
     task = asyncio.ensure_future(work)
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -266,7 +266,7 @@ def main() -> int:
         directory = options.directory or Path(temporary)
         directory.mkdir(parents=True, exist_ok=True)
         work = run(directory, names, with_panels=options.only is None)
-        return asyncio.run(until_told_to_end(work))
+        return asyncio.run(run_until_signalled(work))
 
 
 if __name__ == "__main__":

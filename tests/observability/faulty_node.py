@@ -26,30 +26,30 @@ class Faults:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._told: dict[str, Any] = {}
+        self._faults: dict[str, Any] = {}
         self._never = threading.Event()
         threading.Thread(target=self._follow, daemon=True).start()
 
     def _follow(self) -> None:
         while not self._never.wait(_POLL_SECONDS):
             try:
-                self._told = json.loads(self._path.read_text())
+                self._faults = json.loads(self._path.read_text())
             except (OSError, ValueError):
-                self._told = {}
+                self._faults = {}
 
     def delay(self) -> None:
         """Sleep for the configured fdatasync delay."""
-        seconds = float(self._told.get("fdatasync_seconds", 0.0))
+        seconds = float(self._faults.get("fdatasync_seconds", 0.0))
         if seconds:
             self._never.wait(seconds)
 
     @property
     def is_full(self) -> bool:
-        return bool(self._told.get("is_full"))
+        return bool(self._faults.get("is_full"))
 
     @property
     def is_wrong(self) -> bool:
-        return bool(self._told.get("is_wrong"))
+        return bool(self._faults.get("is_wrong"))
 
 
 def install(faults: Faults) -> None:

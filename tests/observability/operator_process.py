@@ -27,20 +27,20 @@ REFUSED = "PATCH services/demo"
 def follow(world: World, path: Path) -> None:
     """Apply the faults that the file lists."""
     try:
-        told = json.loads(path.read_text())
+        faults = json.loads(path.read_text())
     except (OSError, ValueError):
-        told = {}
-    if told.get("is_refusing"):
+        faults = {}
+    if faults.get("is_refusing"):
         world.kubernetes.rejections[REFUSED] = RefusedError(403, "Forbidden", "no such right")
         if world.kubernetes.get("services", "demo") is not None:
             world.kubernetes.remove("services", "demo")
     else:
         world.kubernetes.rejections.pop(REFUSED, None)
-    if told.get("is_silent"):
+    if faults.get("is_silent"):
         world.nodes.silent |= {pod["metadata"]["name"] for pod in world.kubernetes.of("pods")}
     else:
         world.nodes.silent.clear()
-    wanted = {"to": "s3://backups", "continuous": True} if told.get("has_old_backups") else None
+    wanted = {"to": "s3://backups", "continuous": True} if faults.get("has_old_backups") else None
     item = world.kubernetes.get("raftkvclusters", KEY.name)
     if item is not None and item["spec"].get("backup") != wanted:
         world.apply_cluster(backup=wanted)

@@ -64,7 +64,7 @@ async def two_nodes_killed(lab: Lab) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def learner_that_never_comes(lab: Lab) -> AsyncIterator[None]:
+async def unreachable_learner(lab: Lab) -> AsyncIterator[None]:
     """Add a learner at an unreachable address."""
     leader = await lab.kills.wait_leader(30.0)
     newcomer = {
@@ -85,7 +85,7 @@ async def learner_that_never_comes(lab: Lab) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def leadership_handed_round(lab: Lab) -> AsyncIterator[None]:
+async def repeated_transfers(lab: Lab) -> AsyncIterator[None]:
     """Transfer leadership four times."""
     for _ in range(4):
         leader = await lab.faults.wait_leader(30.0)
@@ -155,7 +155,7 @@ async def starved_process(lab: Lab) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def memory_that_lies(lab: Lab) -> AsyncIterator[None]:
+async def corrupt_memory(lab: Lab) -> AsyncIterator[None]:
     """Corrupt one bit of a follower's state. Afterwards, remove it and restart the others."""
     wrong = lab.faults.faulty((await followers(lab.faults))[0])
     wrong_status = await lab.faults.status(wrong)
@@ -224,7 +224,7 @@ def token_line(token: str) -> str:
 
 
 @asynccontextmanager
-async def rights_withdrawn(lab: Lab) -> AsyncIterator[None]:
+async def permission_revoked(lab: Lab) -> AsyncIterator[None]:
     """Make the API server reject the operator's repair of a Service."""
     lab.operator_faults.write_text('{"is_refusing": true}')
     yield
@@ -240,7 +240,7 @@ async def silent_nodes(lab: Lab) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def backups_that_never_came(lab: Lab) -> AsyncIterator[None]:
+async def overdue_backups(lab: Lab) -> AsyncIterator[None]:
     """Backdate the backup schedule and the archive by several years."""
     lab.operator_faults.write_text('{"has_old_backups": true}')
     yield
@@ -292,10 +292,10 @@ PROVOCATIONS: dict[str, Provocation] = {
         "kills", two_nodes_killed, "cluster", "Writes", above(0.05)
     ),
     "RaftKVLearnerStuck": Provocation(
-        "kills", learner_that_never_comes, "cluster", "Learners", above(0)
+        "kills", unreachable_learner, "cluster", "Learners", above(0)
     ),
     "RaftKVLeaderFlapping": Provocation(
-        "faults", leadership_handed_round, "cluster", "Leader changes", above(2.9)
+        "faults", repeated_transfers, "cluster", "Leader changes", above(2.9)
     ),
     "RaftKVFsyncSlow": Provocation("faults", slow_disk, "latency", "Write and fsync", above(0.5)),
     "RaftKVSnapshotFailing": Provocation(
@@ -307,9 +307,7 @@ PROVOCATIONS: dict[str, Provocation] = {
     "RaftKVEventLoopLag": Provocation(
         "faults", starved_process, "latency", "Event loop lag, 99th percentile", above(0.3)
     ),
-    "RaftKVHashMismatch": Provocation(
-        "faults", memory_that_lies, "cluster", "State hash", above(0)
-    ),
+    "RaftKVHashMismatch": Provocation("faults", corrupt_memory, "cluster", "State hash", above(0)),
     "RaftKVQuotaNearlyFull": Provocation(
         "single", quota_filled, "storage", "Quota used", above(0.9)
     ),
@@ -320,16 +318,16 @@ PROVOCATIONS: dict[str, Provocation] = {
         "single", expiring_certificate, "storage", "Certificates expiring", above(0)
     ),
     "RaftKVReconcileStuck": Provocation(
-        "operator", rights_withdrawn, "operator", "Failed passes", above(0)
+        "operator", permission_revoked, "operator", "Failed passes", above(0)
     ),
     "RaftKVClusterUnavailable": Provocation(
         "operator", silent_nodes, "operator", "Available", below(1)
     ),
     "RaftKVBackupOverdue": Provocation(
-        "operator", backups_that_never_came, "operator", "Newest backup", above(86400)
+        "operator", overdue_backups, "operator", "Newest backup", above(86400)
     ),
     "RaftKVArchiveGap": Provocation(
-        "operator", backups_that_never_came, "operator", "Newest backup", above(86400)
+        "operator", overdue_backups, "operator", "Newest backup", above(86400)
     ),
     "RaftKVOperatorDown": Provocation(
         "operator", operator_killed, "operator", "Operator", below(1)

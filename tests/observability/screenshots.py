@@ -19,7 +19,7 @@ import aiohttp
 
 from observability.__main__ import DASHBOARDS
 from observability.draw import Series, Span, page, page_size_px
-from tests.observability.__main__ import OperatorProcess, say, until_told_to_end
+from tests.observability.__main__ import OperatorProcess, run_until_signalled, say
 from tests.observability.clusters import Load, ask, job_of
 from tests.observability.panels import RATE_INTERVAL
 from tests.observability.prometheus import Job, Prometheus
@@ -139,7 +139,7 @@ def main() -> int:
             say(f"{program} is not installed")
             return 1
     with tempfile.TemporaryDirectory() as directory:
-        return asyncio.run(until_told_to_end(run(Path(directory))))
+        return asyncio.run(run_until_signalled(run(Path(directory))))
 
 
 if __name__ == "__main__":

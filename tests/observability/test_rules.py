@@ -143,7 +143,7 @@ QUIET: dict[str, Mapping[str, str]] = {
         for kind in ("failed", "committed")
         for name in NODES
     },
-    "shrunk from five to three: two targets are gone, what they told is stale": {
+    "shrunk from five to three: the series of two removed targets are stale": {
         node("raftkv_voters", instance="n4"): "5",
         node("raftkv_voters", instance="n5"): "5",
     },
@@ -165,11 +165,11 @@ def expectation(at_seconds: int, names: set[str]) -> dict[str, Any]:
 def case(
     name: str, changes: Mapping[str, str], expectations: list[dict[str, Any]]
 ) -> dict[str, Any]:
-    told = {**HEALTHY, **changes}
+    inputs = {**HEALTHY, **changes}
     return {
         "name": name,
         "interval": f"{INTERVAL_SECONDS}s",
-        "input_series": [{"series": series, "values": text} for series, text in told.items()],
+        "input_series": [{"series": series, "values": text} for series, text in inputs.items()],
         "promql_expr_test": expectations,
     }
 
@@ -204,10 +204,10 @@ def test_every_alert_fires_when_its_condition_has_held_for_its_duration(tmp_path
         hold = seconds(alert.hold)
         also = ALSO.get(alert.name, set())
         # A rate needs two samples before the condition can hold.
-        begin = 2 * INTERVAL_SECONDS
-        late = begin + max(hold, *(seconds(a.hold) for a in ALERTS if a.name in also), 0)
+        start = 2 * INTERVAL_SECONDS
+        late = start + max(hold, *(seconds(a.hold) for a in ALERTS if a.name in also), 0)
         expected = [expectation(late, {alert.name} | also)]
-        if hold > begin:
+        if hold > start:
             expected.append(expectation(hold - INTERVAL_SECONDS, set()))
         cases.append(case(alert.name, FIRING[alert.name], expected))
     run(tmp_path, cases)
@@ -224,16 +224,16 @@ def test_no_alert_fires_without_a_cause(tmp_path: Path) -> None:
     )
 
 
-def test_an_outage_is_told_until_it_ends(tmp_path: Path) -> None:
+def test_outage_alert_fires_until_the_outage_ends(tmp_path: Path) -> None:
     """The alert keeps firing for hours, even if a deleted pod is no longer a target."""
     interval_seconds = 60  # a common scrape interval, fine enough for hours
     samples = 3 * 3600 // interval_seconds
-    told: dict[str, str] = {
+    inputs: dict[str, str] = {
         'up{job="operator",instance="o"}': "1 stale",
         'raftkv_operator_reconcile_total{job="operator",instance="o"}': "7 stale",
     }
     for name in NODES:
-        told |= {
+        inputs |= {
             node("up", instance=name): f"0+0x{samples}",
             node("raftkv_term", instance=name): "3 stale",
             node("raftkv_voters", instance=name): "3 stale",
@@ -242,7 +242,7 @@ def test_an_outage_is_told_until_it_ends(tmp_path: Path) -> None:
     outage = {
         **case("outage", {}, [expectation(at, firing) for at in (1200, 3 * 3600)]),
         "interval": f"{interval_seconds}s",
-        "input_series": [{"series": series, "values": text} for series, text in told.items()],
+        "input_series": [{"series": series, "values": text} for series, text in inputs.items()],
     }
     run(tmp_path, [outage], interval_seconds=interval_seconds)
 
@@ -264,11 +264,11 @@ def test_an_outage_is_told_until_it_ends(tmp_path: Path) -> None:
         ("deleted", {"replicas": "3 3 stale", "ready": "1 1 stale"}, set()),
     ],
 )
-def test_cluster_without_any_target_has_no_quorum_unless_that_is_wanted(
+def test_cluster_without_any_target_has_no_quorum_unless_that_is_intended(
     tmp_path: Path, cause: str, operator: Mapping[str, str], firing: set[str]
 ) -> None:
     is_operator_gone = "RaftKVOperatorDown" in firing
-    told = {
+    inputs = {
         of_operator(f"raftkv_operator_cluster_{name}"): text for name, text in operator.items()
     } | {
         'up{job="operator",instance="o"}': "1 1 stale" if is_operator_gone else always(1),
@@ -278,15 +278,15 @@ def test_cluster_without_any_target_has_no_quorum_unless_that_is_wanted(
     }
     for name in NODES:
         for metric, value in (("up", 1), ("raftkv_term", 3), ("raftkv_voters", 3)):
-            told[f'{metric}{{job="ns/demo",instance="{name}"}}'] = f"{value} {value} stale"
+            inputs[f'{metric}{{job="ns/demo",instance="{name}"}}'] = f"{value} {value} stale"
     vanished = {
         **case(cause, {}, [expectation(at, firing) for at in (900, 1050)]),
-        "input_series": [{"series": series, "values": text} for series, text in told.items()],
+        "input_series": [{"series": series, "values": text} for series, text in inputs.items()],
     }
     run(tmp_path, [vanished])
 
 
-def test_a_wrong_expectation_is_noticed(tmp_path: Path) -> None:
+def test_wrong_expectation_fails(tmp_path: Path) -> None:
     """Guard against the tests above passing vacuously."""
     wrong = case("wrong", DOWN, [expectation(600, {"RaftKVNoLeader"})])
     with pytest.raises(AssertionError):

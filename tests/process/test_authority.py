@@ -56,7 +56,7 @@ async def test_peers_without_a_certificate_are_rejected(tmp_path: Path) -> None:
         victim = cluster.nodes[0]
         good = victim.arguments
         for arguments, says in (
-            (good[:-2], "the peer hung up"),
+            (good[:-2], "the peer disconnected"),
             ([*good[:-1], str(foreign)], "TLS: self-signed certificate"),
         ):
             victim.kill()

@@ -81,7 +81,7 @@ class Archiver:
     async def _resume(self, client: Client, stop: asyncio.Event) -> None:
         cluster_id = cluster_id_of(await client.status())
         if cluster_id is None:
-            raise BackupError("the node belongs to no cluster yet")
+            raise BackupError("the node is not in a cluster yet")
         await _probe(client)  # fail before the listing, which is slow
         timeline = await asyncio.to_thread(read_timeline, self._repository, cluster_id)
         if timeline is not None:

@@ -354,7 +354,7 @@ def _open_store(disk: Disk, engines: EngineFactory) -> tuple[Store, str]:
     recovered = run_task(disk, recovery)
     try:
         if recovered.identity.cluster_id is None:
-            raise StorageError("it is the data directory of a node that belongs to no cluster yet")
+            raise StorageError("it is the data directory of an uninitialised node")
         store = run_task(disk, open_store(recovered, engines, recovered.last_index))
     finally:
         run_task(disk, recovered.wal.close())

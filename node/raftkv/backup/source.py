@@ -62,7 +62,7 @@ def open_source(url: str, before_ms: int | None = None) -> Source:
         if path is not None or not _is_object(url):
             raise NoBackupError(f"there is no verified backup in {url}")
     if before_ms is not None:
-        raise BackupError(f"{url} is a single backup: to restore a point in time, give its folder")
+        raise BackupError(f"{url} is a single backup; point-in-time recovery needs its folder")
     folder, name = _split(url)
     try:
         return open_file(Repository(folder).open(name), url)

@@ -108,7 +108,7 @@ def backup_command(session: Session, *, file: Path, force: bool, keep: int | Non
     if str(file) == "-":
         note_unused("when no file is written", "force", "keep")
         if sys.stdout.isatty():
-            raise click.UsageError("will not write a backup to a terminal: give a FILE")
+            raise click.UsageError("cannot write a backup to a terminal: specify a FILE")
         session.run(lambda client: download(client, sys.stdout.buffer, progress))
         return
     if _URL.match(str(file)) and not file.parent.exists():
@@ -121,8 +121,8 @@ def backup_command(session: Session, *, file: Path, force: bool, keep: int | Non
             with temporary_file(file / "raftkv" if is_directory else file) as (path, content):
                 if not is_directory and file.exists() and not force:
                     raise click.UsageError(
-                        f"{file} exists. Use --force to replace it, or give a directory to get a "
-                        "new file each time"
+                        f"{file} exists. Use --force to replace it, or specify a directory to get "
+                        "a new file each time"
                     )
                 size_bytes, revision = session.run(lambda c: download(c, content, progress))
                 if is_directory:

@@ -148,7 +148,7 @@ def _describe(change: Json, name: str) -> str:
         case "leader":
             return f"{name} leads term {term}"
         case "candidate":
-            return f"{name} stands for election in term {term}"
+            return f"{name} started an election in term {term}"
         case "pre_candidate":
             return f"{name} starts a pre-vote in term {term}"
         case _:

@@ -149,7 +149,7 @@ def _restore_source(
 def _read_stdin(data: Path) -> Source:
     """Spool standard input next to ``data``, because a backup is read from both ends."""
     if sys.stdin.isatty():
-        raise click.UsageError("nothing is piped in: raftkv restore - ... < FILE")
+        raise click.UsageError("standard input is a terminal; use raftkv restore - ... < FILE")
     data.parent.mkdir(parents=True, exist_ok=True)
     copy = TemporaryFile(dir=data.parent, prefix=f"{data.name}-restore-")  # noqa: SIM115
     shutil.copyfileobj(sys.stdin.buffer, copy)
@@ -197,7 +197,7 @@ def restore_run_command(
     access_wait: float,
     report: Path | None,
 ) -> None:
-    """Create a NEW cluster from a backup, on a running node that belongs to none yet.
+    """Create a NEW cluster from a backup, on a running, uninitialised node.
 
     --endpoint names the node, at its --admin-addr if it has one. The node exits once it has the
     backup, and must be restarted. It is then the only member; add others with `raftkv members add`.
@@ -278,7 +278,7 @@ def new_cluster_command(session: Session, *, data: Path) -> None:
     try:
         identity = decode_identity((data / IDENTITY).read_bytes())
         if identity.cluster_id is None:
-            raise CommandError(f"the node in {data} belongs to no cluster yet")
+            raise CommandError(f"the node in {data} is not in a cluster yet")
         leader = _leader_of(session, f"{identity.member_id:016x}")
         if leader is not None:
             raise CommandError(

@@ -126,7 +126,7 @@ class _LmdbTransaction:
         with self._txn.cursor(self._databases[table]) as cursor:
             _, added = cursor.putmulti(pairs, append=True)
         if added != len(pairs):
-            raise EngineError("LMDB: the keys do not ascend")
+            raise EngineError("LMDB: the keys are not in ascending order")
 
     def delete(self, table: Table, key: bytes) -> bool:
         self.written_bytes += _PAGE_BYTES

@@ -30,7 +30,7 @@ _Reply = tuple[RequestId, bytes | int | None]
 FULL: Final = Failure(FailureCode.OVERLOADED, "too many requests are in flight on this node")
 # Why a request was not sent before its deadline.
 NO_LEADER: Final = Failure(FailureCode.NO_LEADER, "no leader could be reached before the deadline")
-NO_CLUSTER: Final = Failure(FailureCode.UNINITIALISED, "this node belongs to no cluster yet")
+NO_CLUSTER: Final = Failure(FailureCode.UNINITIALISED, "this node is not in a cluster yet")
 
 
 class Origin(msgspec.Struct, frozen=True):

@@ -152,7 +152,7 @@ class Snapshots:
     def on_request(self, core: Core, request: SnapshotRequest | BackupRequest) -> None:
         """Create a snapshot now, regardless of the log's size."""
         if not core.store.applied_index:
-            detail = "the node has no state to snapshot: it belongs to no cluster yet"
+            detail = "the node has no state to snapshot: it is not in a cluster yet"
             self._respond(request.id, Failure(FailureCode.UNINITIALISED, detail))
             return
         if isinstance(request, BackupRequest) and not self.backups.admit(request):

@@ -40,7 +40,7 @@ class Recovery:
         """Schedule a new cluster with this member's data, or raise `Refused`."""
         status = self._driver.status()
         if status.cluster_id is None:
-            raise Refused(CONFLICT, "this node belongs to no cluster, so it has no data to recover")
+            raise Refused(CONFLICT, "this node is not in a cluster, so it has no data to recover")
         since = status.seconds_since_leader
         if status.leader is not None or (since is not None and since < _LEADERLESS_SECONDS_MIN):
             detail = f"cluster {status.cluster_id} had a leader moments ago, so it is not lost"

@@ -70,7 +70,7 @@ async def start_load(request: web.Request) -> web.Response:
 
 
 async def show_load(request: web.Request) -> web.Response:
-    """How many writes have been acknowledged so far, and how long ago the last one was."""
+    """Report the number of acknowledged writes and the age of the last one."""
     load = request.app[_LOAD]["current"]
     return web.json_response(
         {

@@ -40,7 +40,7 @@ def scale(suite: Suite) -> None:
 
 
 def scale_again(suite: Suite) -> None:
-    """3 -> 4 onto a claim that an earlier member left, then -> 3 with `whenScaled: Delete`."""
+    """Scale from 3 to 4 onto a leftover claim, then back to 3 with `whenScaled: Delete`."""
     demo = suite.need_demo()
     with no_failed_request(suite, demo):
         demo.patch_spec(storage={"whenScaled": "Delete"})
@@ -52,7 +52,7 @@ def scale_again(suite: Suite) -> None:
 
 
 def down_to_one(suite: Suite) -> None:
-    """5 -> 1 in one step, then -> 3; with fewer than three voters a write may wait."""
+    """Scale from 5 to 1 in one step, then to 3. Writes may stall below three voters."""
     demo = suite.need_demo()
     demo.patch_spec(storage={"whenScaled": "Delete"})
     scale_to(demo, 5)
@@ -71,7 +71,7 @@ def down_to_one(suite: Suite) -> None:
 
 
 def scale_for_long(suite: Suite) -> None:
-    """1 -> 3 -> 7 -> 3 -> 1 five times under load, the quorum watched all the time."""
+    """Scale 1 -> 3 -> 7 -> 3 -> 1 five times under load, checking the quorum throughout."""
     suite.need_operator()
     cluster = suite.cluster("long")
     cluster.apply(replicas=1, storage={"size": "64Mi", "whenScaled": "Delete"})
@@ -217,13 +217,13 @@ def _request(suite: Suite, claim: tuple[str, ...]) -> object:
 
 
 def _set_conditions(suite: Suite, claim: tuple[str, ...], conditions: list[dict[str, str]]) -> None:
-    """Write conditions of a claim, as drivers do."""
+    """Set a claim's conditions, as a CSI driver does."""
     change = json.dumps({"status": {"conditions": conditions}})
     suite.kubectl("patch", *claim, "--subresource=status", "--type=merge", "-p", change)
 
 
 def hibernate(suite: Suite) -> None:
-    """`replicas: 0` and back: no pod, the same members, the same data."""
+    """Scaling to zero and back keeps the members and the data."""
     demo = suite.need_demo()
     before = member_ids(demo)
     demo.put("asleep", "kept")
@@ -238,7 +238,7 @@ def hibernate(suite: Suite) -> None:
 
 
 def paused(suite: Suite) -> None:
-    """`paused: true`: drift and changes are left alone, then caught up with."""
+    """Drift and spec changes are ignored while paused, and reconciled afterwards."""
     demo = suite.need_demo()
     budget = ("poddisruptionbudget", demo.name, "-n", demo.namespace)
     demo.patch_spec(paused=True)
@@ -258,7 +258,7 @@ def paused(suite: Suite) -> None:
 
 
 def delete_with_claims(suite: Suite) -> None:
-    """`whenDeleted: Delete`: a single node, restarted first, then gone with its claim."""
+    """With `whenDeleted: Delete`, deleting a restarted single node also deletes its claim."""
     suite.need_operator()
     cluster = suite.cluster("gone")
     cluster.apply(replicas=1, storage={"size": "64Mi", "whenDeleted": "Delete"})

@@ -131,7 +131,7 @@ def _loader(copy: RaftCluster, pod: str) -> JsonObject:
 
 
 def _require_powerless(copy: RaftCluster, when: str) -> None:
-    """No copy takes a write, confirms a read, leads or follows."""
+    """Check that no copy accepts writes, serves linearizable reads, or replicates."""
     for pod in PODS:  # the condition may describe only the first pod that responded
         wait_until(f"{pod} answers", partial(copy.node_status, pod), seconds=60)
     hold(_WATCH_SECONDS)

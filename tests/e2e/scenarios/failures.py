@@ -11,7 +11,7 @@ _WRITES_AFTERWARDS = 200
 
 
 def kill_leader(suite: Suite) -> None:
-    """SIGKILL of the leader's container, twice, each time another node's."""
+    """Kill the leader's container twice, on a different node each time."""
     demo = suite.need_demo()
     suite.agent  # noqa: B018 - started before the load, which it would disturb
     suite.start_load(demo)
@@ -45,7 +45,7 @@ def pause_leader(suite: Suite) -> None:
 
 
 def delete_leader_pod(suite: Suite) -> None:
-    """`kubectl delete pod` of the leader: it drains, goes, and comes back with its disk."""
+    """Delete the leader's pod. It drains, exits and restarts with its volume."""
     demo = suite.need_demo()
     suite.start_load(demo)
     leader = demo.pod(demo.leader())

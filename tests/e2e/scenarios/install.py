@@ -28,7 +28,7 @@ _METRICS = (
 
 
 def install(suite: Suite) -> None:
-    """`helm install`, `kubectl apply` of the example, Available; write and read; every object."""
+    """Install the chart and the example, write and read a key, and check every object."""
     suite.create_namespace(NAMESPACE)
     suite.uninstall_operator()
     suite.need_operator()
@@ -61,7 +61,7 @@ def write_and_read(cluster: RaftCluster) -> None:
 
 
 def metrics(suite: Suite) -> None:
-    """Every pod's metrics can be scraped, and exactly one node says that it leads."""
+    """Check that every pod can be scraped, and exactly one reports being the leader."""
     demo = suite.need_demo()
     leaders = 0.0
     for pod in demo.pods():
@@ -81,7 +81,7 @@ def metrics(suite: Suite) -> None:
 
 
 def parse_samples(text: str) -> dict[str, float]:
-    """Prometheus text: the sum of each metric over its labels."""
+    """Parse Prometheus text, summing each metric over its labels."""
     samples: dict[str, float] = {}
     for line in text.splitlines():
         if line and not line.startswith("#"):

@@ -14,7 +14,7 @@ _GONE_SECONDS = 120.0
 
 
 def delete_and_return(suite: Suite) -> None:
-    """The object is deleted and applied again over kept claims: same cluster, same data."""
+    """Recreating the resource over retained claims keeps the cluster and its data."""
     demo = suite.need_demo()
     demo.put("kept", "through deletion")
     cluster_id, ca = demo.cluster_id(), demo.status()["tls"]["secret"]

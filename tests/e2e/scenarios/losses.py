@@ -31,7 +31,7 @@ _RETURN = ("ECONNRESET", "ECONNREFUSED", "ServerDisconnectedError")
 
 
 def volume_emptied(suite: Suite) -> None:
-    """A follower loses pod and claim: another member takes its place."""
+    """A follower that loses its pod and claim is replaced by a new member."""
     demo = suite.need_demo()
     lost = a_follower(demo)
     before = member_ids(demo)
@@ -43,7 +43,7 @@ def volume_emptied(suite: Suite) -> None:
 
 
 def machine_returns(suite: Suite) -> None:
-    """A machine is powered off, the pod's process with it, and comes back: the same member."""
+    """A member rejoins after its machine is powered off and on again."""
     commands = _commands(suite)
     if commands is None:
         return
@@ -156,7 +156,7 @@ def drain_machine(suite: Suite) -> None:
 
 
 def _drain(suite: Suite, machine: str, *, seconds: float) -> None:
-    """The pods of the cluster only: the operator has a scenario of its own."""
+    """Cover only the cluster's pods; another scenario covers the operator."""
     suite.kubectl(
         "drain", machine, "--ignore-daemonsets",
         "--pod-selector=app.kubernetes.io/name=raftkv", f"--timeout={seconds:g}s",
@@ -221,7 +221,7 @@ def _require_ready(demo: RaftCluster, pod: str) -> None:
 
 
 def _spread_again(suite: Suite, demo: RaftCluster) -> None:
-    """Bring the pods back to one on each machine; a volume stays where its pod first was."""
+    """Rebalance to one pod per machine. Volumes are bound to their original machine."""
     machines = machines_of(demo)
     crowded = [pod for pod, where in machines.items() if list(machines.values()).count(where) > 1]
     if crowded:

@@ -32,8 +32,8 @@ _EDITS: tuple[tuple[str, str, JsonObject], ...] = (
     ("poddisruptionbudget", "demo", {"spec": {"maxUnavailable": 3}}),
     ("statefulset", "demo", {"spec": {"replicas": 4, "updateStrategy": {"type": "RollingUpdate"}}}),
 )
-#: What belongs to the cluster beside pods, claims and the client Service. All of it is deleted
-#: while clients are served; with the Service's address went what they connect to.
+#: The cluster's objects, except pods, claims and the client Service. They are deleted under load;
+#: deleting the Service would remove the address that the clients use.
 OWNED_OBJECTS = (
     ("configmap", "demo-config"),
     ("serviceaccount", "demo-node"),
@@ -45,7 +45,7 @@ OWNED_OBJECTS = (
 
 
 def drift(suite: Suite) -> None:
-    """Each object is edited, then deleted, under load; each comes back as it was."""
+    """Each object is restored after it is edited or deleted under load."""
     demo = suite.need_demo()
     pods, members = pod_uids(demo), member_ids(demo)
     with no_failed_request(suite, demo):
@@ -143,7 +143,7 @@ def two_installs(suite: Suite) -> None:
 
 
 def two_releases(suite: Suite) -> None:
-    """A second release in the same namespace, for another one: each holds a Lease and acts."""
+    """Two releases in one namespace watch different namespaces, each with its own Lease."""
     suite.need_operator()
     suite.create_namespace(SECOND_NAMESPACE)
     suite.operator.install_second(
@@ -164,7 +164,7 @@ def two_releases(suite: Suite) -> None:
 
 
 def quorum_lost(suite: Suite) -> None:
-    """Two of three volumes are lost: nothing more is touched, and the namespace can be deleted."""
+    """After losing two of three volumes, nothing changes, and the namespace can be deleted."""
     suite.need_operator()
     suite.create_namespace(LOST_NAMESPACE)
     cluster = suite.cluster("lost", LOST_NAMESPACE)

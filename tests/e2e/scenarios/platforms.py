@@ -47,7 +47,7 @@ def _count(suite: Suite, words: str) -> int:
 
 
 def openshift(suite: Suite) -> None:
-    """The platform admits only users of the namespace's range: the pods run as one of them."""
+    """Pods run on a platform that admits only user IDs from the namespace's range."""
     _install_constraints(suite)
     suite.need_operator()
     suite.operator.restart()  # the platform is detected at startup

@@ -104,7 +104,7 @@ def _handovers(lines: list[str], demo: RaftCluster) -> int:
 
 
 def highest_term(demo: RaftCluster) -> int:
-    """The newest term that any node knows."""
+    """Return the highest term of any node."""
 
     def read_terms() -> int:
         return max(int(demo.node_status(pod["metadata"]["name"])["term"]) for pod in demo.pods())
@@ -113,7 +113,7 @@ def highest_term(demo: RaftCluster) -> int:
 
 
 def scale_to(demo: RaftCluster, replicas: int) -> None:
-    """`kubectl scale`, and wait until it is done."""
+    """Run `kubectl scale` and wait for the change to finish."""
     where = ("-n", demo.namespace)
     demo.kubectl("scale", f"rkv/{demo.name}", f"--replicas={replicas}", *where)
     wait_changed(demo)
@@ -131,7 +131,7 @@ def member_ids(demo: RaftCluster) -> dict[str, str]:
 
 
 def a_follower(demo: RaftCluster) -> str:
-    """A pod that does not lead."""
+    """Return a follower's pod."""
     leader = demo.leader()
     return next(name for name in member_ids(demo) if name != leader)
 
@@ -171,7 +171,7 @@ def wait_claims(demo: RaftCluster, expected: list[str]) -> None:
 
 
 def require_event(demo: RaftCluster, reason: str) -> None:
-    """An Event with this reason was posted about the cluster."""
+    """Check that the cluster has an Event with this reason."""
     selector = f"--field-selector=involvedObject.name={demo.name},reason={reason}"
     if not demo.kubectl.items("events", "-n", demo.namespace, selector):
         raise E2EError(f"there is no Event {reason}")

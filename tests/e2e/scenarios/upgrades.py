@@ -29,7 +29,7 @@ _KEYS = 50
 
 
 def upgrade(suite: Suite, release: str = _RELEASED) -> None:
-    """The operator first, then the nodes: no pod is restarted without need, no request fails."""
+    """Upgrade the operator, then the nodes, without needless restarts or failed requests."""
     with tempfile.TemporaryDirectory() as folder:
         source = Path(folder)
         if not _extract_released(source, release):

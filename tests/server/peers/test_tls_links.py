@@ -145,10 +145,10 @@ async def test_missing_certificate_and_plain_text_are_rejected(peers: Peers) -> 
         await until("refused", lambda: RejectReason.TLS in right.refused)
     plain.transport.set_peers("c1", [])
     right.refused.clear()
-    with pytest.raises(OSError, match=r"TLS|reset|hung up"):
+    with pytest.raises(OSError, match=r"TLS|reset|disconnected"):
         await probe(str(right.address), 1, stranger(peers.authority))
     await until("refused", lambda: RejectReason.TLS in right.refused)
-    with pytest.raises(OSError, match="hung up during the TLS handshake"):
+    with pytest.raises(OSError, match="disconnected during the TLS handshake"):
         await probe(str(plain.address), 1, stranger(peers.authority))
 
 

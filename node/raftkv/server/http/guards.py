@@ -68,12 +68,12 @@ UNGUARDED: Final = Guards()
 
 
 def parse_guards(headers: Headers, *, is_lock_call: bool = False) -> Guards:
-    """Parse the guard headers. Calls on a lock do not accept a fence."""
+    """Parse the guard headers. Lock requests do not accept a fence."""
     key, fence = headers.get(_IDEMPOTENCY_KEY), headers.get(_FENCE)
     if key is None and fence is None:
         return UNGUARDED
     if fence is not None and is_lock_call:
-        raise Refused(BAD_HEADER, f"calls on a lock do not accept {_FENCE}")
+        raise Refused(BAD_HEADER, f"lock requests do not accept {_FENCE}")
     return Guards(
         None if key is None else _idempotency_key(headers.getall(_IDEMPOTENCY_KEY, [])),
         None if fence is None else _fence(headers.getall(_FENCE, [])),

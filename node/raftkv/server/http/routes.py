@@ -213,8 +213,8 @@ class Api:
             return
         own = self.service.driver.status().cluster_id
         if any(cluster_id != own for cluster_id in headers.getall(_CLUSTER)):
-            belongs = f"cluster {own}" if own else "no cluster yet"
-            raise Refused(WRONG_CLUSTER, f"this node belongs to {belongs}")
+            state = f"belongs to cluster {own}" if own else "is not in a cluster yet"
+            raise Refused(WRONG_CLUSTER, f"this node {state}")
 
     @property
     def serves_keys(self) -> bool:

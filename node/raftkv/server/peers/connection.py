@@ -304,7 +304,7 @@ async def _open(
             error, ConnectionRefusedError
         )
         if was_reset and connection is None and tls is not None:
-            raise HungUpError("the peer hung up during the TLS handshake") from None
+            raise HungUpError("the peer disconnected during the TLS handshake") from None
         raise
     if isinstance(reply, Refusal):
         connection.abort()
@@ -403,7 +403,7 @@ class Outgoing(Connection):
     @override
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.reply.done():
-            self.reply.set_exception(exc or ConnectionResetError("the peer hung up"))
+            self.reply.set_exception(exc or ConnectionResetError("the peer disconnected"))
             self.reply.exception()  # mark it retrieved: the waiter may have been cancelled
         if not self.ended.done():
             self.ended.set_result(None)

@@ -64,7 +64,7 @@ function recordEvents(sample, members) {
       else if (was.role !== "silent" && member.role === "silent") add(at, "silent", `${member.name} is not responding`);
       else if (was.role === "silent" && member.role !== "silent") add(at, "back", `${member.name} is responding again`);
       else if (member.role === "candidate" && was.role !== "candidate" && member.name !== status.name) {
-        add(at, "candidate", `${member.name} stands for election in term ${member.term}`);
+        add(at, "candidate", `${member.name} started an election in term ${member.term}`);
       }
       if (was && !was.isVoter && member.isVoter) add(at, "config", `${member.name} was promoted to voter`);
       before.delete(member.id);

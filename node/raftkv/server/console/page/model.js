@@ -72,7 +72,7 @@ export function tolerance(cluster, members) {
 export function describeRoleChange(change, name) {
   const term = `term ${change.term}`;
   if (change.role === "leader") return { kind: "leader", text: `${name} leads ${term}` };
-  if (change.role === "candidate") return { kind: "candidate", text: `${name} stands for election in ${term}` };
+  if (change.role === "candidate") return { kind: "candidate", text: `${name} started an election in ${term}` };
   if (change.role === "pre_candidate") return { kind: "candidate", text: `${name} starts a pre-vote in ${term}` };
   if (change.leader_name !== null) return { kind: "leader", text: `${change.leader_name} leads ${term}` };
   return { kind: "none", text: `${name} has no leader in ${term}` };
