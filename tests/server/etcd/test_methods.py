@@ -1,7 +1,11 @@
 """The table of methods: each port serves the same operations in every protocol."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from raftkv.kv.commands import SetAlarm, encode_command
+from raftkv.server.auth.audit import AuditClass
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.methods import RPCS
 from raftkv.server.http.calls import ADMIN, CLIENT
@@ -52,3 +56,22 @@ async def test_the_admin_port_changes_members_and_serves_no_keys():
         await client.call("Cluster/MemberRemove", rpc.MemberRemoveRequest(ID=LEADER_ID))
         assert len(client.driver.changes) == 1
         assert (await client.served.ask("PUT", "/v1/kv/k", body=b"v")).status == 404
+
+
+@pytest.mark.parametrize(
+    ("listener", "status", "alarms"), [(CLIENT, 403, (1,)), (ADMIN, 200, (2,))]
+)
+async def test_alarms_change_only_on_the_admin_port_and_are_audited(listener, status, alarms):
+    events = []
+    audit = SimpleNamespace(
+        has_writes=False,
+        covers=lambda kind: kind is AuditClass.CHANGE,
+        record=lambda _who, _address, event: events.append(event),
+    )
+    async with etcd(listener=listener, audit=audit) as client:
+        client.driver.apply(encode_command(SetAlarm(1, is_raised=True)))
+        for action, member in ((b"ACTIVATE", 2), (b"DEACTIVATE", 1), (b"GET", 0)):
+            body = b'{"action":"%b","memberID":%d,"alarm":"NOSPACE"}' % (action, member)
+            await client.served.ask("POST", "/v3/maintenance/alarm", body=body)
+        assert client.driver.alarms == alarms
+        assert [event.status for event in events] == [status, status]

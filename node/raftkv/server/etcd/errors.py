@@ -64,6 +64,9 @@ LEASE_ID_RESERVED: Final = RpcStatus(
     Code.INVALID_ARGUMENT, "etcdserver: the lowest 2^46 lease IDs are reserved for the HTTP API"
 )
 UNSUPPORTED_ALARM: Final = RpcStatus(Code.UNIMPLEMENTED, "etcdserver: only NOSPACE can be raised")
+ALARM_PORT: Final = RpcStatus(
+    Code.PERMISSION_DENIED, "etcdserver: alarms are changed only on the admin port (--admin-addr)"
+)
 TOO_MANY_ALARMS: Final = RpcStatus(Code.RESOURCE_EXHAUSTED, "etcdserver: too many alarms")
 STREAM_SORT: Final = RpcStatus(
     Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders"

@@ -93,6 +93,10 @@ class Maintenance:
         """Raise or clear an alarm. Return False if there was none to clear."""
         etcd, service, member = self._etcd, self._etcd.service, request.memberID
         await service.barrier(TIMEOUT_SECONDS, caller)
+        # A replicated alarm blocks the writes of the whole cluster.
+        is_replicated = request.action == AlarmRequest.ACTIVATE or member in self._driver.alarms
+        if is_replicated and not etcd.is_admin_port:
+            raise EtcdError(errors.ALARM_PORT)
         if request.action == AlarmRequest.ACTIVATE:
             if len(self._driver.alarms) >= _ALARMS_MAX:
                 raise EtcdError(errors.TOO_MANY_ALARMS)

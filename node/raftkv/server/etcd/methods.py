@@ -162,7 +162,7 @@ def all_methods(
     listener: Listener, service: Service, callers: Callers, audit: Audit | None = None
 ) -> dict[str, Method]:
     """Bind the handlers to one listener, and return the methods by gRPC path."""
-    etcd = EtcdService(service, callers, audit)
+    etcd = EtcdService(service, callers, audit, is_admin_port=ADMIN in listener)
     # Only services that this listener serves are created: a node has a single watch feed.
     instance = cache(lambda owner: owner(etcd))
     return {
@@ -170,10 +170,20 @@ def all_methods(
             _bind(etcd, rpc, MethodType(rpc.handler, instance(owner)))
             if rpc.listener & listener
             else Method(partial(_reject, etcd, rpc), rpc.style is Style.STREAM, status_of)
-        )._replace(audit=partial(etcd.audit, rpc.audit))
+        )._replace(
+            audit=partial(_audit_alarm, etcd)
+            if rpc.name == "Alarm"
+            else partial(etcd.audit, rpc.audit)
+        )
         for (name, owner), rpcs in _SERVICES.items()
         for rpc in rpcs
     }
+
+
+def _audit_alarm(etcd: EtcdService, call: Call, code: int) -> None:
+    """Alarm both lists and changes alarms, so its audit class depends on the request."""
+    is_change = call.state is not None and call.state.action != rpc_pb2.AlarmRequest.GET
+    etcd.audit(_CHANGE if is_change else _READ, call, code)
 
 
 def _reject(etcd: EtcdService, rpc: Rpc, call: Call, _message: bytes) -> None:

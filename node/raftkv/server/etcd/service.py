@@ -56,10 +56,13 @@ def cluster_number(cluster_id: str) -> int:
 
 
 class EtcdService:
-    def __init__(self, service: Service, callers: Callers, audit: Audit | None = None) -> None:
+    def __init__(
+        self, service: Service, callers: Callers, audit: Audit | None, *, is_admin_port: bool
+    ) -> None:
         self.service = service
         self.driver = service.driver
         self.callers = callers
+        self.is_admin_port = is_admin_port
         self._audit = audit
         self._audits_writes = audit is not None and audit.has_writes
         self._last_header: tuple[object, bytes] = None, b""
@@ -170,7 +173,7 @@ class EtcdService:
             call.respond(response.SerializeToString())
 
         def handle(call: Call, message: bytes) -> None:
-            request = kind.FromString(message)
+            request = call.state = kind.FromString(message)
             call.run(self.service.retry_if_outdated(partial(attempt, call, request)))
 
         return handle
