@@ -121,7 +121,7 @@ async def begin(service: Service, query: str, sink: Sink) -> asyncio.Future[None
     request = Request("GET", f"/v1/watch?{query}", CIMultiDict(), no_body)
     api = Api(Listener.CLIENT, service, must_be_local=False)
     while True:
-        response = await api.answer(request)
+        response = await api.respond(request)
         if response.live is not None:
             return asyncio.ensure_future(response.live(sink))
         assert response.status == 429, "injected"

@@ -43,7 +43,7 @@ def test_malformed_tags(line: str) -> None:
 
 def test_if_none_match_on_a_write_means_create_only() -> None:
     assert write_condition([], ["*"]) == Condition(exists=False)
-    with pytest.raises(Refused, match="only \\*"):
+    with pytest.raises(Refused, match="If-None-Match"):
         write_condition([], ['"7"'])
     with pytest.raises(Refused, match="contradict"):
         write_condition(["*"], ["*"])

@@ -23,7 +23,7 @@ STATUS = b"GET /v1/status" + HOST + b"\r\n"
 def _idle_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "IDLE_SECONDS_MIN", 0.05)
     monkeypatch.setattr(connection, "SILENT_SECONDS_MIN", 0.05)
-    monkeypatch.setattr(connection, "_LOOK_AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(connection, "_RESCAN_SECONDS", 0.0)
 
 
 @asynccontextmanager
