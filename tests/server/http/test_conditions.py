@@ -45,7 +45,7 @@ def test_if_none_match_on_a_write_means_create_only() -> None:
     assert write_condition([], ["*"]) == Condition(exists=False)
     with pytest.raises(Refused, match="If-None-Match"):
         write_condition([], ['"7"'])
-    with pytest.raises(Refused, match="contradict"):
+    with pytest.raises(Refused, match="cannot be combined"):
         write_condition(["*"], ["*"])
 
 

@@ -105,7 +105,7 @@ async def test_at_the_limit_clients_get_429_and_probes_and_admins_are_served(
             assert (answer.status, answer.code()) == (429, "overloaded")
             assert answer.headers["Retry-After"] == "1"
             assert answer.headers["Connection"] == "close"
-            assert "connections" in answer.json()["detail"]
+            assert "connection limit" in answer.json()["detail"]
         assert (await served.ask("GET", "/no/such/path")).status == 429
         for path in ("/livez", "/readyz", "/metrics", "/v1/status", "/v1/cluster"):
             assert (await served.ask("GET", path)).status == 200
