@@ -12,7 +12,7 @@ from itertools import pairwise
 from tests.e2e.kubectl import E2EError
 from tests.e2e.pods.client_pod import LoadResult
 from tests.linearizability.checker import find_violation
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.witness import find_revision_violation
 
 GAP_MAX_SECONDS = 1.0  # between acknowledged writes, with three voters or more
@@ -163,13 +163,13 @@ def _lost_writes(history: list[Operation]) -> list[Operation]:
     last_read = {
         operation.key: operation.value
         for operation in history
-        if operation.kind is Kind.GET and operation.certainty is Certainty.KNOWN
+        if operation.kind is OpKind.GET and operation.certainty is Certainty.KNOWN
     }
     return [
         operation
         for operation in history
         if "/ledger/" in operation.key
-        and operation.kind is Kind.PUT
+        and operation.kind is OpKind.PUT
         and operation.certainty is Certainty.KNOWN
         and last_read.get(operation.key) != operation.argument
     ]

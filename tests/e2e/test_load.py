@@ -11,7 +11,7 @@ from tests.e2e.load import (
     verify,
 )
 from tests.e2e.pods.client_pod import LoadResult
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 
 SECOND = 10**9
 
@@ -70,7 +70,7 @@ def test_a_long_pause_a_failure_and_a_light_load_fail_the_run() -> None:
     require_short_gaps(0.99)
     with pytest.raises(E2EError, match=r"1 of 0 requests failed.*no_leader"):
         require_no_failures(Load([result(failed=1)], connections=8))
-    reads = tuple(Operation(0, "k", Kind.GET, 5 * SECOND, 6 * SECOND) for _ in range(2000))
+    reads = tuple(Operation(0, "k", OpKind.GET, 5 * SECOND, 6 * SECOND) for _ in range(2000))
     require_full_load(Load([result(history=reads)], connections=8))
     with pytest.raises(E2EError, match="7 connections"):
         require_full_load(Load([result(history=reads)], connections=7))
@@ -79,17 +79,19 @@ def test_a_long_pause_a_failure_and_a_light_load_fail_the_run() -> None:
 
 
 def test_reads_after_the_load_do_not_make_it_heavier() -> None:
-    late = tuple(Operation(0, "k", Kind.GET, 11 * SECOND, 12 * SECOND) for _ in range(2000))
+    late = tuple(Operation(0, "k", OpKind.GET, 11 * SECOND, 12 * SECOND) for _ in range(2000))
     assert Load([result(history=late)], connections=8).rate == 0
 
 
 def test_a_stale_read_of_another_pod_is_found() -> None:
     writes = (
-        Operation(0, "k", Kind.PUT, 1, 2, argument="a", existed=False, revision=1),
-        Operation(0, "k", Kind.PUT, 3, 4, argument="b", existed=True, revision=2),
+        Operation(0, "k", OpKind.PUT, 1, 2, argument="a", existed=False, revision=1),
+        Operation(0, "k", OpKind.PUT, 3, 4, argument="b", existed=True, revision=2),
     )
-    stale = Operation(100, "k", Kind.GET, 5, 6, existed=True, value="a", mod_revision=1, revision=2)
+    stale = Operation(
+        100, "k", OpKind.GET, 5, 6, existed=True, value="a", mod_revision=1, revision=2
+    )
     with pytest.raises(E2EError, match="contradicts itself"):
         verify(Load([result(history=writes), result(history=(stale,))], connections=16))
-    unanswered = Operation(100, "k", Kind.GET, 5, certainty=Certainty.UNKNOWN)
+    unanswered = Operation(100, "k", OpKind.GET, 5, certainty=Certainty.UNKNOWN)
     verify(Load([result(history=writes), result(history=(unanswered,))], connections=16))

@@ -11,7 +11,7 @@ from tests.e2e.kubectl import E2EError
 from tests.e2e.load import Load, verify
 from tests.e2e.pods.client_pod import LoadResult
 from tests.e2e.pods.workload import Settings, Workload, _session
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -167,7 +167,7 @@ async def test_failed_retry_leaves_the_first_attempt_open(is_gone: bool) -> None
     port = listener.sockets[0].getsockname()[1]
     load = Workload(Settings(f"http://127.0.0.1:{port}", "t", is_patient=True))
     async with listener, _session(10) as session:
-        is_sent_anew = await load._attempt(session, 0, Kind.DELETE, "k", "")
+        is_sent_anew = await load._attempt(session, 0, OpKind.DELETE, "k", "")
     assert len(requests) == (1 if is_gone else 2)
     assert [item.certainty for item in load.history] == [Certainty.UNKNOWN]
     assert not is_sent_anew
@@ -184,8 +184,8 @@ async def test_a_refused_request_fails_the_run() -> None:
 
 
 def test_a_lost_write_is_named() -> None:
-    put = Operation(0, "t/ledger/0/1", Kind.PUT, 1, 2, argument="0.1;", existed=False, revision=1)
-    read = Operation(0, "t/ledger/0/1", Kind.GET, 3, 4, existed=False, revision=1)
+    put = Operation(0, "t/ledger/0/1", OpKind.PUT, 1, 2, argument="0.1;", existed=False, revision=1)
+    read = Operation(0, "t/ledger/0/1", OpKind.GET, 3, 4, existed=False, revision=1)
     load = Workload(Settings("", ""), history=[put, read])
     with pytest.raises(E2EError, match=r"1 acknowledged writes are lost.*ledger/0/1"):
         verify(result_of(load))
@@ -193,9 +193,9 @@ def test_a_lost_write_is_named() -> None:
 
 def test_a_stale_read_is_found() -> None:
     history = [
-        Operation(0, "k", Kind.PUT, 1, 2, argument="a", existed=False, revision=1),
-        Operation(0, "k", Kind.PUT, 3, 4, argument="b", existed=True, revision=2),
-        Operation(1, "k", Kind.GET, 5, 6, existed=True, value="a", mod_revision=1, revision=2),
+        Operation(0, "k", OpKind.PUT, 1, 2, argument="a", existed=False, revision=1),
+        Operation(0, "k", OpKind.PUT, 3, 4, argument="b", existed=True, revision=2),
+        Operation(1, "k", OpKind.GET, 5, 6, existed=True, value="a", mod_revision=1, revision=2),
     ]
     with pytest.raises(E2EError, match="contradicts itself"):
         verify(result_of(Workload(Settings("", ""), history=history)))

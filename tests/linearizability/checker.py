@@ -32,7 +32,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tests.linearizability.history import Certainty, Kind, Operation, describe
+from tests.linearizability.history import Certainty, Operation, OpKind, describe
 from tests.linearizability.model import ABSENT, UNKNOWN_REVISION, State, apply
 
 _WINDOW_MAX = 24  # operations shown around a counterexample
@@ -89,7 +89,7 @@ def group_by_key(history: Iterable[Operation]) -> Mapping[str, Sequence[Operatio
     """The operations that constrain the outcome, by key and in order of their calls."""
     by_key: defaultdict[str, list[Operation]] = defaultdict(list)
     for operation in history:
-        is_silent_read = operation.kind is Kind.GET and operation.certainty is Certainty.UNKNOWN
+        is_silent_read = operation.kind is OpKind.GET and operation.certainty is Certainty.UNKNOWN
         if operation.certainty is not Certainty.NOT_COMMITTED and not is_silent_read:
             by_key[operation.key].append(operation)
     for operations in by_key.values():
@@ -166,22 +166,22 @@ class _KeySearch:
 
     def _add_unknown(self, operation: Operation) -> None:
         effect = self._effect_of(operation)
-        if operation.kind is Kind.CAS and operation.expected_revision in self._known_revisions:
+        if operation.kind is OpKind.CAS and operation.expected_revision in self._known_revisions:
             # The key has this revision once, so the operation cannot take effect a second time:
             # no bit is needed to remember that it did.
             bit = 0
         else:
             bit = 1 << self._unknown_count
             self._unknown_count += 1
-        by_effect = self._conditional if operation.kind is Kind.CAS else self._blind
+        by_effect = self._conditional if operation.kind is OpKind.CAS else self._blind
         by_effect[effect].append((bit, operation))
 
     def _effect_of(self, operation: Operation) -> _Effect:
-        if operation.kind is Kind.APPEND:
+        if operation.kind is OpKind.APPEND:
             is_read = any(operation.argument in value for value in self._read_values)
         else:
-            is_read = operation.kind is Kind.DELETE or self._is_readable(operation.argument)
-        if not is_read and operation.kind is Kind.CAS:
+            is_read = operation.kind is OpKind.DELETE or self._is_readable(operation.argument)
+        if not is_read and operation.kind is OpKind.CAS:
             return (operation.kind, _UNREAD, operation.expected_revision)
         if not is_read:
             return _OVERWRITE

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 
-class Kind(StrEnum):
+class OpKind(StrEnum):
     PUT = "put"
     GET = "get"
     DELETE = "delete"
@@ -42,7 +42,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
 
     client: int
     key: str
-    kind: Kind
+    kind: OpKind
     call_ns: int
     return_ns: int | None = None  # None unless the certainty is KNOWN
     certainty: Certainty = Certainty.KNOWN
@@ -58,9 +58,9 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
     def is_effective_write(self) -> bool:
         """Whether it is known to have changed the key, and so to have taken a revision."""
         match self.kind:
-            case Kind.GET:
+            case OpKind.GET:
                 return False
-            case Kind.DELETE:
+            case OpKind.DELETE:
                 return self.certainty is Certainty.KNOWN and self.existed is True
             case _:
                 return self.certainty is Certainty.KNOWN and self.succeeded
@@ -69,9 +69,9 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
 def describe(operation: Operation, origin_ns: int = 0) -> str:
     """Format the operation, with times in milliseconds after ``origin_ns``."""
     asked = operation.kind.value
-    if operation.kind is Kind.CAS:
+    if operation.kind is OpKind.CAS:
         asked += f" if @{operation.expected_revision}"
-    if operation.kind not in (Kind.GET, Kind.DELETE):
+    if operation.kind not in (OpKind.GET, OpKind.DELETE):
         asked += f" {_shorten(operation.argument)}"
     return (
         f"client {operation.client:<3} "
@@ -97,9 +97,9 @@ def _describe_answer(operation: Operation) -> str:
     if operation.certainty is not Certainty.KNOWN:
         return operation.certainty.value
     said = ["ok" if operation.succeeded else "condition failed"]
-    if operation.kind is Kind.GET:
+    if operation.kind is OpKind.GET:
         said = ["absent" if operation.value is None else _shorten(operation.value)]
-    if operation.existed is not None and operation.kind is not Kind.GET:
+    if operation.existed is not None and operation.kind is not OpKind.GET:
         said.append("existed" if operation.existed else "new")
     if operation.mod_revision is not None:
         said.append(f"mod @{operation.mod_revision}")

@@ -9,7 +9,7 @@ A write whose response was lost has an unknown revision. The state after it carr
 
 from typing import Final, NamedTuple
 
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 
 UNKNOWN_REVISION: Final = -1
 
@@ -40,13 +40,13 @@ def _learn(state: State, operation: Operation) -> State | None:
     exists = state.value is not None
     if operation.existed is not None and operation.existed != exists:
         return None
-    if operation.kind is Kind.GET and operation.value != state.value:
+    if operation.kind is OpKind.GET and operation.value != state.value:
         return None
     if operation.mod_revision not in (None, state.mod_revision):
         if state.mod_revision != UNKNOWN_REVISION or operation.mod_revision == 0:
             return None
         state = State(state.value, operation.mod_revision)
-    if operation.kind is Kind.CAS:
+    if operation.kind is OpKind.CAS:
         matches = may_match(state, operation.expected_revision)
         is_certain = state.mod_revision != UNKNOWN_REVISION or not matches
         if matches != operation.succeeded and is_certain:
@@ -57,17 +57,17 @@ def _learn(state: State, operation: Operation) -> State | None:
 def _effect(state: State, operation: Operation) -> State:
     revision = UNKNOWN_REVISION if operation.revision is None else operation.revision
     match operation.kind:
-        case Kind.PUT:
+        case OpKind.PUT:
             return State(operation.argument, revision)
-        case Kind.APPEND:
+        case OpKind.APPEND:
             return State((state.value or "") + operation.argument, revision)
-        case Kind.DELETE:
+        case OpKind.DELETE:
             return ABSENT
-        case Kind.CAS:
+        case OpKind.CAS:
             if not operation.succeeded or not may_match(state, operation.expected_revision):
                 return state
             return State(operation.argument, revision)
-        case Kind.GET:
+        case OpKind.GET:
             return state
 
 

@@ -11,14 +11,14 @@ from urllib.parse import quote
 import aiohttp
 import msgspec
 
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 
 _METHODS = {
-    Kind.PUT: "PUT",
-    Kind.GET: "GET",
-    Kind.DELETE: "DELETE",
-    Kind.APPEND: "POST",
-    Kind.CAS: "PUT",
+    OpKind.PUT: "PUT",
+    OpKind.GET: "GET",
+    OpKind.DELETE: "DELETE",
+    OpKind.APPEND: "POST",
+    OpKind.CAS: "PUT",
 }
 
 
@@ -59,14 +59,14 @@ async def attempt(
     for a response that no correct node gives.
     """
     target = f"{url}/v1/kv/{quote(asked.key)}"
-    if asked.kind is Kind.APPEND:
+    if asked.kind is OpKind.APPEND:
         target += "?op=append"
-    if asked.kind is Kind.GET and consistency is not None:
+    if asked.kind is OpKind.GET and consistency is not None:
         target += f"?consistency={consistency}"
     headers = {}
-    if asked.kind is Kind.CAS and asked.expected_revision:
+    if asked.kind is OpKind.CAS and asked.expected_revision:
         headers["If-Match"] = f'"{asked.expected_revision}"'
-    elif asked.kind is Kind.CAS:
+    elif asked.kind is OpKind.CAS:
         headers["If-None-Match"] = "*"
     asked = msgspec.structs.replace(asked, call_ns=monotonic_ns())
     try:
@@ -93,17 +93,17 @@ def _read_answer(
     """Convert a response to fields of the operation."""
     said: dict[str, object] = {"revision": int(headers.get("X-RaftKV-Revision", "0"))}
     match asked.kind, status:
-        case Kind.GET, 200:
+        case OpKind.GET, 200:
             mod_revision = int(headers["X-RaftKV-Mod-Revision"])
             value = body.decode("latin-1")
             return {**said, "existed": True, "value": value, "mod_revision": mod_revision}
-        case Kind.GET, 404:
+        case OpKind.GET, 404:
             return {**said, "existed": False, "mod_revision": 0}
-        case Kind.DELETE, 200:
+        case OpKind.DELETE, 200:
             return {**said, "existed": msgspec.json.decode(body, type=_Deleted).deleted == 1}
-        case ((Kind.PUT | Kind.APPEND | Kind.CAS), 200 | 201):
+        case ((OpKind.PUT | OpKind.APPEND | OpKind.CAS), 200 | 201):
             return {**said, "existed": status == 200}
-        case Kind.CAS, 412:
+        case OpKind.CAS, 412:
             current = headers.get("ETag", '"0"')
             return {**said, "succeeded": False, "mod_revision": int(current.strip('"'))}
         case _:

@@ -11,7 +11,7 @@ from random import Random
 
 import msgspec
 
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 
 
 @dataclass(frozen=True)
@@ -70,11 +70,11 @@ class _Simulation:
 
     def _ask(self, client: int, now: int) -> Operation:
         key = f"k{self._random.randrange(self._shape.keys)}"
-        kind = self._random.choice(list(Kind))
-        if kind is Kind.APPEND and self._random.random() < self._shape.reset_share:
-            kind = Kind.PUT
-        argument = "" if kind in (Kind.GET, Kind.DELETE) else f"{client}.{next(self._numbers)};"
-        expected = self._last_seen.get((client, key), 0) if kind is Kind.CAS else 0
+        kind = self._random.choice(list(OpKind))
+        if kind is OpKind.APPEND and self._random.random() < self._shape.reset_share:
+            kind = OpKind.PUT
+        argument = "" if kind in (OpKind.GET, OpKind.DELETE) else f"{client}.{next(self._numbers)};"
+        expected = self._last_seen.get((client, key), 0) if kind is OpKind.CAS else 0
         return Operation(client, key, kind, now, argument=argument, expected_revision=expected)
 
     def _take_effect(
@@ -93,16 +93,16 @@ class _Simulation:
         existed = value is not None
         answer: dict[str, object] = {"existed": existed}
         match operation.kind:
-            case Kind.GET:
+            case OpKind.GET:
                 answer |= {"value": value, "mod_revision": mod_revision}
-            case Kind.DELETE:
+            case OpKind.DELETE:
                 if existed:
                     self._revision += 1
                     del self._store[key]
-            case Kind.CAS if mod_revision != operation.expected_revision:
+            case OpKind.CAS if mod_revision != operation.expected_revision:
                 answer |= {"succeeded": False, "mod_revision": mod_revision, "existed": None}
             case _:
-                prefix = (value or "") if operation.kind is Kind.APPEND else ""
+                prefix = (value or "") if operation.kind is OpKind.APPEND else ""
                 self._revision += 1
                 self._store[key] = (prefix + operation.argument, self._revision)
         self._last_seen[operation.client, key] = self._store.get(key, (None, 0))[1]

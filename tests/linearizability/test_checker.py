@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.linearizability import checker
 from tests.linearizability.checker import find_violation, group_by_key
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.model import ABSENT, State, apply
 from tests.linearizability.simulated import Shape, make_history
 from tests.linearizability.witness import find_revision_violation
@@ -49,9 +49,9 @@ def test_agrees_with_trying_every_order(
 def test_refuses_a_lost_append(random: Random, operations: int) -> None:
     history = make_history(random, Shape(3, 1, operations, 0.1))
     last_ns = max(operation.return_ns or operation.call_ns for operation in history)
-    lost = Operation(9, "k0", Kind.APPEND, last_ns + 1, last_ns + 2, argument="lost;")
+    lost = Operation(9, "k0", OpKind.APPEND, last_ns + 1, last_ns + 2, argument="lost;")
     read = Operation(
-        9, "k0", Kind.GET, last_ns + 3, last_ns + 4, value="other;", existed=True, mod_revision=1
+        9, "k0", OpKind.GET, last_ns + 3, last_ns + 4, value="other;", existed=True, mod_revision=1
     )
     assert find_violation([*history, lost, read]) is not None
 
@@ -80,7 +80,7 @@ def test_finds_one_stale_read_in_20_000_operations() -> None:
     reads = [
         place
         for place, operation in enumerate(history)
-        if operation.kind is Kind.GET and operation.key == "k3" and operation.value is not None
+        if operation.kind is OpKind.GET and operation.key == "k3" and operation.value is not None
     ]
     early, late = reads[len(reads) // 2], reads[len(reads) // 2 + 40]
     stale = msgspec.structs.replace(
@@ -97,13 +97,13 @@ def doctor(random: Random, operation: Operation, history: Sequence[Operation]) -
     """Sometimes give the operation another's result, or move its return."""
     other = random.choice(history)
     match random.randrange(6):
-        case 0 if operation.kind is Kind.GET:
+        case 0 if operation.kind is OpKind.GET:
             return msgspec.structs.replace(
                 operation, value=other.value, existed=other.value is not None, mod_revision=None
             )
         case 1 if operation.certainty is Certainty.KNOWN:
             return msgspec.structs.replace(operation, existed=other.existed)
-        case 2 if operation.kind is Kind.CAS and operation.certainty is Certainty.KNOWN:
+        case 2 if operation.kind is OpKind.CAS and operation.certainty is Certainty.KNOWN:
             return msgspec.structs.replace(
                 operation, succeeded=not operation.succeeded, mod_revision=None, existed=None
             )

@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.recorder import UnexpectedResponseError, attempt, recording_session
 
-PUT = Operation(1, "a/b", Kind.PUT, 0, argument="v1")
+PUT = Operation(1, "a/b", OpKind.PUT, 0, argument="v1")
 
 
 @asynccontextmanager
@@ -49,9 +49,9 @@ def response(status: str, body: bytes = b"{}", *headers: bytes) -> bytes:
 CREATED = response("201 Created", b"{}", b"X-RaftKV-Revision: 7")
 
 
-@pytest.mark.parametrize("kind", list(Kind))
-async def test_request_on_a_broken_kept_connection_is_not_sent_again(kind: Kind) -> None:
-    asked = Operation(1, "k", kind, 0, argument="" if kind in (Kind.GET, Kind.DELETE) else "v")
+@pytest.mark.parametrize("kind", list(OpKind))
+async def test_request_on_a_broken_kept_connection_is_not_sent_again(kind: OpKind) -> None:
+    asked = Operation(1, "k", kind, 0, argument="" if kind in (OpKind.GET, OpKind.DELETE) else "v")
     async with (
         server(lambda number: CREATED if number == 1 else b"") as (url, seen),
         recording_session(2.0) as session,

@@ -18,7 +18,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 
 from tests.linearizability.checker import Violation, group_by_key, window_around
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 
 _RULE = "revisions disagree"
 
@@ -53,7 +53,7 @@ def _violation(reason: str, culprits: Sequence[Operation], of: Sequence[Operatio
 
 def _shown_mod_revision(operation: Operation) -> int | None:
     """Return the key's mod revision just after the operation, according to its result."""
-    if operation.kind is not Kind.DELETE and operation.is_effective_write:
+    if operation.kind is not OpKind.DELETE and operation.is_effective_write:
         return operation.revision
     return operation.mod_revision or None
 
@@ -116,7 +116,7 @@ class _KeyWitness:
 
     def find(self) -> Violation | None:
         for operation in self._operations:
-            if operation.kind is Kind.GET:
+            if operation.kind is OpKind.GET:
                 reason = self._contradiction(operation)
                 if reason is not None:
                     return _violation(*reason, self._operations)
@@ -166,10 +166,10 @@ class _KeyWitness:
         self, read: Operation, newest: Operation | None
     ) -> tuple[str, tuple[Operation, ...]] | None:
         """A key that was not found had no value at the read's revision."""
-        if newest is None or newest.kind is Kind.DELETE:
+        if newest is None or newest.kind is OpKind.DELETE:
             return None
         may_be_deleted = any(
-            write.kind is Kind.DELETE and write.call_ns < (read.return_ns or write.call_ns)
+            write.kind is OpKind.DELETE and write.call_ns < (read.return_ns or write.call_ns)
             for write in self._unknown
         )
         return None if may_be_deleted else ("an acknowledged write is gone", (newest, read))
@@ -177,6 +177,6 @@ class _KeyWitness:
 
 def _can_leave(write: Operation, value: str) -> bool:
     """Whether ``value`` can be the key's right after ``write``."""
-    if write.kind is Kind.APPEND:
+    if write.kind is OpKind.APPEND:
         return value.endswith(write.argument)
-    return write.kind is not Kind.DELETE and value == write.argument
+    return write.kind is not OpKind.DELETE and value == write.argument

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.linearizability.checker import find_violation
-from tests.linearizability.history import Kind, Operation, describe, write_history
+from tests.linearizability.history import Operation, OpKind, describe, write_history
 from tests.linearizability.witness import find_revision_violation
 
 
@@ -28,7 +28,7 @@ def lost_ledger_writes(history: Sequence[Operation]) -> list[Operation]:
     last_read = {
         operation.key: (operation.value, operation.mod_revision)
         for operation in history
-        if operation.kind is Kind.GET
+        if operation.kind is OpKind.GET
     }
     return [
         operation

@@ -13,10 +13,10 @@ from typing import Self
 
 import aiohttp
 
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
 
-_WEIGHTS = {Kind.PUT: 20, Kind.GET: 40, Kind.DELETE: 6, Kind.APPEND: 16, Kind.CAS: 18}
+_WEIGHTS = {OpKind.PUT: 20, OpKind.GET: 40, OpKind.DELETE: 6, OpKind.APPEND: 16, OpKind.CAS: 18}
 _LEDGER_SHARE = 0.05
 _REQUEST_SECONDS_MAX = 4.0
 
@@ -83,7 +83,7 @@ class Load:
     ) -> None:
         for place, key in enumerate(keys):
             url = self.urls[(client + place) % len(self.urls)]
-            read = await attempt(session, url, Operation(client, key, Kind.GET, 0))
+            read = await attempt(session, url, Operation(client, key, OpKind.GET, 0))
             assert read.certainty is Certainty.KNOWN, f"{url} did not respond for {key}"
             self.history.append(read)
 
@@ -101,15 +101,15 @@ class Load:
                 self.history.append(done)
                 shown = done.revision if done.is_effective_write else done.mod_revision
                 if shown is not None:
-                    seen[done.key] = 0 if done.kind is Kind.DELETE else shown
+                    seen[done.key] = 0 if done.kind is OpKind.DELETE else shown
                 await asyncio.sleep(self.pause_seconds)
 
     def _next(self, random: Random, client: int, count: int, seen: dict[str, int]) -> Operation:
         if random.random() < _LEDGER_SHARE:
             key = f"ledger/{client}/{count}"
-            return Operation(client, key, Kind.PUT, 0, argument=f"{client}.{count};")
+            return Operation(client, key, OpKind.PUT, 0, argument=f"{client}.{count};")
         key = f"contested/{random.randrange(self.keys)}"
         kind = random.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
-        argument = "" if kind in (Kind.GET, Kind.DELETE) else f"{client}.{count};"
-        expected = seen.get(key, 0) if kind is Kind.CAS else 0
+        argument = "" if kind in (OpKind.GET, OpKind.DELETE) else f"{client}.{count};"
+        expected = seen.get(key, 0) if kind is OpKind.CAS else 0
         return Operation(client, key, kind, 0, argument=argument, expected_revision=expected)

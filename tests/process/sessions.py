@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Protocol
 
 from raftkv.client import Client, ClientError, Event, LeaseLostError
-from tests.linearizability.history import Certainty, Kind, Operation, describe
+from tests.linearizability.history import Certainty, Operation, OpKind, describe
 
 _LAST_SECONDS = 60.0  # to resolve unknown outcomes once the cluster has healed
 
@@ -257,10 +257,10 @@ def check_events(events: Sequence[Event], history: Sequence[Operation]) -> int:
 
 def _value_after(write: Operation, before: bytes) -> bytes | None:
     """Return the key's value after ``write``, or None if it was deleted."""
-    if write.kind is Kind.DELETE:
+    if write.kind is OpKind.DELETE:
         return None
     argument = write.argument.encode("latin-1")
-    return before + argument if write.kind is Kind.APPEND else argument
+    return before + argument if write.kind is OpKind.APPEND else argument
 
 
 def _check_unacknowledged(events: Sequence[Event], history: Sequence[Operation]) -> None:
@@ -268,9 +268,9 @@ def _check_unacknowledged(events: Sequence[Event], history: Sequence[Operation])
     keys = {operation.key.encode() for operation in history}
     unknown = [each for each in history if each.certainty is Certainty.UNKNOWN]
     left = Counter(
-        (each.key.encode(), b"" if each.kind is Kind.DELETE else each.argument.encode("latin-1"))
+        (each.key.encode(), b"" if each.kind is OpKind.DELETE else each.argument.encode("latin-1"))
         for each in unknown
-        if each.kind is not Kind.GET
+        if each.kind is not OpKind.GET
     )
     for event in events:
         if event.key not in keys:

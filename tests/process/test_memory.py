@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 
 from raftkv.client import Client
-from tests.linearizability.history import Kind, Operation
+from tests.linearizability.history import Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
 from tests.process.cluster import Cluster, NodeProcess, wait_until
 from tests.process.judge import check_history, summary
@@ -149,7 +149,7 @@ async def write_until_it_ends(cluster: Cluster, node: NodeProcess) -> list[Opera
                 break
             # Use client IDs that the load does not. Acknowledged writes are checked at the end.
             key = f"ledger/large/{writer}/{count}"
-            asked = Operation(100 + writer, key, Kind.PUT, 0, argument=LARGE_VALUE)
+            asked = Operation(100 + writer, key, OpKind.PUT, 0, argument=LARGE_VALUE)
             done.append(await attempt(session, node.url, asked))
 
     async with recording_session(20.0) as session:

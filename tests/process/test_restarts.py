@@ -10,7 +10,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.linearizability.recorder import attempt, recording_session
 from tests.process.cluster import Cluster, wait_until
 from tests.process.judge import check_history
@@ -99,10 +99,10 @@ class PatientClients:
             while not self.stopping.is_set():
                 count += 1
                 key, value = f"{client}/{count}", f"value {client} {count}"
-                write = Operation(client, key, Kind.PUT, 0, argument=value)
+                write = Operation(client, key, OpKind.PUT, 0, argument=value)
                 await self._try_twice(session, client + count, write)
                 read = await self._try_twice(
-                    session, client + count + 1, Operation(client, key, Kind.GET, 0)
+                    session, client + count + 1, Operation(client, key, OpKind.GET, 0)
                 )
                 if read is not None and read.value != value:
                     self.failed.append(f"{key} reads {read.value!r}")

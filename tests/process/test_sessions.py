@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from raftkv.client import Event, Item
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.process.sessions import check_events
 
 pytestmark = pytest.mark.long  # tests only the test harness
@@ -17,11 +17,11 @@ def put(key: bytes, revision: int, value: bytes) -> Event:
     return Event("put", key, Item(key, value, 1, revision, 1, revision), revision)
 
 
-def written(kind: Kind, revision: int, argument: str = "", key: str = "a") -> Operation:
+def written(kind: OpKind, revision: int, argument: str = "", key: str = "a") -> Operation:
     return Operation(1, key, kind, 0, 1, argument=argument, existed=True, revision=revision)
 
 
-def untold(kind: Kind, certainty: Certainty, argument: str = "") -> Operation:
+def untold(kind: OpKind, certainty: Certainty, argument: str = "") -> Operation:
     return Operation(2, "a", kind, 0, certainty=certainty, argument=argument)
 
 
@@ -36,16 +36,16 @@ EVENTS = (
     put(b"ledger", 8, b"1.4;"),
 )
 HISTORY = (
-    written(Kind.PUT, 2, "1.1;"),
-    written(Kind.APPEND, 3, "1.2;"),
-    written(Kind.GET, 3),
-    written(Kind.DELETE, 4),
-    written(Kind.CAS, 5, "1.3;"),
-    untold(Kind.APPEND, Certainty.UNKNOWN, "2.1;"),
-    untold(Kind.DELETE, Certainty.UNKNOWN),
-    untold(Kind.PUT, Certainty.UNKNOWN, "2.2;"),
-    untold(Kind.PUT, Certainty.NOT_COMMITTED, "2.3;"),
-    written(Kind.PUT, 8, "1.4;", "ledger"),
+    written(OpKind.PUT, 2, "1.1;"),
+    written(OpKind.APPEND, 3, "1.2;"),
+    written(OpKind.GET, 3),
+    written(OpKind.DELETE, 4),
+    written(OpKind.CAS, 5, "1.3;"),
+    untold(OpKind.APPEND, Certainty.UNKNOWN, "2.1;"),
+    untold(OpKind.DELETE, Certainty.UNKNOWN),
+    untold(OpKind.PUT, Certainty.UNKNOWN, "2.2;"),
+    untold(OpKind.PUT, Certainty.NOT_COMMITTED, "2.3;"),
+    written(OpKind.PUT, 8, "1.4;", "ledger"),
 )
 
 
@@ -95,11 +95,11 @@ def test_events_that_contradict_the_responses_are_rejected(
 def test_event_for_a_rejected_write_is_rejected(
     change: Callable[[Operation], Operation],
 ) -> None:
-    history = [change(each) if each.kind is Kind.CAS else each for each in HISTORY]
+    history = [change(each) if each.kind is OpKind.CAS else each for each in HISTORY]
     with pytest.raises(AssertionError, match=r"put b'1\.3;' of b'a' at 5, .* never written"):
         check_events(EVENTS, history)
 
 
 def test_two_writes_with_one_revision_are_refused() -> None:
     with pytest.raises(AssertionError, match="the same revision"):
-        check_events(EVENTS, [*HISTORY, written(Kind.PUT, 2, "3.1;")])
+        check_events(EVENTS, [*HISTORY, written(OpKind.PUT, 2, "3.1;")])

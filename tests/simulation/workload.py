@@ -41,7 +41,7 @@ from raftkv.node.events import (
     WriteRequest,
 )
 from raftkv.node.messages import Failure, FailureCode
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 from tests.simulation.cluster import Cluster, Machine, Process
 from tests.simulation.oracle import Oracle
 
@@ -89,7 +89,7 @@ class Clients:
             return
         machine = world.rng.choice(alive)
         kind = world.rng.choices(
-            (Kind.PUT, Kind.GET, Kind.DELETE, Kind.APPEND, Kind.CAS), (30, 40, 5, 15, 10)
+            (OpKind.PUT, OpKind.GET, OpKind.DELETE, OpKind.APPEND, OpKind.CAS), (30, 40, 5, 15, 10)
         )[0]
         by_etcd = self._uses_etcd(machine)
         _Request(self, client, machine, world.rng.choice(KEYS), kind, by_etcd=by_etcd).send()
@@ -153,11 +153,11 @@ class _Request:
         client: int,
         machine: Machine,
         key: str,
-        kind: Kind,
+        kind: OpKind,
         *,
         by_etcd: bool,
     ) -> None:
-        self._by_etcd = by_etcd and kind not in (Kind.GET, Kind.APPEND)
+        self._by_etcd = by_etcd and kind not in (OpKind.GET, OpKind.APPEND)
         if self._by_etcd:
             clients.oracle.reached["write by etcd's API"] += 1
         self._clients = clients
@@ -168,8 +168,8 @@ class _Request:
         self._is_over = False
         self._call_ns = self._now_ns()
         self._client, self._key, self._kind = client, key, kind
-        self._argument = "" if kind in (Kind.GET, Kind.DELETE) else clients.new_value()
-        self._expected = clients.guess_revision(key) if kind is Kind.CAS else 0
+        self._argument = "" if kind in (OpKind.GET, OpKind.DELETE) else clients.new_value()
+        self._expected = clients.guess_revision(key) if kind is OpKind.CAS else 0
         self._sent = b""  # the command
         self._least = clients.oracle.acknowledged
 
@@ -179,7 +179,7 @@ class _Request:
     def send(self) -> None:
         timeout = self._world.rng.choice((0.5, 1.0, 3.0))
         deadline = self._cluster.clock(self._machine) + timeout
-        if self._kind is Kind.GET:
+        if self._kind is OpKind.GET:
             query = Get(self._key.encode())
             self._cluster.request(
                 self._machine,
@@ -210,11 +210,11 @@ class _Request:
         if self._by_etcd:
             return EtcdTxn(self._branch(key, argument), 9, 9, VALUE_BYTES_MAX)
         match self._kind:
-            case Kind.PUT:
+            case OpKind.PUT:
                 return Put(key, argument)
-            case Kind.DELETE:
+            case OpKind.DELETE:
                 return Delete(key)
-            case Kind.APPEND:
+            case OpKind.APPEND:
                 return Append(key, argument, VALUE_BYTES_MAX)
             case _:
                 if self._expected == 0:
@@ -222,15 +222,15 @@ class _Request:
                 return Put(key, argument, Condition(revisions=(self._expected,)))
 
     def _branch(self, key: bytes, argument: bytes) -> EtcdBranch:
-        if self._kind is Kind.DELETE:
+        if self._kind is OpKind.DELETE:
             return EtcdBranch((), (EtcdDelete(key),))
         compare = EtcdCompare(key, b"", Target.MOD_REVISION, Comparison.EQUAL, self._expected)
-        compares = (compare,) if self._kind is Kind.CAS else ()
+        compares = (compare,) if self._kind is OpKind.CAS else ()
         return EtcdBranch(compares, (EtcdPut(key, argument),), (EtcdRange(key),))
 
     def _give_up(self) -> None:
         if not self._is_over:
-            certainty = Certainty.NOT_COMMITTED if self._kind is Kind.GET else Certainty.UNKNOWN
+            certainty = Certainty.NOT_COMMITTED if self._kind is OpKind.GET else Certainty.UNKNOWN
             self._finish(certainty=certainty)
 
     def _on_response(self, result: Result) -> None:

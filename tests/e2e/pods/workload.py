@@ -18,13 +18,13 @@ from urllib.parse import quote
 
 import aiohttp
 
-from tests.linearizability.history import Certainty, Kind, Operation
+from tests.linearizability.history import Certainty, Operation, OpKind
 
 _LEDGER_SHARE = 10  # percent of the operations that write a key of their own, once
-_CONTESTED = {Kind.GET: 40, Kind.PUT: 22, Kind.APPEND: 23, Kind.DELETE: 5}  # percent, the others
+_CONTESTED = {OpKind.GET: 40, OpKind.PUT: 22, OpKind.APPEND: 23, OpKind.DELETE: 5}  # percent
 _BEHIND_MAX_SECONDS = 1.0  # the largest backlog to catch up on
 _UNCONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
-_METHODS = {Kind.GET: "GET", Kind.PUT: "PUT", Kind.APPEND: "POST", Kind.DELETE: "DELETE"}
+_METHODS = {OpKind.GET: "GET", OpKind.PUT: "PUT", OpKind.APPEND: "POST", OpKind.DELETE: "DELETE"}
 
 
 @dataclass(frozen=True)
@@ -99,17 +99,17 @@ class Workload:
             while not self._stopping.is_set():
                 count += 1
                 if random.randrange(100) < _LEDGER_SHARE:
-                    kind, key = Kind.PUT, f"{self.settings.prefix}/ledger/{number}/{count}"
+                    kind, key = OpKind.PUT, f"{self.settings.prefix}/ledger/{number}/{count}"
                 else:
                     kind = random.choices(kinds, weights)[0]
                     key = f"{self.settings.prefix}/k{random.randrange(self.settings.keys)}"
-                argument = f"{number}.{count};" if kind in (Kind.PUT, Kind.APPEND) else ""
+                argument = f"{number}.{count};" if kind in (OpKind.PUT, OpKind.APPEND) else ""
                 await self._until_certain(session, number, kind, key, argument)
                 due = max(due + period_seconds, time.monotonic() - _BEHIND_MAX_SECONDS)
                 await self._pause(due - time.monotonic())
 
     async def _until_certain(
-        self, session: aiohttp.ClientSession, client: int, kind: Kind, key: str, argument: str
+        self, session: aiohttp.ClientSession, client: int, kind: OpKind, key: str, argument: str
     ) -> None:
         """Send a request, retrying while it certainly had no effect."""
         while await self._attempt(session, client, kind, key, argument):
@@ -123,7 +123,7 @@ class Workload:
         async with _session(self.settings.request_timeout_seconds) as session:
             for key in keys:
                 while True:
-                    await self._attempt(session, client, Kind.GET, key, "")
+                    await self._attempt(session, client, OpKind.GET, key, "")
                     last = self.history[-1]
                     if last.key == key and last.certainty is Certainty.KNOWN:
                         break
@@ -138,7 +138,7 @@ class Workload:
                 return
 
     async def _attempt(
-        self, session: aiohttp.ClientSession, client: int, kind: Kind, key: str, argument: str
+        self, session: aiohttp.ClientSession, client: int, kind: OpKind, key: str, argument: str
     ) -> bool:
         """Send and record one attempt. Return whether to retry."""
         url = f"{self.settings.endpoint}/v1/kv/{quote(key)}"
@@ -163,7 +163,7 @@ class Workload:
         if response is None:
             return self._refused(asked, status, body, without_effect())
         self.history.append(_with(asked, return_ns=return_ns, **response))
-        if kind is not Kind.GET:
+        if kind is not OpKind.GET:
             self.acknowledged_ns.append(return_ns)
             self.progress.set()
         return False
@@ -173,14 +173,14 @@ class Workload:
     ) -> tuple[int, Mapping[str, str], bytes]:
         """Send a request, retrying once if the load is patient. Errors are added to ``breaks``."""
         headers = {}
-        if self.settings.is_patient and asked.kind is not Kind.GET:
+        if self.settings.is_patient and asked.kind is not OpKind.GET:
             headers["Idempotency-Key"] = f"{asked.client}-{asked.call_ns}-{self.settings.prefix}"
         for is_last in (not self.settings.is_patient, True):
             try:
                 async with session.request(
                     _METHODS[asked.kind],
                     url,
-                    params={"op": "append"} if asked.kind is Kind.APPEND else None,
+                    params={"op": "append"} if asked.kind is OpKind.APPEND else None,
                     data=asked.argument.encode() if asked.argument else None,
                     headers=headers,
                 ) as response:
@@ -214,7 +214,7 @@ class Workload:
         self.failed_count += 1
         self.failures[f"{asked.kind.value}: {text}"] += 1
         self.history.append(_with(asked, certainty=certainty))
-        return asked.kind is Kind.GET or certainty is Certainty.NOT_COMMITTED
+        return asked.kind is OpKind.GET or certainty is Certainty.NOT_COMMITTED
 
 
 def _session(timeout_seconds: float) -> aiohttp.ClientSession:
@@ -237,7 +237,7 @@ def _read_answer(
     if revision is None:
         return None
     seen: dict[str, object] = {"revision": int(revision)}
-    if asked.kind is Kind.GET:
+    if asked.kind is OpKind.GET:
         if status == 404:
             return {**seen, "existed": False}
         if status == 200:
@@ -249,7 +249,7 @@ def _read_answer(
         return None
     output = _parse_object(body)
     seen["revision"] = output["revision"]
-    is_delete = asked.kind is Kind.DELETE
+    is_delete = asked.kind is OpKind.DELETE
     return {**seen, "existed": output["deleted"] == 1 if is_delete else status == 200}
 
 
