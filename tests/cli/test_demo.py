@@ -80,7 +80,7 @@ def test_golden_traces_can_be_run() -> None:
         ("tour 1 2", 2, "tour: too many arguments; usage: tour [STEP]"),
         ("reset 1,1", 2, "names a node twice"),
         ("propose 1 " + "x" * 5000, 2, "it has more than 4096 characters"),
-        ("timeout 9", 1, "there is no node n9; there are: n1, n2, n3"),
+        ("timeout 9", 1, "there is no node n9; choose from: n1, n2, n3"),
         ("deliver", 1, "no such message is in flight"),
         (
             "inject Heartbeat sender=2 receiver=1 term=4 session=1 commit=3 round=1",
@@ -101,7 +101,7 @@ def test_invalid_line_stops_a_script(line: str, exit_code: int, message: str) ->
 def test_process_exits_with_the_code_of_the_invalid_line() -> None:
     done = piped(b"status 1\ntimeout 9\nstatus 2\n")
     assert done.returncode == 1
-    assert done.stderr == "Error: line 2: there is no node n9; there are: n1, n2, n3\n"
+    assert done.stderr == "Error: line 2: there is no node n9; choose from: n1, n2, n3\n"
     assert "> status 2" not in done.stdout
 
 

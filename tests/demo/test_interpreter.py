@@ -108,7 +108,7 @@ def test_usage_error_explains_itself_and_changes_nothing(
 @pytest.mark.parametrize(
     ("line", "sentence"),
     [
-        ("timeout 9", "there is no node n9; there are: n1, n2, n3"),
+        ("timeout 9", "there is no node n9; choose from: n1, n2, n3"),
         ("status 1,9", "there is no node n9"),
         ("isolate 9", "there is no node n9"),
         ("settle 9", "there is no node n9"),

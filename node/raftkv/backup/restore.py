@@ -446,7 +446,7 @@ def identify(source: BinaryIO) -> tuple[str, int | None]:
 
 
 def payload_bytes(source: BinaryIO, *, has_segments: bool) -> int:
-    """Return how much of a file a restore needs, with or without the segments appended to it."""
+    """Return the number of bytes to restore, optionally including appended segments."""
     if etcd_snapshot.is_snapshot(source):
         return source.seek(0, os.SEEK_END)
     size_bytes = read_info(source).size_bytes

@@ -253,7 +253,7 @@ class Txn(TxnParts):
 
 
 class TxnCalls(Caller):
-    """Transactions."""
+    """The client's transaction methods."""
 
     def txn(self) -> Txn:
         """Return a builder for a new transaction."""

@@ -211,7 +211,7 @@ class Watch(LoopBound):
 
 
 class WatchCalls(Caller):
-    """Watches."""
+    """The client's watch methods."""
 
     def watch(
         self,

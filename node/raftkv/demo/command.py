@@ -109,7 +109,7 @@ class CommandSet:
         node_id = parse_id(node)
         if node_id not in self.cluster.hosts:
             existing = ", ".join(map(describe_id, self.cluster.hosts)) or "none"
-            raise DemoError(f"there is no node {describe_id(node_id)}; there are: {existing}")
+            raise DemoError(f"there is no node {describe_id(node_id)}; choose from: {existing}")
         return self.cluster.hosts[node_id]
 
     def running_host(self, node: str) -> Host:

@@ -125,7 +125,7 @@ class Network(CommandSet):
         Raft trusts its members, so a message that no correct node would send can break it.
         """
         if kind not in _KINDS:
-            raise UsageError(f"there is no kind {kind[:40]!r}; there are: {', '.join(_KINDS)}")
+            raise UsageError(f"there is no kind {kind[:40]!r}; choose from: {', '.join(_KINDS)}")
         self._forge(_KINDS[kind](**_checked(_KINDS[kind], fields)))
 
     @command(

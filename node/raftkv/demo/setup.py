@@ -83,7 +83,7 @@ class Setup(CommandSet):
         """
         for name in limits:
             if name not in _LIMITS:
-                raise UsageError(f"there is no limit {name!r}; there are: {', '.join(_LIMITS)}")
+                raise UsageError(f"there is no limit {name!r}; choose from: {', '.join(_LIMITS)}")
         self.settings.update(
             {
                 name: parse_number(value, 1 if name == "inflight_appends_max" else 0)

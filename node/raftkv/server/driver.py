@@ -301,7 +301,7 @@ class Driver:
         return self._node.etcd_enabled
 
     def knows_users(self) -> bool:
-        """Return whether `users` is as current as can be known without a quorum."""
+        """Return whether `users` is up to date, as far as local state can show."""
         return self.users is not None and self._node.knows_users()
 
     @property

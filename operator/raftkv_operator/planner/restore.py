@@ -41,7 +41,7 @@ def restore_step(
 def is_restoring(cluster: Cluster, observed: Observed, *, is_formed: bool) -> bool:
     """Return whether the restore Job needs the first member's admin port.
 
-    It does until its pod exits, which is after the cluster has formed.
+    This lasts until the Job's pod exits, after the cluster has formed.
     """
     if cluster.spec.restore is None:
         return False

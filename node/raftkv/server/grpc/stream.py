@@ -377,7 +377,7 @@ class GrpcCall(Call):
             self.cancel_tasks()
 
     def is_late(self, since: float) -> bool:
-        """Return whether the client has owed us part of a message since before ``since``."""
+        """Return whether a message has been incomplete since before ``since``."""
         if self.is_half_closed or self.is_over or self.is_paused:
             return False
         if self in self.connection.incoming.blocked:

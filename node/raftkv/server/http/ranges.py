@@ -1,7 +1,7 @@
 """Key ranges: `/v1/kv`.
 
-A range is read in short chunks. A JSON page has as many as its limits allow, and an NDJSON stream
-has all of them. A cursor holds the pinned revision, the position and a checksum of its range; the
+A range is read in short chunks. A JSON page ends at its size limits, while an NDJSON stream covers
+the whole range. A cursor holds the pinned revision, the position and a checksum of its range; the
 client repeats the other parameters.
 """
 

@@ -69,7 +69,7 @@ class Ca:
     """The CA from which a node issues its certificates."""
 
     def __init__(self, certificates: Sequence[x509.Certificate], key: _SigningKey) -> None:
-        """``certificates`` are the trusted CAs. One of them must match ``key``."""
+        """Load the trusted CAs in ``certificates``, one of which must match ``key``."""
         public = _bytes_of_public(key.public_key())
         own = next((each for each in certificates if _public_bytes(each) == public), None)
         if own is None:
