@@ -1,7 +1,6 @@
 """Backups and archives that released versions wrote still restore. Runs their code from git."""
 
 import asyncio
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,22 +9,10 @@ from raftkv.backup.repository import Repository
 from raftkv.backup.times import format_time
 from raftkv.client import Client
 from tests.process.cluster import COMMAND, Cluster
+from tests.process.released import check_out
 from tests.process.test_backup_follow import archiver, restore, restored_state, state_at
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
-
-
-def check_out(commit: str, directory: Path) -> tuple[str, ...]:
-    """Return the command that runs a released version."""
-    root = Path(__file__).parents[2]
-    done = subprocess.run(
-        ["git", "archive", commit, "node/raftkv"], cwd=root, capture_output=True, check=False
-    )
-    if done.returncode:
-        pytest.skip(f"commit {commit} is not in this checkout")
-    directory.mkdir()
-    subprocess.run(["tar", "x"], input=done.stdout, cwd=directory, check=True)
-    return ("env", f"PYTHONPATH={directory / 'node'}", *COMMAND)
 
 
 async def run(*command: object) -> None:

@@ -1,0 +1,164 @@
+"""A cluster of released nodes is upgraded one node at a time and keeps serving."""
+
+import asyncio
+from base64 import b64encode
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from raftkv.client import Client
+from raftkv.server.etcd import rpc_pb2 as rpc
+from tests.process.cluster import COMMAND, Cluster, NodeProcess, wait_until
+from tests.process.released import check_out
+from tests.server.etcd.client import RpcError, connected
+
+pytestmark = [pytest.mark.long, pytest.mark.process]
+
+# Leadership moves only by transfer, even on a busy machine.
+FLAGS = ("--election-ms", "2000")
+
+
+def released_cluster(commit: str, directory: Path) -> Cluster:
+    cluster, command = Cluster(directory, extra=FLAGS), check_out(commit, directory / "source")
+    for node in cluster.nodes:
+        node.command = command
+    return cluster
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"} if token else {}
+
+
+async def post(node: NodeProcess, path: str, token: str = "", **fields: object) -> dict:
+    url = node.url + path
+    async with aiohttp.request("POST", url, json=fields, headers=bearer(token)) as response:
+        assert response.ok, await response.text()
+        return await response.json()
+
+
+async def view(node: NodeProcess, token: str) -> dict:
+    async with aiohttp.request("GET", f"{node.url}/v1/cluster", headers=bearer(token)) as response:
+        return await response.json()
+
+
+async def log_in(node: NodeProcess, name: str) -> str:
+    return (await post(node, "/v3/auth/authenticate", name=name, password=f"{name}-pw"))["token"]
+
+
+async def add_user(node: NodeProcess, name: str, role: str, token: str = "") -> None:
+    await post(node, "/v3/auth/user/add", token, name=name, password=f"{name}-pw")
+    await post(node, "/v3/auth/user/grant", token, user=name, role=role)
+
+
+async def upgrade(cluster: Cluster, node: NodeProcess) -> None:
+    node.kill()
+    node.command = COMMAND
+    node.start()
+    await cluster.wait_ready()
+
+
+async def assert_same_state(cluster: Cluster, token: str = "") -> None:
+    """Wait until all nodes have applied the same index, then compare their hashes."""
+
+    async def poll() -> list[dict] | None:
+        views = await asyncio.gather(*(view(node, token) for node in cluster.nodes))
+        return views if len({each["state_hash_index"] for each in views}) == 1 else None
+
+    views = await wait_until("all nodes have applied the same index", poll, 30)
+    assert len({each["state_hash"] for each in views}) == 1
+    assert [each["hash_mismatches"] for each in views] == [0, 0, 0]
+
+
+async def roll(cluster: Cluster, use_node, token: str = "") -> None:
+    """Upgrade all nodes, and use each of them under a released leader and under a new one."""
+
+    async def use_all() -> None:
+        for node in cluster.nodes:
+            await use_node(node)
+        await assert_same_state(cluster, token)
+
+    async def lead(node: NodeProcess) -> None:
+        members = (await view(node, token))["members"]
+        target = next(each["id"] for each in members if each["name"] == node.name)
+        async with Client(cluster.urls, token=token or None) as client:
+            await client.transfer_leader(target)
+
+    first, second, third = cluster.nodes
+    await lead(third)
+    await upgrade(cluster, first)
+    await use_all()
+    await lead(first)
+    await use_all()
+    for node in (second, third):
+        await upgrade(cluster, node)
+        await use_all()
+
+
+async def test_keys_leases_and_locks_of_the_first_release(tmp_path: Path) -> None:
+    async with released_cluster("e7c7c86", tmp_path) as cluster:
+        async with Client(cluster.urls) as client:
+            lease = await client.grant_lease(600)
+            lock = await client.acquire_lock("job", 600, owner="a")
+        count = 0
+
+        async def use(node: NodeProcess) -> None:
+            nonlocal count
+            count += 1
+            async with Client([node.url]) as client:
+                await client.put(b"%d" % count, b"v", lease=lease.id)
+                assert len((await client.get_lease(lease.id)).keys) == count
+                await client.keep_lock_alive("job", lock.token)
+                assert (await client.get_lock("job")).owner == "a"
+
+        await roll(cluster, use)
+        async with connected(cluster.nodes[0].port) as etcd:
+            assert (await etcd.get(b"1")).kvs[0].value == b"v"
+        await assert_same_state(cluster)
+
+
+async def test_users_and_both_protocols(tmp_path: Path) -> None:
+    async with released_cluster("5fe8548", tmp_path) as cluster:
+        old = cluster.nodes[0]
+        prefix = {"key": b64encode(b"app/").decode(), "range_end": b64encode(b"app0").decode()}
+        for role in ("root", "app"):
+            await post(old, "/v3/auth/role/add", name=role)
+            await add_user(old, role, role)
+        await post(old, "/v3/auth/role/grant", name="app", perm={"permType": "READWRITE", **prefix})
+        await post(old, "/v3/auth/enable")
+        root, app = await log_in(old, "root"), await log_in(old, "app")
+        etcd_lease = int((await post(old, "/v3/lease/grant", app, TTL=600))["ID"])
+        async with Client(cluster.urls, token=app) as client:
+            lease = await client.grant_lease(600)
+            lock = await client.acquire_lock("app/job", 600, owner="a")
+        count = 0
+
+        async def use(node: NodeProcess) -> None:
+            nonlocal count
+            count += 1
+            async with Client([node.url], token=app) as client, connected(node.port) as etcd:
+                await client.put(b"app/http/%d" % count, b"h", lease=lease.id)
+                await etcd.put(b"app/etcd/%d" % count, b"e", app, lease=etcd_lease)
+                assert (await etcd.get(b"app/", b"app0", app)).count == 2 * count
+                assert (await client.get(b"app/etcd/1")).value == b"e"
+                await client.keep_lock_alive("app/job", lock.token)
+                assert (await client.get_lock("app/job")).owner == "a"
+                request = rpc.LeaseTimeToLiveRequest(ID=etcd_lease, keys=True)
+                attached = await etcd.call("Lease/LeaseTimeToLive", request, token=app)
+                assert len(attached.keys) == count
+                with pytest.raises(RpcError, match="permission denied"):
+                    await etcd.put(b"other", token=app)
+                with pytest.raises(RpcError, match="user name is empty"):
+                    await etcd.put(b"app/anonymous")
+            await post(node, "/v3/auth/role/add", root, name=f"role-{count}")
+            if count == 1:  # the first upgraded node: released nodes must accept what it issues
+                await add_user(node, "new", "app", root)
+                token = await log_in(node, "new")
+                await assert_same_state(cluster, root)
+                assert await log_in(cluster.nodes[1], "new")
+                async with connected(cluster.nodes[1].port) as etcd:
+                    assert (await etcd.get(b"app/etcd/1", token=token)).count == 1
+
+        await roll(cluster, use, root)
+        async with connected(old.port) as etcd:
+            assert (await etcd.get(b"app/etcd/1", token=await log_in(old, "app"))).count == 1
