@@ -1,11 +1,11 @@
-"""The directory sync that the log, the store and backups share."""
+"""Directory fsync, shared by the log, the store and backups."""
 
 import os
 from pathlib import Path
 
 
 def sync_directory(path: Path) -> None:
-    """Make the creations, renames and removals in ``path`` durable."""
+    """Flush the directory ``path`` so that file creations, renames and removals are durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

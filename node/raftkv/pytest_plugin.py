@@ -79,7 +79,7 @@ def _run(size: int) -> Iterator["LocalCluster"]:
     from raftkv.testing import LocalCluster  # noqa: PLC0415
 
     with LocalCluster(size) as cluster, pytest.MonkeyPatch.context() as patch:
-        # Code under test that calls `SyncClient()` gets this store, and no real credentials.
+        # Point `SyncClient()` in the code under test at this store, and hide real credentials.
         patch.setenv("RAFTKV_ENDPOINTS", ",".join(cluster.endpoints))
         patch.setenv("RAFTKV_IDENTITY", "")
         for name in _CREDENTIALS:

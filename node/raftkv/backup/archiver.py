@@ -1,7 +1,7 @@
-"""Continuous archiving: writes every change of a cluster alongside its backups.
+"""Continuous archiving: stores every change to a cluster alongside its backups.
 
 The archiver has no state outside the repository. It resumes after the last revision that can be
-restored, so it can be killed at any time, and several can run side by side.
+restored, so it can be killed at any time, and several archivers can run concurrently.
 """
 
 import asyncio
@@ -31,12 +31,12 @@ from raftkv.client import (
 )
 from raftkv.kv.archive import Segment
 
-# Together with the upload, this puts a change in the archive within ten seconds.
+# Chosen so that a change reaches the archive within ten seconds, including the upload.
 _FLUSH_SECONDS: Final = 8.0
 _PROBE_INTERVAL_SECONDS: Final = 0.25
 _PROBE_TIMEOUT_SECONDS: Final = 5.0
-# A watch that is behind and delivers nothing for this long is broken. Nodes report the position
-# every ten seconds; the margin allows for one huge revision.
+# A lagging watch that delivers nothing for this long is considered broken. Nodes report progress
+# every ten seconds; the extra margin allows for a very large revision.
 _STALL_SECONDS: Final = 90.0
 _FINAL_WAIT_SECONDS: Final = 2.0
 _USERS_POLL_SECONDS: Final = 5.0
@@ -47,7 +47,7 @@ _CONCURRENT_LOOKUPS: Final = 16
 
 
 class Archiver:
-    """Archives one cluster. ``log`` gets messages for people, ``report`` the archive's status."""
+    """Archives one cluster, sending messages to ``log`` and status updates to ``report``."""
 
     def __init__(
         self,
@@ -64,11 +64,11 @@ class Archiver:
         self._last_error = ""
 
     async def run(self, client: Client, stop: asyncio.Event) -> None:
-        """Archive until ``stop`` is set. Retry connection failures only after a first success."""
+        """Archive until ``stop`` is set. Connection failures are retried once it has connected."""
         while not stop.is_set():
             try:
                 await self._resume(client, stop)
-            except EpochChangedError:  # another cluster serves at this address now
+            except EpochChangedError:  # the address now belongs to another cluster
                 pass
             except ClientError as error:
                 if isinstance(error, AccessError) or not self._has_started:
@@ -96,7 +96,7 @@ class Archiver:
         return manifest
 
     async def _back_up_users(self, client: Client, timeline: Timeline) -> None:
-        """Take a backup whenever users or roles have changed, because watches do not report that.
+        """Take a backup whenever users or roles have changed, which watches do not report.
 
         Otherwise a restore would combine the newest keys with outdated access rules, or with none.
         """
@@ -134,7 +134,7 @@ class Archiver:
 
 
 class _Stream:
-    """One watch. Three tasks read its changes, send probes, and upload the resulting segments."""
+    """A watch with three tasks that read changes, send probes and upload segments."""
 
     def __init__(
         self,
@@ -155,12 +155,12 @@ class _Stream:
         self._uploaded = asyncio.Event()
         self._is_finished = False
         self._has_lookup_failed = False
-        # Events carry only a lease's id. Its TTL is fetched right away, before the lease can end.
+        # Events carry only the lease ID, so the TTL is fetched promptly, before the lease expires.
         self._ttls: dict[int, asyncio.Task[int | None]] = {}
         self._lookups = asyncio.Semaphore(_CONCURRENT_LOOKUPS)
 
     async def run(self, stop: asyncio.Event, companion: Coroutine[None, None, None]) -> None:
-        """Run until ``stop`` is set or a task fails. Upload what was received in either case."""
+        """Run until ``stop`` is set or a task fails, then upload the changes received so far."""
         producers = list(map(asyncio.create_task, (self._read(), self._poll(stop), companion)))
         uploader = asyncio.create_task(self._write())
         try:
@@ -182,7 +182,7 @@ class _Stream:
         """Send one probe, and raise if the watch has stalled."""
         probe = await _probe(self._client)
         if probe.revision < self._cluster_revision:
-            raise UnreachableError("the revision went backwards: another cluster serves here")
+            raise UnreachableError("the revision went backwards: this is a different cluster")
         self._cluster_revision = probe.revision
         recorder = self._recorder
         recorder.advance(self._watch.revision)
@@ -198,7 +198,7 @@ class _Stream:
 
     async def _read(self) -> None:
         async for group in self._watch.groups():
-            # No await before `add`: `probe` assumes that we have all that the watch has passed.
+            # Do not await before `add`: `probe` assumes that every delivered event is recorded.
             items = [each.item for each in group]
             changes = [(e.key, None if e.item is None else e.item.value) for e in group]
             leases = [0 if item is None else int(item.lease, 16) for item in items]
@@ -254,16 +254,16 @@ class _Stream:
             try:
                 info = await self._client.get_lease(f"{lease:016x}")
             except ClientError:
-                # The cluster is failing. Do not let every other lookup wait for its timeout.
+                # The cluster is failing, so do not make the remaining lookups wait for a timeout.
                 self._has_lookup_failed = self._is_finished
                 return None
         return 0 if info is None else round(info.ttl_seconds * 1000)
 
 
 def read_timeline(repository: Repository, cluster_id: str) -> Timeline | None:
-    """Return what can be restored of a cluster, or None if it has no verified backup here."""
+    """Return the cluster's timeline, or None if the repository has no verified backup of it."""
     listing = repository.scan()
-    # Retention by `raftkv backup DIRECTORY` ignores the archive, so its backups are no base for it.
+    # Skip backups from `raftkv backup DIRECTORY`, which prunes without regard to the archive.
     listing.backups[:] = [each for each in listing.backups if not each.is_plain]
     for history in find_histories(repository, listing):
         if (history.place, history.cluster_id) == ("", cluster_id):
@@ -277,7 +277,7 @@ async def _probe(client: Client) -> Probe:
         async with asyncio.timeout(_PROBE_TIMEOUT_SECONDS):
             return Probe((await client.list(limit=1, keys_only=True)).revision, sent)
     except TimeoutError:
-        raise UnreachableError("no node responds to reads") from None
+        raise UnreachableError("no node is responding to reads") from None
 
 
 def _now() -> Instant:

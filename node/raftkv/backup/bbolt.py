@@ -1,6 +1,6 @@
-"""A read-only reader of bbolt files, the B+ trees in which etcd stores its data.
+"""A reader for bbolt files, the B+ trees in which etcd stores its data.
 
-Pages are read one at a time, so memory does not grow with the file. Malformed input raises
+Pages are read one at a time, so memory use is independent of file size. Malformed input raises
 `ValueError`.
 """
 
@@ -65,7 +65,7 @@ class Database:
         number, flags, count, _ = _unpack(_PAGE_HEADER, page, 0)
         if flags not in (_BRANCH, _LEAF) or depth > _DEPTH_MAX:
             raise ValueError(f"page {number} of the database is damaged")
-        # Both kinds of element have the same size, and their offsets are relative to themselves.
+        # Branch and leaf elements have the same size; offsets are relative to the element.
         for index in range(count):
             at = _PAGE_HEADER.size + index * _LEAF_ELEMENT.size
             if flags == _BRANCH:

@@ -1,7 +1,7 @@
 """Backup storage in S3, Azure or Google Cloud Storage.
 
-Uses only what every S3-compatible store implements. Names contain a random part, so no conditional
-PUT is needed to avoid overwriting, and repeating a PUT is harmless.
+Only features common to all S3-compatible stores are used. Names contain a random part, so no
+conditional PUT is needed to avoid overwriting, and repeating a PUT is harmless.
 """
 
 import io
@@ -20,26 +20,25 @@ from typing_extensions import Buffer, override
 
 from raftkv.backup.errors import BackupError
 
-# Two parts in flight keep an upload of any size within 50 MB of memory.
+# With two parts in flight, an upload of any size uses at most 50 MB of memory.
 _PART_BYTES: Final = 8 << 20
 _CONCURRENT_PARTS: Final = 2
 _CONCURRENT_DELETES: Final = 8
 _RETRY_TIME_MAX: Final = timedelta(seconds=60)
 _SILENCE_MAX: Final = timedelta(seconds=30)
-# The library cannot observe the progress of an upload, so each request gets the time that it would
-# take at this rate.
+# The library cannot observe upload progress, so each request's timeout assumes this transfer rate.
 _UPLOAD_BYTES_PER_SECOND_MIN: Final = 10_000
 
 _NEEDS_CHECKSUM: Final = re.compile(r"Content-MD5|x-amz-checksum", re.IGNORECASE)
 _UNSUPPORTED_NAME: Final = re.compile(r"invalid path|path segment|illegal character", re.IGNORECASE)
 _SERVER_MESSAGE: Final = re.compile(r"<Code>(.*?)</Code>.*?<Message>(.*?)</Message>", re.DOTALL)
-# Durations would make a status that quotes the error change with every attempt.
+# Stripped from errors: durations would change the reported status on every attempt.
 _RETRY_DETAILS: Final = re.compile(r" in [\d.]+\w*s, after \d+ retries.*?retry_timeout: \S+ +-")
 _SYSTEM_MESSAGE: Final = re.compile(r'message: "(.*?)",')
 
 
 class Bucket:
-    """The objects below a URL, by relative path."""
+    """The objects under a URL, addressed by relative path."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -59,7 +58,7 @@ class Bucket:
                 return self._list_folder(None)
 
     def _list_folder(self, prefix: str | None) -> dict[str, int]:
-        """List folder by folder, skipping foreign ones with names that the library rejects."""
+        """List folder by folder, skipping unrelated folders whose names the library rejects."""
         listing = self._store.list_with_delimiter(prefix)
         sizes = {each["path"]: each["size"] for each in listing["objects"]}
         for folder in listing["common_prefixes"]:
@@ -72,7 +71,7 @@ class Bucket:
         return sizes
 
     def exists(self, path: str) -> bool:
-        """Return whether an object exists. S3 may deny access to one that does not."""
+        """Return whether an object exists. S3 may report a missing object as access denied."""
         with _errors(self._url), suppress(FileNotFoundError, PermissionDeniedError):
             self._store.head(path)
             return True
@@ -137,7 +136,7 @@ class Bucket:
 
 
 class _Reader(io.RawIOBase):
-    """An object as a seekable file. Each read is a request of its own, and is retried alone."""
+    """A seekable file backed by an object. Each read is a separate, retryable request."""
 
     def __init__(self, store: ObjectStore, url: str, path: str, size_bytes: int) -> None:
         self._store = store

@@ -10,4 +10,4 @@ class BackupError(Exception):
 
 
 class NoBackupError(BackupError):
-    """The location is reachable but has never held a backup."""
+    """The location is reachable but contains no backups."""

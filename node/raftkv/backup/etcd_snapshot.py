@@ -25,7 +25,7 @@ _BLOCK_BYTES: Final = 512
 _CHUNK_BYTES: Final = 1 << 20
 _BATCH_RECORDS: Final = 1000
 _BATCH_BYTES: Final = 4 << 20
-# A key of etcd's bucket "key": revision (8 bytes), "_", sub-revision (8), and "t" for a deletion.
+# Keys in etcd's "key" bucket: revision (8 bytes), "_", sub-revision (8), and "t" for a deletion.
 _REVISION_KEY_BYTES: Final = 17
 _COUNT_MAX: Final = 0xFFFF  # keys per lease, and puts per revision
 _VALUE_BYTES_MAX: Final = 16 << 20
@@ -36,7 +36,7 @@ is_snapshot: Final = bbolt.has_magic
 
 
 def name_of(file: BinaryIO) -> str:
-    """Return an id for the source cluster. A snapshot has none, so this is from its checksum."""
+    """Derive an ID for the source cluster from the checksum, since a snapshot contains no ID."""
     file.seek(max(0, file.seek(0, os.SEEK_END) - _DIGEST_BYTES))
     return f"etcd-{file.read(8).hex()}"
 
@@ -46,7 +46,7 @@ def load(file: BinaryIO, engine: Engine) -> None:
     _verify_checksum(file)
     database = bbolt.Database(file)
     if b"key" not in database:
-        raise ValueError("this bbolt database is not from etcd")
+        raise ValueError("this bbolt file is not an etcd database")
     try:
         importer = _Importer(engine, database)
         importer.copy_keys()
@@ -86,7 +86,7 @@ class _Importer:
         self._sub_revision = 0
         self._key_count = 0
         self._logical_bytes = 0
-        # Keys that cannot be stored only matter if they still exist at the end. By their hash.
+        # Unsupported keys, indexed by hash. They are an error only if they are never deleted.
         self._rejected: dict[bytes, str] = {}
         self._ttls = {
             _lease_id(int.from_bytes(key, "big")): _decode(value).get(2, 0) * 1000
@@ -200,7 +200,7 @@ def _check_lease(lease: int, key_count: int) -> None:
     if key_count > _COUNT_MAX:
         raise ValueError(f"{name} has {key_count} keys; the limit is {_COUNT_MAX}")
     if lease < NEGATIVE_LEASE_MIN:
-        raise ValueError(f"{name} has an id that is reserved for leases of the HTTP API")
+        raise ValueError(f"{name} has an ID that is reserved for leases of the HTTP API")
 
 
 def _read_users(database: bbolt.Database) -> Users:
@@ -229,7 +229,7 @@ def _permission(fields: dict[int, Any]) -> Permission:
 
 
 def _lease_id(unsigned: int) -> int:
-    """Convert etcd's lease id to the store's, as the etcd API does."""
+    """Convert an etcd lease ID to a store lease ID, in the same way as the etcd API."""
     return (unsigned ^ ETCD_LEASE or ETCD_LEASE) if unsigned else 0
 
 

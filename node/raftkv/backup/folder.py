@@ -1,4 +1,4 @@
-"""Backup storage in a directory. Needs no hard links, which Azure Files and blobfuse lack."""
+"""Backup storage in a directory. Avoids hard links, which Azure Files and blobfuse lack."""
 
 import errno
 import fcntl
@@ -13,16 +13,16 @@ from typing import BinaryIO, Final
 from raftkv.backup.errors import BackupError
 from raftkv.fsync import sync_directory
 
-# The second form was left by earlier releases.
+# The second pattern matches files left by earlier releases.
 _TEMPORARY: Final = re.compile(r"\d{8}T[\d.]+Z-r.*\.(backup|json|changes)(\.part|#\d+)")
 _GENERATED_CLUSTER_ID: Final = re.compile(r"[0-9a-f-]{32,36}")
-# File systems keep copies and fragments of our files here.
+# Directories in which file systems keep snapshots and recovered file fragments.
 _IGNORED: Final = frozenset({"lost+found", ".snapshot", ".snapshots", ".zfs"})
 _COPY_BYTES: Final = 1 << 20
 
 
 class Folder:
-    """The files below a directory, by relative path."""
+    """The files under a directory, addressed by relative path."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -93,7 +93,7 @@ def private(path: str, flags: int) -> int:
 
 @contextmanager
 def temporary_file(file: Path) -> Iterator[tuple[Path, BinaryIO]]:
-    """Open an empty private file next to ``file``, and delete it afterwards unless it is published.
+    """Open an empty private file next to ``file``, and delete it afterward unless it is published.
 
     Raises `BackupError` if another process is writing it, as when scheduled runs overlap.
     """

@@ -1,9 +1,9 @@
-"""Which cluster to restore when a repository holds the backups of several.
+"""Selects the cluster to restore when a repository holds backups of several clusters.
 
-Every restore creates a new cluster, so over time a folder collects a line of them. The store
-records its ancestors, and manifests repeat them. If all clusters are related, and each stopped
-changing before the last one was created, they form one history. Anything else is for the user to
-decide: an empty cluster that backed itself up must not hide the real data.
+Every restore creates a new cluster, so a folder accumulates a chain of them. The store records its
+ancestors, and manifests copy that list. If all clusters are related, and each stopped changing
+before the last one was created, they form one history. Otherwise the user must choose, so that the
+backup of an empty cluster cannot hide the real data.
 """
 
 from collections import defaultdict
@@ -23,7 +23,7 @@ class History:
 
     cluster_id: str
     place: str  # the folder that the backups were sent to
-    url: str  # selects this cluster alone
+    url: str  # a URL that selects only this cluster
     timeline: Timeline
     changed_ms: int  # when its newest revision was first recorded
     created_ms: int  # when it was restored, or else first backed up
@@ -61,14 +61,14 @@ def find_histories(repository: Repository, listing: Listing) -> list[History]:
 
 
 def read_ancestry(repository: Repository, histories: Sequence[History]) -> None:
-    """Fill in what the manifests say about each cluster."""
+    """Fill in each history's ancestors, key count and creation time from its manifests."""
     for history in histories:
         backups = [each for each in history.timeline.backups if not each.is_plain]
         if backups and (manifest := repository.manifest(backups[-1])) is not None:
             history.keys, history.ancestors = manifest.keys, manifest.ancestors
             history.created_ms = manifest.restored_ms or history.created_ms
-    # Earlier releases recorded no ancestors, but a restore added exactly REVISION_JUMP. That
-    # identifies the parent if only one cluster fits.
+    # Earlier releases recorded no ancestors, but their restores added exactly REVISION_JUMP to the
+    # revision. This identifies the parent if only one cluster matches.
     for child in sorted(histories, key=lambda each: each.timeline.revision):
         source = child.timeline.backups[0].revision - REVISION_JUMP
         parents = [
@@ -82,7 +82,7 @@ def read_ancestry(repository: Repository, histories: Sequence[History]) -> None:
 
 
 def select(histories: Sequence[History], url: str, before_ms: int | None) -> History:
-    """Return the cluster that was current at a time, or the last one. Never guess."""
+    """Return the cluster that was current at ``before_ms``, or the latest. Raise if ambiguous."""
     line = _in_order(histories)
     last = line[-1]
     if not all(
@@ -114,7 +114,7 @@ def find_successor(histories: Sequence[History], cluster_id: str) -> History | N
 
 
 def _in_order(histories: Sequence[History]) -> list[History]:
-    """Sort by creation time, but put a cluster after its ancestors whatever the clocks said."""
+    """Sort by creation time, but always put a cluster after its ancestors, despite clock skew."""
 
     def key(history: History) -> tuple[int, int]:
         times = [each.created_ms for each in histories if each.cluster_id in history.ancestors]

@@ -1,14 +1,14 @@
-"""Cuts the stream of changes into archive segments, and decides what each one proves. Pure.
+"""Splits the change stream into archive segments and determines the time each covers. No I/O.
 
 A watch alone proves nothing about time: silence may mean that the archiver or the node is paused.
-So the archiver also sends *probes*, linearizable reads of the revision. A probe sent at time t that
-returns revision r shows that no revision beyond r was acknowledged before t. Once the watch has
-reached r, the archive is complete up to t, and a segment may say so.
+The archiver therefore also sends *probes*, linearizable reads of the revision. A probe sent at time
+t that returns revision r shows that no revision beyond r was acknowledged before t. Once the watch
+has reached r, the archive is complete up to t, and a segment can record that time.
 
-Probes also date each change. It was acknowledged after the last probe that did not include it was
-sent, and it existed when it first showed up, in the watch or in a probe's response. If these times
-are within `LAG_MS`, the second one is recorded. Otherwise its segment is *late*, as is the one in
-which the wall clock is stepped.
+Probes also bound the time of each change. The lower bound is the send time of the last probe that
+did not include it; the upper bound is when it first appeared in the watch or in a probe's response.
+If the bounds are within `LAG_MS`, the upper one is recorded. Otherwise the segment is marked
+*late*, as is any segment during which the wall clock is stepped.
 """
 
 from bisect import bisect_right
@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from raftkv.kv.archive import Revision
 
-#: The longest possible delay between a write's acknowledgement and its recorded time.
+#: The longest possible delay between a write's acknowledgment and its recorded time.
 LAG_MS: Final = 1000
 #: An idle cluster gets an empty segment this often, as proof that nothing changed.
 IDLE_MS: Final = 60_000
@@ -28,14 +28,14 @@ _CHANGE_OVERHEAD_BYTES: Final = 200  # approximate memory per change
 
 
 class Instant(NamedTuple):
-    """A reading of both clocks."""
+    """A reading of the wall clock and the monotonic clock."""
 
     monotonic_ms: int
     wall_ms: int
 
     @property
     def offset_ms(self) -> int:
-        """The difference between them, which changes when the wall clock is stepped."""
+        """The offset between the two clocks, which changes when the wall clock is stepped."""
         return self.wall_ms - self.monotonic_ms
 
 
@@ -58,7 +58,7 @@ class Cut(NamedTuple):
 
 
 class Recorder:
-    """Collects the changes after a revision. The caller uploads `ready`, in order."""
+    """Collects the changes after a revision. The caller uploads the `ready` segments in order."""
 
     def __init__(self, after: int, now: Instant) -> None:
         self.ready: deque[Cut] = deque()
@@ -66,8 +66,8 @@ class Recorder:
         self._after = after  # where the next segment starts
         self._revisions: list[Revision] = []
         self._size_bytes = 0
-        self._probes: deque[tuple[Probe, Instant]] = deque()  # ahead of the watch; with arrival
-        self._proof: Probe | None = None  # the last one that the watch has reached
+        self._probes: deque[tuple[Probe, Instant]] = deque()  # not yet reached, with arrival time
+        self._proof: Probe | None = None  # the latest probe that the watch has reached
         self._last_cut: Probe | None = None
         self._late_until: int | None = None  # segments are late until one includes this revision
         self._offset_ms = now.offset_ms
@@ -117,13 +117,13 @@ class Recorder:
                 self._cut_at_proof()
 
     def flush(self, now: Instant, *, is_final: bool = False) -> None:
-        """End the current segment, unless it is empty and a recent one says the same."""
+        """End the current segment, unless it is empty and a recent segment makes it redundant."""
         last = self._last_cut
         is_due = last is None or now.monotonic_ms - last.sent.monotonic_ms >= IDLE_MS
         needs_proof = last is not None and self._after > last.revision
         if self._revisions or needs_proof or is_due or is_final:
             self._cut_at_proof()
-        # Changes after the proof wait for the next segment, unless proofs have stopped.
+        # Changes after the proof are left for the next segment, unless the proof is outdated.
         proof = self._proof
         if is_final or proof is None or now.monotonic_ms - proof.sent.monotonic_ms > LAG_MS:
             self._cut_partial()

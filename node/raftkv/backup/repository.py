@@ -47,7 +47,7 @@ class Manifest(msgspec.Struct, frozen=True):
     keys: int
     version: str  # the RaftKV version that verified it
     verified_at: str
-    # If the cluster was restored: see `raftkv.kv.restoring.Origin`.
+    # Set only for a restored cluster; see `raftkv.kv.restoring.Origin`.
     ancestors: tuple[str, ...] = ()
     restored_ms: int | None = None
     users_revision: int = 1  # as in /v1/status
@@ -66,7 +66,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
 
     @property
     def folder(self) -> str:
-        """The part of the path before the name."""
+        """The directory part of the path."""
         return self.path.rpartition("/")[0]
 
 
@@ -82,7 +82,7 @@ class SegmentInfo(msgspec.Struct, frozen=True):
 
     @property
     def folder(self) -> str:
-        """The part of the path before the name."""
+        """The directory part of the path."""
         return self.path.rpartition("/")[0]
 
 
@@ -223,11 +223,11 @@ class Repository:
                 for index, each in enumerate(verified)
                 if now - keep_for_ms < each.taken_ms < now + _DAY_MS
             )
-            # Restoring the start of the window needs the last backup before it.
+            # Restoring to the start of the window requires the last backup before it.
             first_kept = min(first_kept, max(0, next(recent, len(verified)) - 1))
         oldest = verified[first_kept]
         old = backups[: backups.index(oldest)] if first_kept else []
-        # Manifests go first, so that none is ever left without its backup.
+        # Delete manifests first, so that a manifest never outlives its backup.
         self._files.delete(
             [_manifest_path(each.path) for each in old if each.is_verified and not each.is_plain]
         )

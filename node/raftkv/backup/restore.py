@@ -1,13 +1,13 @@
 """Builds the data directory of a new cluster's first node.
 
-The input is a backup, an etcd snapshot, or the data directory of a member. The new cluster gets its
-own ids, so that no node of the old one can join it by mistake. The identity file is written last:
-a node refuses a directory that has other files but no identity, so an interrupted restore can never
-be taken for a complete one.
+The input is a backup, an etcd snapshot, or the data directory of a member. The new cluster gets new
+IDs, so that no node of the old cluster can join it by mistake. The identity file is written last: a
+node rejects a directory that has other files but no identity, so an interrupted restore is never
+mistaken for a complete one.
 
 A node can also restore in place. `schedule` records the request, and `finish_pending` carries it
 out at the next start. It builds the new directory in a subdirectory and then moves it up, so a
-crash leaves either the old member with the request or the new one.
+crash leaves either the old member with a pending request or the new member.
 """
 
 import fcntl
@@ -72,15 +72,15 @@ _LOG: Final = logging.getLogger(__name__)
 
 # Names in the data directory.
 _REQUEST: Final = "new-cluster"  # holds the id of the cluster to create
-_BACKUP: Final = "restore.backup"  # its input; without one, the member's own data
-_NEXT: Final = "next"  # the new directory while it is built
+_BACKUP: Final = "restore.backup"  # if absent, the member's own data is restored
+_NEXT: Final = "next"  # staging area for the new data directory
 _STORE: Final = "store"
 _TRIAL: Final = "restore.trial"  # a test import of an uploaded etcd snapshot
 _COPY: Final = "source"  # a working copy of a member's files
-# What file systems put into a new volume, and our own lock.
+# Entries that do not make a directory non-empty: our lock file and those created by file systems.
 _HARMLESS: Final = frozenset({LOCK, "lost+found", ".snapshot"})
 
-# The new cluster's snapshot stands for this entry, and its log starts after it.
+# The last entry covered by the new cluster's snapshot. The log starts after it.
 _FIRST_ENTRY: Final = EntryId(1, 1)
 _CHUNK_BYTES: Final = 1 << 20
 _ETCD_BLOCK_BYTES: Final = 512
@@ -114,7 +114,7 @@ class NotEmptyError(StorageError):
 
 
 def no_progress(_label: str, _total: int | None) -> AbstractContextManager[Callable[[int], None]]:
-    """Show no progress."""
+    """A progress reporter that does nothing."""
     return nullcontext(lambda _: None)
 
 
@@ -133,7 +133,7 @@ def restore_file(
 ) -> Restored:
     """Restore a backup or an etcd snapshot, and replay ``segments`` on top.
 
-    By default those are the segments that follow the backup in its file, if there are any.
+    ``segments`` defaults to the segments appended to the backup file, if any.
     """
     with ExitStack() as stack:
         loader: Loader
@@ -152,9 +152,9 @@ def restore_file(
 def restore_member(
     directory: Path, data: Path, settings: NodeSettings, cluster_id: str
 ) -> Restored:
-    """Restore the data directory of a stopped member, which is only read.
+    """Restore from the data directory of a stopped member, without modifying it.
 
-    The whole log is applied: its end may be committed although this member never learned that.
+    The whole log is applied, because its tail may have been committed without this member knowing.
     """
     with ExitStack() as stack:
         with suppress(FileNotFoundError):  # a copy may lack the lock file
@@ -176,7 +176,7 @@ def _restore_into(
     *,
     member_id: NodeId | None = None,
 ) -> Restored:
-    """Run `restore` on the file system, and leave ``data`` as it was if that fails."""
+    """Run `restore` on the file system. On failure, leave ``data`` unchanged."""
     existed = data.exists()
     with _locked(data) as disk:
         engines = LmdbEngineFactory(str(data / _STORE))
@@ -195,7 +195,7 @@ def _restore_into(
         except NotEmptyError:
             raise
         except Exception:
-            with suppress(StoreError):  # closes the store, wherever the failure left it
+            with suppress(StoreError):  # close the store, whatever state the failure left it in
                 engines.rebuild("the restore failed").close()
             for name in (_COPY, _STORE, SNAPSHOTS, WAL):
                 shutil.rmtree(data / name, ignore_errors=True)
@@ -216,13 +216,13 @@ def restore(
     segments: Iterable[Segment] = (),
     member_id: NodeId | None = None,
 ) -> Restored:
-    """Fill an empty data directory. Blocks. ``member_id`` defaults to a random one."""
+    """Populate an empty data directory (blocking). ``member_id`` is random by default."""
     identity = create_identity(rng) if member_id is None else Identity(member_id)
     member = Member(identity.member_id, settings.name, settings.peer_url, settings.client_url)
     run_task(disk, _prepare())
     engine, parent_id = loader(disk, engines)
     if parent_id == cluster_id:
-        raise StorageError(f"the data is from cluster {cluster_id}: the new one needs another id")
+        raise StorageError(f"the data is from cluster {cluster_id}: choose a different cluster ID")
     origin = restoring.read_origin(engine)
     restoring.restore(engine, _FIRST_ENTRY.index, segments, parent_id=parent_id, now_ms=now_ms)
     store = Store(engine)
@@ -251,7 +251,7 @@ def restore(
 def load_backup(
     info: SnapshotInfo, chunks: Iterable[bytes], disk: Disk, engines: EngineFactory
 ) -> tuple[Engine, str]:
-    """Verify a backup and load it. A `Loader`, given its first two arguments."""
+    """Verify a backup and load it. Binding the first two arguments yields a `Loader`."""
     receiver = SnapshotReceiver(info)
     run_task(disk, receiver.start())
     for chunk in chunks:
@@ -270,7 +270,7 @@ def _load_etcd(
     engine = engines.rebuild("an etcd snapshot is being restored")
     try:
         source.fileno()
-    except io.UnsupportedOperation:  # in a bucket, where reading page by page would be too slow
+    except io.UnsupportedOperation:  # random access to a bucket would be too slow, so copy the file
         with tempfile.TemporaryFile(dir=data) as copy:
             source.seek(0)
             shutil.copyfileobj(source, copy, _CHUNK_BYTES)
@@ -283,8 +283,8 @@ def _load_etcd(
 def _load_member(
     directory: Path, copy: Path, _disk: Disk, engines: EngineFactory
 ) -> tuple[Engine, str]:
-    # Recovery rewrites the identity and the log, so it works on copies. It only reads or unlinks
-    # snapshots, so links to them are enough. The store is rebuilt from both.
+    # Recovery rewrites the identity and the log, so they are copied. Snapshots are only read or
+    # unlinked, so links suffice. The store is rebuilt from the snapshots and the log.
     for name in (".", WAL, SNAPSHOTS):
         (copy / name).mkdir(mode=0o700)
     for file in (directory / IDENTITY, *(directory / WAL).iterdir()):
@@ -348,13 +348,13 @@ def count_keys(data: Path) -> int:
 
 
 def _open_store(disk: Disk, engines: EngineFactory) -> tuple[Store, str]:
-    """Recover a data directory and apply its whole log. Return the store and the cluster id."""
-    # Small limits, because this log is only read.
+    """Recover a data directory and apply its whole log. Return the store and the cluster ID."""
+    # Small limits suffice, because nothing is written to this log.
     recovery = open_storage(SystemRandom(), segment_bytes=1 << 16, log_bytes_max=1 << 20)
     recovered = run_task(disk, recovery)
     try:
         if recovered.identity.cluster_id is None:
-            raise StorageError("it is the data directory of an uninitialised node")
+            raise StorageError("the data directory belongs to an uninitialized node")
         store = run_task(disk, open_store(recovered, engines, recovered.last_index))
     finally:
         run_task(disk, recovered.wal.close())
@@ -416,7 +416,7 @@ def _build_next(data: Path, cluster_id: str, settings: NodeSettings, identity: I
     if (data / _BACKUP).exists():
         _LOG.info("creating cluster %s from a backup", cluster_id)
         with (data / _BACKUP).open("rb") as source:
-            # The operator already knows the node by its member id.
+            # The operator already knows the node by its member ID.
             restored = restore_file(
                 source, data / _NEXT, settings, cluster_id, member_id=identity.member_id
             )
@@ -438,7 +438,7 @@ def _move(new: Path, old: Path) -> None:
 
 
 def identify(source: BinaryIO) -> tuple[str, int | None]:
-    """Return the cluster id and revision of a backup, or a name for an etcd snapshot."""
+    """Return the cluster ID and revision of a backup, or a name for an etcd snapshot."""
     if etcd_snapshot.is_snapshot(source):
         return etcd_snapshot.name_of(source), None
     meta = read_info(source).meta
@@ -456,13 +456,13 @@ def payload_bytes(source: BinaryIO, *, has_segments: bool) -> int:
 
 
 def verify_file(source: BinaryIO, data: Path) -> None:
-    """Raise `ValueError` unless `restore_file` can be expected to accept ``source``.
+    """Check that `restore_file` would accept ``source``, and raise `ValueError` if not.
 
-    May use space in the data directory ``data``.
+    May create temporary files in the data directory ``data``.
     """
     try:
         if etcd_snapshot.is_snapshot(source):
-            # Only an import shows whether everything in it can be stored.
+            # A trial import is the only way to check that all of its contents can be stored.
             engines = LmdbEngineFactory(str(data / _TRIAL))
             engine = engines.rebuild("an etcd snapshot is being checked")
             try:

@@ -20,7 +20,7 @@ from raftkv.backup.timeline import Plan
 from raftkv.backup.times import format_time
 from raftkv.kv.archive import Segment, read_segments
 
-# Hides the latency of an object store, at the price of holding as many segments in memory.
+# Prefetching hides object store latency, at the cost of holding this many segments in memory.
 _PREFETCH: Final = 4
 
 
@@ -34,7 +34,7 @@ class Source:
     revision: int | None  # advances as `segments` is read; unknown for an etcd snapshot
     at_ms: int | None = None  # the time of the state, if it was selected from a folder
     previous_url: str | None = None  # the backup to try if this one is damaged
-    segments: Iterable[Segment] = ()  # raises `BackupError` at a damaged one
+    segments: Iterable[Segment] = ()  # raises `BackupError` if a segment is damaged
 
     def unusable(self, reason: object) -> BackupError:
         """Return the error for a backup that turned out to be damaged."""
@@ -42,9 +42,9 @@ class Source:
 
 
 def open_source(url: str, before_ms: int | None = None) -> Source:
-    """Open one file, or select the newest state or that of a time from a folder.
+    """Open a single file, or select the state at ``before_ms`` (default: newest) from a folder.
 
-    Raises `NoBackupError` if a folder is missing or has no backups, else `BackupError`.
+    Raises `NoBackupError` if the folder is missing or has no backups, and otherwise `BackupError`.
     """
     path = local_path(url)
     if not url.endswith(".backup") and (path is None or not path.is_file()):
@@ -66,12 +66,12 @@ def open_source(url: str, before_ms: int | None = None) -> Source:
     folder, name = _split(url)
     try:
         return open_file(Repository(folder).open(name), url)
-    except NoBackupError as error:  # a file that was named must exist
+    except NoBackupError as error:  # a missing file is always an error, unlike a missing folder
         raise BackupError(str(error)) from None
 
 
 def open_file(content: BinaryIO, url: str, previous_url: str | None = None) -> Source:
-    """Make a source of a single backup or etcd snapshot."""
+    """Create a `Source` from a single backup or etcd snapshot."""
     try:
         cluster_id, revision = identify(content)
     except ValueError as error:
@@ -112,7 +112,7 @@ def _open_history(repository: Repository, history: History, before_ms: int | Non
     source = open_file(repository.open(path), repository.url_of(path), previous_url)
     if source.revision != plan.backup.revision:
         source.content.close()
-        raise source.unusable(f"it holds revision {source.revision}, contrary to its name")
+        raise source.unusable(f"its revision, {source.revision}, does not match its name")
     source.at_ms, source.segments = plan.at_ms, _replay(repository, plan, source)
     return source
 

@@ -1,10 +1,10 @@
-"""Point-in-time recovery for one cluster: which times can be restored, and from which files. Pure.
+"""Point-in-time recovery: computes a cluster's restorable times and the files they need. No I/O.
 
-Revisions decide the order of backups and segments; time only selects. A segment continues a backup
-or another segment if their revisions meet. Its name proves that the archive was complete at one
-time, and the times of its changes fill in the interval since the previous proof. That interval is
-a gap instead if the segment is *late* (the archiver did not see the changes as they happened), or
-if the archiver's clock was stepped.
+Backups and segments are ordered by revision; time is used only to select one. A segment continues a
+backup or another segment if their revisions are contiguous. Its name records a time up to which the
+archive is complete, and the timestamps of its changes cover the interval since the previous such
+time. That interval is a gap if the segment is *late* (the archiver did not see the changes as they
+happened), or if the archiver's clock was stepped.
 """
 
 from collections import deque
@@ -17,9 +17,9 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.repository import BackupInfo, SegmentInfo
 from raftkv.backup.times import format_time
 
-# How far the clocks of two archivers may differ before they contradict each other.
+# The clock skew tolerated between two archivers.
 _SKEW_MS: Final = 2000
-# A time this far ahead of our own clock has not come yet, so it proves nothing.
+# Timestamps this far ahead of the local clock are not trusted.
 _FUTURE_MS: Final = 60_000
 # A running archiver writes a segment at least this often.
 _SEGMENT_INTERVAL_MS: Final = 70_000
@@ -29,7 +29,7 @@ Span = tuple[int, int]
 
 
 class Plan(NamedTuple):
-    """What to restore."""
+    """The backup and segments to restore."""
 
     backup: BackupInfo
     segments: Sequence[SegmentInfo]  # replayed completely
@@ -42,9 +42,9 @@ class _Chain(NamedTuple):
 
     base: BackupInfo
     segments: list[SegmentInfo]
-    revision: int  # the last one
+    revision: int  # the last revision in the chain
     spans: list[Span]
-    orphans: Sequence[SegmentInfo]  # those after a missing revision
+    orphans: Sequence[SegmentInfo]  # segments that follow a missing revision
 
 
 class Timeline:
@@ -56,7 +56,7 @@ class Timeline:
         self.backups = sorted(backups, key=lambda each: (each.revision, each.taken_ms))
         self._segments = sorted(segments, key=lambda each: (each.after, each.last, each.until_ms))
         self._misdated = _find_misdated(self._segments, now_ms)
-        # Either clock may be the wrong one, so the times that both claim are not restorable.
+        # Either clock may be wrong, so times covered by conflicting segments are not restorable.
         self._disputed = sorted(
             _claimed_span(previous, each)
             for previous, each in pairwise([None, *self._segments])
@@ -91,7 +91,7 @@ class Timeline:
         return result
 
     def plan(self, before_ms: int | None) -> Plan:
-        """Select the state at a time, or the newest. Raise `BackupError` if it is unknown."""
+        """Plan a restore to ``before_ms`` or to the newest state, or raise `BackupError`."""
         if before_ms is None:
             chain = self._chains[-1]
             if chain.orphans:
@@ -108,8 +108,7 @@ class Timeline:
         chain = self._chain(backup)
         if (plan := self._plan_within(chain, before_ms)) is not None:
             return plan
-        # Without an archive, the last backup is the best there is. With one, the user expects the
-        # exact state.
+        # Without an archive, fall back to the last backup. With one, users expect the exact state.
         is_archived = any(
             each.last > backup.revision or each.until_ms > backup.taken_ms
             for each in chain.segments

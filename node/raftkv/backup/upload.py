@@ -1,4 +1,4 @@
-"""Restoring into a running, uninitialised node."""
+"""Restores a backup by uploading it to a running, uninitialized node."""
 
 import asyncio
 import io
@@ -15,12 +15,12 @@ from raftkv.client.model import JsonObject
 from raftkv.kv.archive import encode_segment
 
 _POLL_SECONDS: Final = 0.5
-# For the node to restart and load the backup.
+# Time allowed for the node to restart and load the backup.
 _RESTART_SECONDS_MAX: Final = 900.0
 
 
 def cluster_id_of(status: JsonObject) -> str | None:
-    """Return a node's cluster from its status. Raise `ClientError` if it does not know yet."""
+    """Return the cluster ID in a node's status. Raise `ClientError` if it is still starting."""
     if status["cluster_id"] is None and status["state"] == "joining":
         raise ClientError("the node has only just started: try again")
     return cast("str | None", status["cluster_id"])
@@ -29,7 +29,7 @@ def cluster_id_of(status: JsonObject) -> str | None:
 async def send(client: Client, source: Source, cluster_id: str, progress: Progress) -> None:
     """Upload a source to the first endpoint, which then exits to create the cluster."""
     if cluster_id == source.cluster_id:
-        raise BackupError(f"the backup is from cluster {cluster_id}: the new one needs another id")
+        raise BackupError(f"the backup is from cluster {cluster_id}: choose a different cluster ID")
     size_bytes = payload_bytes(source.content, has_segments=source.at_ms is None)
     with progress("restore", size_bytes) as advance:
         body = _Body(source, size_bytes, advance)
@@ -44,13 +44,13 @@ async def send(client: Client, source: Source, cluster_id: str, progress: Progre
 
 
 async def wait_for_cluster(client: Client, cluster_id: str) -> None:
-    """Wait until the first endpoint leads the new cluster."""
+    """Wait until the first endpoint is the leader of the new cluster."""
     deadline = time.monotonic() + _RESTART_SECONDS_MAX
     while time.monotonic() < deadline:
         with suppress(ClientError):
             try:
                 status = await client.status(client.endpoints[0])
-            except AccessError:  # it accepted us before, so it now enforces the restored users
+            except AccessError:  # access was allowed before, so the restored users are in effect
                 return
             if status.get("cluster_id") == cluster_id and status["role"] == "leader":
                 return

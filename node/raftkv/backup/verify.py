@@ -1,4 +1,4 @@
-"""Taking a backup into a repository. It counts only after a test restore has succeeded."""
+"""Takes a backup into a repository, and marks it as verified after a successful test restore."""
 
 import asyncio
 import fcntl
@@ -53,11 +53,11 @@ async def back_up(
 ) -> tuple[str, Manifest]:
     """Take, upload and verify a backup. Return its path and manifest."""
     await asyncio.to_thread(repository.remove_leftovers)
-    # Before the request, so that the backup holds every write acknowledged before this time.
+    # Read the clock first, so that the backup holds every write acknowledged before this time.
     taken_ms = now_ms()
     try:
         with _scratch_directory(scratch) as directory:
-            # A local copy frees the node early, and lets a failed upload start again.
+            # A local copy releases the node sooner and allows a failed upload to be retried.
             copy = directory / "backup"
             with open(copy, "w+b", opener=private) as file:  # noqa: ASYNC230 - nothing else runs
                 await download(client, file, progress)
@@ -110,16 +110,16 @@ def _verify(repository: Repository, path: str, scratch: Path, progress: Progress
 
 @contextmanager
 def _scratch_directory(parent: Path | None) -> Iterator[Path]:
-    """Create a temporary directory, after deleting those of runs that were killed."""
+    """Create a temporary directory, first deleting any that killed runs left behind."""
     for old in Path(parent or tempfile.gettempdir()).glob(f"{_SCRATCH_PREFIX}*"):
         with suppress(OSError), _locked(old):
-            # An empty one may belong to a run that is about to lock it.
+            # An empty directory may belong to a run that is about to lock it.
             if {each.name for each in old.iterdir()} in ({"backup"}, {"data"}):
                 shutil.rmtree(old)
     with tempfile.TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=parent) as name:
         descriptor = os.open(name, os.O_RDONLY)
         try:
-            with suppress(OSError):  # where locks do not work, other runs cannot lock it either
+            with suppress(OSError):  # if locking is unsupported, other runs cannot lock it either
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield Path(name)
         finally:

@@ -51,7 +51,7 @@ _scratch_option: Final = click.option(
     "--scratch",
     type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
     metavar="DIR",
-    help="A directory for the test restore, with free space for three times the backup."
+    help="A directory for the test restore, with free space of three times the backup size."
     "  [default: the system's temporary directory]",
 )
 access_wait_option: Final = click.option(
@@ -59,7 +59,7 @@ access_wait_option: Final = click.option(
     type=duration(),
     default="0s",
     envvar="RAFTKV_ACCESS_WAIT",
-    help="Retry this long while access is denied, for a grant that has not reached the nodes yet."
+    help="How long to retry if access is denied, in case a new grant is still propagating."
     "  [env: RAFTKV_ACCESS_WAIT]",
 )
 
@@ -148,13 +148,13 @@ def backup_command(session: Session, *, file: Path, force: bool, keep: int | Non
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Afterwards, delete this cluster's backups and archived changes that are older than its"
+    help="Afterward, delete this cluster's backups and archived changes that are older than its"
     " newest N verified backups.  [default: keep all]",
 )
 @click.option(
     "--keep-for",
     type=duration("1s"),
-    help="Afterwards, delete what is not needed to restore this last period, such as 30d. With"
+    help="Afterward, delete files not needed for this retention period, such as 30d. With"
     " --keep, a backup is deleted only if both allow it.",
 )
 @_scratch_option
@@ -173,8 +173,8 @@ def backup_run_command(
 ) -> None:
     """Back up the whole store to a bucket or directory, and verify the copy.
 
-    The copy is read back and restored, and every key is read. Only then does it count as a backup,
-    which a .json file of the same name records. Nothing is ever overwritten.
+    The copy is read back and restored, and every key is read. Only then is it marked as verified,
+    by a .json file of the same name. Nothing is ever overwritten.
 
     \b
         17 3 * * *  raftkv backup run --to s3://backups/raftkv --keep 14
@@ -233,10 +233,10 @@ def backup_follow_command(
     Changes are uploaded within ten seconds. `raftkv restore URL --before TIME` then restores the
     state at any time that `raftkv backups URL` lists. Times are from this machine's clock.
 
-    Run it as a service that restarts on exit. It resumes where it stopped. It takes a backup if
-    the cluster has compacted the changes since, and when users or roles change. Keep running
-    `raftkv backup run` daily: a restore replays all changes since the last backup, and only its
-    --keep deletes old changes.
+    Run it as a service that restarts on exit; it resumes where it stopped. It takes a new backup
+    if the changes it missed have been compacted, and whenever users or roles change. Keep running
+    `raftkv backup run` daily: a restore replays all changes since the last backup, and old changes
+    are deleted only by that command's --keep.
 
     For credentials, see `raftkv backup run --help`.
     """
@@ -252,7 +252,7 @@ def backup_follow_command(
 
         def on_signal(number: int) -> None:
             stop.set()
-            loop.remove_signal_handler(number)  # a second one interrupts the final upload
+            loop.remove_signal_handler(number)  # a second signal interrupts the final upload
 
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, on_signal, number)
@@ -267,10 +267,10 @@ def backup_follow_command(
 @click.argument("url")
 @output_option
 def backups_command(*, url: str, form: OutputFormat) -> None:
-    """List the backups below URL, the newest last, and the times that can be restored.
+    """List the backups under URL, oldest first, and the times that can be restored.
 
-    A backup that is not verified was interrupted. Times are listed where `raftkv backup follow` was
-    running; restore one with `raftkv restore URL --before TIME`.
+    An unverified backup is left by an interrupted run. Restorable times cover the periods when
+    `raftkv backup follow` was running; use them with `raftkv restore URL --before TIME`.
 
     For credentials, see `raftkv backup run --help`.
     """

@@ -92,9 +92,9 @@ def bench_command(
 ) -> None:
     """Measure the throughput and latency of reads and writes.
 
-    The benchmark writes keys under raftkv-bench/ and finally deletes ALL keys with that prefix.
+    The benchmark writes keys under raftkv-bench/ and then deletes ALL keys with that prefix.
     One Python process sends every request, so above a few thousand requests per second the
-    client is the bottleneck: run several.
+    client is the bottleneck; run several instances to go higher.
     """
     if reads == 100:
         note_unused("without writes", "value_bytes")

@@ -68,7 +68,7 @@ def _row(member: Json, cluster: Json, newest: int) -> Row:
     # Prefer the report's match index, which is consistent with the other columns.
     matches = [report and report["match_index"], member.get("match_index")]
     match = next((each for each in matches if each), None)
-    # A member holds everything up to its commit index, even if a new leader does not know yet.
+    # A member has all entries up to its commit index, even if a new leader is not yet aware of it.
     held = max(match or 0, report["commit_index"] if report else 0)
     notes = []
     if not member["voter"] and member["role"] != "learner":

@@ -292,7 +292,7 @@ _CLIENT_OPTIONS: Final = (
         type=_FILE,
         envvar="RAFTKV_TOKEN_FILE",
         help="Read the token from the first line of this file.  [env: RAFTKV_TOKEN_FILE; default:"
-        " the one in RAFTKV_IDENTITY or /var/run/raftkv, with ca.crt]",
+        " the token and ca.crt in RAFTKV_IDENTITY or /var/run/raftkv]",
     ),
     click.option(
         "--token",

@@ -41,7 +41,7 @@ n1@2 -> n3 Append base=3@2 [4@2] commit=3   node 1, in term 2, sends this to nod
 4@2                                         the entry at index 4, of term 2
 n1 write 3 term=2 vote=n1 commit=3 [4@2]    the third write to node 1's disk, and its contents"""
 
-# Usage and help of the commands that the interpreter does not document.
+# Usage and help text for the commands that the interpreter does not document.
 _BUILTINS: Final = {
     "quiet": ("quiet COMMAND", "Run COMMAND without output."),
     "reset": (

@@ -85,8 +85,8 @@ def export_command(
 ) -> None:
     """Write the keys that start with PREFIX (default: all) to a file or folder.
 
-    The format follows from the name: .json, .yaml, .env, or a trailing / for a folder. These hold
-    names relative to PREFIX. The default, raftkv, holds whole keys, binary data and TTLs.
+    The name selects the format: .json, .yaml, .env, or a trailing / for a folder. These store
+    names relative to PREFIX. The default format, raftkv, stores full keys, binary data and TTLs.
 
     \b
         raftkv export --to store.jsonl
@@ -211,8 +211,8 @@ def apply_command(
 ) -> None:
     """Make a prefix match a file or folder, writing only the keys that differ.
 
-    Up to 128 changes and 3 MiB are applied atomically. More need several transactions, which is
-    reported first. Exits with 4 if another client modifies one of these keys in the meantime.
+    Up to 128 changes and 3 MiB are applied atomically. Larger updates print a note and use several
+    transactions. Exits with 4 if another client modifies one of these keys in the meantime.
 
     \b
         raftkv apply config.yaml --prefix config/ --prune --dry-run
@@ -228,7 +228,7 @@ def apply_command(
         reason = f"{len(plan.changes):,} changes need {len(plan.transactions):,} transactions"
         if atomic:
             raise CommandError(f"{reason}, but --atomic allows only one; nothing was changed")
-        print_note(f"Note: not atomic: {reason}, and readers can see the states in between.")
+        print_note(f"Note: not atomic: {reason}, and readers can see intermediate states.")
     if plan.changes and not dry_run:
         _write(
             session,

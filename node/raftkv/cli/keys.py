@@ -394,7 +394,7 @@ def _equals_hint(key: str) -> str:
 
 def _value_bytes(key: str, value: str | None) -> bytes:
     if value is not None and value != "-":
-        # curl and consul read a file for @FILE. Handles such as @ann get no hint.
+        # curl and consul treat @FILE as a file name. User names such as @ann get no hint.
         if value.startswith("@") and (_FILE_NAME.search(value) or os.path.isfile(value[1:])):  # noqa: PTH113 - never raises
             print_note(
                 f"Note: storing the text {value!r}. To store the content of a file, use"

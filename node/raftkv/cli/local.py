@@ -78,7 +78,7 @@ class LocalNode:
                 "-m",
                 "raftkv",
                 *self.arguments,
-                # The pipe closes however this process exits, so no node is orphaned.
+                # The pipe closes even if this process is killed, so no node is orphaned.
                 "--stop-at-eof",
                 stdin=asyncio.subprocess.PIPE,
                 stdout=log,

@@ -115,7 +115,7 @@ def add_command(
 @_if_config
 @client_options
 def promote_command(session: Session, *, member: str, config_index: int | None) -> None:
-    """Promote a learner that has caught up to a voter."""
+    """Promote an up-to-date learner to a voter."""
 
     async def call(client: Client) -> JsonObject:
         return await client.promote_member(

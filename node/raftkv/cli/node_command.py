@@ -46,7 +46,7 @@ from raftkv.text_files import decode_text
 # The key in `click.Context.meta` for the location of each configuration entry.
 _LINES: Final = "raftkv.config.lines"
 
-# click treats an empty variable as unset. For these, that would silently turn protection off.
+# click treats an empty variable as unset, which for these settings would silently disable security.
 _SECURITY_SETTINGS: Final = (
     "config", "admin_addr", "tls_cert", "tls_key", "tls_ca", "peer_tls_cert", "peer_tls_key",
     "peer_tls_ca", "authority", "auth_token_file", "access_file",
@@ -262,7 +262,7 @@ def _effective(
     metavar="TIME",
     help="How long an etcd user's token is valid. Default: until the password changes.",
 )
-@_file_flag("--access-file", "TLS mode, trusted CAs and grants (JSON), as the operator writes.")
+@_file_flag("--access-file", "TLS mode, trusted CAs and grants, in the operator's JSON format.")
 @_flag(
     "--audit",
     type=click.Choice(AUDIT_LEVELS),

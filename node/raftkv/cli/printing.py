@@ -103,7 +103,7 @@ def print_rows(rows: Iterable[Row]) -> None:
 
 
 def print_outcome(form: OutputFormat, fields: object, message: str, *, pipe: object = None) -> None:
-    """Print the result of a write: ``fields`` as JSON, ``pipe`` as raw, or else ``message``.
+    """Print a write's result: ``fields`` for JSON, ``pipe`` for raw, otherwise ``message``.
 
     The write has succeeded, so a closed standard output is not an error.
     """

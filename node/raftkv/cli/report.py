@@ -24,7 +24,7 @@ report_option: Final = click.option(
 def reporting_errors(
     report: Path | None = None, status: Mapping[str, Any] | None = None
 ) -> Iterator[None]:
-    """End the command at a `BackupError`, and write any failure to the report."""
+    """Convert a `BackupError` to a command error, and write any failure to the report."""
     try:
         yield
     except BackupError as error:

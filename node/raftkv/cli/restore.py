@@ -52,7 +52,7 @@ _before_option: Final = click.option(
 _cluster_id_option: Final = click.option(
     "--cluster-id",
     callback=lambda _context, _option, value: value or secrets.token_hex(16),
-    help="The new cluster's id, which must never have been used.  [default: random]",
+    help="ID of the new cluster; must not have been used before.  [default: random]",
 )
 
 
@@ -69,13 +69,13 @@ _cluster_id_option: Final = click.option(
     "--peer-url",
     required=True,
     metavar="HOST:PORT",
-    help="The address at which other nodes will reach its --peer-addr.",
+    help="The address that other nodes will use to reach the node's --peer-addr.",
 )
 @click.option(
     "--client-url",
     required=True,
     metavar="URL",
-    help="The address at which clients will reach it: http://HOST:PORT.",
+    help="The address that clients will use to reach the node: http://HOST:PORT.",
 )
 @_cluster_id_option
 @_before_option
@@ -91,17 +91,17 @@ def restore_command(
 ) -> None:
     """Create the first node of a NEW cluster from a backup, etcd snapshot or data directory.
 
-    SOURCE is only read. It can be:
+    SOURCE is not modified. It can be:
 
     \b
     - a backup or an etcd snapshot: a file, a URL, or - for standard input;
     - a folder of backups: its newest state is restored, or the one at --before;
-    - a stopped member's data directory, or a copy. Of several, take the one whose
+    - a stopped member's data directory, or a copy of it. Choose the member whose
       last log entry has the highest term, and among those the highest index.
       A longer log with a lower term can lack committed writes.
 
-    The new cluster has its own id and far higher revisions, so no ETag, watch position or fencing
-    token of the old one matches. Leases and locks get their full TTL. History is not restored.
+    The new cluster has a new ID and much higher revisions, so no old ETag, watch position or
+    fencing token is valid. Leases and locks restart with their full TTL. History is not restored.
 
     Start the node with `raftkv node --id NAME --data DIR ...`, without --peers, and add members
     with `raftkv members add`. Never start nodes of the old cluster under the same names.
@@ -109,10 +109,10 @@ def restore_command(
     settings = NodeSettings(name=name, peer_url=peer_url, client_url=client_url, version="")
     path, origin = Path(source), ""
     if source != "-" and "://" not in source and not path.exists():
-        raise click.BadParameter(f"there is no {source}", param_hint="SOURCE")
+        raise click.BadParameter(f"{source} does not exist", param_hint="SOURCE")
     is_member = "://" not in source and (path / IDENTITY).exists()
     if is_member and data.resolve().is_relative_to(path.resolve()):
-        raise click.BadParameter(f"it must be outside {source}", param_hint="--data")
+        raise click.BadParameter(f"the directory must be outside {source}", param_hint="--data")
     if source == "-" or is_member or path.is_file():
         note_unused("for a single backup", "before_ms")
         before_ms = None
@@ -174,7 +174,7 @@ def _read_stdin(data: Path) -> Source:
 @click.option(
     "--discard-newer",
     metavar="CLUSTER",
-    help="Restore although this cluster, which replaced the source, has newer backups.",
+    help="Restore even though CLUSTER, a successor of the source, has newer backups.",
 )
 @click.option(
     "--backups-to",
@@ -197,15 +197,15 @@ def restore_run_command(
     access_wait: float,
     report: Path | None,
 ) -> None:
-    """Create a NEW cluster from a backup, on a running, uninitialised node.
+    """Create a NEW cluster from a backup, on a running, uninitialized node.
 
-    --endpoint names the node, at its --admin-addr if it has one. The node exits once it has the
-    backup, and must be restarted. It is then the only member; add others with `raftkv members add`.
-    If you can reach the node's disk, `raftkv restore` is simpler.
+    --endpoint is the node's address; use its --admin-addr if it has one. The node exits after
+    receiving the backup and must be restarted. It is then the only member; add others with
+    `raftkv members add`. If you can access the node's disk, `raftkv restore` is simpler.
 
-    This command often runs unattended, with options that were chosen for an earlier loss. So it
-    refuses to go back past a cluster that was already restored from this source and has backups of
-    its own, unless --discard-newer names that cluster.
+    This command often runs unattended, with options left over from an earlier recovery. It
+    therefore fails if a cluster was already restored from this source and has its own backups,
+    unless --discard-newer names that cluster.
 
     For credentials, see `raftkv backup run --help`.
     """
@@ -268,9 +268,9 @@ def new_cluster_command(session: Session, *, data: Path) -> None:
     """Make this node leave its failed cluster and start a NEW one with its data.
 
     Use this when too many members are lost to elect a leader, or to recover from disk copies. It
-    takes effect at the node's next start and cannot be undone afterwards; until then, deleting
-    DATA/new-cluster cancels it. The new cluster differs from the old one as after `raftkv restore`,
-    which can do the same without changing this directory.
+    takes effect at the node's next start and cannot be undone afterward; until then, deleting
+    DATA/new-cluster cancels it. The result is the same as with `raftkv restore`, which does not
+    modify this directory.
 
     Choose the member with the highest `last_log_term` in /v1/status, and among those the highest
     `last_log_index`. Shut the others down, and keep their disks until you have checked the result.
@@ -282,7 +282,7 @@ def new_cluster_command(session: Session, *, data: Path) -> None:
         leader = _leader_of(session, f"{identity.member_id:016x}")
         if leader is not None:
             raise CommandError(
-                f"this node's leader is {leader}, so its cluster is alive. For a second cluster "
+                f"this node's leader is {leader}, so its cluster is alive. To create a cluster "
                 "with the same data, take a backup and restore it"
             )
         cluster_id = secrets.token_hex(16)

@@ -1,4 +1,4 @@
-"""Standard streams that tolerate being closed, full, unread or in any encoding.
+"""Standard streams that handle closed descriptors, full disks, broken pipes and any encoding.
 
 A failed write to standard output ends the command with an error message. A failed write to standard
 error is ignored, because there is nowhere to report it.

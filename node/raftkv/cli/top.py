@@ -32,7 +32,7 @@ from raftkv.client import Client, ClientError
 from raftkv.client.wire import parse_endpoint
 
 _POLL_TIMEOUT_SECONDS: Final = 1.5
-# --once polls twice; this is how long the members get to report in between.
+# The delay between the two polls of --once, which gives the members time to report.
 _REPORT_DELAY_SECONDS: Final = 0.4
 
 

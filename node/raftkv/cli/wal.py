@@ -74,7 +74,7 @@ def dump_command(*, directory: Path, form: str, values: bool) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A finding that is not damage."""
+    """An informational finding that does not indicate corruption."""
 
     path: str
     text: str

@@ -83,7 +83,7 @@ def checked_seconds(name: str, value: object, *, may_be_zero: bool = False) -> f
 
 
 def checked_wait(name: str, value: object) -> float:
-    """Validate a wait time. A negative number, as left by a passed deadline, counts as zero."""
+    """Validate a wait time. A negative value, such as from an expired deadline, means zero."""
     if isinstance(value, (int, float)) and value < 0:
         return 0.0
     return checked_seconds(name, value, may_be_zero=True)

@@ -96,7 +96,7 @@ class Batch(LoopBound):
 class _PendingWrite:
     operation: Op
     size: int
-    done: asyncio.Future[tuple[OpResult, int]]  # with the revision
+    done: asyncio.Future[tuple[OpResult, int]]  # the result and its revision
 
 
 class Writer(LoopBound):
@@ -195,7 +195,7 @@ class Writer(LoopBound):
             self._sender = None
 
     def _next_group(self) -> list[_PendingWrite]:
-        """Take the writes for the next transaction, skipping cancelled ones."""
+        """Take the writes for the next transaction, skipping canceled ones."""
         group: list[_PendingWrite] = []
         size = 0
         while self._pending and len(group) < OPS_MAX:

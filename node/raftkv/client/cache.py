@@ -29,11 +29,11 @@ _CATCH_UP_SECONDS: Final = 0.5
 
 
 class Cache(LoopBound):
-    """All keys of a prefix in memory: ``async with client.cache("config/") as cache``.
+    """An in-memory copy of a prefix: ``async with client.cache("config/") as cache``.
 
     Reads send no request, and the keys of a transaction change together. While the cluster is
     unreachable or denies access, the cache logs warnings, keeps retrying and serves its last
-    contents; see `state`, `age_seconds` and `error`. Reading it while it is not open raises.
+    contents; see `state`, `age_seconds` and `error`. Reading a closed cache raises an error.
     """
 
     def __init__(
@@ -106,8 +106,8 @@ class Cache(LoopBound):
                     await self._advanced.wait()
             except TimeoutError:
                 self._check_open()
-                # A write outside the prefix causes no event. Reloading gets past it, and
-                # reports why a stale cache cannot continue.
+                # A write outside the prefix produces no event, so reload to reach its revision. For
+                # a stale cache, the reload also raises the underlying error.
                 if self._calls.revision >= revision or self.state == "stale":
                     await self._catch_up(revision)
 
@@ -161,7 +161,7 @@ class Cache(LoopBound):
             raise StaleCacheError(f"the cache of {self._name} {since}: {reason}", code="stale")
 
     def _can_open_despite(self, _error: ClientError) -> bool:
-        """Return whether there is something to serve although the first load failed."""
+        """Return whether the cache can serve fallback data after the initial load failed."""
         return self._is_resumed
 
     def _copy_for(self, calls: "CacheCalls") -> Self:
@@ -220,7 +220,7 @@ class Cache(LoopBound):
             self._confirm(self._revision)
 
     async def _catch_up(self, revision: int) -> None:
-        """Reload while the watch is running, unless the watch gets further first."""
+        """Reload while the watch is running. Discard the result if the watch has overtaken it."""
         async with self._loading:
             if self._revision < revision:
                 items, loaded = await self._read_all()
@@ -242,7 +242,7 @@ class Cache(LoopBound):
         self._on_change()
 
     def _on_change(self) -> None:
-        """React to a change of the contents; for subclasses."""
+        """Hook for subclasses, called when the contents change."""
 
     def _on_status(self, status: int | ClientError) -> None:
         """Record that the watch is current up to a revision, or why it has failed."""

@@ -90,7 +90,7 @@ class Caller:
             TypeError, ValueError: an argument is invalid.
         """
         if endpoints is None:
-            # Only in this case: the environment's credentials are not meant for other clusters.
+            # Credentials from the environment must not be sent to explicitly given endpoints.
             endpoints = default_endpoints()
             token = default_token() if token is None else token
             ssl = default_ssl() if ssl is None else ssl

@@ -74,7 +74,7 @@ class ClusterCalls(Caller):
     async def promote_member(
         self, member_id: str, *, config_index: int | None = None
     ) -> JsonObject:
-        """Promote a learner that has caught up to a voter."""
+        """Promote an up-to-date learner to a voter."""
         path = f"{_path(member_id)}/promote"
         return await self._change("POST", path, None, config_index)
 

@@ -1,4 +1,4 @@
-"""The configuration of a client without endpoints, from the variables of the command line."""
+"""Default client configuration, read from the same environment variables as the CLI."""
 
 import os
 import ssl

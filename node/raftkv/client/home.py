@@ -1,4 +1,4 @@
-"""Checks that a client is used only in its home: the event loop and process that opened it."""
+"""Ensures that a client is used only in the event loop and process that opened it (its `Home`)."""
 
 import asyncio
 import os
@@ -80,7 +80,7 @@ class LoopBound:
 class HomeGenerator(LoopBound, AsyncGenerator[Yielded, None]):
     """An async generator that raises if it is resumed in another event loop.
 
-    A plain one is closed with its loop, and would then silently appear to be exhausted.
+    An ordinary generator is closed with its loop, and would then silently appear to be exhausted.
     """
 
     def __init__(self, inner: AsyncGenerator[Yielded, None], find_home: Callable[[], Home]) -> None:

@@ -41,7 +41,7 @@ class Identity:
     has_authorities = has_ca  # former name, kept for compatibility
 
     def token(self) -> str | None:
-        """Return the current token, reloading the files if they are due."""
+        """Return the current token, reloading the files if the reload interval has passed."""
         if monotonic() - self._read_at >= READ_AGAIN_SECONDS:
             self._reload()
         return self._token

@@ -14,12 +14,12 @@ _RENEWALS_PER_TTL: Final = 3
 class KeptAlive(LoopBound):
     """Renews a lease or lock until the block exits, and cancels the block if it is lost.
 
-    It counts as lost when a node reports so, or one TTL after the last successful renewal was
-    *sent*. Nodes start counting later, so the client always notices before they expire it.
+    It is considered lost when a node reports the loss, or one TTL after the last successful renewal
+    was *sent*. Nodes start the TTL later, so the client always notices before they expire it.
     """
 
     def __init__(self, what: str, find_home: Callable[[], Home] = Home) -> None:
-        """Initialize it; ``what`` is its name in error messages."""
+        """``what`` describes the lease or lock in error messages."""
         super().__init__(find_home)
         self._what = what
         self._ttl_seconds = 0.0
@@ -94,11 +94,11 @@ class KeptAlive(LoopBound):
             self._renewer = None
 
     async def _release(self) -> None:
-        """Release it. Renewal has already stopped."""
+        """Release the lease or lock. Renewal has already stopped."""
         raise NotImplementedError
 
     async def _acquire(self) -> None:
-        """Acquire it and start renewing."""
+        """Acquire the lease or lock and start renewing it."""
         raise NotImplementedError
 
     async def __aenter__(self) -> Self:
@@ -121,7 +121,7 @@ class KeptAlive(LoopBound):
             await self._release()
             return
         if self._cancels and self._holder is not None:
-            # Turn our own cancellation into the loss, but let any other cancellation propagate.
+            # Replace our own cancellation with the loss error, but let any other one propagate.
             still_cancelled = self._holder.uncancel()
             if still_cancelled and error_type is asyncio.CancelledError:
                 return

@@ -84,7 +84,7 @@ class LeaseCalls(Caller):
     """Grant, renew and revoke leases."""
 
     def lease(self, ttl_seconds: float, *, cancel_on_loss: bool = True) -> Lease:
-        """Return a lease that lasts for a ``with`` block, or ``ttl_seconds`` past a crash."""
+        """Return a lease for a ``with`` block. After a crash, it expires in ``ttl_seconds``."""
         ttl_seconds = checked_seconds("ttl_seconds", ttl_seconds)
         return Lease(self, ttl_seconds, self._check_loop, cancel_on_loss=cancel_on_loss)
 

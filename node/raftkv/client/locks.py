@@ -37,7 +37,7 @@ from raftkv.client.transport import Request
 from raftkv.client.wire import bytes_fields, decode, duration, segment, to_name
 from raftkv.quantities import parse_seconds
 
-# The longest wait of one request. A longer wait repeats the request with the same owner.
+# The maximum wait per request. Longer waits repeat the request with the same owner.
 _WAIT_SECONDS_MAX: Final = 30.0
 _RETRY_SECONDS: Final = 0.5
 _WARN_EVERY_SECONDS: Final = 60.0
@@ -82,7 +82,7 @@ class _LocksBody(msgspec.Struct, frozen=True):
 class Lock(KeptAlive):
     """A lock that is renewed in the background: ``async with client.lock("jobs") as lock``.
 
-    Exiting the block releases it. If the lock is lost, the block is cancelled and raises
+    Exiting the block releases it. If the lock is lost, the block is canceled and raises
     `LockLostError`. ``token`` increases with each holder; pass ``fence`` to every write.
     """
 

@@ -191,7 +191,7 @@ class LoopTask(Generic[Result]):
 class HeldBlock(Generic[Entered]):
     """An ``async with`` block in the loop that another thread enters and exits.
 
-    A single task does both, so the block is cleaned up correctly wherever it is cancelled.
+    One task runs both entry and exit, so cleanup is correct wherever the task is canceled.
     """
 
     def __init__(self, thread: LoopThread, block: AbstractAsyncContextManager[Entered]) -> None:

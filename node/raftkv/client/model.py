@@ -1,6 +1,6 @@
 """Result types. Keys and values are bytes, and durations are seconds.
 
-A revision numbers the changes to the whole store. An item's ``mod_revision`` is its ETag.
+The revision is a store-wide change counter. An item's ``mod_revision`` is its ETag.
 """
 
 import json
@@ -20,7 +20,7 @@ NO_LEASE = "0"
 
 
 def always_true(result: object, attribute: str) -> bool:
-    """Warn that testing ``result`` is meaningless. It stays true, because programs rely on that."""
+    """Warn that truth-testing ``result`` is meaningless, and return True for compatibility."""
     warnings.warn(
         f"a {type(result).__name__} object is always true; test its .{attribute} instead",
         RuntimeWarning,

@@ -150,7 +150,7 @@ class SettingsCalls(CacheCalls):
 
 
 def check_callback(on_change: Callable[..., object]) -> None:
-    """Raise TypeError now, instead of at the first change, if it cannot take two values."""
+    """Raise TypeError early if ``on_change`` does not accept two arguments."""
     try:
         inspect.signature(on_change).bind(None, None)
     except TypeError:

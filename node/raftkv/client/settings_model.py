@@ -26,7 +26,7 @@ import msgspec
 from raftkv.text_files import decode_text
 
 Model = TypeVar("Model")
-# Values by their path below a folder.
+# Maps a path, relative to a folder, to its value.
 _Keys = Mapping[str, bytes]
 
 _BOOLEANS: Final = {

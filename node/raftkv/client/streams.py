@@ -24,8 +24,8 @@ class BrokenStreamError(Exception):
 class Streams:
     """Opens and reopens a streaming response on any available endpoint.
 
-    It gives up after the client's timeout passes without progress, but with ``is_endless`` never
-    once some data has arrived. ``is_prompt`` means that nodes send the headers without delay, so
+    It gives up when the client's timeout passes without progress. With ``is_endless``, it retries
+    forever once data has arrived. ``is_prompt`` means that nodes send the headers without delay, so
     the client's timeout applies to them. ``on_error`` is called for each failure to open.
     """
 
@@ -99,7 +99,7 @@ class Streams:
     ) -> aiohttp.ClientResponse:
         """Return the response once its headers have arrived; ``stack`` closes it."""
         transport = self._transport
-        # Leave time to try another endpoint. A single one gets time to report its own timeout.
+        # Leave time to try another endpoint. If there is only one, let it report its own timeout.
         seconds = transport.timeout_seconds
         seconds = max(seconds / 2, 1.0) if len(transport.pool) > 1 else seconds + 1.0
         stream = transport.stream(endpoint.url, request, silence_seconds=self._silence_seconds)

@@ -42,7 +42,7 @@ Block = TypeVar("Block", bound=AbstractAsyncContextManager[Any])
 Kept = TypeVar("Kept", bound=KeptAlive)
 Arguments = ParamSpec("Arguments")
 
-# Range items cross from the loop to the calling thread in batches of at most this size.
+# The maximum number of range items passed from the loop to the calling thread at a time.
 _BATCH_ITEMS: Final = 100
 _BATCH_BYTES: Final = 1 << 20
 
@@ -192,7 +192,7 @@ class _CachingBlock(_Block[Cached]):
         self._reopen_locks: dict[int, threading.Lock] = {}
 
     def open(self) -> Self:
-        """Open it without a ``with`` block, for example at module level."""
+        """Open the cache without a ``with`` block, for example at module level."""
         return self.__enter__()
 
     def close(self) -> None:
@@ -310,7 +310,7 @@ class Lost:
 class _RenewedBlock(_Block[Kept]):
     """A lease or lock that is renewed for the duration of the block.
 
-    A thread cannot be cancelled, so after a loss the block keeps running and raises when it exits.
+    A thread cannot be canceled, so after a loss the block keeps running and raises when it exits.
     Check ``lost`` between steps, and protect writes with the lock's fence.
     """
 
@@ -396,7 +396,7 @@ class SyncTxn(TxnParts):
 
 
 class SyncClient:
-    """The blocking client. One instance, at module level if you like, serves a whole program.
+    """The blocking client. A whole program can share one instance, even at module level.
 
     It is thread-safe and can be used after a fork. It connects on the first call and closes at
     exit, on `close`, or at the end of a ``with`` block.

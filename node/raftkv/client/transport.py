@@ -1,6 +1,6 @@
 """HTTP connections, timeouts and retries.
 
-A request is retried only if that cannot apply it twice:
+A request is retried only when there is no risk of applying it twice:
 
 - if it was never sent, or a node responded that it was not committed;
 - after any failure, if it is a read or idempotent (`Repeat.SAFE`);
@@ -43,7 +43,7 @@ _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST"
 _TLS_PROBE_SECONDS: Final = 1.0
 # The longest timeout the API accepts.
 _DEADLINE_SECONDS_MAX: Final = 60.0
-# Nodes replay these for an applied write, so they resolve an earlier unknown outcome.
+# Nodes replay these statuses for an applied write, which resolves an earlier unknown outcome.
 _APPLIED_STATUSES: Final = frozenset({200, 201, 404, 409, 412})
 
 

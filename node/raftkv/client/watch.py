@@ -170,7 +170,7 @@ class Watch(LoopBound):
         return {"from": str(self._from_revision)}
 
     def _headers(self) -> dict[str, str]:
-        # If only events were acceptable, errors would arrive inside the stream, as for a browser.
+        # Accepting only text/event-stream would make errors arrive inside the stream.
         headers = {"Accept": f"{_EVENTS}, application/problem+json"}
         if self.last_event_id is not None:
             headers["Last-Event-ID"] = self.last_event_id

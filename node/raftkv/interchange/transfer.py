@@ -21,7 +21,7 @@ from raftkv.interchange.records import (
 #: Receives the number of keys that were just processed.
 ProgressCallback = Callable[[int], None]
 
-# Encoded size of a transaction's operations. With its comparisons, that fits a 4 MiB request.
+# Maximum encoded size of a transaction's operations; leaves room for comparisons within 4 MiB.
 _TXN_BYTES_MAX: Final = 3 << 20
 # JSON escapes can make text six times as long, so larger values are sent as base64.
 _BASE64_BYTES_MIN: Final = _TXN_BYTES_MAX // 8
@@ -152,9 +152,9 @@ class Plan:
 
 
 async def plan_apply(client: Client, records: Input, *, prune: bool) -> Plan:
-    """Compare the input with the cluster. Deletes come last, so a failure loses no key early."""
+    """Compare the input with the cluster. Deletes go last, in case the apply fails midway."""
     if records.size_bytes > _APPLY_BYTES_MAX:
-        raise FormatError("more than 256 MiB of data is too much to compare; use `raftkv import`")
+        raise FormatError("cannot compare more than 256 MiB of data; use `raftkv import`")
     desired = {record.key: record for record in records}
     plan = Plan()
     async for item in client.range(records.prefix):
@@ -179,7 +179,7 @@ async def plan_apply(client: Client, records: Input, *, prune: bool) -> Plan:
 async def apply_plan(
     client: Client, plan: Plan, progress: ProgressCallback, fence: Fence | None
 ) -> None:
-    """Run the transactions. Each requires its keys to be as they were when planned."""
+    """Run the transactions. Each one fails if its keys have changed since planning."""
     done = 0
     for batch in plan.transactions:
         changes: Sequence[KeyChange] = plan.changes[done : done + len(batch)]

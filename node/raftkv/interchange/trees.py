@@ -23,7 +23,7 @@ _BYTES_MAX: Final = 64 << 20
 _TOO_LARGE: Final = "more than 64 MiB of data; use the raftkv format, which is streamed"
 # The JSON5 parser is several hundred times slower than `json`.
 _JSON5_CHARACTERS_MAX: Final = 256 << 10
-# Deeper keys are exported with slashes in their last name, since the parsers are recursive.
+# The parsers are recursive, so deeper levels are exported as a single name containing slashes.
 _DEPTH_MAX: Final = 32
 
 _YAML_TAG: Final = "tag:yaml.org,2002:"
@@ -226,7 +226,7 @@ class TreeWriter:
 
 
 def _env_line(name: str, value: str) -> str:
-    """Format an assignment that dotenv reads back exactly and in which a shell expands nothing."""
+    """Format an assignment that round-trips through dotenv and is safe from shell expansion."""
     escaped = value.replace("\\", "\\\\").replace('"', '\\"').replace("\r", "\\r")
     candidates = [
         value if _ENV_PLAIN_VALUE.fullmatch(value) else None,

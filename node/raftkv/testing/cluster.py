@@ -62,7 +62,7 @@ class LocalNode:
             self._pid = None
 
     def start(self) -> None:
-        """Start a stopped node. If that gives the cluster a majority, wait until it serves."""
+        """Start a stopped node. If a majority is then running, wait until the node is ready."""
         self._launch()
         self._cluster._wait_started([self])  # noqa: SLF001
 
@@ -153,8 +153,8 @@ class LocalCluster:
                     f"n{number}": (_reserve_port(reservations), _reserve_port(reservations))
                     for number in range(1, self._size + 1)
                 }
-                # Linux lets a node bind a reserved port, so keep it from parallel tests and
-                # outgoing connections even while that node is stopped.
+                # Linux lets a node bind a reserved port, so keep the reservation. It stops other
+                # tests and outgoing connections from taking the port while the node is stopped.
                 if sys.platform == "linux":
                     cleanup.push(reservations.pop_all())
             peers = ",".join(f"{name}=127.0.0.1:{peer}" for name, (_, peer) in ports.items())

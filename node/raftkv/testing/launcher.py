@@ -1,7 +1,7 @@
 """A fork server that starts test nodes quickly and makes sure that none outlives the tests.
 
 Importing the server takes most of a node's startup time, so one helper process imports it once and
-forks a node per request. When the test process exits, however it does, the helper sees the end of
+forks a node per request. When the test process exits for any reason, the helper sees the end of
 its input, kills the remaining nodes and deletes their data.
 """
 
@@ -37,7 +37,7 @@ class Launcher:
             stdout=subprocess.PIPE,
             # Nodes read their settings from RAFTKV_* variables.
             env={name: text for name, text in os.environ.items() if not name.startswith("RAFTKV_")},
-            # Ctrl-C is for the tests, which then clean up.
+            # Ctrl-C must reach only the tests, which then clean up.
             start_new_session=True,
         )
         atexit.register(self._close)
@@ -98,7 +98,7 @@ def _handle_requests() -> bool:
     """Return True in each forked node, and False in the helper once it has cleaned up."""
     directory = tempfile.mkdtemp(prefix="raftkv-test-")
     running: set[int] = set()
-    # The nodes' standard input. It ends, and they stop, even if this process is killed.
+    # This pipe is the nodes' standard input, so they stop even if this process is killed.
     lifeline, keep_alive = os.pipe()
     with suppress(BrokenPipeError):
         for line in sys.stdin:
