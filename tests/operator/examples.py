@@ -151,7 +151,7 @@ def pod(
     view: NodeCluster | None = None,
     *,
     is_deleting: bool = False,
-    trouble: str | None = None,
+    down_reason: str | None = None,
     template: str | None = None,
 ) -> PodView:
     """Return a pod. Without ``status``, its node does not respond."""
@@ -163,7 +163,7 @@ def pod(
         is_ready=status is not None and status.cluster_id is not None,
         is_deleting=is_deleting,
         template_hash=template or template_hash(cluster()),
-        trouble=trouble,
+        down_reason=down_reason,
         node=status,
         config=view,
         is_routed=status is not None and status.cluster_id is not None,

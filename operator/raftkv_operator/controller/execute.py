@@ -221,7 +221,7 @@ class Executor:
         | SetDrain,
         nodes: Nodes,
     ) -> None:
-        """Send a membership request. Preconditions stop two operators from both succeeding."""
+        """Send a membership request. Its preconditions let only one of two operators succeed."""
         match action:
             case AddLearner(call=call, rejoins=rejoins):
                 member = _target(cluster_key(body), action.pod, action.member_id)
@@ -367,7 +367,7 @@ class Executor:
         try:
             await self._kube.create(EVENT, event)
         except ConflictError:
-            logger.debug("event %s was posted before", action.name)
+            logger.debug("event %s was already posted", action.name)
         except KubeError as error:
             # Events are best effort; the status has the same information.
             logger.warning("event %s was not posted: %s", action.reason, error)

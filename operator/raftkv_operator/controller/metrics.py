@@ -29,7 +29,7 @@ class Metrics:
         ProcessCollector(registry=self.registry)
         build_info = Gauge(
             "raftkv_operator_build_info",
-            "Always 1, labelled with the operator's version.",
+            "Always 1, labeled with the operator's version.",
             ["version"],
             registry=self.registry,
         )
@@ -91,7 +91,7 @@ class Metrics:
         )
         self._backup_interval = Gauge(
             "raftkv_operator_backup_interval_seconds",
-            "Longest interval in the schedule, among the next two backups.",
+            "The longer of the intervals before the next two scheduled backups.",
             _LABELS,
             registry=self.registry,
         )

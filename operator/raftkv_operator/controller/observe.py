@@ -98,7 +98,7 @@ async def observe(
         )
     )
     claims = await _claims(cluster, kube, caches)
-    troubles = [await _trouble(pod, claims, pod_failures, now) for pod in pods]
+    down_reasons = [await _down_reason(pod, claims, pod_failures, now) for pod in pods]
     keys = await identity.keys(cluster, now)
     job_cache = caches.of(JOB.name, cluster.namespace)
     assert job_cache is not None
@@ -112,12 +112,12 @@ async def observe(
                 status=status,
                 config=config,
                 routing=routing[pod["metadata"]["uid"]],
-                trouble=trouble,
+                down_reason=down_reason,
                 error=response if isinstance(response, NodeError) else None,
                 now=now,
             )
-            for pod, response, status, config, trouble in zip(
-                pods, responses, statuses, configs, troubles, strict=True
+            for pod, response, status, config, down_reason in zip(
+                pods, responses, statuses, configs, down_reasons, strict=True
             )
         ),
         refused=await _refused(cluster, stateful_set, pods, pod_failures, now),
@@ -132,14 +132,14 @@ async def observe(
         cluster_domain=cluster_domain,
         tokens=keys if isinstance(keys, TokenKeys) else None,
         tokens_refused=keys if isinstance(keys, str) else None,
-        is_ca_lost=await secrets.is_gone(cluster, now, is_awaited=any(troubles)),
+        is_ca_lost=await secrets.is_gone(cluster, now, is_awaited=any(down_reasons)),
         jobs=jobs,
     )
     return structs.replace(observed, stalled=await _stalled(observed, pod_failures, now))
 
 
 async def _stalled(observed: Observed, failures: PodFailures, now: datetime) -> dict[str, str]:
-    """Return why Jobs and archiver pods cannot start, by UID."""
+    """Return the reasons why Jobs and archiver pods cannot start, keyed by UID."""
     reasons = {
         job["metadata"]["uid"]: await failures.of_job(job, observed.pods_of(job), now)
         for job in observed.jobs
@@ -249,11 +249,11 @@ def _component(cluster: Cluster, caches: Caches, component: str) -> tuple[JsonOb
     )
 
 
-async def _trouble(
+async def _down_reason(
     pod: JsonObject, claims: dict[str, JsonObject], pod_failures: PodFailures, now: datetime
 ) -> str | None:
     """Explain why a pod is not running, from its status or from Events."""
-    found = pod_status.trouble(pod)
+    found = pod_status.down_reason(pod)
     if found is None and pod_status.is_starting(pod):
         return "starting"
     if found is None and pod.get("status", {}).get("phase") == "Pending":
@@ -272,7 +272,7 @@ async def _refused(
     pod_failures: PodFailures,
     now: datetime,
 ) -> dict[str, str]:
-    """Return the StatefulSet's missing pods and the reasons, where known."""
+    """Return the StatefulSet's missing pods and, where known, why they were not created."""
     if stateful_set is None or not is_controlled_by(stateful_set, cluster.uid):
         return {}
     present = {pod["metadata"]["name"] for pod in pods}
@@ -342,7 +342,7 @@ def _pod_view(
     status: NodeStatus | None,
     config: NodeCluster | None,
     routing: Routing,
-    trouble: str | None,
+    down_reason: str | None,
     error: NodeError | None,
     now: datetime,
 ) -> PodView:
@@ -358,7 +358,7 @@ def _pod_view(
         is_deleting=is_deleting(pod),
         template_hash=annotations_of(pod).get(names.ANNOTATION_TEMPLATE_HASH),
         restarted_at=annotations_of(pod).get(names.ANNOTATION_RESTARTED_AT),
-        trouble=trouble,
+        down_reason=down_reason,
         is_plain=isinstance(error, NodeWithoutTlsError),
         rejection=str(error) if isinstance(error, NodeRefusedError) else None,
         access_hash=annotations_of(pod).get(names.ANNOTATION_ACCESS_HASH),

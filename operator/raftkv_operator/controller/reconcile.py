@@ -1,6 +1,6 @@
 """One reconcile pass over one cluster: observe, plan, execute, then report.
 
-Passes are level-triggered: they do not know what triggered them and keep no state. A pass runs only
+Passes are level-triggered: they keep no state and ignore the triggering event. A pass runs only
 while the caches are in sync and the Lease is held. The status and Events are written only if they
 changed.
 """

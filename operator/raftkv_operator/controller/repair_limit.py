@@ -18,12 +18,12 @@ _EXPIRE_SECONDS = 3 * REPAIR_INTERVAL_SECONDS
 
 
 class _Repair(Struct, frozen=True):
-    item: JsonObject  # what was applied
+    item: JsonObject  # the object that was applied
     at: float  # monotonic seconds
 
 
 class RepairLimit:
-    """The last repair of each object, by its uid."""
+    """Tracks the last repair of each object, keyed by UID."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic

@@ -50,7 +50,7 @@ class WorkQueue:
         self._wakes[key].set()
 
     def remove(self, key: ClusterKey) -> None:
-        """Stop processing ``key``, cancelling a running pass."""
+        """Stop processing ``key``, canceling a running pass."""
         self._wakes.pop(key, None)
         task = self._tasks.pop(key, None)
         if task is not None:
@@ -77,7 +77,7 @@ class WorkQueue:
                 failures += 1
                 self._on_error()
             except Exception:  # a bug in one cluster's pass must not stop the others
-                logger.exception("%s/%s: this is a bug in the operator", *key)
+                logger.exception("%s/%s: internal error in the operator", *key)
                 delay = self._backoff_seconds(failures)
                 failures += 1
                 self._on_error()

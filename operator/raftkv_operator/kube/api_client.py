@@ -124,7 +124,7 @@ class ApiClient:
                         self._configuration.cert_file, self._configuration.key_file
                     )
             except Exception as error:  # noqa: BLE001 - as in `load_api_client`
-                logger.warning("credentials were not renewed: %s", describe_error(error))
+                logger.warning("failed to renew credentials: %s", describe_error(error))
                 return False
             self._renewals += 1
             return True

@@ -70,7 +70,7 @@ class Lease:
         return self._monotonic() < self._held_until
 
     async def run(self) -> None:
-        """Acquire and renew the Lease until cancelled, then release it."""
+        """Acquire and renew the Lease until canceled, then release it."""
         try:
             while True:
                 await self._take_or_renew()
@@ -95,7 +95,7 @@ class Lease:
         else:
             self._held_until = float("-inf")
             if self._holder != last_holder:
-                logger.warning("waiting for the lease %s: %s holds it", self._name, self._holder)
+                logger.warning("waiting for the lease %s, held by %s", self._name, self._holder)
 
     async def try_take(self) -> bool:
         """Acquire or renew the Lease. Return False if another process holds it.
@@ -120,7 +120,7 @@ class Lease:
         return True
 
     def _is_expired(self, spec: JsonObject) -> bool:
-        """Return whether the holder was observed not to renew for the whole lease duration."""
+        """Return whether a full lease duration has passed without an observed renewal."""
         now = self._monotonic()
         renewal = (spec.get("holderIdentity"), spec.get("renewTime"))
         if renewal != self._seen[0]:

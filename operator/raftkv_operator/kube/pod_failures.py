@@ -24,7 +24,7 @@ _CACHE_SECONDS = 5.0
 _MISSING_SECONDS = 1.0
 _EXPIRE_SECONDS = 60.0
 _TEXT_MAX = 400
-# A backup, restore or archiver pod that has not started by then is explained in the status.
+# The status explains why a backup, restore or archiver pod has not started after this long.
 _STALLED_SECONDS = 15.0
 
 
@@ -39,7 +39,7 @@ class _Cached(Struct, frozen=True):
 
 
 class PodFailures:
-    """Reads and briefly caches Warning Events, by the object that they are about."""
+    """Reads Warning Events and caches them briefly for each involved object."""
 
     def __init__(self, kube: Kube) -> None:
         self._kube = kube
@@ -93,7 +93,7 @@ class PodFailures:
         active = [pod for pod in pods if pod_status.termination(pod) is None]
         if active:
             return await self.of_stalled(active[0], now)
-        # A Job whose pod is refused has no pod that is newer than the Event.
+        # If the Job's pod was rejected, none of its pods is newer than the Event.
         created = max((pod["metadata"].get("creationTimestamp", "") for pod in pods), default="")
         for event in await self._warnings(job, now):
             if event.get("reason") == "FailedCreate" and _last_time(event) >= created:
@@ -101,12 +101,12 @@ class PodFailures:
         return None
 
     async def of_stalled(self, pod: JsonObject, now: datetime) -> str | None:
-        """Return why a pod does not start. A pod that is merely slow has no reason."""
+        """Return why a pod does not start, or None if it is only slow."""
         if is_deleting(pod) or _age_seconds(pod, now) < _STALLED_SECONDS:
             return None
-        trouble = pod_status.trouble(pod)
+        down_reason = pod_status.down_reason(pod)
         if not pod_status.is_pending(pod):
-            return trouble
+            return down_reason
         # The pod's own condition has the scheduler's current message; its Events are older.
         events = [
             e for e in await self._warnings(pod, now) if e.get("reason") != "FailedScheduling"
@@ -116,8 +116,8 @@ class PodFailures:
                 fields = f"involvedObject.kind=PersistentVolumeClaim,involvedObject.name={claim}"
                 events += await self._list(pod["metadata"]["namespace"], fields, now)
         if events:
-            return f"{trouble or 'Pending'}: {str(events[0].get('message', ''))[:_TEXT_MAX]}"
-        return trouble if pod_status.is_stuck(pod, now.timestamp()) else None
+            return f"{down_reason or 'Pending'}: {str(events[0].get('message', ''))[:_TEXT_MAX]}"
+        return down_reason if pod_status.is_stuck(pod, now.timestamp()) else None
 
     async def _warnings(self, item: JsonObject, now: datetime) -> list[JsonObject]:
         metadata = item["metadata"]

@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 _BACKOFF_MIN_SECONDS = 0.2
 _BACKOFF_MAX_SECONDS = 3.0
-# Missing permissions need a human, and are permanent if the namespace was deleted.
+# Missing permissions must be fixed manually, and are permanent if the namespace was deleted.
 _FORBIDDEN_MAX_SECONDS = 60.0
 # How often to check for a missing CRD that no cluster needs.
 _ABSENT_SECONDS = 300.0
@@ -78,7 +78,7 @@ class Cache:
         return self._applied.get((namespace, name))
 
     async def run(self) -> None:
-        """List and watch until cancelled, listing again whenever the watch is lost."""
+        """List and watch until canceled, listing again whenever the watch is lost."""
         backoff_seconds = _BACKOFF_MIN_SECONDS
         while True:
             backoff_max_seconds = _BACKOFF_MAX_SECONDS
@@ -91,7 +91,7 @@ class Cache:
                     continue
                 await self._watch(since)
             except GoneError:
-                logger.info("watch of %s is too old, listing again", self.kind.plural)
+                logger.info("watch of %s expired, listing again", self.kind.plural)
             except KubeError as error:
                 logger.warning("watch of %s: %s", self.kind.plural, error)
                 if isinstance(error, ForbiddenError):
@@ -196,7 +196,7 @@ class Caches:
         self._to_follow: asyncio.Queue[dict[str, Cache]] = asyncio.Queue()
 
     async def run(self) -> None:
-        """Run the caches of the namespaces passed to `follow`, until cancelled."""
+        """Run the caches of the namespaces passed to `follow`, until canceled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 for cache in (await self._to_follow.get()).values():

@@ -194,7 +194,7 @@ class LogFormat(StrEnum):
 
 
 class NodeSettings(_Value, frozen=True, kw_only=True):
-    """The flags of `raftkv node` with the same names. A change triggers a rolling restart."""
+    """Sets the `raftkv node` flags of the same names. A change triggers a rolling restart."""
 
     max_value_bytes: Annotated[
         Quantity | None,
@@ -258,10 +258,10 @@ class NetworkPolicySpec(_Value, frozen=True, kw_only=True):
 
     enabled: bool = True
     client_from: Annotated[
-        list[JsonObject], Meta(description="NetworkPolicyPeers allowed to port 7400.")
+        list[JsonObject], Meta(description="NetworkPolicyPeers allowed to reach port 7400.")
     ] = field(default_factory=list)
     metrics_from: Annotated[
-        list[JsonObject], Meta(description="NetworkPolicyPeers allowed to port 7402.")
+        list[JsonObject], Meta(description="NetworkPolicyPeers allowed to reach port 7402.")
     ] = field(default_factory=list)
 
 
@@ -348,7 +348,7 @@ class BackupSpec(StoreAccess, frozen=True, kw_only=True):
     ] = 14
     keep_for: Annotated[
         Annotated[str, Meta(pattern=r"^[1-9][0-9]{0,4}[hd]$")] | None,
-        Meta(description="Also keep the backups needed to restore this period, such as 30d."),
+        Meta(description="Also keep the backups needed to go back this far, such as 30d."),
     ] = None
     suspend: Annotated[
         bool, Meta(description="Stop scheduled backups. Continuous archiving is not affected.")
@@ -965,7 +965,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
 
     @property
     def is_plain(self) -> bool:
-        """Whether the pods run without a CA, as opposed to a new cluster that awaits its CA."""
+        """Whether the pods run without a CA. False for a new cluster that is waiting for one."""
         is_new = self.status.bootstrap is None and self.tls_mode is not TlsMode.DISABLED
         return self.tls is None and not is_new
 

@@ -23,8 +23,8 @@ ANNOTATION_RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
 ANNOTATION_STORAGE = f"{GROUP}/storage"
 # On claims: the CA, which a cluster that is recreated on these claims keeps using.
 ANNOTATION_CA = f"{GROUP}/ca"
-# On claims: Argo CD prunes objects that have an application's instance label but are not in its
-# repository.
+# On claims: these stop Argo CD from pruning them. It prunes objects that have an application's
+# instance label but are not in its repository.
 ARGO_ANNOTATIONS = {
     "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
     "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",

@@ -45,7 +45,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
 
     name: str
     member_id: str  # 16 hex digits, generated when the volume is initialized
-    cluster_id: str | None  # None until it joins a cluster
+    cluster_id: str | None  # None until the node joins a cluster
     state: str
     role: str
     term: int
@@ -54,12 +54,12 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     version: str = ""
     seconds_since_leader: float | None = None  # None if it has seen no leader since it started
     uptime_seconds: float = 0.0
-    removed: bool = False  # a committed configuration has removed it
+    removed: bool = False  # whether a committed configuration has removed the node
     last_log_term: int = 0
     last_log_index: int = 0
     known_commit_index: int = 0  # may be beyond the end of its own log
     revision: int = 0
-    tls: NodeTls | None = None  # None if it has no CA or its image predates TLS
+    tls: NodeTls | None = None  # None if the node has no CA or its image predates TLS
     certificates: tuple[NodeCertificate, ...] = ()
     warnings: tuple[str, ...] = ()
 
@@ -112,15 +112,15 @@ class PodView(Struct, frozen=True, kw_only=True):
     is_deleting: bool
     template_hash: str | None
     restarted_at: str | None = None  # the annotation of `kubectl rollout restart`
-    trouble: str | None  # why it is not running, as reported by Kubernetes
-    is_plain: bool = False  # it responded to a TLS request in plain text
+    down_reason: str | None  # why the pod is not running, as reported by Kubernetes
+    is_plain: bool = False  # the node responded to a TLS request in plain text
     rejection: str | None = None  # why its node rejects the operator's credentials
     access_hash: str | None = None  # see `names.ANNOTATION_ACCESS_HASH`
-    is_stuck: bool = False  # it has been failing to start for a while
-    node: NodeStatus | None  # None if it did not respond in this pass
+    is_stuck: bool = False  # the pod has been failing to start for a while
+    node: NodeStatus | None  # None if the node did not respond in this pass
     config: NodeCluster | None  # read from the leader, or from all members if there is none
     lost_seconds: float = 0.0  # time since its machine failed; see `pod_status`
-    # Whether it is a ready endpoint of the client Service, and for how long that has been so.
+    # Whether the pod is a ready endpoint of the client Service, and how long since that changed.
     is_routed: bool = False
     routing_seconds: float = 0.0
 
@@ -130,7 +130,7 @@ class PodView(Struct, frozen=True, kw_only=True):
 
 
 class TokenKeys(Struct, frozen=True, kw_only=True):
-    """What nodes need to verify ServiceAccount tokens, including the operator's."""
+    """The data that nodes need to verify ServiceAccount tokens, including the operator's."""
 
     issuer: str
     jwks: JsonObject
@@ -198,7 +198,7 @@ class Observed(Struct, frozen=True, kw_only=True):
         if pod.rejection is not None:
             return "rejects the operator's credentials"
         if pod.node is None:
-            return pod.trouble or f"does not respond on port {names.ADMIN_PORT}"
+            return pod.down_reason or f"does not respond on port {names.ADMIN_PORT}"
         return None
 
     def is_stuck(self, name: str) -> bool:

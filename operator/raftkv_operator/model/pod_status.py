@@ -31,7 +31,7 @@ def is_stuck(pod: JsonObject, now_seconds: float) -> bool:
     """Return whether the pod has been failing to start for longer than `STARTING_SECONDS`."""
     created = pod["metadata"].get("creationTimestamp")
     age = 0.0 if created is None else now_seconds - seconds_of(created)
-    return age > STARTING_SECONDS and trouble(pod) not in (None, *_STARTING_REASONS)
+    return age > STARTING_SECONDS and down_reason(pod) not in (None, *_STARTING_REASONS)
 
 
 def is_ready(pod: JsonObject) -> bool:
@@ -39,7 +39,7 @@ def is_ready(pod: JsonObject) -> bool:
     return condition is not None and condition["status"] == "True"
 
 
-def trouble(pod: JsonObject) -> str | None:
+def down_reason(pod: JsonObject) -> str | None:
     """Return Kubernetes' reason why the pod is not running, or None if it is."""
     for container in _containers(pod):
         waiting = container.get("state", {}).get("waiting")
@@ -66,7 +66,7 @@ def describe_exit(terminated: JsonObject) -> str:
 
 def termination(pod: JsonObject, *earlier: str) -> JsonObject | None:
     """Return how a backup or restore container ended, also checking ``earlier`` states."""
-    # An injected sidecar may come first in the list, and its exit says nothing about the work.
+    # An injected sidecar may come first in the list, and its exit status is irrelevant.
     for container in _containers(pod):
         if container.get("name", "backup") not in ("backup", "restore"):
             continue
@@ -109,7 +109,7 @@ def lost_seconds(pod: JsonObject, now_seconds: float) -> float:
         # deletionTimestamp is the end of the grace period, not its start.
         ends = seconds_of(pod["metadata"]["deletionTimestamp"])
         return seconds if now_seconds > ends else 0.0
-    if trouble(pod) is not None:
+    if down_reason(pod) is not None:
         return 0.0
     return 0.0 if is_starting(pod) and seconds < _START_SECONDS else seconds
 

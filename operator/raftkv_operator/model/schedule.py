@@ -34,7 +34,7 @@ def due_times(schedule: str, after: float, count: int) -> list[float]:
     except CronSimError as error:
         raise ValueError(str(error).lower()) from None
     except StopIteration:
-        raise ValueError("it is never due") from None
+        raise ValueError("it never matches any date") from None
 
 
 def schedule_error(schedule: str) -> str | None:

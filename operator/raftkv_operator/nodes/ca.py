@@ -95,7 +95,7 @@ class Secrets:
         self._checks: dict[tuple[str, str], _Check] = {}  # by cluster UID and name
 
     async def is_gone(self, cluster: Cluster, now: datetime, *, is_awaited: bool) -> bool:
-        """Return whether the CA's Secret was deleted. ``is_awaited``: a pod fails to start."""
+        """Return whether the CA's Secret was deleted. Set ``is_awaited`` if a pod is stuck."""
         if cluster.tls is None or cluster.tls.secret is None:
             return False
         key = (cluster.uid, cluster.tls.secret)

@@ -75,7 +75,7 @@ class Nodes(Protocol):
         *,
         rejoins: bool = False,
     ) -> None:
-        """Add a non-voting member. ``rejoins``: it is a former member that kept its volume.
+        """Add a non-voting member. Set ``rejoins`` for a former member that kept its volume.
 
         Like all membership changes, raises NodeRefusedError if the configuration is no longer
         ``config_index`` or the change is not allowed now.

@@ -83,7 +83,7 @@ class Identity:
         try:
             token = None if self._account is None else await self._token(cluster, now.timestamp())
         except KubeError:
-            token = None  # nodes without users need none before the last TLS step
+            token = None  # not needed before the last TLS step, unless users are enabled
         context = None
         if cluster.tls is not None and cluster.uses_tls:
             context = _ssl_context("".join(item.certificate for item in cluster.tls.authorities))

@@ -73,10 +73,10 @@ def _stale_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
     age = float("inf") if changed_at is None else observed.now_seconds - seconds_of(changed_at)
 
     def is_stale(pod: PodView) -> bool:
-        if pod.node is None:  # it may serve clients although the operator cannot reach it
+        if pod.node is None:  # the node may serve clients even if the operator cannot reach it
             return pod.is_ready and age < _PROPAGATION_SECONDS
         if pod.node.tls is None:
-            return False  # it restarts with the file, or is reported as too old
+            return False  # the pod gets the file when it restarts, or is reported as too old
         if pod.node.tls.access_sha256 is None:
             return age < _PROPAGATION_SECONDS
         return pod.node.tls.access_sha256 != digest

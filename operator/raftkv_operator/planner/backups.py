@@ -1,4 +1,4 @@
-"""Derive the state of backups from their Jobs and pods, and delete those that are in the way.
+"""Derive the state of backups from their Jobs and pods, and clean up stalled and failed ones.
 
 Each pod writes a JSON report as its termination message. Finished pods are deleted after an hour,
 so their results are kept in the status. `resources/backup_job.py` builds the workloads.
@@ -25,7 +25,7 @@ from raftkv_operator.model.objects import (
     true_condition,
 )
 from raftkv_operator.model.observed import Observed
-from raftkv_operator.model.pod_status import describe_exit, is_ready, termination, trouble
+from raftkv_operator.model.pod_status import describe_exit, down_reason, is_ready, termination
 from raftkv_operator.model.schedule import due_times, schedule_error
 from raftkv_operator.planner.actions import CleanUp
 from raftkv_operator.resources import backup_job
@@ -87,7 +87,7 @@ def _job_failures(observed: Observed) -> Iterator[BackupFailure]:
 
 
 def _with_archived_range(known: BackupStatus, observed: Observed) -> BackupStatus:
-    """Extend the range that the last backup reported by what the archiver has covered."""
+    """Extend the restorable range of the last backup with the archiver's progress."""
     ready = next(filter(None, (true_condition(p, "Ready") for p in observed.archive_pods)), None)
     if ready is not None:
         start = known.restorable_from or ready.get("lastTransitionTime")
@@ -105,7 +105,7 @@ def _with_archived_range(known: BackupStatus, observed: Observed) -> BackupStatu
 
 
 def stalled_backup(observed: Observed) -> str | None:
-    """Return why a backup Job cannot start, if one cannot."""
+    """Return why a backup Job cannot start, or None if no Job is stalled."""
     for job in observed.jobs_of(names.BACKUP_COMPONENT):
         reason = observed.stalled.get(job["metadata"]["uid"])
         if reason is not None:
@@ -136,7 +136,7 @@ def clean_up(cluster: Cluster, observed: Observed) -> Iterator[CleanUp]:
         ended = termination(pod) or {}
         is_recorded = recorded is not None and str(ended.get("finishedAt") or "") <= recorded.at
         if pod["status"].get("phase") == "Failed" and is_recorded and not is_deleting(pod):
-            yield CleanUp.of(pod, "it failed, and holds a scratch claim")
+            yield CleanUp.of(pod, "it failed and still holds a scratch claim")
 
 
 def is_archived(observed: Observed) -> bool:
@@ -160,7 +160,7 @@ def _archive_gap(cluster: Cluster, observed: Observed) -> ArchiveGap | None:
     reasons = [observed.stalled.get(pod["metadata"]["uid"]) for pod in observed.archive_pods]
     reasons.append((true_condition(deployment, "ReplicaFailure") or {}).get("message"))
     if not is_starting:
-        reasons += map(trouble, observed.archive_pods)
+        reasons += map(down_reason, observed.archive_pods)
         reasons.append(f"the pod of the Deployment {names.archive(cluster.name)} is not ready")
     message = next(filter(None, reasons), None)
     return None if message is None else ArchiveGap(since=since, message=message)
@@ -175,7 +175,7 @@ def _unavailable_since(deployment: JsonObject) -> str:
 
 
 def freshness(cluster: Cluster, observed: Observed) -> Freshness | None:
-    """Return None if no backups are scheduled."""
+    """Compare the latest verified backup with the schedule. Return None without a schedule."""
     backup = cluster.spec.backup
     job = observed.get("CronJob", names.backup_job(cluster.name))
     if backup is None or backup.suspend or job is None or cluster.spec.replicas == 0:

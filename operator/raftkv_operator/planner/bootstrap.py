@@ -20,7 +20,7 @@ from raftkv_operator.model.reasons import Reason
 
 
 class Waiting(Struct, frozen=True):
-    """Nothing can be decided yet."""
+    """More information is needed before the cluster can be bootstrapped or adopted."""
 
     reason: Reason
     message: str
@@ -90,7 +90,7 @@ def is_quorum(present: Iterable[str], voters: tuple[str, ...]) -> bool:
     return len(set(voters) & set(present)) > len(voters) // 2
 
 
-# ---- before the record ----------------------------------------------------------------------
+# ---- before it is recorded ------------------------------------------------------------------
 
 
 def _before_record(cluster: Cluster, observed: Observed) -> Formation:
@@ -228,7 +228,7 @@ def _voters_in_order(cluster: Cluster, view: NodeCluster) -> tuple[BootstrapMemb
     return tuple(BootstrapMember(pod=member.name, member_id=member.id) for member in voters)
 
 
-# ---- after the record -----------------------------------------------------------------------
+# ---- after it is recorded -------------------------------------------------------------------
 
 
 def _after_record(cluster: Cluster, observed: Observed, record: BootstrapRecord) -> Formation:
@@ -261,7 +261,7 @@ def _before_bootstrap(observed: Observed, record: BootstrapRecord) -> Formation:
     assert pod.node is not None
     if pod.node.member_id == founder.member_id:
         return Unconfirmed(record)
-    # It may have bootstrapped before losing its volume, in which case another member has the data.
+    # The first member may have bootstrapped before losing its volume, so another may have the data.
     unresponsive = _unresponsive(observed, [member.pod for member in record.members])
     if unresponsive:
         return Waiting(

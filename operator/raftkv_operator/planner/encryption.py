@@ -100,7 +100,7 @@ def next_step(
 
     The actions only record state, so they never disturb another operation.
     """
-    # After the bootstrap record, running pods must be migrated, even during a long restore.
+    # Once the bootstrap is recorded, running pods must be migrated, even during a long restore.
     is_recorded = cluster.status.bootstrap is not None
     urgent = (_rescue if is_recorded else _initialize)(cluster, observed, new_ca)
     if urgent:
@@ -135,7 +135,7 @@ def _initialize(cluster: Cluster, observed: Observed, ca: CreateCa | None) -> tu
     step = CONNECT_BY_TLS if observed.tokens is None else TLS_ONLY
     if retained is not None:
         tls = structs.replace(tls, step=step, secret=retained.secret, authorities=(retained,))
-        return (RecordTls(tls, "the volumes' cluster keeps its CA"),)
+        return (RecordTls(tls, "reuse the CA of the existing volumes"),)
     tls = structs.replace(tls, step=step, secret=ca.secret)
     return ca, RecordTls(tls, "the initial members start with TLS")
 
@@ -192,7 +192,7 @@ def _accepts(pod: PodView, ca: CaRecord) -> bool:
     """Return whether this pod would accept a peer certificate issued by ``ca``."""
     if pod.node is None:
         # A pod that is not running reads the current trust bundle when it starts.
-        return pod.trouble is not None
+        return pod.down_reason is not None
     return pod.node.tls is None or _trusts(pod.node.tls, ca)
 
 

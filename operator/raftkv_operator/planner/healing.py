@@ -28,7 +28,7 @@ _HOUR_SECONDS = 3600.0
 
 
 def heal(led: LedCluster) -> Step | None:
-    """Return the next step toward a full set of voters with data."""
+    """Return the next step toward replacing the voters that have lost their data."""
     return _finish_replacement(led) or _replace_lost_volume(led) or _replace_lost_machine(led)
 
 
@@ -63,7 +63,7 @@ def _replace_lost_volume(led: LedCluster) -> Step | None:
         if pod is None or pod.is_deleting or pod.node is None or pod.node.member_id == voter.id:
             continue
         if pod.node.cluster_id is None and pod.node.state != UNINITIALISED:
-            continue  # it has not read its volume yet
+            continue  # the node has not read its volume yet
         if led.is_healthy(voter):
             continue  # the voter is alive, so the pod's response is stale
         ahead = (f"replace {voter.id} with {pod.node.member_id}",)
@@ -151,8 +151,8 @@ def _delete_recorded(led: LedCluster, voter: NodeMember, record: ReplacementReco
     ahead = (f"add {voter.name} as a learner", f"replace {voter.id}")
     if actions:
         return acting(operation, *actions, ahead=ahead)
-    trouble = "" if pod is None or pod.trouble is None else f": {pod.trouble}"
-    return waiting(operation, f"waiting for {voter.name} on another machine{trouble}", ahead=ahead)
+    detail = "" if pod is None or pod.down_reason is None else f": {pod.down_reason}"
+    return waiting(operation, f"waiting for {voter.name} on another machine{detail}", ahead=ahead)
 
 
 def recent_replacements(

@@ -52,7 +52,7 @@ class Operation(Struct, frozen=True):
 
 
 class Step(Struct, frozen=True, kw_only=True):
-    """The part of an operation that is done, or waited for, in this pass."""
+    """The actions or the wait that an operation needs in this pass."""
 
     operation: Operation | None = None
     actions: tuple[Action, ...] = ()

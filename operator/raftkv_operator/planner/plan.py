@@ -266,7 +266,7 @@ def _pod_replacements(cluster: Cluster, observed: Observed, *, is_formed: bool) 
         for pod in observed.pods
         if pod.template_hash != current
         and not pod.is_deleting
-        and (record is None or pod.node is not None or pod.trouble is not None)
+        and (record is None or pod.node is not None or pod.down_reason is not None)
     ]
 
 
@@ -336,7 +336,7 @@ def _membership(led: LedCluster, targets: Targets) -> Step | None:
 
 
 def _undrain(led: LedCluster, change: Step) -> tuple[SetDrain, ...]:
-    """Undrain members that are staying after all, because the spec changed.
+    """Undrain members that no longer have to leave because the spec changed.
 
     This includes a learner that was drained, removed and added again in the same pod.
     """
@@ -379,7 +379,7 @@ def _forming_step(
     live = observed.stateful_set(cluster.name)
     match formation:
         case Fresh() if live is not None and live_template_hash(live) != template_hash(cluster):
-            return ()  # replace the pods first, while that is still free
+            return ()  # replace the pods first, while they hold no data
         case Fresh(members=members):
             is_restored = cluster.spec.restore is not None
             record = BootstrapRecord(
@@ -404,7 +404,7 @@ def _forming_step(
 
 
 def _wait(cluster: Cluster, observed: Observed, formation: Formation) -> Wait | None:
-    """Return when to poll again and why. Node state, unlike pods, triggers no watch event."""
+    """Return when to poll again and why. Changes of node state trigger no watch event."""
     match formation:
         case Waiting(reason=Reason.HIBERNATED):
             return None
@@ -467,7 +467,7 @@ def _problems(
         problems.append(Fault(Reason.POD_REFUSED, f"{name} cannot be created: {why}"))
     if not isinstance(formation, Formed):
         problems += [
-            Fault(Reason.POD_NOT_RUNNING, f"{pod.name} is not running: {pod.trouble}")
+            Fault(Reason.POD_NOT_RUNNING, f"{pod.name} is not running: {pod.down_reason}")
             for pod in observed.pods
             if observed.is_stuck(pod.name)
         ]

@@ -85,7 +85,7 @@ def find_offer(cluster: Cluster, observed: Observed) -> Offer | None:
 
 
 def recovery_status(cluster: Cluster, observed: Observed, *, is_led: bool) -> RecoveryStatus | None:
-    """Describe the possible recovery. The text stays the same while the offer does."""
+    """Describe the possible recovery. The text changes only when the offer changes."""
     offer = None if is_led else find_offer(cluster, observed)
     if offer is None:
         return None
@@ -171,7 +171,7 @@ def _record(observed: Observed, offer: Offer, new_cluster_id: str) -> BootstrapR
     for member in (*offer.lost, *offer.others):
         pod = observed.pod(member.name)
         if pod is not None and pod.node is not None and pod.node.cluster_id is None:
-            continue  # its volume is empty already
+            continue  # the member's volume is already empty
         claim = observed.claims.get(names.claim(member.name))
         given_up.append(
             ReplacementRecord(
@@ -193,7 +193,7 @@ def _record(observed: Observed, offer: Offer, new_cluster_id: str) -> BootstrapR
 def discard_old_members(led: LedCluster) -> Step | None:
     """Delete the old members' claims and pods once the new cluster is serving.
 
-    The claim goes first. In the other order, the new pod would reuse it.
+    The claim is deleted first, because the new pod would otherwise reuse it.
     """
     record = led.cluster.status.bootstrap
     assert record is not None

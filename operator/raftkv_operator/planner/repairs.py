@@ -63,7 +63,7 @@ def name_conflict(
 
 
 def repairs(observed: Observed, due: list[JsonObject]) -> list[Apply]:
-    """Create what is missing and apply what differs, in order."""
+    """Create the missing objects and reapply those that have drifted, in order."""
     found: list[Apply] = []
     for item in due:
         live = observed.objects.get(key_of(item))

@@ -137,7 +137,7 @@ def _restart(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Ste
 
 
 def _announcement(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step | None:
-    """Warn first that requests will be delayed if there are fewer than three voters."""
+    """Warn before the restart that requests will be delayed with fewer than three voters."""
     recorded = led.cluster.status.operation
     if len(led.voters) > 2 or (recorded is not None and recorded.type == Reason.ROLLING_RESTART):
         return None

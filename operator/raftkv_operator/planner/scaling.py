@@ -72,7 +72,7 @@ def next_newcomer(led: LedCluster) -> str | None:
 
 
 def scale_up(led: LedCluster, targets: Targets) -> Step | None:
-    """Return the next step of a scale-up, or of cancelling one."""
+    """Return the next step of a scale-up, or of its cancellation."""
     for learner in newcomers(led):
         return _advance(led, learner)
     name = next_newcomer(led)

@@ -129,7 +129,7 @@ def new_template(
 def empty_claims(cluster: Cluster, observed: Observed) -> Iterator[Action]:
     """Recreate unbound claims that have an outdated size or class.
 
-    The claim is deleted first. In the other order, the new pod would reuse it.
+    The claim is deleted before the pod, because the new pod would otherwise reuse it.
     """
     if _has_old_template(cluster, observed):
         return

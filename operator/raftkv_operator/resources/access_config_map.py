@@ -98,7 +98,7 @@ def client_ca(cluster: Cluster) -> str | None:
 
 
 def digest(config_map: JsonObject) -> str:
-    """Hash the access file as a node does for its status."""
+    """Hash the access file in the same way as the nodes do for their status."""
     return hashlib.sha256(_text(config_map).encode()).hexdigest()
 
 

@@ -339,7 +339,7 @@ def _scratch(cluster: Cluster, backup: BackupSpec) -> JsonObject:
 
 
 def _client_urls(cluster: Cluster) -> str:
-    """Return the Service, or the first pods if the Service has a certificate of another CA."""
+    """Return the Service URL, or pod URLs if the Service's certificate is from another CA."""
     if not cluster.spec.tls.secret_for_services:
         return names.service_url(cluster.name, cluster.namespace)
     pods = (names.pod(cluster.name, i) for i in range(min(max(cluster.spec.replicas, 1), 3)))

@@ -1,6 +1,6 @@
 """The PodDisruptionBudget, which allows as many evictions as the quorum tolerates.
 
-It always allows one. With two voters, `kubectl drain` would otherwise hang forever, while an
+At least one is always allowed. Otherwise `kubectl drain` would hang with two voters, whereas an
 eviction only delays requests until the pod is back.
 """
 

@@ -250,11 +250,11 @@ def even_voters(cluster: Cluster) -> Verdict:
     if replicas > 0 and replicas % 2 == 0:
         text = f"{replicas} voters tolerate no more failures than {replicas - 1}"
         return _true(kind, Reason.EVEN_REPLICAS, text)
-    return _false(kind, Reason.ODD_REPLICAS, "an odd number of voters")
+    return _false(kind, Reason.ODD_REPLICAS, "the number of voters is odd")
 
 
 def encrypted(cluster: Cluster, observed: Observed, plan: Plan) -> Verdict:
-    """Encrypted: members use TLS. The message describes the clients, or what to do."""
+    """Encrypted: members use TLS. The message describes client usage or the next step."""
     kind = ConditionType.ENCRYPTED
     tls = cluster.tls
     if cluster.tls_mode is TlsMode.DISABLED and tls is None:
@@ -344,7 +344,7 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
     fresh = freshness(cluster, observed)
     if fresh is not None and observed.now_seconds > fresh.overdue_at:
         last = (
-            "no backup was verified yet"
+            "no backup has been verified yet"
             if verified is None
             else f"the latest is from {verified.at}"
         )

@@ -140,7 +140,7 @@ def lag_bucket(lag_entries: int | None) -> int | None:
 
 
 def _fault_tolerance(view: NodeCluster, healthy: set[str]) -> int:
-    """Return how many more voters can fail. A joint configuration counts its worse half."""
+    """Return how many more voters can fail. In a joint configuration, use the lower count."""
     spare = []
     for voters in (view.voters, view.voters_outgoing):
         if voters:

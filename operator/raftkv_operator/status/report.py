@@ -159,7 +159,7 @@ def _operation_events(uid: str, last: ClusterStatus, new: ClusterStatus) -> list
     """Return Events for membership changes and for the progress of operations."""
     events = _member_events(uid, last, new)
     started, ended = (
-        # The Encrypted condition reports these, and rolling restarts interrupt them.
+        # Skip TLS operations: the Encrypted condition reports them, and restarts interrupt them.
         None
         if item is None or item.type in (Reason.ENCRYPT, Reason.DECRYPT, Reason.ROTATE_CA)
         else item

@@ -216,4 +216,4 @@ async def test_waiting_operator_logs_the_holder_once(
     for _ in range(3):
         await renew(one, two)
     warnings = [item.getMessage() for item in caplog.records if item.levelno == logging.WARNING]
-    assert warnings == ["waiting for the lease raftkv-operator.demo: pod-1 holds it"]
+    assert warnings == ["waiting for the lease raftkv-operator.demo, held by pod-1"]

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raftkv_operator.model.objects import JsonObject
-from raftkv_operator.model.pod_status import is_ready, lost_seconds, trouble
+from raftkv_operator.model.pod_status import down_reason, is_ready, lost_seconds
 
 NOW = datetime(2026, 11, 21, 10, 0, 0, tzinfo=UTC)
 TEN_MINUTES_AGO = "2026-11-21T09:50:00Z"
@@ -106,6 +106,6 @@ def test_machine_failure_is_inferred_from_pod_status(seen: JsonObject, seconds: 
         ),
     ],
 )
-def test_trouble_uses_kubernetes_messages(seen: JsonObject, reason: str | None) -> None:
-    assert trouble(seen) == reason
+def test_down_reason_uses_kubernetes_messages(seen: JsonObject, reason: str | None) -> None:
+    assert down_reason(seen) == reason
     assert not is_ready(seen)

@@ -64,7 +64,7 @@ FORMATIONS: list[tuple[str, ClusterStatus, tuple[PodView, ...], type, list[str]]
     ("fresh", ClusterStatus(), EMPTY, Fresh, ["record-bootstrap"]),
     ("no pods yet", ClusterStatus(), (), Waiting, []),
     ("one pod missing", ClusterStatus(), EMPTY[:2], Waiting, []),
-    ("one pod silent", ClusterStatus(), (*EMPTY[:2], pod(2, trouble="ErrImagePull")), Waiting, []),
+    ("pod down", ClusterStatus(), (*EMPTY[:2], pod(2, down_reason="ErrImagePull")), Waiting, []),
     (
         "one pod terminating",
         ClusterStatus(),
@@ -358,7 +358,7 @@ def test_one_voter_has_no_disruption_budget() -> None:
 def test_corrected_image_reaches_pods_that_never_formed_a_cluster() -> None:
     """Before bootstrap there is no data, so pods are replaced immediately."""
     desired = cluster(image="raftkv:right")
-    stuck = tuple(pod(i, trouble="ImagePullBackOff") for i in range(3))
+    stuck = tuple(pod(i, down_reason="ImagePullBackOff") for i in range(3))
     before = live_objects(cluster(image="raftkv:wrnog"))
     planned = make_plan(desired, observed(desired, stuck, objects=before))
     assert [action.point for action in planned.actions] == ["apply-statefulset"]

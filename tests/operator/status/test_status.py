@@ -419,7 +419,7 @@ def test_hibernation_events_are_not_warnings() -> None:
     assert [(event.type, event.reason) for event in events] == [("Normal", "Hibernated")]
 
 
-def test_events_of_trouble_and_recovery() -> None:
+def test_events_of_failure_and_recovery() -> None:
     healthy = formed(running_pods())
     lost = formed((pod(0), pod(1), pod(2)), healthy)
     assert [(event.type, event.reason) for event in events_between(UID, healthy, lost)] == [

@@ -6,7 +6,7 @@ Before it does anything else, a handler declares every access of its request:
 
 That includes each comparison and operation of a transaction, a key whose previous value is
 returned, and a lease that a key is attached to. The caller keeps the accesses, so that the node can
-check them again where the request takes effect, and a stream for as long as it is open.
+check them again when the request takes effect, and for as long as a stream stays open.
 
 A refusal never names a key, because the caller may not be allowed to know that it exists.
 """
@@ -52,7 +52,7 @@ class Grant:
         return self.role >= role and key.startswith(self.prefix)
 
     def covers(self, role: AccessRole, start: bytes, end: bytes | None) -> bool:
-        """Return whether it allows ``role`` on all of [start, end), even on an empty range."""
+        """Return whether the grant allows ``role`` on all of [start, end), even if it is empty."""
         if self.role < role or (self.write_only and role is AccessRole.READ):
             return False
         first, last = self.within or (self.prefix, end_of_prefix(self.prefix))
@@ -62,7 +62,7 @@ class Grant:
 
     @property
     def exact_prefix(self) -> bytes | None:
-        """The prefix whose keys it covers; None if its range is not a prefix."""
+        """The key prefix that the grant covers, or None if its range is not a prefix."""
         if self.within is None:
             return self.prefix
         first, last = self.within
@@ -112,7 +112,7 @@ class WriteLease(NamedTuple):
 
 
 class AnyRole(NamedTuple):
-    """Read status and metrics, which every authenticated caller may."""
+    """Read status and metrics. Every authenticated caller is allowed to do so."""
 
 
 class Admin(NamedTuple):
@@ -169,9 +169,9 @@ class Caller:
     identify: Identify | None = None
     who: str | None = None  # for the audit log
     user: str | None = None
-    #: Whether the request is independent of the users: the node's own, or one with a file token.
+    #: Whether the request is exempt from user checks: it is internal or has a file token.
     is_exempt: bool = False
-    #: Whether the handler has checked the request. A handler that did not fails closed.
+    #: Whether the handler has authorized the request. An unchecked request fails closed.
     is_allowed: bool = False
     accesses: tuple[Access, ...] = ()
     #: The scheme for the member URLs that this caller is given; None leaves them as advertised.
@@ -208,13 +208,13 @@ class Caller:
             self.is_allowed = True
 
     def allow_if_missing(self, *details: str) -> bool:
-        """Allow the request if it lacks credentials for one of these reasons. Return whether so."""
+        """Allow the request and return True if it lacks credentials for one of these reasons."""
         problem = None if self.identify is None else self.identify().problem
         self.is_allowed = problem is not None and problem.detail in details
         return self.is_allowed
 
     def recheck(self) -> None:
-        """Raise Refused if the accesses so far are no longer allowed."""
+        """Raise Refused if any previously allowed access is no longer allowed."""
         self._check(self.accesses)
 
     def _check(self, accesses: Iterable[Access]) -> None:
@@ -224,7 +224,7 @@ class Caller:
 
     @property
     def first_key(self) -> bytes | None:
-        """The first key written, or else read; for a range, its start. For the audit log."""
+        """The key for the audit log: the first key or range start written, or else read."""
         for kinds in ((WriteKey, WriteRange), (ReadKey, ReadRange)):
             for access in self.accesses:
                 if isinstance(access, kinds) and access[0]:
@@ -233,7 +233,7 @@ class Caller:
 
     @property
     def authorize(self) -> Authorize | None:
-        """The callback by which the node checks the accesses where the request takes effect."""
+        """The callback that the node uses to recheck the accesses when the request takes effect."""
         return None if self.is_exempt else self._authorize
 
     def _authorize(self, users: Users) -> Failure | None:

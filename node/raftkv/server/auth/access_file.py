@@ -1,4 +1,4 @@
-"""Parses `--access-file`, in which the operator gives running nodes their CAs and grants.
+"""Parse `--access-file`, through which the operator gives running nodes their CAs and grants.
 
     {"tls": {"step": 3, "clients": "Optional"},
      "authorities": "PEM of one or two CAs that are trusted for peers",
@@ -39,7 +39,7 @@ class Step(IntEnum):
 
     @property
     def accepts(self) -> TlsMode:
-        """What the peer and admin listeners accept."""
+        """The TLS mode of the peer and admin listeners."""
         return (TlsMode.DISABLED, TlsMode.OPTIONAL, TlsMode.OPTIONAL, TlsMode.REQUIRED)[self]
 
     @property
@@ -63,7 +63,7 @@ class AccessRules:
 
     step: Step = Step.TLS
     clients: TlsMode = TlsMode.OPTIONAL
-    authorities: str | None = None  # PEM; None: the CA in `--ca-dir`
+    authorities: str | None = None  # PEM, or None to use the CA in `--ca-dir`
     tokens: TokenRules | None = None
     #: Administrators on the admin port. The restorer is set only during a restore.
     operator: str | None = None

@@ -20,7 +20,7 @@ NAME: Final = "raftkv.audit"
 #: The values of `--audit`.
 AUDIT_LEVELS: Final = ("changes", "writes")
 
-#: The status of a request whose client left before the response. It may have taken effect.
+#: The status of a request whose client disconnected early. The request may have taken effect.
 CLIENT_LEFT: Final = 499
 
 LINES_WAITING_MAX: Final = 10_000

@@ -42,7 +42,7 @@ class Callers:
         token_ttl_seconds: float | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """``is_admin_port``: the listener is `--admin-addr`. ``clock`` returns Unix time."""
+        """Set ``is_admin_port`` for the `--admin-addr` listener. ``clock`` returns Unix time."""
         self._tokens = tokens
         self._is_admin_port = is_admin_port
         self._token_ttl_seconds = token_ttl_seconds
@@ -84,9 +84,9 @@ class Callers:
         arrived_at: float,
         users: Users | None = None,
     ) -> Principal:
-        """Return who sent a request and what they may do, given ``users`` or else the node's.
+        """Return the sender's name and grants. ``users`` defaults to the node's current users.
 
-        A user's token must be unexpired at ``arrived_at`` only. As in etcd, a stream outlives it.
+        Expiry is checked at ``arrived_at`` only, so a stream outlives a user's token, as in etcd.
         """
         users = users or self.users
         if not (users.are_needed or self._needs_token()):

@@ -1,4 +1,4 @@
-"""Verifies Kubernetes ServiceAccount tokens (JWTs) offline, with the API server's public keys.
+"""Verify Kubernetes ServiceAccount tokens (JWTs) offline, with the API server's public keys.
 
 The API server is never contacted, so a deleted pod's token stays valid until it expires. A
 verification takes 0.1 to 0.2 ms; `raftkv.server.auth.tokens` caches the result. Times are Unix

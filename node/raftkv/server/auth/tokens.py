@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftkv.server.auth.service_accounts import Holder, ServiceAccounts
 
 FILE_BYTES_MAX: Final = 1 << 20  # the file is parsed on the event loop, in about 25 ms
-# Verified ServiceAccount tokens that are cached. The oldest is evicted first.
+# The size of the cache of verified ServiceAccount tokens. The oldest is evicted first.
 HOLDERS_MAX: Final = 10_000
 
 _DIGEST: Final = re.compile(rb"[0-9a-fA-F]{64}")
@@ -208,5 +208,5 @@ class Tokens:
 
 
 def name_of_token(token: str) -> str:
-    """Return how the audit log names a token without revealing it."""
+    """Return a name that identifies a token in the audit log without revealing it."""
     return f"token {hashlib.sha256(token.encode()).hexdigest()[:8]}"

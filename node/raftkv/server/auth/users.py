@@ -28,12 +28,12 @@ ROOT: Final = "root"
 
 _SALT_BYTES: Final = 16
 _PROOF_BYTES: Final = 32
-# 16 MB and some tens of milliseconds per guessed password.
+# Each password guess costs 16 MB and tens of milliseconds.
 _SCRYPT_COST: Final = {"n": 1 << 14, "r": 8, "p": 1}
 
 _BCRYPT_PASSWORD_BYTES: Final = 72  # bcrypt ignores further bytes
 
-# A grant on no key, which lets every user see the cluster's status and create leases, as in etcd.
+# An empty grant that lets every user see the cluster's status and create leases, as in etcd.
 _BASE_GRANT: Final = Grant(AccessRole.WRITE, within=(b"", b""))
 
 
@@ -121,7 +121,7 @@ def _merge_ranges(permissions: Iterable[Permission]) -> list[tuple[bytes, bytes 
             first, last = merged[-1]
             merged[-1] = first, None if last is None or end is None else max(last, end)
         else:
-            # etcd spells the first key "\0". Keys are never empty, so "" means the same.
+            # etcd writes the first key as "\0". Keys are never empty, so "" means the same.
             merged.append((b"" if start == b"\0" else start, end))
     return merged
 

@@ -59,7 +59,7 @@ NO_LEADER: Final = RpcStatus(Code.UNKNOWN, "election: no leader")
 
 # A queue is read into memory as a whole.
 _QUEUE_KEYS_MAX: Final = 10_000
-# The TTL of the lease that a caller without one gets, as in etcd. Nothing renews it.
+# The TTL of the lease created for a caller that has none, as in etcd. It is never renewed.
 _SESSION_SECONDS: Final = 60
 # How often an observer checks the election for changes.
 _POLL_SECONDS: Final = 0.1
@@ -126,7 +126,7 @@ class Concurrency:
         return LeaderResponse(header=self._etcd.header(revision), kv=key_value(items[0]))
 
     def observe(self, call: Call, message: bytes) -> None:
-        """Send the current leader, and then every change of it or of its value."""
+        """Send the current leader, then an update whenever the leader or its value changes."""
         name = LeaderRequest.FromString(message).name
         prefix = _prefix(name)
         if call.state is None:
@@ -152,7 +152,7 @@ class Concurrency:
                 await call.drain()
 
     async def _leaders(self, prefix: bytes) -> AsyncIterator[tuple[Item | None, int]]:
-        """Yield the leader and the revision: now, and after each change of the election."""
+        """Yield the current leader and revision, and again after each change to the election."""
         service, end = self._etcd.service, end_of_prefix(prefix)
         revision = 0
         while True:

@@ -1,4 +1,4 @@
-"""etcd's errors. Clients compare both the code and the text, so keep the texts exact. Pure."""
+"""etcd's errors. Clients compare both the code and the text, so the texts must match exactly."""
 
 from collections.abc import Mapping
 from typing import Final, NamedTuple
@@ -116,7 +116,7 @@ AUTH_FAILED: Final = RpcStatus(
     Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
 )
 USER_EMPTY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
-#: Equal to `USER_EMPTY` for clients. The audit log distinguishes them by identity.
+#: Clients see this as `USER_EMPTY`. The audit log distinguishes the two by object identity.
 NO_CREDENTIALS: Final = RpcStatus(*USER_EMPTY)
 NO_PASSWORD: Final = RpcStatus(
     Code.UNKNOWN, "auth: authentication failed, password was given for no password user"

@@ -1,4 +1,4 @@
-"""Strict parsing of the gateway's JSON requests. Pure.
+"""Strict parsing of the gateway's JSON requests.
 
 `google.protobuf.json_format` is too lenient for input that gets stored: it skips the invalid
 characters in base64, and either rejects unknown fields or also drops misspelled enum values. Like

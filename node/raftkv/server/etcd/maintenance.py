@@ -39,7 +39,7 @@ from raftkv.server.etcd.rpc_pb2 import (
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call
 
-#: The version of etcd that we report. Clients choose features by it, such as RangeStream (3.7).
+#: The etcd version that we report. Clients use it to select features such as RangeStream (3.7).
 API_VERSION: Final = "3.7.0"
 _HASH_PAGE_KEYS: Final = 500
 _HEALTH_POLL_SECONDS: Final = 0.25
@@ -83,7 +83,7 @@ class Maintenance:
             if request.alarm == NOSPACE and await self._set_alarm(caller, request):
                 members = (request.memberID,)
         elif request.alarm in (NONE, NOSPACE):
-            if self._driver.status().leader is not None:  # without one, report what we know
+            if self._driver.status().leader is not None:  # without a leader, report local state
                 await service.barrier(TIMEOUT_SECONDS, caller)
             members = service.alarms()
         alarms = [AlarmMember(memberID=member, alarm=NOSPACE) for member in members]
@@ -106,7 +106,7 @@ class Maintenance:
         if request.action != AlarmRequest.DEACTIVATE or member not in service.alarms():
             return False
         service.full_at_bytes = None
-        if member in self._driver.alarms:  # then all members know the command
+        if member in self._driver.alarms:  # implies that all members support the command
             await etcd.write(SetAlarm(member, is_raised=False), Swept, caller)
         return True
 

@@ -106,7 +106,7 @@ class Members:
         return MemberRemoveResponse(header=self._etcd.header(0), members=self._members(caller))
 
     async def _change_member(self, change: RemoveMember | UpdateMember, caller: Caller) -> None:
-        """Apply a change that may concern the leader, which must then hand over first."""
+        """Apply a member change. If it affects the leader, leadership is transferred first."""
         try:
             await self._change(change, caller)
         except Refused as refused:
@@ -145,7 +145,7 @@ class Members:
 
 
 def _address(peer_urls: Sequence[str]) -> str:
-    """Return the HOST:PORT of the only URL."""
+    """Return the HOST:PORT of a member, which must have exactly one peer URL."""
     try:
         (url,) = map(urlsplit, peer_urls)
         if url.hostname and url.port:

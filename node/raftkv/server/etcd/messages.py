@@ -1,4 +1,4 @@
-"""Conversion of etcd's requests to commands, and of outcomes to responses. Pure.
+"""Conversion of etcd's requests to commands, and of outcomes to responses.
 
 Requests are validated in the same order as in etcd, so that they fail with the same error.
 """

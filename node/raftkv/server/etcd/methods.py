@@ -50,9 +50,9 @@ class Rpc(NamedTuple):
     handler: Callable[..., Any]  # a method of the service's class
     audit: AuditClass = AuditClass.READ
     style: Style = Style.ASYNC
-    #: The ports that serve it: the same as for the equivalent route of the HTTP API.
+    #: The ports that serve the method, which are those of the equivalent HTTP route.
     listener: Listener = CLIENT
-    messages: str = ""  # X of XRequest and XResponse, if it differs from the name
+    messages: str = ""  # the X in XRequest and XResponse, if it differs from the method name
 
     @property
     def request_type(self) -> type[Message]:
@@ -66,7 +66,7 @@ class Rpc(NamedTuple):
 
     @property
     def grpc_type(self) -> str:
-        """The kind of call, as the `grpc_type` label of metrics spells it."""
+        """The kind of call, as reported in the `grpc_type` metric label."""
         if self.handler in (Watches.watch, Leases.keep_alive):
             return "bidi_stream"
         return "server_stream" if self.style in (Style.CHUNKED, Style.STREAM) else "unary"
@@ -181,7 +181,7 @@ def all_methods(
 
 
 def _audit_alarm(etcd: EtcdService, call: Call, code: int) -> None:
-    """Alarm both lists and changes alarms, so its audit class depends on the request."""
+    """Audit an Alarm call. The audit class depends on whether it lists or changes alarms."""
     is_change = call.state is not None and call.state.action != rpc_pb2.AlarmRequest.GET
     etcd.audit(_CHANGE if is_change else _READ, call, code)
 

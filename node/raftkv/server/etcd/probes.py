@@ -48,7 +48,7 @@ async def probe(service: Service, request: Request) -> Response:
 
 
 async def _health(service: Service, excluded_alarms: list[str], *, is_local: bool) -> str:
-    """Return why the node is unhealthy, in etcd's words, or an empty string."""
+    """Return etcd's message for why the node is unhealthy, or an empty string."""
     if service.alarms() and "NOSPACE" not in excluded_alarms:
         return "ALARM NOSPACE"
     if not is_local and service.driver.status().leader is None:

@@ -34,7 +34,7 @@ Request = TypeVar("Request", bound=Message)
 #: Computes the command for a request from the current users; None if nothing has to change.
 ComputeChange = Callable[[Users, Request], ChangeUsers | None]
 
-# All users are one record, which every node keeps in memory.
+# All users are stored in one record, which every node keeps in memory.
 _BYTES_MAX: Final = 4 << 20
 _ATTEMPTS_MAX: Final = 10
 # Concurrent password hashes. Each takes a core and 16 MB.
@@ -63,7 +63,7 @@ class Accounts:
             call.caller = Caller(who=f"user {request.name}")
         proof = None
         if users.are_needed:
-            # An unknown user takes as long as a known one.
+            # Rejecting an unknown user takes as long as checking a known one.
             async with self._hashing:
                 proof = await asyncio.to_thread(check_password, user or User(), request.password)
         if proof is not None:
@@ -97,7 +97,7 @@ class Accounts:
         """Return the users, including every acknowledged change."""
         await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)
         users = self._etcd.driver.users
-        assert users is not None, "a node that reads has started"
+        assert users is not None, "the node must have started before it serves reads"
         return users
 
     async def status(self, caller: Caller, _: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
@@ -174,7 +174,7 @@ class Accounts:
         self, caller: Caller, request: rpc.AuthUserChangePasswordRequest
     ) -> Message:
         caller.must_be_allowed(Admin())
-        result = with_unknown_password()  # as in etcd, no password at all blocks the login
+        result = with_unknown_password()  # as in etcd, an empty password disables login
         if request.password or request.hashedPassword:
             result = await self._with_password(request)
 

@@ -72,7 +72,7 @@ class Watch:
         self.allows_fragments = request.fragment
         #: All matching changes up to this revision have been sent.
         self.position = 0
-        #: Whether the feed serves it. Until then it is catching up.
+        #: Whether the feed serves this watch. Until then, the watch is catching up.
         self.is_live = False
         self.sent_at = 0.0
 
@@ -107,7 +107,7 @@ class WatchStream:
         self._next_id = 0
 
     def create(self, request: WatchCreateRequest, revision: int) -> None:
-        """Start a watch. ``revision`` is "now" for a request without a start revision."""
+        """Start a watch, at ``revision`` if the request has no start revision."""
         watch = Watch(self, request)
         reason = self._rejection(watch, request)
         if reason:
@@ -190,7 +190,7 @@ class WatchStream:
 
 
 class ChangeBatch:
-    """The changes between two revisions. Watches that match the same ones share their encoding."""
+    """The changes between two revisions. Watches with the same matches share one encoding."""
 
     def __init__(self, changes: Sequence[KeyChange], revision: int, header: ResponseHeader) -> None:
         self.revision = revision
@@ -246,7 +246,7 @@ def _fragments(events: Sequence[Event]) -> Iterator[list[Event]]:
 
 
 def _needs_revision(request: WatchRequest, revision: int | None) -> bool:
-    """Return whether ``request`` starts a watch from now while the revision is unknown."""
+    """Return whether ``request`` needs the current revision, which is not known yet."""
     is_from_now = request.HasField("create_request") and not request.create_request.start_revision
     return is_from_now and revision is None
 
@@ -269,7 +269,7 @@ class Watches:
         self.revision = etcd.service.revision
         etcd.service.watches.revision_listeners.append(self._on_revision)
         etcd.service.watches.other_counters.append(self._count)
-        # Immediately, so that no change after a revocation is sent.
+        # Check immediately, so that no change is sent after a revocation.
         self._driver.on_users.append(lambda _: self._check_streams())
 
     def _count(self) -> int:
@@ -465,7 +465,7 @@ class Watches:
         return ChangeBatch(changes, revision, self.etcd.header(revision))
 
     def _check_streams(self) -> None:
-        """End the streams of revoked credentials, and send progress notifications."""
+        """End streams whose credentials were revoked, and send progress notifications."""
         now = self.clock()
         for stream in list(self._streams):
             call = stream.call

@@ -1,4 +1,4 @@
-"""A gRPC server on HTTP/2 that gets from the socket to a handler without creating a task.
+"""A gRPC server on HTTP/2 that dispatches requests to handlers without creating tasks.
 
 `server` accepts connections, `connection` handles their frames, and `stream` turns the frames of a
 stream into the messages of a `call`. `frames` and `headers` are the wire formats. The methods that

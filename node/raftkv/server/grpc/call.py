@@ -41,7 +41,7 @@ class Code(IntEnum):
 
 
 def _is_bug(_error: BaseException) -> None:
-    """Map no exception to a status, so that each counts as a bug."""
+    """Return no status, so that every exception is treated as a bug."""
 
 
 class Method(NamedTuple):
@@ -82,7 +82,7 @@ class Call(ABC):
         #: For the audit log: who made the call, and the status that its handler raised.
         self.caller: Any = None
         self.failure: tuple[int, str] | None = None
-        self.is_over = False  # the status was sent, or the call was cancelled
+        self.is_over = False  # the status was sent, or the call was canceled
         self.unsent_bytes = 0  # response bytes that are waiting for the client
         self._tasks: set[asyncio.Task[None]] = set()
         self._drained: asyncio.Event | None = None
@@ -141,7 +141,7 @@ class Call(ABC):
             self._drained = None
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run ``work`` in a task that is cancelled with the call. An exception ends the call."""
+        """Run ``work`` in a task that is canceled with the call. An exception ends the call."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._done)
@@ -170,7 +170,7 @@ class Call(ABC):
         self.end(*status)
 
     def cancelled(self) -> None:
-        """Clean up after the client has cancelled the call or disconnected."""
+        """Clean up after the client has canceled the call or disconnected."""
         was_over, self.is_over = self.is_over, True
         self.unsent_bytes = 0
         self.cancel_tasks()

@@ -1,6 +1,6 @@
 """One client's HTTP/2 connection: frame handling and flow control.
 
-Everything that is sent in one turn of the event loop leaves in one write.
+All output from one turn of the event loop is sent in a single write.
 
 A client can make the node hold only a bounded amount of streams, headers, partial messages and
 unread responses. A protocol violation resets the stream, or closes the connection if the two sides
@@ -53,16 +53,16 @@ _WINDOW: Final = 4 << 20  # the connection's receive window
 _CONTINUATIONS_MAX: Final = 16
 # Closed streams to remember, because frames for them may still be in flight.
 _REMEMBERED_MAX: Final = 100
-# Per write: the transport signals backpressure only after it has accepted the data.
+# The limit per write, because the transport signals backpressure only after accepting the data.
 _WRITTEN_BYTES_MAX: Final = 1 << 20
-# The delay of PING acknowledgements. Keepalive timeouts of clients are seconds long.
+# The delay before a PING is acknowledged, far below the keepalive timeouts of clients.
 _PONG_SECONDS: Final = 0.1
 
 _SETTING: Final = struct.Struct(">HL")
 
 
 class GrpcConnection(asyncio.Protocol):
-    """A client's connection, from the byte after `PREFACE`."""
+    """A client's connection, which handles all bytes after `PREFACE`."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class GrpcConnection(asyncio.Protocol):
         *,
         traffic: Traffic | None = None,
     ) -> None:
-        """``connections``: the server's set, which holds this connection while it is open."""
+        """Register in ``connections``, the server's set, for as long as the connection is open."""
         self.observe = observe
         self._traffic = traffic or Traffic()
         self._settings = settings
@@ -87,7 +87,7 @@ class GrpcConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
         self._header_cache = HeaderCache(methods)
-        self._input = b""  # since the last turn
+        self._input = b""  # received since the last turn
         self._buffer = b""  # an incomplete frame
         self._calls: dict[int, GrpcCall] = {}
         self._last_stream = 0
@@ -108,7 +108,7 @@ class GrpcConnection(asyncio.Protocol):
         self._is_blocked = False  # the transport's buffer is full
         self._is_closing = False  # no new calls
         self._opened_at = self._idle_since = perf_counter()
-        # Whether request data has arrived since the last `expire`, and when that was last so.
+        # Whether request data has arrived since the last `expire`, and when it last arrived.
         self._has_progress = False
         self._progress_at = self._opened_at
         self._handlers: dict[int, Callable[[int, int, bytes], None]] = {
@@ -201,7 +201,7 @@ class GrpcConnection(asyncio.Protocol):
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's do not subclass it
+        self._transport = cast("asyncio.Transport", transport)  # uvloop does not subclass it
         self._connections.add(self)
         keep_alive(transport)
         limit_unread(transport, self._settings.unread_seconds_max)
@@ -548,7 +548,7 @@ class GrpcConnection(asyncio.Protocol):
     def expire(self, now: float) -> None:
         """Enforce the timeouts. Called about once a second."""
         settings = self._settings
-        # Only stalls count, so that a slow link works. While we do not read, the stall is ours.
+        # Only stalls time out, so slow links work. Time during which we do not read is not a stall.
         if self._has_progress or self._is_blocked:
             self._has_progress, self._progress_at = False, now
         is_partial = self._buffer or self._open_block is not None or not self._has_settings

@@ -1,4 +1,4 @@
-"""HTTP/2 frame types, flags and encoding. Pure."""
+"""HTTP/2 frame types, flags and encoding."""
 
 import struct
 from enum import IntEnum

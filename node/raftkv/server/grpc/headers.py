@@ -1,4 +1,4 @@
-"""Parsing and encoding of HTTP/2 header blocks. Pure.
+"""Parsing and encoding of HTTP/2 header blocks.
 
 The server disables HPACK's dynamic table (SETTINGS_HEADER_TABLE_SIZE 0). Equal headers are then
 equal bytes, apart from the timeout, so `HeaderCache` parses them only once. Some clients keep a
@@ -21,7 +21,7 @@ _REQUIRED: Final = (":method", ":scheme", ":path")
 _CONNECTION_HEADERS: Final = frozenset(
     {"connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade"}
 )
-# Differs between calls. The server can ignore it: the client resets the stream at its deadline.
+# This header varies per call. It is ignored, because the client resets the stream at its deadline.
 _TIMEOUT: Final = b"grpc-timeout"
 
 Method = TypeVar("Method")
@@ -72,7 +72,7 @@ class HeaderCache(Generic[Method]):
         return parsed
 
     def decode(self, block: bytes) -> list[tuple[str, str]]:
-        """Decode a block. Every block must be decoded, to keep the HPACK state in step."""
+        """Decode a block. Every block must be decoded, to keep the HPACK state in sync."""
         try:
             decoded = self._decoder.decode(block, raw=True)
         except hpack.OversizedHeaderListError as error:

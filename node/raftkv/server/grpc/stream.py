@@ -58,7 +58,7 @@ class IncomingMessages:
     RESERVED_BYTES_MAX = 32 << 20
 
     def __init__(self) -> None:
-        self.calls: set[GrpcCall] = set()  # those with an incomplete message
+        self.calls: set[GrpcCall] = set()  # calls with an incomplete message
         self.blocked: dict[GrpcCall, int] = {}  # the sizes they need, in order of arrival
         self._reserved: dict[GrpcCall, int] = {}
 
@@ -84,7 +84,7 @@ class IncomingMessages:
 
 
 class Connection(Protocol):
-    """The buffer of `GrpcConnection` that its streams use."""
+    """The part of `GrpcConnection` that its streams use."""
 
     initial_send_window: int
     message_bytes_max: int
@@ -123,10 +123,10 @@ class GrpcCall(Call):
         self.buffer = bytearray()  # received bytes that are not yet a whole message
         self.receive_window = INITIAL_WINDOW
         self.unsent: deque[tuple[FrameType, int, memoryview]] = deque()
-        self._is_buffering = False  # it is registered in `IncomingMessages`
+        self._is_buffering = False  # whether the call is registered in `IncomingMessages`
         self._received = 0
         self._message_started_at = 0.0
-        self._headers_sent = False  # headers were sent
+        self._headers_sent = False
 
     @property
     def seconds(self) -> float:
