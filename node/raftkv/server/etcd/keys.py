@@ -113,7 +113,7 @@ class Keys:
         self._etcd.driver.begin(read, partial(self._on_read, call, query))
 
     def _on_read(self, call: Call, query: EtcdRange, result: Result) -> None:
-        """Respond to a single-key read. The driver calls it during a turn, so it must not raise."""
+        """Respond to a single-key read. This runs inside the driver, so it must not raise."""
         try:
             if not isinstance(result, ReadResult):
                 assert isinstance(result, Stale | Failure), "unexpected result of a read"
@@ -179,7 +179,7 @@ class Keys:
         async for chunk in self._chunks(query, how, caller):
             try:
                 caller.recheck()
-            except Refused as refused:  # must not reach the retry, which would start over
+            except Refused as refused:  # handled here, because a retry would restart the stream
                 call.failed(refused)
                 return
             call.send(field(1, chunk))

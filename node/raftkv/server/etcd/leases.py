@@ -53,7 +53,7 @@ _TTL_SECONDS_MIN: Final = 2
 _LIST_PAGE_SIZE: Final = 1000
 # Keepalives are submitted concurrently, so that the node commits them in a few log entries.
 _BATCH_MAX: Final = 512
-# With this many keepalives queued, flow control stops the stream's client.
+# Once this many keepalives are queued, flow control pauses the stream's client.
 _QUEUED_MAX: Final = 4096
 _ATTEMPTS: Final = 3
 _RETRY_SECONDS: Final = 0.1
@@ -181,7 +181,7 @@ class _KeepAlives:
             self._call.send(result)
 
     async def _renew_without_tasks(self, wire_leases: set[int]) -> dict[int, bytes]:
-        """Fast path for a caller without credentials. Return the responses of the successes."""
+        """Renew leases on the fast path for anonymous callers. Return the successful responses."""
         service, driver = self._etcd.service, self._etcd.driver
         results: dict[int, Result] = {}
         finished = asyncio.Event()

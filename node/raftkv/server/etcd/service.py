@@ -1,7 +1,7 @@
-"""What the handlers of etcd's API share: the caller, response headers, preconditions and writes.
+"""Code shared by the etcd API handlers: callers, response headers, preconditions and writes.
 
 A call that needs a single request to the node is served by callbacks. Any other call runs in a
-task, which is cancelled when the client cancels the call.
+task, which is canceled when the client cancels the call.
 """
 
 import asyncio
@@ -92,7 +92,7 @@ class EtcdService:
         return encoded
 
     def caller(self, call: Call) -> Caller:
-        """Return who makes the call. Bad credentials are refused by the caller's first check."""
+        """Return the caller. Invalid credentials are rejected by its first access check."""
         caller = call.caller = Caller(scheme=call.scheme)
         self.callers.attach(caller, call.headers.authorization, call.certified)
         return caller
@@ -164,7 +164,7 @@ class EtcdService:
     def async_method(
         self, kind: type[Request], handler: AsyncHandler[Request], *, is_gated: bool
     ) -> Handler:
-        """Wrap a handler that runs in a task. ``is_gated``: first wait until the API is enabled."""
+        """Wrap a handler that runs in a task. If ``is_gated``, wait for the API to be enabled."""
 
         async def attempt(call: Call, request: Request) -> None:
             caller = await self.admit(call, is_gated=is_gated)
@@ -187,7 +187,7 @@ class EtcdService:
         return True
 
     async def admit(self, call: Call, *, is_gated: bool) -> Caller:
-        """Authenticate first, so that a stranger cannot make the cluster enable this API."""
+        """Authenticate first, so that an unauthenticated client cannot enable this API."""
         caller = self.caller(call)
         if is_gated and not self.driver.etcd_enabled:
             if self.driver.knows_users():
@@ -199,7 +199,7 @@ class EtcdService:
     # ---- preconditions ----------------------------------------------------------------------
 
     def require_leader(self, call: Call) -> None:
-        """End ``call`` if there is no leader now, or, if it is a stream, for too long later on."""
+        """End ``call`` if there is no leader. A stream also ends after a long leaderless period."""
         status = self.driver.status()
         # A node that has just started gets time to find the leader: etcd would not listen yet.
         if status.leader is None and status.seconds_since_leader is not None:
@@ -230,7 +230,7 @@ class EtcdService:
         the API's commands, so the leader polls all members (`raftkv.node.reports`) before it
         proposes `EnableEtcd`. A starting node also waits here until it has opened its store.
 
-        ``waits_for_leader``: never fail with "no leader", after which etcd's Go client closes its
+        ``waits_for_leader`` suppresses the "no leader" error, on which etcd's Go client closes its
         watches permanently.
         """
         driver = self.driver
@@ -264,13 +264,13 @@ class EtcdService:
     # ---- commands ---------------------------------------------------------------------------
 
     def start_write(self, call: Call, command: Command, respond: Respond, caller: Caller) -> None:
-        """Propose ``command``, and respond with what ``respond`` encodes from its outcome."""
+        """Propose ``command``, then send the response that ``respond`` builds from its outcome."""
         request = self.service.write_request(encode_command(command), TIMEOUT_SECONDS, caller)
         call.on_cancel = partial(self.driver.forget, request.id)
         self.driver.begin(request, partial(self._on_write, call, respond))
 
     def _on_write(self, call: Call, respond: Respond, result: Result) -> None:
-        """Respond to a write. The driver calls it during a turn, so it must not raise."""
+        """Respond to a write. This runs inside the driver, so it must not raise."""
         try:
             # A cast, because isinstance() against this large union would dominate the fast path.
             done = self.service.done(cast("Outcome | Failure", result))
