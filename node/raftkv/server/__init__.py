@@ -1,1 +1,1 @@
-"""The process around a node: sockets, timers, disk lanes, HTTP, metrics."""
+"""The server process that runs a node: sockets, timers, disk I/O, the APIs and metrics."""

@@ -24,7 +24,7 @@ class Address:
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether the address means all interfaces, so that it can be bound but not advertised."""
+        """Whether this is the all-interfaces address, which can be bound but not advertised."""
         return self.host in {"0.0.0.0", "::"}  # noqa: S104
 
 

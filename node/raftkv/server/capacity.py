@@ -22,7 +22,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 CONNECTIONS_MAX: Final = 16384  # per listener, regardless of system limits
 # Reserved for the node's files, its peer connections, and the admin and metrics listeners.
-KEPT_FILES: Final = 256
+RESERVED_FILES: Final = 256
 # The admin and metrics listeners each get 1/32 of the descriptors.
 _OTHER_PART: Final = 32
 _OTHER_MIN: Final = 8
@@ -31,7 +31,7 @@ _OTHER_MIN: Final = 8
 _MEMORY_PART: Final = 2
 _PLAIN_BYTES: Final = 16 << 10
 _ENCRYPTED_BYTES: Final = 64 << 10
-# The log gets 1/16 of what a busy process leaves, because it grows fourfold for a slow follower.
+# The log gets 1/16 of the remaining memory, because it can grow fourfold for a slow follower.
 _PROCESS_BYTES: Final = 64 << 20
 _LOG_PART: Final = 16
 _LOG_BYTES_MIN: Final = 4 << 20  # the most that can be in flight to a follower
@@ -40,9 +40,9 @@ _LOG_INTERVAL_SECONDS: Final = 30.0
 
 
 def raise_open_files() -> int:
-    """Raise the open file limit to its hard limit, and return the limit in force.
+    """Raise the open file limit to its hard limit, and return the resulting limit.
 
-    The usual soft limit of 1024 protects programs that call select(), which this one does not.
+    The usual soft limit of 1024 exists for programs that call select(), which RaftKV does not use.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
@@ -76,7 +76,7 @@ def memory_bytes(root: Path = Path("/")) -> int:
 
 def client_connections_max(open_files: int, memory: int, *, is_encrypted: bool) -> int:
     """Return the connection limit of the client listener."""
-    by_files = max(open_files - KEPT_FILES, open_files // 2)
+    by_files = max(open_files - RESERVED_FILES, open_files // 2)
     connection_bytes = _ENCRYPTED_BYTES if is_encrypted else _PLAIN_BYTES
     return min(CONNECTIONS_MAX, by_files, memory // _MEMORY_PART // connection_bytes)
 
@@ -87,12 +87,12 @@ def other_connections_max(open_files: int) -> int:
 
 
 def log_bytes_max(memory: int) -> int:
-    """Return how much applied log to keep in memory for lagging followers."""
+    """Return how many bytes of applied log entries to keep in memory for lagging followers."""
     return min(LOG_BYTES_MAX, max(_LOG_BYTES_MIN, (memory - _PROCESS_BYTES) // _LOG_PART))
 
 
 class DescriptorWait:
-    """The callback with which `OsDisk` waits in its thread for a free file descriptor."""
+    """A callback that blocks an `OsDisk` thread while no file descriptor is available."""
 
     def __init__(self) -> None:
         self._logged_at = float("-inf")

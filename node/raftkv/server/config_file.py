@@ -50,7 +50,7 @@ def kind_of_flags() -> dict[str, type[Value]]:
 def parse_config(text: str) -> dict[str, Entry]:
     """Return the entries, keyed by the field names of `Flags`. Raises ConfigError."""
     try:
-        table = tomllib.loads(text + "\n")  # so that an error on the last line has a number
+        table = tomllib.loads(text + "\n")  # gives errors at the end a line number
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"invalid TOML: {error}") from None
     kinds = kind_of_flags()

@@ -18,8 +18,8 @@ from raftkv.storage.disk import DiskError, DiskResult, Fdatasync, Lane, Pwrite
 from raftkv.storage.os_disk import KernelSync, OsDisk
 
 JOIN_SECONDS_MAX: Final = 2.0
-# A write on the loop only copies to the page cache, about 0.1 ms at this size. Larger ones use the
-# thread.
+# Writes up to this size run on the event loop, because they only copy to the page cache (about 0.1
+# ms). Larger writes run in the thread.
 LOOP_WRITE_BYTES_MAX: Final = 256 << 10
 
 
@@ -33,7 +33,7 @@ class DiskThread:
         synced: Callable[[float], None],
         name: str = "disk",
     ) -> None:
-        """``done`` gets each completion, ``synced`` the duration of each sync, both on the loop."""
+        """Report completions to ``done`` and sync durations to ``synced``, on the event loop."""
         self._disk = disk
         self._done = done
         self._synced = synced
@@ -100,15 +100,15 @@ class WalLane:
         done: Callable[[DiskDone], None],
         synced: Callable[[float], None],
     ) -> None:
-        """Take the callbacks of `DiskThread`, which does all the work until `use_kernel`."""
+        """See `DiskThread` for the arguments. All I/O runs in that thread until `use_kernel`."""
         self._disk = disk
         self._done = done
         self._synced = synced
         self._loop = asyncio.get_running_loop()
         self._thread = DiskThread(disk, done, synced, "disk")
         self._kernel: KernelSync | None = None
-        # The submission that the kernel is syncing, its start (loop time), and those queued behind
-        # it.
+        # The submission being synced by the kernel, when it started (loop time), and the
+        # submissions queued behind it.
         self._in_kernel: SubmitDisk | None = None
         self._in_kernel_since = 0.0
         self._waiting: deque[SubmitDisk] = deque()
@@ -179,7 +179,7 @@ class DiskLanes:
         done: Callable[[DiskDone], None],
         synced: Callable[[float], None],
     ) -> None:
-        """Take the callbacks of `DiskThread`. Only the log's syncs are reported to ``synced``."""
+        """See `DiskThread` for the arguments. Only syncs of the log are reported to ``synced``."""
         self._disk = disk
         self._wal = WalLane(disk, done, synced)
         self._lanes: dict[Lane, WalLane | DiskThread] = {
@@ -188,7 +188,7 @@ class DiskLanes:
         }
 
     def start(self) -> bool:
-        """Enable kernel syncs if available, and return whether they are. Needs a usable disk."""
+        """Enable kernel syncs if possible, and return True if so. The disk must be usable."""
         kernel = self._disk.kernel_sync()
         if kernel is not None:
             self._wal.use_kernel(kernel)

@@ -32,16 +32,16 @@ POLL_SECONDS: Final = 0.05
 
 @dataclass(frozen=True, slots=True)
 class DrainProgress:
-    """The inputs to the decision whether to enter the next phase."""
+    """The state of a drain, which determines whether it can enter the next phase."""
 
-    signal_seconds: float  # since the first signal
-    # Since the drain started, which an administrator may have requested before the signal.
+    signal_seconds: float  # time since the first signal
+    # Time since the drain started. An administrator may have started it before the signal.
     drained_seconds: float
-    finishing_seconds: float | None  # since the listeners closed; None while they are open
-    hurried_seconds: float | None  # since the second signal, if any
+    finishing_seconds: float | None  # time since the listeners closed; None while they are open
+    hurried_seconds: float | None  # time since the second signal, if any
     in_flight: int  # unfinished requests and unsent responses
     is_leader: bool
-    has_peers: bool  # other voters, which could take over
+    has_peers: bool  # whether other voters exist that could take over
 
 
 def may_stop_listening(progress: DrainProgress, drain_seconds: float) -> bool:
@@ -77,7 +77,7 @@ class Hurry:
 
 
 class Listeners(Protocol):
-    """The part of the listeners that a drain uses."""
+    """The interface through which a drain controls the listeners."""
 
     def in_flight(self) -> int:
         """Return the number of unfinished requests and unsent responses."""
@@ -101,7 +101,7 @@ async def drain(node: Driver, listeners: Listeners, drain_seconds: float, hurry:
         drain_seconds = 0.0
     _LOG.info("draining for %g s", drain_seconds)
     while not node.stopped.done():
-        if node.draining_since is None:  # also if the drain was cancelled meanwhile
+        if node.draining_since is None:  # also if the drain was canceled meanwhile
             await node.drain(draining=True)
         now = clock()
         progress = DrainProgress(

@@ -1,4 +1,4 @@
-"""The asyncio shell of a node: turns I/O into events, and carries out the node's effects.
+"""Runs a node on asyncio: converts I/O into events, and executes the node's effects.
 
 The driver decides *when* the node runs, and nothing else. Once per event loop iteration (a turn),
 even while the disk is busy, it passes the node all inputs that arrived since the last turn. This is
@@ -81,8 +81,7 @@ _STOPPED: Final = Failure(FailureCode.STOPPED, "the node is stopping")
 STUCK_SECONDS: Final = 30.0
 # The limit for a snapshot operation, whose duration grows with the state.
 BULK_STUCK_SECONDS: Final = 900.0
-# How long shutdown waits for the disk. Together with the drain, it stays within the pod's grace
-# period.
+# How long shutdown waits for the disk. This and the drain must fit in the pod's grace period.
 DISK_SECONDS_MAX: Final = 5.0
 
 
@@ -135,11 +134,11 @@ class Driver:
         self.draining_since: float | None = None
         #: Resolves to the reason when the node cannot continue.
         self.stopped: asyncio.Future[str] = self._loop.create_future()
-        #: Called with each new revision of the store. Set by `Watches`.
+        #: Called with each new store revision. Set by `Watches`.
         self.on_revision: Callable[[int], None] = lambda _: None
         #: The users, roles and permissions of etcd's API; None during startup.
         self.users: Users | None = None
-        #: Called whenever they change.
+        #: Callbacks to run whenever `users` changes.
         self.on_users: list[Callable[[Users], None]] = []
         #: Returns whether there are any watchers. Set by `Watches`.
         self.is_watched: Callable[[], bool] = lambda: False
@@ -156,7 +155,7 @@ class Driver:
             Diverged: self._on_diverged,
             Stop: self._on_stop,
             Continue: self._on_continue,
-            SetCommitTimer: self._on_tell_commit_soon,
+            SetCommitTimer: self._on_set_commit_timer,
         }
 
     # ---- lifecycle --------------------------------------------------------------------------
@@ -218,15 +217,15 @@ class Driver:
         return self._loop.time() + seconds
 
     async def ask(self, request: Request[ResultT]) -> ResultT | Failure:
-        """Submit ``request`` and await its result. Cancelling this cancels the request."""
+        """Submit ``request`` and await its result. Canceling this cancels the request."""
         future: asyncio.Future[Any] = self._loop.create_future()
         self.begin(request, partial(_resolve, future))
         try:
-            answer: ResultT | Failure = await future
+            result: ResultT | Failure = await future
         except asyncio.CancelledError:
             self.forget(request.id)
             raise
-        return answer
+        return result
 
     def begin(self, request: Request[Any], done: Done) -> None:
         """Submit ``request``; ``done`` is called with the result, never synchronously."""
@@ -241,7 +240,7 @@ class Driver:
                 self.turns.request()
 
     def forget(self, request_id: RequestId) -> None:
-        """Cancel a request whose caller is gone. Its callback will not be called."""
+        """Cancel a request that its caller abandoned. Its callback will not be called."""
         if self._pending.pop(request_id, None) is not None:
             self.post(CancelRequest(request_id))
 
@@ -257,7 +256,7 @@ class Driver:
         """Fail every request that will no longer get a result."""
         for request_id in list(self._pending):
             pending = self._pending.pop(request_id, None)
-            if pending is not None:  # an earlier callback may have cancelled it
+            if pending is not None:  # an earlier callback may have canceled it
                 request, done = pending
                 done(_INTERRUPTED if type(request) in _MUTATIONS else _STOPPED)
 
@@ -315,7 +314,7 @@ class Driver:
         return () if self._node.core is None else self._node.core.store.alarms
 
     def all_know_commands(self) -> bool:
-        """Return whether all members have recently reported that they know the newest commands."""
+        """Return whether every member recently reported support for the newest commands."""
         core = self._node.core
         return core is not None and self._node.reports.all_know_commands(
             core.raft, self._loop.time()
@@ -349,7 +348,7 @@ class Driver:
             for effect in self._node.handle(events, self._loop.time()):
                 self._perform[type(effect)](effect)
         except Exception as error:  # noqa: BLE001 - the only place that stops the process
-            # The turn is half done, so continuing could violate a safety guarantee.
+            # The turn was only partly processed, so continuing could violate a safety guarantee.
             _LOG.critical("internal error in the node", exc_info=True)
             self._stop(f"internal error: {type(error).__name__}: {error}")
         self.turns.after(self._measure)
@@ -388,9 +387,9 @@ class Driver:
     def _on_continue(self, _: Continue) -> None:
         self.turns.request()
 
-    def _on_tell_commit_soon(self, soon: SetCommitTimer) -> None:
-        # Under load every write requests this, so move the deadline and keep the running timer.
-        self._commit_due_at = self._loop.time() + soon.seconds
+    def _on_set_commit_timer(self, timer: SetCommitTimer) -> None:
+        # Under load, every write sets this timer, so move the deadline instead of rescheduling.
+        self._commit_due_at = self._loop.time() + timer.seconds
         if self._commit_timer is None:
             self._commit_timer = self._loop.call_at(self._commit_due_at, self._on_commit_timer)
 
@@ -415,20 +414,20 @@ class Driver:
     def _on_tick_timer(self) -> None:
         now = self._loop.time()
         self._metrics.event_loop_lag_seconds.observe(max(0.0, now - self._tick_due_at))
-        # A late tick counts once: time during which this process did not run says nothing about the
-        # leader. A tick that is less than one interval late keeps the schedule.
+        # Missed ticks are not replayed, because a pause of this process is no evidence that the
+        # leader failed. A tick that is less than one interval late does not shift the schedule.
         next_due_at = self._tick_due_at + self._tick_seconds
         self._tick_due_at = next_due_at if next_due_at > now else now + self._tick_seconds
         self._tick_timer = self._loop.call_at(self._tick_due_at, self._on_tick_timer)
         # After a stall, the heartbeats waiting in the sockets must be handled before a tick that
         # could start an election. libuv may run timers before polling sockets, and asyncio runs
-        # queued callbacks before those of sockets. In both, the second hop comes after a full poll.
+        # queued callbacks first. With either loop, a nested call_soon runs after a full poll.
         tick = Tick(is_watched=self.is_watched())
         self._loop.call_soon(self._loop.call_soon, self.post, tick)
 
 
 class Turns:
-    """Orders each turn: parse client input, run the node, write the responses.
+    """Runs the steps of each turn in order: parse client input, run the node, write responses.
 
     There is at most one turn per event loop iteration, and each step handles all clients in a
     batch. Interleaving the steps with system calls evicts the CPU caches, and makes a read up to 20
@@ -481,6 +480,6 @@ class Turns:
             write()
 
 
-def _resolve(future: asyncio.Future[Any], answer: Result) -> None:
+def _resolve(future: asyncio.Future[Any], result: Result) -> None:
     if not future.done():
-        future.set_result(answer)
+        future.set_result(result)

@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, M
 from raftkv.node.status import MemberStatus
 from raftkv.raft.messages import NodeId
 
-#: The name of our metric family -> etcd's name. Counters are listed without `_total`.
+#: Maps our metric family names to etcd's. Counters are listed without `_total`.
 ALIASES: Final = {
     "raftkv_has_leader": "etcd_server_has_leader",
     "raftkv_is_leader": "etcd_server_is_leader",
@@ -35,7 +35,7 @@ ALIASES: Final = {
     "raftkv_wal_fsync_seconds": "etcd_disk_wal_fsync_duration_seconds",
     "raftkv_apply_seconds": "etcd_disk_backend_commit_duration_seconds",
 }
-# By status code, spelled as in Go.
+# The names of the gRPC status codes, indexed by code and spelled as in Go.
 _CODES: Final = (
     "OK", "Canceled", "Unknown", "InvalidArgument", "DeadlineExceeded", "NotFound",
     "AlreadyExists", "PermissionDenied", "ResourceExhausted", "FailedPrecondition", "Aborted",
@@ -55,7 +55,7 @@ class Traffic:
 
 
 class EtcdMetrics:
-    """The sources of these metrics. The gRPC servers and the peer transport fill its attributes."""
+    """Collects etcd's metrics from data that the gRPC servers and the peer transport provide."""
 
     def __init__(self) -> None:
         #: Finished gRPC calls, by path and status code.
@@ -87,7 +87,7 @@ class EtcdMetrics:
                 self._rtt.labels(f"{member.id:x}").observe(member.rtt_seconds)
 
     def collect(self, own: Iterable[Metric]) -> Iterator[Metric]:
-        """Yield etcd's metrics, given the node's ``own``."""
+        """Yield etcd's metrics, some of which are derived from the node's metrics in ``own``."""
         for family in own:
             if family.name in ALIASES:
                 yield _renamed(family, ALIASES[family.name])
@@ -112,7 +112,7 @@ class EtcdMetrics:
         return family
 
     def _calls(self) -> Iterator[Metric]:
-        # Started calls are the finished ones plus the open ones, so starting one costs nothing.
+        # Started calls are computed as finished plus open, so starting a call needs no counter.
         started = Counter(path for open_calls in self._open_calls for path in open_calls())
         family = CounterMetricFamily(
             "grpc_server_handled", "Finished gRPC calls", labels=(*_RPC_LABELS, "grpc_code")
@@ -130,9 +130,9 @@ class EtcdMetrics:
 
     def _traffic(self) -> Iterator[Metric]:
         clients, peers = self.client_traffic, self.peer_traffic()
-        for field, text in (("sent_bytes", "Bytes sent to"), ("received_bytes", "Bytes from")):
+        for field, text in (("sent_bytes", "sent to"), ("received_bytes", "received from")):
             name = f"etcd_network_client_grpc_{field}"
-            yield CounterMetricFamily(name, f"{text} gRPC clients", getattr(clients, field))
+            yield CounterMetricFamily(name, f"Bytes {text} gRPC clients", getattr(clients, field))
         for name, field, label, text in (
             ("sent_bytes", "sent_bytes", "To", "Bytes sent to a peer"),
             ("received_bytes", "received_bytes", "From", "Bytes received from a peer"),

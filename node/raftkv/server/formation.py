@@ -2,11 +2,11 @@
 
 Only the node that sorts first may bootstrap, and only when *every* other listed node has just
 replied that it has no cluster and the same list. A node that lost its disk and restarts with its
-old command line therefore never creates a second cluster: its peers know the first. The other nodes
+old command line therefore never creates a second cluster: its peers report the first. The other nodes
 wait to be contacted.
 
 `decide` is pure, and `form_cluster` probes the peers until the node has a cluster. A conflict does
-not stop the process. The node stays uninitialised, logs the reason once, and proceeds when the
+not stop the process. The node stays uninitialized, logs the reason once, and proceeds when the
 conflict is resolved or it is added to a cluster.
 """
 
@@ -33,7 +33,7 @@ LOG_INTERVAL_SECONDS: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Wait for the peers that ``reason`` names."""
+    """The node must wait for other peers, which ``reason`` names."""
 
     reason: str
 
@@ -152,7 +152,7 @@ async def form_cluster(
     tls: PeerTls | None = None,
     interval_seconds: float = PROBE_INTERVAL_SECONDS,
 ) -> None:
-    """Return once the node belongs to a cluster, bootstrapped by it or by the first peer."""
+    """Return once the node is in a cluster, which it bootstraps if it is first in the list."""
     cluster_id = f"{rng.getrandbits(128):032x}"
     clock = asyncio.get_running_loop().time
     logged, logged_at = "", 0.0

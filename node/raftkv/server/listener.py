@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class ApiServer(HttpServer):
-    """Serves all protocols of one port, under one connection limit."""
+    """Serves all protocols on one port, with a shared connection limit."""
 
     def __init__(self, api: Api, *, is_fast: bool) -> None:
         super().__init__(api)

@@ -31,7 +31,7 @@ BACKLOG: Final = 1024
 ACCEPT_BATCH: Final = 64
 PAUSE_SECONDS: Final = 0.05
 LOG_INTERVAL_SECONDS: Final = 30.0
-# With this many handshakes pending, the oldest is cancelled if it has had the minimum time.
+# With this many handshakes pending, the oldest is canceled once it has run for the minimum time.
 HANDSHAKES_MAX: Final = 64
 HANDSHAKE_SECONDS_MIN: Final = 1.0
 _HANDSHAKE: Final = b"\x16"  # the first byte of TLS
@@ -134,7 +134,7 @@ class ListeningSockets:
             await self._loop.connect_accepted_socket(lambda: protocol, connection, **options)
 
     async def _is_plain(self, connection: socket.socket, tls: LiveContext) -> bool:
-        """Return whether the client uses plain text. Close it and raise OSError if it is silent."""
+        """Return whether the client uses plain text. On timeout, disconnect and raise OSError."""
         if tls.mode is TlsMode.DISABLED:
             return True
         if tls.mode is TlsMode.REQUIRED and tls.refuse_plain is None:

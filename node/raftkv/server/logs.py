@@ -32,7 +32,7 @@ class LogContext:
 
 
 def _escape(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    """Escape the message: names from clients and peers must not forge lines or steer a terminal."""
+    """Escape control characters, so that untrusted text cannot forge lines or affect a terminal."""
     message = str(event["event"])
     event["event"] = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)
     return event

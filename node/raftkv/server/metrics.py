@@ -37,7 +37,7 @@ from raftkv.raft import Positions
 from raftkv.raft.messages import NodeId
 from raftkv.server.etcd_metrics import EtcdMetrics
 
-# From a cached write up to a disk so slow that the leader steps down.
+# The buckets range from a cached write to a disk so slow that the leader steps down.
 _DISK_SECONDS: Final = (
     0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 3.0, 20.0,
 )  # fmt: skip
@@ -47,7 +47,7 @@ _REQUEST_SECONDS: Final = (
 _LOOP_SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.3, 1.0, 10.0)
 
 _METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "gRPC"})
-# The most entries timed concurrently. Reached only when the disk or the quorum is stalled.
+# The maximum number of entries being timed. Reached only when the disk or the quorum is stalled.
 _TIMED_MAX: Final = 1024
 
 _ROLES: Final = ("leader", "follower", "learner", "pre_candidate", "candidate")
@@ -57,7 +57,7 @@ class Metrics:
     """All metrics of one node. Not thread-safe."""
 
     def __init__(self, version: str = "") -> None:
-        # These would double the number of series, and are not used.
+        # The `_created` series are unused, and would double the number of series.
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = registry = CollectorRegistry()
         self.etcd = EtcdMetrics()
@@ -74,7 +74,7 @@ class Metrics:
             return collector
 
         ProcessCollector(registry=registry)
-        gauge("raftkv_build_info", "Always 1, labelled with the version", "version").labels(
+        gauge("raftkv_build_info", "Always 1, labeled with the version", "version").labels(
             version
         ).set(1)
 
@@ -121,7 +121,7 @@ class Metrics:
         )
         self.connections_refused = counter(
             "raftkv_http_connections_refused_total",
-            "Connections over the limit while none was idle",
+            "Connections that exceeded the limit when no idle one could be closed",
         )
         self.audit_lines_lost = counter(
             "raftkv_audit_lines_lost_total", "Audit lines dropped because the output was blocked"
@@ -173,16 +173,16 @@ class Metrics:
         self._gauges = [
             (gauge(f"raftkv_{name}", text), value) for name, (text, value) in _GAUGES.items()
         ]
-        self._roles = _children(gauge("raftkv_role", "1 for the role of this node", "role"), _ROLES)
+        self._roles = _children(gauge("raftkv_role", "1 for the current role", "role"), _ROLES)
         self._states = _children(
-            gauge("raftkv_state", "1 for the state of this node", "state"),
+            gauge("raftkv_state", "1 for the current state", "state"),
             tuple(str(state) for state in State),
         )
         self._peer_rtt_seconds = gauge(
             "raftkv_peer_rtt_seconds", "Round-trip time to a peer (leader only)", "peer"
         )
         self._peer_lag_entries = gauge(
-            "raftkv_peer_lag_entries", "Entries a peer is behind (leader only)", "peer"
+            "raftkv_peer_lag_entries", "Lag of a peer in log entries (leader only)", "peer"
         )
         self._peer_last_contact_seconds = gauge(
             "raftkv_peer_last_contact_seconds",
@@ -191,7 +191,7 @@ class Metrics:
         )
 
     def show_frames_dropped(self, sources: Mapping[str, Callable[[], int]]) -> None:
-        """Export the dropped frame counts of ``sources``, labelled by reason. Call once."""
+        """Export the dropped frame counts of ``sources``, labeled by reason. Call once."""
         self.registry.register(_FramesDropped(sources))
 
     def show_watchers(self, count: Callable[[], int]) -> None:
@@ -205,7 +205,7 @@ class Metrics:
         self._tls_handshakes_failed.inc()
 
     def observe_reload(self, files: str, *, loaded: bool, is_failing: bool) -> None:
-        """Record the result of polling the watched group ``files``."""
+        """Record the result of polling the group of watched files named ``files``."""
         self._reloads.labels(files).inc(int(loaded))
         self._reload_failing.labels(files).set(is_failing)
 
@@ -256,7 +256,7 @@ class Metrics:
 
 
 class _FramesDropped:
-    """Collects plain integer counters, which are cheap enough for the path of every frame."""
+    """Exports dropped frame counts from plain integers, which are cheap to update per frame."""
 
     def __init__(self, sources: Mapping[str, Callable[[], int]]) -> None:
         self._sources = sources
@@ -279,7 +279,7 @@ def _or_nan(value: float | None) -> float:
     return math.nan if value is None else value
 
 
-# Metric name -> help text, and its value as a function of (s)tatus and (c)luster.
+# Maps each metric name to its help text and a function of the status (s) and cluster (c).
 _GAUGES: Final[Mapping[str, tuple[str, Callable[[Status, ClusterStatus], float]]]] = {
     "has_leader": ("Whether this node knows a leader", lambda s, _: s.leader is not None),
     "is_leader": (
@@ -300,7 +300,7 @@ _GAUGES: Final[Mapping[str, tuple[str, Callable[[Status, ClusterStatus], float]]
         lambda _, c: bool(c.voters_outgoing),
     ),
     "fault_tolerance": (
-        "Further voters that can fail (leader only, otherwise NaN)",
+        "How many more voters can fail without losing quorum (leader only, otherwise NaN)",
         lambda _, c: _or_nan(c.fault_tolerance),
     ),
     "proposals_pending": (
@@ -322,7 +322,7 @@ _GAUGES: Final[Mapping[str, tuple[str, Callable[[Status, ClusterStatus], float]]
     ),
     "idempotency_bytes": ("Size of the idempotency records", lambda s, _: s.idempotency_bytes),
     "logical_bytes": (
-        "Size of the data that counts towards the quota",
+        "Size of the data that counts toward the quota",
         lambda s, _: s.logical_bytes,
     ),
     "quota_bytes": (
@@ -378,7 +378,7 @@ class Buckets:
 
 
 class Tally:
-    """An unlabelled counter without prometheus_client's lock, for the path of every write."""
+    """An unlabeled counter that avoids prometheus_client's lock, for the write hot path."""
 
     def __init__(self, name: str, text: str) -> None:
         self._name = name
@@ -393,7 +393,7 @@ class Tally:
 
 
 class Histogram:
-    """An unlabelled histogram built on `Buckets`."""
+    """An unlabeled histogram built on `Buckets`."""
 
     def __init__(self, name: str, text: str, bounds: Sequence[float]) -> None:
         self._name = name
@@ -459,9 +459,9 @@ class RequestMetrics:
 class LogTimes:
     """Measures how long log entries wait for their write to start, and for their commit.
 
-    The driver passes in the log positions after every turn. uvloop's clock has millisecond
-    resolution, which is too coarse for a fast disk, so this has its own. An entry holds all
-    commands of a turn, and times are per entry.
+    The driver passes in the log positions after every turn. This class uses its own clock, because
+    uvloop's has only millisecond resolution, which is too coarse for a fast disk. Times are
+    measured per entry, and one entry holds all commands of a turn.
     """
 
     def __init__(
@@ -470,7 +470,7 @@ class LogTimes:
         committed: Callable[[float], None],
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        """``queued`` gets the time of every entry, ``committed`` of those proposed as leader."""
+        """Report queue times to ``queued``, and commit times (leader only) to ``committed``."""
         self._queued = queued
         self._committed = committed
         self._clock = clock
@@ -509,7 +509,7 @@ class LogTimes:
 
 
 class TimedEngine:
-    """An `Engine` that reports the duration of each write, which is one apply slice."""
+    """An `Engine` that times each write transaction. Each one applies a slice of entries."""
 
     def __init__(self, engine: Engine, observe: Callable[[float], None]) -> None:
         self.engine = engine

@@ -60,8 +60,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 # The longest that a thread returning from a system call waits for the interpreter lock.
 SWITCH_INTERVAL_SECONDS: Final = 0.0005
-# Collect rarely: messages and entries are untracked or short-lived, so there is little cyclic
-# garbage.
+# Run the garbage collector rarely. Messages and entries are untracked or short-lived, so there is
+# little cyclic garbage.
 GC_THRESHOLDS: Final = (50_000, 20, 100)
 CLOSE_SECONDS_MAX: Final = 2.0
 
@@ -343,14 +343,14 @@ class NodeProcess:
         try:
             reply = await probe(listed, member_id, self._security.peers)
         except OSError:
-            finding = "it is unreachable"
+            finding = "that address is unreachable"
         else:
             if reply.incarnation == self._driver.transport.incarnation:
                 return  # a different name for the same address
-            finding = "another process runs there"
+            finding = "another process is running at that address"
         _LOG.error(
             "this member is expected at %s, not at %s, and its peers accept it only from there "
-            "(%s). A copy of a member's disk cannot take part. If the member has moved, start it "
+            "(%s). A copy of a member's disk cannot be used. If the member has moved, start it "
             "at its old address, or replace it with an empty node",
             listed,
             here,
@@ -423,7 +423,7 @@ class NodeProcess:
         self._driver.refuse_requests()
         await self._listeners.end_connections()
         if await self._driver.close():
-            # otherwise keep the lock until the process, and its last write, ends
+            # If a write is still pending, the directory stays locked until the process exits.
             self._disk.close()
         self._audit.close()
 

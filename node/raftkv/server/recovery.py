@@ -1,4 +1,4 @@
-"""Turning a running node into the first member of a new cluster.
+"""Turns a running node into the first member of a new cluster.
 
 `PUT /v1/cluster/restore` uploads a backup to an empty node, and `POST /v1/cluster/recover` reuses
 the data of a member that has lost its quorum. Both only record the request on disk and stop the
@@ -28,7 +28,7 @@ _LEADERLESS_SECONDS_MIN: Final = 10.0
 
 
 class Recovery:
-    """Handles both requests. Calls ``stop`` once the node has to restart."""
+    """Handles restore and recover requests, and calls ``stop`` when the node must restart."""
 
     def __init__(self, data: Path, driver: Driver, stop: Callable[[], None]) -> None:
         self._data = data

@@ -1,8 +1,8 @@
-"""Reloads certificate and token files when they change, by polling once a second.
+"""Reloads certificate and token files when they change, by polling every second.
 
 Changes are detected with `stat`, following links. That covers renamed files, files written in
 place, and the symbolic links that Kubernetes swaps. If the new content is invalid, for example a
-certificate whose key has not been replaced yet, the previous content stays in force, the error is
+certificate whose key has not been replaced yet, the previous content stays in use, the error is
 logged once, and every poll tries again.
 """
 
@@ -24,7 +24,7 @@ class WatchedFiles:
     """A group of files that are loaded together."""
 
     def __init__(self, name: str, paths: Sequence[Path], load: Callable[[], None]) -> None:
-        """``load`` applies them or raises OSError or ValueError. ``name`` is a metric label."""
+        """``load`` reads the files, or raises OSError or ValueError. ``name`` is a metric label."""
         self.name = name
         self.error: str | None = None  # why the current content is not in use
         self._paths = tuple(paths)
@@ -33,7 +33,7 @@ class WatchedFiles:
 
     def load(self) -> None:
         """Load the files. Raises OSError or ValueError."""
-        # Taken first, so that a write during the load is detected by the next poll.
+        # Stat the files first, so that the next poll detects a write during the load.
         signatures = self._signatures()
         self._load()
         self._loaded = signatures
@@ -75,7 +75,7 @@ class Reloader:
         self._watched: list[WatchedFiles] = []
 
     def add(self, files: WatchedFiles, *, is_required: bool = True) -> None:
-        """Load and watch ``files``. Raises OSError or ValueError if they are required."""
+        """Load and watch ``files``. Raise OSError or ValueError if required files fail to load."""
         if is_required:
             files.load()
         else:

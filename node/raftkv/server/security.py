@@ -1,7 +1,7 @@
 """The certificates, tokens and access rules of a node: loaded at startup, reloaded on change.
 
 Everything here fails closed. A file that restricts access must load, or the node does not start;
-a changed file that cannot be used leaves the previous one in force. A node that has the cluster's
+a changed file that cannot be used leaves the previous one in effect. A node that has the cluster's
 CA also issues its own certificate here, and renews it long before it expires.
 """
 
@@ -44,7 +44,7 @@ class Security:
         on_peer_refused: Callable[[str], None],
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """``on_peer_refused`` gets the reason for each failed handshake on the peer port."""
+        """Call ``on_peer_refused`` with the reason for each failed handshake on the peer port."""
         tls, peer_tls = settings.tls, settings.peer_tls
         has_ca = settings.ca_dir is not None
         self._settings = settings
@@ -242,7 +242,7 @@ class Security:
         self.on_rules()
 
     def _check_access(self, rules: AccessRules) -> None:
-        """Raise ValueError if the node cannot enforce ``rules``, or they undermine a flag."""
+        """Raise ValueError if the node cannot enforce ``rules``, or they would bypass a flag."""
         tls = self._settings.tls
         for field, cas, in_use in (
             ("authorities", rules.authorities, self._rules.authorities),
@@ -263,7 +263,7 @@ class Security:
             raise ValueError("the access file allows plain text, which would bypass --tls-ca")
 
     def _load_ca(self) -> None:
-        # Costs 6 MB, which nodes without TLS do not need.
+        # Imported lazily, to save 6 MB on nodes that do not use TLS.
         from raftkv.server.tls.certificates import read_ca  # noqa: PLC0415
 
         assert self._settings.ca_dir is not None

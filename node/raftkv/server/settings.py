@@ -100,7 +100,7 @@ class Flags:
     log_level: str = "info"
 
 
-#: The preferred names of settings that were released under another one. Both are accepted.
+#: Maps the preferred name of a renamed setting to its original name. Both are accepted.
 ALIASES: Final = {"ca_dir": "authority", "history_retention": "history_keep"}
 
 #: The parser of each field of `Flags` that is a duration or a size.
@@ -128,10 +128,10 @@ class ServerSettings:
     tls: TlsFiles | None  # None: the client and admin listeners use plain text
     peer_tls: TlsFiles | None  # None: peer connections are unencrypted and unauthenticated
     ca_dir: Path | None  # the cluster's CA, from which the node issues its own certificate
-    tls_names: tuple[str, ...]  # names for that certificate, besides the peer host
+    tls_names: tuple[str, ...]  # additional names for that certificate, besides the peer host
     token_file: Path | None
     access_file: Path | None  # TLS mode and grants, written by the operator
-    audits_writes: bool  # in addition to denied requests and cluster changes
+    audits_writes: bool  # audit writes too, not only denied requests and cluster changes
     token_ttl_seconds: float | None  # for etcd user tokens; None means no expiry
     peers: PeerList | None  # None: wait for bootstrap, or to be added
     data: Path
@@ -165,7 +165,7 @@ class ServerSettings:
 
     @property
     def insecure_listeners(self) -> tuple[str, ...]:
-        """The names of the plain-text listeners that are reachable beyond loopback."""
+        """The names of the plain-text listeners that are bound to a non-loopback address."""
         return tuple(self._insecure)
 
     @property
@@ -184,7 +184,7 @@ class ServerSettings:
         }
 
     def node_settings(self, version: str) -> NodeSettings:
-        """Return the settings of `Node`. Inspects memory and volume, and may raise OSError."""
+        """Return the `Node` settings, sized for the memory and volume. May raise OSError."""
         tick_ms = self.heartbeat_ms / _TICKS_PER_HEARTBEAT
         election_ticks = round(self.election_ms / tick_ms)
         return NodeSettings(

@@ -1,4 +1,4 @@
-"""Checks of the data volume: the quota that fits on it, and whether its file system is safe.
+"""Derives the default quota from the size of the data volume, and detects unsafe file systems.
 
 The log, the history and two snapshots need space too: at worst four times the state plus 200 MiB
 (docs/operations.md). All replicas fill up together, so a quota that exceeds the volume would stop
@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-#: Suits the memory and restart time of a typical node. Smaller volumes get less.
+#: Chosen for the memory and restart time of a typical node. Smaller volumes get a lower quota.
 QUOTA_BYTES_DEFAULT: Final = 2 << 30
 QUOTA_BYTES_MIN: Final = 1 << 20
 _TIMES_STATE: Final = 4

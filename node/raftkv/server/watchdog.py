@@ -1,10 +1,10 @@
 """A thread that terminates the process if its event loop hangs.
 
-The node's own stall detection runs on the event loop, and so does apply. If the file system stops,
-as under fsfreeze, a write to the store blocks the loop, and only another thread can notice.
+The node detects stalls and applies entries on the event loop. If the file system hangs, as under
+fsfreeze, a write to the store blocks the loop, and only another thread can detect that.
 
-The thread counts wake-ups, not seconds. A process that was suspended (SIGSTOP, a paused machine)
-wakes up once, and its loop runs before the next wake-up.
+The thread counts wake-ups, not seconds. After a suspension (SIGSTOP, a paused machine), it counts
+only one wake-up, and the event loop runs before the next one.
 """
 
 import faulthandler

@@ -1,4 +1,4 @@
-"""Tracks the clients that still use plain text, to check before TLS is made mandatory."""
+"""Tracks which clients still use plain text, so that they can be found before TLS is required."""
 
 import asyncio
 from collections.abc import Iterator

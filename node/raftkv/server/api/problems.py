@@ -1,6 +1,6 @@
 """The errors of the API, independent of protocol.
 
-Each has a stable code, and promises two things: whether a retry can help, and whether the request
+Each error has a stable code, and indicates whether a retry can help, and whether the request
 took effect. Handlers raise them as `Refused`, and each protocol encodes them in its own way.
 
 Invariant: a write that may have reached the log never gets the outcome "not_committed", because its
@@ -136,7 +136,7 @@ _BY_OUTCOME: Final[dict[type[PlainOutcome], tuple[Kind, str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class ApiProblem:
-    """The error of one request."""
+    """The error that a request failed with."""
 
     kind: Kind
     detail: str  # human-readable
@@ -163,7 +163,7 @@ class Refused(Exception):  # noqa: N818 a response, not a server fault
 
 
 def problem_of(failure: Failure) -> ApiProblem:
-    """Convert a failure of the node."""
+    """Convert a failure reported by the node into an API error."""
     fields: tuple[tuple[str, int | str], ...] = ()
     if failure.code is FailureCode.COMPACTED:
         fields = (("oldest_revision", failure.revision),)

@@ -31,7 +31,7 @@ class _Segment(NamedTuple):
 
 
 class Search:
-    """One request's search. The glob must match a whole key or value; `*` also matches `/`."""
+    """A glob search. The glob must match a whole key or value; `*` also matches `/`."""
 
     def __init__(self, glob: str, *, in_values: bool, ignore_case: bool) -> None:
         self.in_values = in_values
@@ -51,7 +51,7 @@ class Search:
     async def find(
         self, service: Service, first: Range, chunk: Page, limit: int, deadline: float
     ) -> Page:
-        """Return up to ``limit`` matches, starting with ``chunk``, the first result of ``first``.
+        """Return up to ``limit`` matches in the range ``first``, whose first page is ``chunk``.
 
         The page may be empty even though it has a position to resume from.
         """

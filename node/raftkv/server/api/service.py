@@ -70,15 +70,15 @@ from raftkv.server.driver import Driver
 from raftkv.server.metrics import Metrics
 from raftkv.server.recovery import Recovery
 
-# These limits travel inside commands, so that every replica applies the same ones. Ending a lease
-# and deleting a range are single commands, and must not block the event loop for long.
+# These limits are stored in the commands, so that every replica applies the same ones. Ending a
+# lease and deleting a range are single commands, and must not block the event loop for long.
 LEASE_KEYS_MAX: Final = 10_000
 KEYS_REMOVED_MAX: Final = 10_000
 LOCK_WAITERS_MAX: Final = 1000
 TXN_RESULT_BYTES_MAX: Final = 4 << 20  # total size of the items that a transaction reads
 
 TIMEOUT_SECONDS_DEFAULT: Final = 5.0
-# How long a node tries to catch up with the users before it relies on its own copy.
+# How long a node waits for up-to-date user data before it relies on its own copy.
 _CATCH_UP_SECONDS: Final = 2.0
 _POLL_USERS_SECONDS: Final = 0.02
 # How often waiting requests are checked against the token files.
@@ -117,7 +117,7 @@ class Done(NamedTuple):
     """The result of a successful command."""
 
     outcome: PlainOutcome
-    revision: int  # the store's
+    revision: int  # the store's revision
     is_replay: bool = False  # an earlier request with the same idempotency key applied it
     #: The key's previous item; unset if it was not requested.
     previous: Item | msgspec.UnsetType | None = msgspec.UNSET
@@ -174,8 +174,8 @@ class Service:
     def cluster_for(self, caller: Caller) -> ClusterStatus:
         """Return the configuration, with client URLs that ``caller`` can use safely.
 
-        A client that uses TLS is never sent to plain text. One that does not is sent to TLS only
-        if that is required, or is what the members advertise.
+        A TLS client never gets a plain-text URL. A plain-text client gets an https URL only if TLS
+        is required, or if the members advertise https.
         """
         cluster, tls = self.driver.cluster(), self.settings.tls_status()
         scheme = "https" if tls is not None and tls.clients == "Required" else caller.scheme
@@ -306,7 +306,7 @@ class Service:
     ) -> AsyncIterator[bytes]:
         """Yield the file's contents, and close it even if the client disconnects.
 
-        ``check`` raises Refused if the client has lost its rights.
+        ``check`` raises Refused if the client has lost permission.
         """
         driver, handle = self.driver, opened.handle
         offset, size = 0, opened.snapshot.size_bytes
@@ -356,16 +356,16 @@ class Service:
     async def confirm_users(
         self, caller: Caller, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
     ) -> None:
-        """Wait until this node has the users in force. Call it before authorizing a stream."""
+        """Wait until this node's user data is current. Call this before authorizing a stream."""
         if self.must_confirm_users(caller):
-            # A local read waits for exactly that, if it has an `Authorize` callback.
+            # A local read with an `Authorize` callback waits for current user data.
             how = HowToRead(Consistency.LOCAL, timeout_seconds=timeout_seconds)
             request = self.read_request(_EMPTY_RANGE, how, NODE)
             request = msgspec.structs.replace(request, authorize=lambda _: None)
             unless_failed(await self.driver.ask(request))
 
     async def authorize_on_node(self, caller: Caller) -> None:
-        """Authorize an operation on this node alone, which must also work without a quorum."""
+        """Authorize an operation that affects only this node, and must work without a quorum."""
         if not self.must_confirm_users(caller):
             return
         driver = self.driver
@@ -385,7 +385,7 @@ class Service:
             unless_failed(caller.authorize(driver.users))
 
     async def retry_if_outdated(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Return the result of ``attempt``. Repeat it if it was denied by outdated users."""
+        """Return the result of ``attempt``, retrying once if stale user data caused a denial."""
         users = self.driver.users
         try:
             return await attempt()
@@ -395,9 +395,9 @@ class Service:
         return await attempt()
 
     async def may_retry(self, refused: Refused, users: Users | None) -> bool:
-        """Return whether a request was denied by outdated ``users``, once the node has newer ones.
+        """Try to refresh ``users`` after a denial, and return whether they were out of date.
 
-        Otherwise a lagging member would reject a user who was just created or given a role.
+        Without this, a lagging member would reject a user who was just created or given a role.
         """
         if refused.problem.kind not in (UNAUTHENTICATED, FORBIDDEN):
             return False
@@ -417,7 +417,7 @@ class Service:
 
     @asynccontextmanager
     async def until_revoked(self, caller: Caller) -> AsyncIterator[None]:
-        """Cancel the block and raise Refused as soon as ``caller`` loses its rights."""
+        """Cancel the block and raise Refused as soon as ``caller`` loses permission."""
         loop = asyncio.get_running_loop()
         refusals: list[Refused] = []
         timer: asyncio.TimerHandle
@@ -466,7 +466,7 @@ class Service:
             return ()
         caller.must_be_allowed(access(()))
         if has_every_prefix(caller.grants(), access):
-            # Skipping the lookup is right only while the caller may access every key.
+            # Skipping the lookup is valid only while the caller may access every key.
             caller.must_be_allowed((ReadRange if access is ReadLease else WriteRange)(b"", None))
             return ()
         found = (await self.read(GetLease(lease), LINEARIZABLE, LeaseFound, caller)).found.lease
@@ -478,7 +478,7 @@ class Service:
 def acquire_command(name: bytes, owner: bytes, ttl_ms: int, wait_ms: int) -> AcquireLock:
     """Build the command for `Service.take_lock`.
 
-    The node leaves the queue when the wait times out. The queue entry lives a little longer,
+    The node dequeues the waiter when the wait times out. The queue entry expires a little later,
     because log time can lag by some ticks, and an entry that expired early would lose its turn.
     """
     queued_ms = wait_ms + _QUEUE_GRACE_MS if wait_ms else 0

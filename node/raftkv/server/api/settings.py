@@ -21,11 +21,11 @@ class TlsStatus(msgspec.Struct, frozen=True):
     issued_by: str  # SHA-256 of the CA that issued this node's certificate
     plain_links: int  # unencrypted peer connections
     plain_clients: int  # clients that used plain text in the last ten minutes
-    access_sha256: str | None = None  # SHA-256 of the access file in force
+    access_sha256: str | None = None  # SHA-256 of the access file in use
 
 
 class CertificateStatus(msgspec.Struct, frozen=True):
-    """A certificate in use. Of a chain or CA bundle, the one that needs renewal first."""
+    """A certificate in use. For a chain or CA bundle, this is the one that needs renewal first."""
 
     use: str  # "tls", "tls_ca", "peer_tls", "peer_tls_ca", "node" or "cluster_ca"
     subject: str
@@ -42,12 +42,12 @@ class ApiSettings:
     etcd_value_bytes_max: int = ETCD_VALUE_BYTES_DEFAULT
     txn_ops_max: int = TXN_OPS_DEFAULT  # in each list of a transaction
     watchers_max: int = 10_000
-    token_ttl_seconds: float | None = None  # of etcd users' tokens; None: they do not expire
-    watch_progress_seconds: float = 8.0  # clients are promised 10
-    # For `/v1/status`: permanent warnings, and those that come and go.
+    token_ttl_seconds: float | None = None  # lifetime of etcd user tokens; None means no expiry
+    watch_progress_seconds: float = 8.0  # the API guarantees at most 10 s
+    # Warnings for `/v1/status`: the permanent ones, and a callback for transient ones.
     warnings: tuple[str, ...] = ()
     more_warnings: Callable[[], tuple[str, ...]] = tuple
-    insecure_listeners: tuple[str, ...] = ()  # plain-text listeners beyond loopback
+    insecure_listeners: tuple[str, ...] = ()  # plain-text listeners on non-loopback addresses
 
     # The port serves both http and https, so member URLs use the scheme of each caller.
     serves_both_schemes: bool = False
@@ -55,10 +55,10 @@ class ApiSettings:
     tls_status: Callable[[], TlsStatus | None] = lambda: None
     certificates: Callable[[], tuple[CertificateStatus, ...]] = tuple
 
-    # Limits for slow or greedy clients, whether hostile or just broken.
-    header_seconds_max: float = 10.0  # to complete the headers, from connecting or their first byte
+    # Limits that protect against slow or misbehaving clients.
+    header_seconds_max: float = 10.0  # time to send the headers, from connect or their first byte
     body_seconds_max: float = 30.0
-    unread_seconds_max: float = 30.0  # for a response that the client does not read
+    unread_seconds_max: float = 30.0  # how long a client may leave a response unread
     # How long the rest of a rejected body is discarded, so that the client sees the error.
     linger_seconds: float = 2.0
     # Longer than any common proxy keeps an idle connection (600 s).
@@ -67,7 +67,7 @@ class ApiSettings:
 
     @property
     def etcd_request_bytes_max(self) -> int:
-        """The largest request of etcd's API. Like etcd, it allows 512 KiB of overhead."""
+        """The maximum size of an etcd API request. As in etcd, it includes 512 KiB of overhead."""
         return max(self.etcd_value_bytes_max, ETCD_VALUE_BYTES_DEFAULT) + (512 << 10)
 
     def __post_init__(self) -> None:

@@ -7,7 +7,7 @@ socket write and no lookup of its own.
     Driver.on_revision --> feed: read, encode, match --> topic --> streams, waiting polls
 
 A stream that starts in the past reads on its own, with flow control, until it has caught up. It
-then joins the feed and is *live*. Each stream brings the `Encoder` of its protocol.
+then joins the feed and is *live*. Each stream supplies the `Encoder` of its protocol.
 
 Invariants: a live stream has been sent every matching change up to the feed's position, or up to
 its own if that is later. The feed advances only after notifying all of them, so no change is missed
@@ -40,9 +40,9 @@ _LOG: Final = logging.getLogger(__name__)
 # The size of one read by the feed or a lagging stream: about 2 ms, including encoding.
 FEED_RECORDS_MAX: Final = 500
 FEED_BYTES_MAX: Final = 256 << 10
-# Streams written to before yielding to the event loop.
+# How many streams are written to before yielding to the event loop.
 SLICE_STREAMS: Final = 64
-# Lagging streams that may read concurrently.
+# How many lagging streams may read concurrently.
 CATCHING_UP_MAX: Final = 4
 # How often to recheck permissions, and whether the node is draining or isolated.
 CHECK_SECONDS: Final = 1.0
@@ -119,7 +119,7 @@ class Subscription(NamedTuple):
 
 
 class LiveConnection(Protocol):
-    """The connection of a stream. If the client disconnects, the writing task is cancelled."""
+    """The connection of a stream. If the client disconnects, the writing task is canceled."""
 
     async def write(self, raw: bytes) -> None:
         """Send with flow control. Raises ConnectionError if the client is gone."""
@@ -138,7 +138,7 @@ class LiveConnection(Protocol):
 
 
 class Stream:
-    """One watch."""
+    """The state of one watch."""
 
     def __init__(
         self,
@@ -207,7 +207,7 @@ class Watches:
         # Loop time at which the feed fell behind the store, or None.
         self._behind_since: float | None = None
         self._woken = asyncio.Event()
-        # Limits the reads of lagging streams, because the node serves all of a turn's at once.
+        # Limits reads by lagging streams, because the node runs all queued reads in one turn.
         self._catching_up = asyncio.Semaphore(CATCHING_UP_MAX)
         self._feed: asyncio.Task[None] | None = None
         self._was_draining = False
@@ -263,7 +263,7 @@ class Watches:
             and stream.subscription.with_previous
             and not self._batch_has_previous
         ):
-            return False  # the next batch will have them, now that this stream is registered
+            return False  # the next batch will include previous values for this stream
         self._topic(stream.subscription).streams.add(stream)
         self._woken.set()
         return True
@@ -515,7 +515,7 @@ class Watches:
                 if stream.position <= after:
                     sends.append((stream, part))
                     continue
-                # It joined during the read, and already has part of this batch.
+                # The stream joined during the read, and already has part of this batch.
                 rest = [each for each in events if each.revision > stream.position]
                 if rest:
                     sends.append((stream, _part(encoder, encoder.events(rest))))
@@ -560,7 +560,7 @@ class Watches:
     # ---- ending streams ---------------------------------------------------------------------
 
     async def _check(self) -> None:
-        """End streams that lost permission, or all if the node starts draining or is isolated."""
+        """End streams that lost permission. End all when a drain starts or the node is isolated."""
         status = self._driver.status()
         is_draining = status.state is State.DRAINING
         if (is_draining and not self._was_draining) or is_isolated(status):

@@ -15,9 +15,9 @@ def weight_of(name: str, lines: Sequence[str]) -> float:
 
 
 def prefers(name: str, usual: str, lines: Sequence[str]) -> bool:
-    """Return whether to serve ``name`` instead of ``usual``.
+    """Return whether to serve ``name`` instead of the default, ``usual``.
 
-    It needs a higher weight, or the same weight and an explicit mention: `*/*` gets ``usual``.
+    ``name`` wins with a higher weight, or with an equal one if listed explicitly (not as `*/*`).
     """
     if not lines or lines == ["*/*"]:
         return False

@@ -45,7 +45,7 @@ from raftkv.server.sockets import common_name
 
 _LOG: Final = logging.getLogger(__name__)
 
-# The start of a token header. One of aiohttp's parsers reports the value, the other the whole line.
+# Matches a bearer token. One of aiohttp's parsers reports the header value, the other the line.
 _TOKEN_LINE: Final = re.compile(rb"(?:authorization:[ \t]*)?bearer ", re.IGNORECASE)
 
 
@@ -58,7 +58,7 @@ class HttpServer(LimitedServer):
         self.api = api
 
     async def dispatch(self, request: Request, *, is_guest: bool) -> Response:
-        """Return the response to ``request``. For guests, see `LimitedServer.admit`."""
+        """Return the response to ``request``. `LimitedServer.admit` explains ``is_guest``."""
         try:
             return await self.api.respond(request, is_guest=is_guest)
         except asyncio.CancelledError:
@@ -101,7 +101,7 @@ class HttpServer(LimitedServer):
         return sent
 
     def _close_if_due(self, request: web.BaseRequest, sent: web.StreamResponse) -> None:
-        """Close after this response if the client should leave, or its body was not read."""
+        """Close after this response if the connection may not be reused, or has an unread body."""
         is_draining = self.api.service.driver.draining_since is not None
         is_last = is_draining or _is_guest(request) or _needs_tls(request)
         if is_last or not request.content.is_eof():
@@ -163,7 +163,7 @@ class _LiveConnection:
     def push(self, part: Part) -> bool:
         transport = self._transport
         if transport is None or transport.is_closing():
-            return True  # the handler is being cancelled
+            return True  # the handler is being canceled
         if transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
             return False
         transport.write(part.framed if self._is_chunked else part.raw)
@@ -183,7 +183,7 @@ def _needs_tls(request: web.BaseRequest) -> bool:
 
 
 def _parse_problem(error: BaseException | None, *, needs_token: bool) -> ApiProblem:
-    """Convert an error of aiohttp's parser."""
+    """Convert an error from aiohttp's parser into an API error."""
     if isinstance(error, LineTooLong):
         start, limit = error.args[:2]
         if limit == TARGET_BYTES_MAX:
@@ -206,7 +206,7 @@ async def _read_body(request: web.BaseRequest, settings: ApiSettings, bytes_max:
     await _handle_expect(request)
     content = request.content
     try:
-        if content.is_eof():  # the usual case: it arrived with the headers
+        if content.is_eof():  # usually the body arrives with the headers
             body = content.read_nowait()
             if len(body) > bytes_max:
                 raise _too_large(bytes_max)

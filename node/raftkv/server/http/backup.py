@@ -1,4 +1,4 @@
-"""Routes that download a backup, and that turn a node into a new cluster."""
+"""Routes for downloading a backup, and for creating a new cluster from a backup or a member."""
 
 from typing import Final
 
@@ -75,9 +75,9 @@ class NewClusterBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def recover(service: Service, request: Request) -> Response:
-    """Make this member continue alone, as a new cluster, after the majority is lost.
+    """Create a new single-member cluster from this member, after the majority has been lost.
 
-    `X-RaftKV-Cluster` must name the lost cluster, so that the request cannot hit another one.
+    `X-RaftKV-Cluster` must name the lost cluster, so that the request cannot affect another one.
     """
     take.parse_query(request.query, ())
     refuse_guards(request.headers)

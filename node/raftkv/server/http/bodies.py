@@ -92,7 +92,7 @@ def lease_text(lease: int) -> str:
 
 
 def duration_text(milliseconds: int) -> str:
-    """Format a duration in whole seconds if possible, such as 30s, or else like 1500ms."""
+    """Format a duration in whole seconds if possible (30s), otherwise in milliseconds (1500ms)."""
     seconds, rest = divmod(milliseconds, 1000)
     return f"{milliseconds}ms" if rest else f"{seconds}s"
 

@@ -56,15 +56,15 @@ class Request(Caller):
     # Set by routing.
     route: "Route | None" = None
     name: str = ""  # the raw value of the route's path parameter
-    query: str = ""  # raw
+    query: str = ""  # the raw query string
     #: The common name in the client's certificate, if it presented one.
     certified: str | None = None
-    address: str | None = None  # of the client
+    address: str | None = None  # the client's address
     #: Set by etcd's JSON gateway, whose calls write their own audit lines.
     is_audited: bool = False
 
     async def refuse_body(self) -> None:
-        """Reject a body on a call that would ignore it."""
+        """Reject the request if it has a body, which this route would ignore."""
         try:
             await self.read_body(0)
         except Refused as refused:
@@ -81,9 +81,9 @@ class Response(NamedTuple):
     body: bytes = b""
     # A streamed body. If it raises Refused, the connection is aborted so that the client notices.
     stream: AsyncIterator[bytes] | None = None
-    # A long-lived body: gets the connection, and returns when the response is complete.
+    # Writes a long-lived body to the connection, and returns when the response is complete.
     live: Callable[[LiveConnection], Awaitable[None]] | None = None
-    # Instead of a response: takes over aiohttp's request to serve a WebSocket.
+    # If set, takes over aiohttp's request to serve a WebSocket instead of a response.
     upgrade: Callable[[Any], Awaitable[Any]] | None = None
 
 
@@ -124,7 +124,7 @@ Content = Mapping[str, Any]  # media type -> Struct, "binary", "text", or a sche
 
 
 class Route(NamedTuple):
-    """One call of the API. `openapi` adds the errors that are common to all calls."""
+    """An API endpoint. `openapi` adds the errors that are common to all endpoints."""
 
     method: str  # GET serves HEAD too
     path: str  # may contain one {parameter}, optionally followed by a suffix
@@ -136,7 +136,7 @@ class Route(NamedTuple):
     headers: tuple[str, ...] = ()
     body: Any = None  # a Struct for JSON, "binary", or None
     is_body_needed: bool = True
-    example: object = None  # of the body
+    example: object = None  # an example request body
     problems: tuple[Kind, ...] = ()
     is_read: bool = False  # reads the store: has the common errors and headers of reads
     is_write: bool = False  # goes through the log: has the common errors and guards of writes

@@ -26,8 +26,8 @@ _LOG: Final = logging.getLogger(__name__)
 # How much unparsed input is buffered for one connection.
 READ_BUFFER_BYTES: Final = 64 << 10
 
-# Limits on the request line and headers. The first two differ, because aiohttp's error gives only
-# the number.
+# Limits on the request line and headers. The first two must differ, because aiohttp's error
+# identifies the exceeded limit only by its value.
 TARGET_BYTES_MAX: Final = 8190
 HEADER_BYTES_MAX: Final = 8192  # per header
 HEADERS_MAX: Final = 128
@@ -36,7 +36,7 @@ HEADERS_MAX: Final = 128
 # request may be on the way.
 IDLE_SECONDS_MIN: Final = 2.0
 SILENT_SECONDS_MIN: Final = 0.25
-# Extra connections allowed when none can be evicted, and their time to send a request.
+# Extra connections allowed when none can be evicted, and how long they have to send a request.
 GUESTS_MAX: Final = 16
 GUEST_HEADER_SECONDS_MAX: Final = 2.0
 # Scanning for idle connections is slow, so collect many at a time, and rate-limit scans.
@@ -97,7 +97,7 @@ class LimitedServer(web.Server):
         self.settings = settings
         self.error_response = error_response
         self.metrics = metrics
-        # The eviction candidates of the last scan, best one last.
+        # The eviction candidates from the last scan, with the best candidate last.
         self._idle: list[ClientConnection] = []
         self._scanned_at = float("-inf")
         self._logged_at = float("-inf")  # when reaching the limit was last logged

@@ -13,13 +13,13 @@ from raftkv.server.http.conditions import parse_tags
 
 
 async def page(service: Service, request: Request) -> Response:
-    """`GET /`."""
+    """Serve the console's HTML page."""
     take.parse_query(request.query, ())
     return _file(request, page_files()[PAGE], page_policy(service.cluster_for(request)))
 
 
 async def page_file(_service: Service, request: Request) -> Response:
-    """`GET /console/{file}`."""
+    """Serve a static file of the console."""
     take.parse_query(request.query, ())
     found = page_files().get(request.name)
     if found is None or request.name == PAGE:

@@ -26,7 +26,7 @@ from raftkv.server.http.calls import Headers, Request
 # API promises ten minutes, and log time may lag by a tick when the record is written.
 IDEMPOTENCY_KEEP_MS: Final = 10 * 60 * 1000 + 1000
 
-#: Accepted by all writes. Calls on a lock accept only the first.
+#: The guard headers. Lock requests accept only the first; all other writes accept both.
 GUARDS: Final = ("Idempotency-Key", "X-RaftKV-Fence")
 _FENCE: Final = istr("X-RaftKV-Fence")
 _IDEMPOTENCY_KEY: Final = istr("Idempotency-Key")
@@ -48,7 +48,7 @@ class Guards(NamedTuple):
 
     @property
     def accesses(self) -> tuple[ReadKey, ...]:
-        """A fence reveals whether a lock is held, so it needs read access to the lock's name."""
+        """The read access that a fence requires, because it reveals whether the lock is held."""
         return () if self.fence is None else (ReadKey(self.fence[0]),)
 
     def wrap(self, command: Write, request: Request, body: bytes) -> Write | Fenced | Once:
@@ -63,7 +63,7 @@ class Guards(NamedTuple):
         return Once(self.idempotency_key, once, IDEMPOTENCY_KEEP_MS, inner)
 
 
-#: The common case.
+#: The guards of a write that has neither header, which is the common case.
 UNGUARDED: Final = Guards()
 
 

@@ -1,7 +1,7 @@
 """Single keys: `/v1/kv/{key}` and `/v1/k/{base64url}`.
 
-Nearly all requests come here, so optional features are checked for before they are parsed. The fast
-path shares `prepare_read` and `prepare_write`, then `read_response` and `end_write`.
+These routes get nearly all requests, so optional features are parsed only if present. The fast path
+also uses `prepare_read`, `prepare_write`, `read_response` and `end_write`.
 """
 
 import asyncio
@@ -127,13 +127,13 @@ class Read:
     as_json: bool = False
     if_match: EntityTags | None = None
     if_none_match: EntityTags | None = None
-    # For a long poll, how long to wait for a change. None responds immediately.
+    # How long a long poll waits for a change; None for an ordinary read.
     wait_seconds: float | None = None
-    after: int | None = None  # wait for a change after this revision; None: for a different ETag
+    after: int | None = None  # wait for a change after this revision; if None, for a new ETag
 
 
 async def read_key(service: Service, request: Request) -> Response:
-    """`GET` and `HEAD` of a key."""
+    """Handle `GET` and `HEAD` for a key."""
     parsed = prepare_read(request)
     if parsed.wait_seconds is not None:
         async with service.until_revoked(request):
@@ -262,7 +262,7 @@ def _has_changed(parsed: Read, reading: Reading[LastChanged]) -> bool:
 
 
 def _change_response(parsed: Read, reading: Reading[LastChanged]) -> Response:
-    """Respond as to a read. A 404 has the revision of the deletion in X-RaftKV-Mod-Revision."""
+    """Build the read response. A 404 reports the deletion's revision in X-RaftKV-Mod-Revision."""
     found = reading.found
     item = ReadResult(found.item, found.revision)
     response = read_response(
@@ -316,7 +316,7 @@ class Write(NamedTuple):
 
 
 async def write_key(service: Service, request: Request) -> Response:
-    """`PUT`, `DELETE` and `POST` of a key."""
+    """Handle `PUT`, `DELETE` and `POST` for a key."""
     write = prepare_write(service, request)
     if write.lease:
         await service.must_be_allowed_lease(request, write.lease, WriteLease)

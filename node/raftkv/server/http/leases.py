@@ -49,7 +49,7 @@ from raftkv.server.http.calls import (
 from raftkv.server.http.guards import GUARDS, parse_guards
 
 _PAGE_MAX: Final = 1000
-#: The query parameters of a list, in addition to those of every read.
+#: The query parameters of list requests, in addition to the common read parameters.
 LIST_PARAMETERS: Final = ("cursor", "limit")
 
 
@@ -83,7 +83,7 @@ class RevokedLease(msgspec.Struct):
 
 
 class LeaseBody(msgspec.Struct):
-    """A lease, which lasts for at least ``remaining``."""
+    """A lease and its keys. It will not expire for at least ``remaining``."""
 
     id: str
     ttl: str
@@ -112,7 +112,7 @@ class LeasesBody(msgspec.Struct):
 
 
 async def grant_lease(service: Service, request: Request) -> Response:
-    """`POST /v1/leases`."""
+    """Grant a new lease with the requested TTL."""
     how, _ = take.parse_write_query(request.query)
     guards = parse_guards(request.headers)
     request.must_be_allowed(CreateLease(), *guards.accesses)
@@ -124,7 +124,7 @@ async def grant_lease(service: Service, request: Request) -> Response:
 
 
 async def keep_lease_alive(service: Service, request: Request) -> Response:
-    """`POST /v1/leases/{id}/keepalive`."""
+    """Renew a lease for its full TTL."""
     lease = _lease_of(request)
     how, _ = take.parse_write_query(request.query)
     guards = parse_guards(request.headers)
@@ -137,7 +137,7 @@ async def keep_lease_alive(service: Service, request: Request) -> Response:
 
 
 async def revoke_lease(service: Service, request: Request) -> Response:
-    """`DELETE /v1/leases/{id}`."""
+    """Revoke a lease and delete its keys."""
     lease = _lease_of(request)
     how, _ = take.parse_write_query(request.query)
     guards = parse_guards(request.headers)
@@ -166,7 +166,7 @@ def _granted(done: Done, status: int) -> Response:
 
 
 async def read_lease(service: Service, request: Request) -> Response:
-    """`GET /v1/leases/{id}`."""
+    """Return a lease and the keys attached to it."""
     query = GetLease(_lease_of(request))
     how, _ = take.parse_read_query(request.query)
     request.must_be_allowed(ReadLease(()))
@@ -182,7 +182,7 @@ async def read_lease(service: Service, request: Request) -> Response:
 
 
 async def list_leases(service: Service, request: Request) -> Response:
-    """`GET /v1/leases`. A token that is limited to prefixes may get shorter pages."""
+    """List leases. A token that is limited to prefixes may get shorter pages."""
     how, given = take.parse_read_query(request.query, LIST_PARAMETERS)
     after = take.hex_id("cursor", given["cursor"]) if "cursor" in given else 0
     request.must_be_allowed(AnyRole())
@@ -197,7 +197,7 @@ async def list_leases(service: Service, request: Request) -> Response:
 async def _allowed(
     service: Service, request: Request, how: HowToRead, reading: Reading[LeasesFound]
 ) -> tuple[LeaseInfo, ...]:
-    """Return the leases of the page whose keys the caller may all read."""
+    """Filter a page down to the leases for which the caller may read every key."""
     page, grants = reading.found, request.grants
     if has_every_prefix(grants(), ReadLease):
         return page.leases

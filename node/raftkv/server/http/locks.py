@@ -1,4 +1,4 @@
-"""Locks: `/v1/locks`. Permission to write a key includes the lock of the same name."""
+"""Locks: `/v1/locks`. Write access to a key also covers the lock with the same name."""
 
 import base64
 import secrets
@@ -81,7 +81,7 @@ class Waiter(msgspec.Struct):
 
 
 class ListedLock(msgspec.Struct):
-    """A lock that is held for at least ``remaining``. Waiters are in queue order."""
+    """A held lock and its waiters, in queue order. It will not expire for at least ``remaining``."""
 
     name: str
     name_encoding: str
@@ -95,7 +95,7 @@ class ListedLock(msgspec.Struct):
 
 
 class LockBody(ListedLock):
-    """One lock."""
+    """A held lock, and the revision at which it was read."""
 
     revision: int
 
@@ -112,7 +112,7 @@ class LocksBody(msgspec.Struct):
 
 
 async def acquire_lock(service: Service, request: Request) -> Response:
-    """`POST /v1/locks/{name}`: acquire the lock, optionally waiting in its queue."""
+    """Acquire a lock, optionally waiting in its queue."""
     name = take.key_of_path(request.name)
     how, _ = take.parse_write_query(request.query)
     guards = parse_guards(request.headers, is_lock_call=True)
@@ -126,7 +126,7 @@ async def acquire_lock(service: Service, request: Request) -> Response:
 
 
 def _random_owner(request: Request, guards: Guards, body: bytes) -> bytes:
-    """Generate a default owner, which is the same for retries with one Idempotency-Key."""
+    """Generate a default owner. Retries with the same Idempotency-Key get the same owner."""
     if guards.idempotency_key is not None:
         return fingerprint(request, guards.idempotency_key + b"\0" + body).hex().encode("ascii")
     return secrets.token_hex(16).encode("ascii")
@@ -151,7 +151,7 @@ def parse_acquire(body: bytes, random_owner: bytes) -> tuple[bytes, int, int]:
 
 
 async def keep_lock_alive(service: Service, request: Request) -> Response:
-    """`POST /v1/locks/{name}/keepalive`."""
+    """Renew a lock for its full TTL."""
     name, token, how, guards = _holder(request)
     redirect(service, request, how)
     await request.refuse_body()
@@ -160,7 +160,7 @@ async def keep_lock_alive(service: Service, request: Request) -> Response:
 
 
 async def release_lock(service: Service, request: Request) -> Response:
-    """`DELETE /v1/locks/{name}`."""
+    """Release a lock, given its fencing token."""
     name, token, how, guards = _holder(request)
     redirect(service, request, how)
     command = guards.wrap(ReleaseLock(name, token), request, b"")
@@ -173,7 +173,7 @@ async def release_lock(service: Service, request: Request) -> Response:
 
 
 def _holder(request: Request) -> tuple[bytes, int, take.HowToWrite, Guards]:
-    """Parse a call by a lock's holder into name, fencing token, write options and guards."""
+    """Parse a lock holder's request into the name, fencing token, write options and guards."""
     name = take.key_of_path(request.name)
     how, given = take.parse_write_query(request.query, ("token",))
     guards = parse_guards(request.headers, is_lock_call=True)
@@ -198,7 +198,7 @@ def _held(name: bytes, done: Done, owner: bytes | None = None) -> Response:
 
 
 async def read_lock(service: Service, request: Request) -> Response:
-    """`GET /v1/locks/{name}`."""
+    """Return the holder and waiters of a lock."""
     name = take.key_of_path(request.name)
     how, _ = take.parse_read_query(request.query)
     request.must_be_allowed(ReadKey(name))
@@ -211,7 +211,7 @@ async def read_lock(service: Service, request: Request) -> Response:
 
 
 async def list_locks(service: Service, request: Request) -> Response:
-    """`GET /v1/locks`. A token that is limited to prefixes may get shorter pages."""
+    """List held locks. A token that is limited to prefixes may get shorter pages."""
     how, given = take.parse_read_query(request.query, LIST_PARAMETERS)
     after = _name_at(given["cursor"]) if "cursor" in given else b""
     query = ListLocks(after, page_limit(given))

@@ -34,7 +34,7 @@ class Snapshot(msgspec.Struct):
 
 
 async def take_snapshot(service: Service, request: Request) -> Response:
-    """`POST /v1/maintenance/snapshot`: snapshot this node, and respond once that is durable."""
+    """Take a snapshot of this node, and respond once it is durable."""
     take.parse_query(request.query, ())
     refuse_guards(request.headers)
     await request.refuse_body()
@@ -50,14 +50,14 @@ class CompactBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Compaction(msgspec.Struct):
-    """The history before ``compacted_revision`` has been discarded."""
+    """The result of a compaction, which discarded the history before ``compacted_revision``."""
 
     revision: int
     compacted_revision: int
 
 
 async def compact(service: Service, request: Request) -> Response:
-    """`POST /v1/maintenance/compact`: applies to the whole cluster."""
+    """Discard the history before a revision, on all members."""
     how, _ = take.parse_write_query(request.query)
     refuse_guards(request.headers)
     redirect(service, request, how)
@@ -81,7 +81,7 @@ class DrainState(msgspec.Struct):
 
 
 async def drain(service: Service, request: Request) -> Response:
-    """`POST` and `DELETE /v1/maintenance/drain`."""
+    """Start (`POST`) or cancel (`DELETE`) a drain of this node."""
     refuse_guards(request.headers)
     should_drain = request.method == "POST"
     body = await request.read_body(JSON_BODY_BYTES_MAX) if should_drain else b""

@@ -49,7 +49,7 @@ MEMBER_GROUPS: Final = ("voters", "learners", "voters_outgoing", "auto_promote",
 
 
 async def status(service: Service, request: Request) -> Response:
-    """`GET /v1/status`."""
+    """Return the status of this node."""
     request.must_be_allowed(AnyRole())
     take.parse_query(request.query, ())
     status = service.driver.status()
@@ -74,13 +74,13 @@ def _status_body(service: Service, status: Status) -> dict[str, object]:
 
 
 async def cluster(service: Service, request: Request) -> Response:
-    """`GET /v1/cluster`."""
+    """Return the cluster configuration and the status of its members."""
     request.must_be_allowed(AnyRole())
     take.parse_query(request.query, ())
     service.driver.post(PollMembers())
     found = service.cluster_for(request)
     response = json_response(_cluster_body(found), service.revision)
-    # For If-Match on a membership change. 0 means that there is no configuration yet.
+    # Clients send this in If-Match when changing membership. 0 means no configuration yet.
     response.headers["ETag"] = etag(found.config_index)
     response.headers.update(_cors_headers(service, request))
     return response
@@ -105,7 +105,7 @@ def _hex_or_none(member: NodeId | None) -> str | None:
 
 
 async def preflight(service: Service, request: Request) -> Response:
-    """`OPTIONS`: the CORS preflight for a cross-origin read with a token."""
+    """Respond to the CORS preflight for a cross-origin read with a token."""
     take.parse_query(request.query, ())
     headers = _cors_headers(service, request)
     if "Access-Control-Allow-Origin" not in headers:
@@ -127,7 +127,7 @@ def _cors_headers(service: Service, request: Request) -> dict[str, str]:
 
 # ---- bootstrap ------------------------------------------------------------------------------
 
-# 1 to 65535.
+# Matches a port number from 1 to 65535.
 _PORT: Final = (
     "([1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])"
 )
@@ -174,15 +174,15 @@ class Foundation(msgspec.Struct):
 
 
 async def bootstrap(service: Service, request: Request) -> Response:
-    """`POST /v1/cluster/bootstrap`. Repeating the call returns 200 with ``repeated``."""
+    """Bootstrap a cluster. Repeating the request returns 200 with ``repeated`` set."""
     refuse_guards(request.headers)
     body = await request.read_body(JSON_BODY_BYTES_MAX)
     take.parse_query(request.query, ())
     parsed = decode_body(body, BootstrapBody)
     members = tuple(each.member() for each in parsed.members)
     driver = service.driver
-    founding = BootstrapRequest(driver.next_id(), parsed.cluster_id, members)
-    bootstrapped = unless_failed(await driver.ask(founding))
+    bootstrap_request = BootstrapRequest(driver.next_id(), parsed.cluster_id, members)
+    bootstrapped = unless_failed(await driver.ask(bootstrap_request))
     status = driver.status()
     founders = [Founder(hex_id(member.id), member.name) for member in members]
     return json_response(
@@ -214,7 +214,7 @@ class ConfigIndex(msgspec.Struct):
 
 
 async def add_member(service: Service, request: Request) -> Response:
-    """`POST /v1/cluster/members`."""
+    """Add a node to the cluster as a learner."""
 
     def add(body: bytes) -> AddLearner:
         parsed = decode_body(body, AddMemberBody)
@@ -225,12 +225,12 @@ async def add_member(service: Service, request: Request) -> Response:
 
 
 async def promote_member(service: Service, request: Request) -> Response:
-    """`POST /v1/cluster/members/{id}/promote`."""
+    """Promote a learner to voter."""
     return await _change(service, request, PromoteLearner(_member_of(request)))
 
 
 async def replace_member(service: Service, request: Request) -> Response:
-    """`POST /v1/cluster/members/{id}/replace`."""
+    """Replace a voter with a learner."""
     member = _member_of(request)
 
     def replace(body: bytes) -> ReplaceMember:
@@ -240,7 +240,7 @@ async def replace_member(service: Service, request: Request) -> Response:
 
 
 async def remove_member(service: Service, request: Request) -> Response:
-    """`DELETE /v1/cluster/members/{id}`."""
+    """Remove a member permanently."""
     return await _change(service, request, RemoveMember(_member_of(request)))
 
 
@@ -306,22 +306,22 @@ class NewLeader(msgspec.Struct):
 
 
 async def transfer_leader(service: Service, request: Request) -> Response:
-    """`POST /v1/cluster/leader`: responds once the new leader has committed an entry."""
+    """Transfer leadership, and respond once the new leader has committed an entry."""
     how, _ = take.parse_write_query(request.query)
     refuse_guards(request.headers)
     redirect(service, request, how)
     body = await request.read_body(JSON_BODY_BYTES_MAX)
     target = decode_body(body, TransferBody).target if body else None
     driver = service.driver
-    handing_on = TransferRequest(
+    transfer = TransferRequest(
         driver.next_id(),
         None if target is None else int(target, 16),
         driver.deadline(how.timeout_seconds),
         request.authorize,
     )
-    led = unless_failed(await driver.ask(handing_on))
+    transferred = unless_failed(await driver.ask(transfer))
     names = {member.id: member.name for member in driver.cluster().members}
-    leader = NewLeader(hex_id(led.leader), names.get(led.leader), led.term)
+    leader = NewLeader(hex_id(transferred.leader), names.get(transferred.leader), transferred.term)
     return json_response(leader, service.revision)
 
 
@@ -375,7 +375,7 @@ ROUTES: Final = (
         "/v1/status",
         _BOTH,
         status,
-        "this node",
+        "get the status of this node",
         {200: {JSON: {"$ref": "#/components/schemas/Status"}}},
     ),
     Route(

@@ -1,6 +1,6 @@
 """Generates the OpenAPI 3.1 document from the routes and their body types.
 
-Each route declares its own parameters and responses. This module has what they share: the
+Each route declares its own parameters and responses. This module adds the shared parts: the
 descriptions of parameters and headers, and the common errors.
 """
 
@@ -114,7 +114,7 @@ _HEADERS: Final[dict[str, tuple[Json, str]]] = {
         "only if the key has none of these tags; `*` on a write: only if the key does not exist",
     ),
     "Last-Event-ID": (_TEXT, "the id of the last event received"),
-    "X-RaftKV-Cluster": (_TEXT, "421 unless the node belongs to this cluster"),
+    "X-RaftKV-Cluster": (_TEXT, "fail with 421 if the node is not in this cluster"),
     "X-RaftKV-Fence": (
         {"type": "string", "pattern": "^[^:]+.*:[1-9][0-9]*$"},
         "`<name>:<token>`: only if this token still holds the lock",
@@ -125,17 +125,17 @@ _RESPONSE_HEADERS: Final[dict[str, tuple[Json, str]]] = {
     "Content-Security-Policy": (_TEXT, "the security policy of the page"),
     "Content-Disposition": (_TEXT, "the suggested file name"),
     "ETag": (_TEXT, "the entity tag, for conditional requests"),
-    "Idempotency-Replayed": ({"const": "true"}, "the response of an earlier request"),
+    "Idempotency-Replayed": ({"const": "true"}, "set if this is a replayed response"),
     "X-RaftKV-Age-Seconds": (_TEXT, "the maximum age of a read served locally, or `unknown`"),
     "X-RaftKV-Consistency": (
         {"type": "string", "enum": ["linearizable", "bounded", "local"]},
-        "the consistency level that the read had",
+        "the consistency level at which the read was served",
     ),
     "X-RaftKV-Create-Revision": ({"type": "integer"}, "the revision that created the key"),
     "X-RaftKV-Lease": (_TEXT, "the lease of the key, or 0"),
     "X-RaftKV-Mod-Revision": ({"type": "integer"}, "the revision that last modified the key"),
     "X-RaftKV-Node": (_TEXT, "the node that responded"),
-    "X-RaftKV-Revision": ({"type": "integer"}, "the revision of the store that was served"),
+    "X-RaftKV-Revision": ({"type": "integer"}, "the store revision that the response reflects"),
     "X-RaftKV-Version": ({"type": "integer"}, "the number of writes since the key was created"),
 }
 _PATH: Final[dict[str, tuple[Json, str]]] = {
@@ -143,7 +143,7 @@ _PATH: Final[dict[str, tuple[Json, str]]] = {
         {"type": "string", "pattern": "^[A-Za-z0-9_-]+={0,2}$"},
         "the key in base64url, with or without padding",
     ),
-    "file": ({"type": "string", "enum": sorted({*page_files()} - {PAGE})}, "a file of the page"),
+    "file": ({"type": "string", "enum": sorted({*page_files()} - {PAGE})}, "the file name"),
     "id": (_HEX, "16 hex digits"),
     "key": (
         {"type": "string", "minLength": 1, "maxLength": 511},
@@ -155,7 +155,7 @@ _PATH: Final[dict[str, tuple[Json, str]]] = {
     ),
 }
 
-# The common errors: of all calls, of calls other than GET, of reads, and of writes.
+# The errors common to all calls, to methods other than GET, to reads, and to writes.
 _ALL_PROBLEMS: Final = (
     problems.MALFORMED, problems.BAD_PARAMETER, problems.BAD_HEADER, problems.UNAUTHENTICATED,
     problems.FORBIDDEN, problems.FOREIGN_HOST, problems.UNKNOWN_PATH, problems.METHOD_NOT_ALLOWED,
@@ -397,7 +397,7 @@ def _problem_schema() -> Json:
 
 
 def _describe_ids(schemas: Json) -> None:
-    """Describe ids as hex strings, and add the fields that the handlers add."""
+    """Change the schemas of ids to hex strings, and add the fields that the handlers insert."""
     status, cluster, member = (schemas.pop(shape.__name__) for shape in _STATUS_SHAPES)
     maybe_hex = {"anyOf": [_HEX, {"type": "null"}]}
     status["properties"] |= {

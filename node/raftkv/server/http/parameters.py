@@ -3,7 +3,7 @@
 A key is exactly the percent-decoded bytes of the target. It is not decoded as text or a second
 time, and dot segments and slashes are not normalized. Two different byte strings must never become
 one key, which is why aiohttp's decoded ``path`` and ``query`` are not used. Unknown and repeated
-parameters are rejected by name.
+parameters are rejected with an error that names them.
 """
 
 import base64
@@ -27,7 +27,7 @@ from raftkv.server.api.problems import (
 )
 from raftkv.server.api.service import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, HowToRead
 
-#: The parameters that every read, and every write, accepts.
+#: The parameters common to all reads, and those common to all writes.
 READ_PARAMETERS: Final = ("consistency", "max_stale", "min_revision", "timeout")
 WRITE_PARAMETERS: Final = ("redirect", "timeout")
 
@@ -104,7 +104,7 @@ def _unquote(text: str, kind: Kind) -> bytes:
 
 
 def parse_read_query(query: str, more: Collection[str] = ()) -> tuple[HowToRead, dict[str, str]]:
-    """Return the read options and all parameters. ``more`` lists those that the caller handles."""
+    """Return the read options and all parameters. ``more`` names additional valid parameters."""
     if not query:
         return LINEARIZABLE, {}
     given = parse_query(query, (*more, *READ_PARAMETERS))
@@ -112,7 +112,7 @@ def parse_read_query(query: str, more: Collection[str] = ()) -> tuple[HowToRead,
 
 
 def parse_write_query(query: str, more: Collection[str] = ()) -> tuple[HowToWrite, dict[str, str]]:
-    """Return the write options and all parameters. ``more`` lists those that the caller handles."""
+    """Return the write options and all parameters. ``more`` names additional valid parameters."""
     if not query:
         return WRITE_AS_USUAL, {}
     given = parse_query(query, (*more, *WRITE_PARAMETERS))

@@ -17,7 +17,7 @@ LEADER_SEEN_SECONDS_MAX: Final = 10.0
 
 
 async def livez(service: Service, request: Request) -> Response:
-    """`GET /livez`."""
+    """Report whether the process is alive, or else why it is stuck."""
     query, _ = _split_excluded(request.query)
     take.parse_query(query, ("verbose",))
     stuck = service.driver.is_stuck()
@@ -25,7 +25,7 @@ async def livez(service: Service, request: Request) -> Response:
 
 
 async def readyz(service: Service, request: Request) -> Response:
-    """`GET /readyz`: lists the failed checks, or all of them with ``?verbose``."""
+    """Report readiness. List the failed checks, or all checks with ``?verbose``."""
     query, excluded = _split_excluded(request.query)
     verbose = take.parse_query(query, ("verbose",)).get("verbose")
     is_verbose = verbose == "" or take.flag("verbose", verbose)
@@ -42,7 +42,7 @@ async def readyz(service: Service, request: Request) -> Response:
 
 
 def _split_excluded(query: str) -> tuple[str, set[str]]:
-    """Return the query without its ``exclude`` parameters, which may repeat, and their values."""
+    """Split off the repeatable ``exclude`` parameter. Return the other parameters and its values."""
     parts = query.split("&")
     excluded = {unquote_plus(part[8:]) for part in parts if part.startswith("exclude=")}
     if not all(name.isprintable() for name in excluded):
@@ -64,7 +64,7 @@ def readiness(status: Status) -> tuple[tuple[str, bool], ...]:
 
 
 async def scrape(service: Service, request: Request) -> Response:
-    """`GET /metrics`."""
+    """Return the metrics in the Prometheus text format."""
     request.must_be_allowed(AnyRole())
     take.parse_query(request.query, ())
     driver = service.driver

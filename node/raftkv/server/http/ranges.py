@@ -46,7 +46,7 @@ LIMIT_DEFAULT: Final = 1000
 LIMIT_MAX: Final = 10_000
 PAGE_BYTES_MAX: Final = 4 << 20  # keys, values and prefixes; the last chunk may exceed it
 
-# How much one chunk may return and scan, so that it holds the event loop for about 2 ms.
+# How much one chunk may return and scan, so that it blocks the event loop for only about 2 ms.
 _CHUNK_BYTES_MAX: Final = 256 << 10
 _CHUNK_SCAN_MAX: Final = 500
 
@@ -103,7 +103,7 @@ _CURSOR_DECODER: Final = msgspec.msgpack.Decoder(_Cursor)
 
 @dataclass(frozen=True, slots=True)
 class RangeRead:
-    """A parsed read of a range."""
+    """A parsed range request."""
 
     first: kv.Range  # the query for the first chunk
     how: HowToRead
@@ -123,7 +123,7 @@ class RangeRead:
 
 
 async def read_range(service: Service, request: Request) -> Response:
-    """`GET` and `HEAD` of a range."""
+    """Handle `GET` and `HEAD` for a range."""
     parsed = parse_range(request.query, request.headers.getall("Accept", []))
     first, how = parsed.first, parsed.how
     request.must_be_allowed(ReadRange(first.start, first.end))
@@ -276,7 +276,7 @@ def _page_lines(parsed: RangeRead, page: kv.Page) -> bytes:
 
 
 def _size_of(page: kv.Page) -> int:
-    """Return the size that counts towards `PAGE_BYTES_MAX`."""
+    """Return the size that counts toward `PAGE_BYTES_MAX`."""
     return sum(len(item.key) + len(item.value) for item in page.items) + sum(
         len(prefix) for prefix in page.prefixes
     )
@@ -299,7 +299,7 @@ def _bodies(parsed: RangeRead, page: kv.Page) -> list[dict[str, object]]:
 
 
 async def delete_range(service: Service, request: Request) -> Response:
-    """`DELETE` of a range."""
+    """Delete a range of keys atomically."""
     guards = parse_guards(request.headers)
     command, how = parse_delete(request.query, request.headers)
     request.must_be_allowed(WriteRange(command.start, command.end), *guards.accesses)

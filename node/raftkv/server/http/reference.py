@@ -27,14 +27,14 @@ A duration is written like `500ms`, `30s`, `1m30s` or `7d`; a bare number means 
 fields and parameters are rejected with 400.
 """
 
-#: Nearly every call has these, so they are listed once.
+#: Headers that apply to nearly every call, and are therefore listed only once.
 _EVERYWHERE: Final = frozenset({"X-RaftKV-Cluster", "X-RaftKV-Node", "X-RaftKV-Revision"})
 _ON_EVERY_CALL: Final = """\
 ## On every call
 
 | header | |
 |---|---|
-| `X-RaftKV-Cluster` (request) | 421 unless the node belongs to this cluster |
+| `X-RaftKV-Cluster` (request) | fail with 421 if the node is not in this cluster |
 | `X-RaftKV-Node` (response) | the node that responded |
 | `X-RaftKV-Revision` (response) | the revision of the store; not on probes and metrics |
 

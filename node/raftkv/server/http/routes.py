@@ -61,7 +61,7 @@ from raftkv.server.http.openapi import document
 
 
 async def describe(_service: Service, request: Request) -> Response:
-    """`GET /openapi.json`."""
+    """Serve the OpenAPI document."""
     parameters.parse_query(request.query, ())
     return Response(200, {"Content-Type": JSON}, _document())
 
@@ -86,7 +86,7 @@ ROUTES: Final[tuple[Route, ...]] = (
         "/openapi.json",
         CLIENT | ADMIN,
         describe,
-        "this API, as an OpenAPI document",
+        "get the OpenAPI description of this API",
         {200: {JSON: {"type": "object"}}},
         needs_token=False,
     ),
@@ -128,7 +128,7 @@ class Api:
             token_ttl_seconds=service.settings.token_ttl_seconds,
         )
         if listener is not Listener.METRICS:
-            # First, so that the other callbacks authorize against the new users.
+            # Run first, so that the other callbacks authorize against the new users.
             driver.on_users.insert(0, self.callers.set_users)
             if driver.users is not None:
                 self.callers.set_users(driver.users)
@@ -157,7 +157,7 @@ class Api:
             return self.failed(refused.problem) if events is None else events
         except Redirected as redirected:
             response = redirected.response
-        # Fail closed: the first test with a token catches a handler that does not authorize.
+        # A handler that skips authorization fails here, in any test that uses a token.
         assert request.identify is None or request.is_allowed, "the handler did not authorize"
         return response
 
@@ -168,7 +168,7 @@ class Api:
         return await route.handler(self.service, request)
 
     def record(self, request: Request, response: Response) -> None:
-        """Write an audit line if the request calls for one."""
+        """Write an audit line for the request, if one is required."""
         audit, route = self.audit, request.route
         if audit is None or request.is_audited:
             return

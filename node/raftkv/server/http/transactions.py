@@ -120,7 +120,7 @@ class CompareBody(msgspec.Struct, forbid_unknown_fields=True):
     """A condition on a key.
 
     ``value`` is a string in ``value_encoding`` for the target "value", a lease id or "0" for
-    "lease", and a number otherwise. All numbers of a missing key are 0.
+    "lease", and a number otherwise. For a missing key, all numeric targets are 0.
     """
 
     key: str
@@ -165,7 +165,7 @@ class TxnResult(msgspec.Struct):
 
 
 async def transact(service: Service, request: Request) -> Response:
-    """`POST /v1/txn`: apply one of two lists of operations atomically."""
+    """Evaluate the comparisons, and apply one of the two lists of operations atomically."""
     how, _ = take.parse_write_query(request.query)
     guards = parse_guards(request.headers)
     request.must_be_allowed(AnyRole())

@@ -36,7 +36,7 @@ from raftkv.server.http.calls import (
 )
 from raftkv.server.http.events import encoder_of
 
-# Delay before ending such a stream, because some clients ignore `retry` and reconnect instantly.
+# Delay before ending an error stream, because some clients ignore `retry` and reconnect instantly.
 _PAUSE_SECONDS: Final = 1.0
 
 _LAST_EVENT_ID: Final = istr("Last-Event-ID")
@@ -122,7 +122,7 @@ def _position(text: str) -> Position | None:
 
 
 async def watch(service: Service, request: Request) -> Response:
-    """`GET` and `HEAD` of a watch."""
+    """Stream the changes to a key or prefix. `HEAD` returns only the headers."""
     parsed = parse_watch(request.query, request.headers)
     request.must_be_allowed(parsed.access)
     service.watches.check_capacity()
@@ -165,8 +165,8 @@ def _headers(revision: int) -> dict[str, str]:
 async def refused(service: Service, request: Request, problem: ApiProblem) -> Response | None:
     """Return a 200 stream for a failed EventSource request, or None to send the error as usual.
 
-    An EventSource reconnects when a stream ends, but never after a status other than 200. It is
-    recognized by accepting only events; a client that also accepts problem+json gets the error.
+    An EventSource reconnects when a stream ends, but never after a status other than 200. A client
+    counts as one if it accepts only events; if it also accepts problem+json, it gets the error.
     """
     if request.target.partition("?")[0] != _PATH:
         return None
@@ -175,7 +175,7 @@ async def refused(service: Service, request: Request, problem: ApiProblem) -> Re
         return None
     try:
         events = await _as_events(service, problem)
-    except Refused as other:  # it needed the node, which is unavailable
+    except Refused as other:  # building the events failed because the node is unavailable
         events = await _as_events(service, other.problem)
     if events is None:
         return None
@@ -187,7 +187,7 @@ async def _as_events(service: Service, problem: ApiProblem) -> bytes | None:
     """Return the events that replace ``problem``, or None if reconnecting would not help."""
     kind = problem.kind
     if kind.retryable:
-        # Spread the reconnections, and slow them down under overload.
+        # Add jitter to the reconnection delay, and back off further under overload.
         retry_ms = (1000 + secrets.randbelow(1000)) * (5 if kind is p.OVERLOADED else 1)
         return f": {' '.join(problem.detail.split())}\nretry: {retry_ms}\n\n".encode()
     cluster_id, position = service.driver.status().cluster_id, service.revision

@@ -7,7 +7,7 @@ configuration.
 
 Each process picks a random number, its incarnation, and sends it in every handshake. A node
 compares the incarnation of an incoming connection with the one that it finds at the sender's
-address. Until it can compare them, the connection waits.
+address. Until it can compare them, the connection is paused.
 
 This module does no I/O, so the simulation uses it too.
 """
@@ -30,7 +30,7 @@ class AddressBook:
 
     def __init__(self) -> None:
         self._incarnations: dict[NodeId, int] = {}  # the most recent incarnation
-        self._reached: set[NodeId] = set()  # currently connected
+        self._reached: set[NodeId] = set()  # members whose address is currently connected
 
     def reached(self, member: NodeId, incarnation: int) -> None:
         """Record the incarnation that replied at the member's address."""

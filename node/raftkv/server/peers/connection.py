@@ -65,7 +65,7 @@ class RejectReason(StrEnum):
     TLS = "tls"  # no certificate from the peer CA, or no TLS at all
     WRONG_CERTIFICATE = "wrong_certificate"  # from the peer CA, but for another host
     COPY = "copy"  # a different process runs at the claimed member's address
-    UNCONFIRMED = "unconfirmed"  # the member's address was unreachable, so no comparison
+    UNCONFIRMED = "unconfirmed"  # the member's address could not be reached to verify the sender
 
 
 class ProtocolError(Exception):
@@ -179,16 +179,16 @@ class FrameReader:
 
     def __init__(self, *, expects_preamble: bool) -> None:
         self._has_preamble = not expects_preamble
-        # The start of an incomplete frame, and the size at which it is worth parsing again.
+        # The start of an incomplete frame, and the size it must reach before it is parsed again.
         self._incomplete = bytearray()
         self._needed = 0
-        #: The largest body accepted. Raised once the other end is identified.
+        #: The maximum body size. It is increased once the other end has identified itself.
         self.body_bytes_max = OPENING_BYTES_MAX
 
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Yield the non-empty bodies that ``data`` completes. Raises ProtocolError.
 
-        Exhaust the iterator. ``body_bytes_max`` may be changed between two bodies.
+        The caller must exhaust the iterator, and may change ``body_bytes_max`` between bodies.
         """
         if self._incomplete:
             self._incomplete += data
@@ -342,7 +342,7 @@ class Connection(asyncio.Protocol):
         self._transport.writelines(parts)
 
     def send(self, frame: PeerFrame, queue_bytes_max: int) -> int:
-        """Send ``frame`` and return its size, or 0 if over ``queue_bytes_max`` are queued."""
+        """Send ``frame`` and return its size, or 0 if the queue exceeds ``queue_bytes_max``."""
         if self._transport.is_closing() or self.queued_bytes() > queue_bytes_max:
             return 0
         parts = encode(frame)
@@ -404,7 +404,7 @@ class Outgoing(Connection):
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.reply.done():
             self.reply.set_exception(exc or ConnectionResetError("the peer disconnected"))
-            self.reply.exception()  # mark it retrieved: the waiter may have been cancelled
+            self.reply.exception()  # mark it retrieved: the waiter may have been canceled
         if not self.ended.done():
             self.ended.set_result(None)
 

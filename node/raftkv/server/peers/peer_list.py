@@ -17,7 +17,7 @@ PEERS_MAX: Final = 31
 
 @dataclass(frozen=True, slots=True, order=True)
 class ListedPeer:
-    """One entry. In the bare form the label is the address."""
+    """An entry in the peer list. In the bare form, the label is the address."""
 
     label: str
     address: Address
@@ -47,7 +47,7 @@ class PeerList:
 
     @property
     def digest(self) -> str:
-        """A hash that is equal on two nodes exactly if they have the same list."""
+        """A hash that lets two nodes check whether they have the same list."""
         text = ",".join(f"{entry.label}={entry.address}" for entry in self.entries)
         return hashlib.sha256(text.encode()).hexdigest()
 

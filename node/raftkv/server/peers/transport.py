@@ -57,8 +57,8 @@ from raftkv.storage.identity import Identity
 
 _LOG: Final = logging.getLogger(__name__)
 
-# Frames are dropped once this much is queued. Delayed control traffic is worthless, and Raft's flow
-# control limits bulk traffic long before this.
+# Frames are dropped once this much is queued. Delayed control traffic is useless, and Raft's flow
+# control limits bulk traffic well below this size.
 QUEUE_BYTES_MAX: Final = {
     Channel.BULK: 32 << 20,
     Channel.CONTROL: 1 << 20,
@@ -407,7 +407,7 @@ class Incoming(Connection):
 
     def _on_frame(self, hello: Hello, body: bytes) -> None:
         if self._is_waiting:
-            raise ProtocolError(RejectReason.MALFORMED)  # a frame that did not wait for the Welcome
+            raise ProtocolError(RejectReason.MALFORMED)  # the frame was sent before the Welcome
         frame = decode_peer_frame(body)
         if frame.sender != hello.sender or frame.receiver != hello.receiver:
             raise ProtocolError(RejectReason.WRONG_SENDER)
@@ -430,7 +430,7 @@ class _Peer:
         self.member = member
         self.traffic = Traffic()
         self.is_up = False  # as last reported to the node
-        self.last_failure = ""  # the last connection error since it was up
+        self.last_failure = ""  # the last connection error since the peer was up
         self._cluster_id = cluster_id
         self.links = {
             channel: _Link(

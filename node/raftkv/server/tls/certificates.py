@@ -132,7 +132,7 @@ class Ca:
 
     @property
     def constrains_addresses(self) -> bool:
-        """Whether the CA has IP address constraints, as those of earlier releases do."""
+        """Whether the CA has IP address constraints, like CAs created by earlier releases."""
         constraints = _extension(self._own, x509.NameConstraints)
         subtrees = () if constraints is None else constraints.permitted_subtrees or ()
         return any(isinstance(subtree, x509.IPAddress) for subtree in subtrees)
@@ -307,7 +307,7 @@ def _extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extens
 
 
 def _hash_for(key: _SigningKey) -> hashes.SHA256 | None:
-    """Return the signature hash. EdDSA has its own built in."""
+    """Return the hash algorithm for signing, or None for EdDSA, which has a built-in one."""
     if isinstance(key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey):
         return None
     return hashes.SHA256()

@@ -174,9 +174,9 @@ class ServerTls:
         self._activate()
 
     def set_optional_cas(self, cas: str | None) -> None:
-        """Let clients present a certificate from ``cas``, but not on the admin listener.
+        """Accept client certificates issued by ``cas``, except on the admin listener.
 
-        Clients without a certificate are still accepted, unless the files have a CA.
+        Clients without a certificate are still accepted, unless a client CA file is configured.
         """
         if cas != self._optional_cas:
             self._optional_cas = cas
@@ -225,7 +225,7 @@ class PeerTls:
         clock: Callable[[], float] = time.time,
         host: str | None = None,
     ) -> None:
-        """``on_failure`` gets the reason for each rejected peer. Peers dial ``host``."""
+        """Report why peers are rejected to ``on_failure``. Peers reach this node at ``host``."""
         if files is not None and files.ca is None:
             raise ValueError("peer TLS requires a CA")
         self.files = files
@@ -255,7 +255,7 @@ class PeerTls:
         return self.server.mode is TlsMode.OPTIONAL and peer_url not in self._tls_peers
 
     def load(self) -> None:
-        """Load the files. Raises OSError or ValueError, and then changes nothing."""
+        """Load the files. On failure, raise OSError or ValueError and change nothing."""
         files = self.files
         assert files is not None
         assert files.ca is not None
@@ -266,8 +266,8 @@ class PeerTls:
                 check_bundle(validities(cas), self._clock(), files.ca)
             if pem != old_pem:
                 check_chain(validities(pem), self._clock(), files.cert)
-                # Peers may trust other CAs than we do, so the test counts only if the
-                # certificate in use passes it.
+                # Peers may trust different CAs than this node does, so a failed self-test matters
+                # only if the current certificate passes it.
                 error = self._self_test(pem, cas)
                 if error is not None and self._self_test(old_pem, old_cas) is None:
                     raise ValueError(f"{files.cert}: peers would reject it: {error}")

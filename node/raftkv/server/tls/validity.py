@@ -28,8 +28,8 @@ class Validity(NamedTuple):
     def is_expiring(self, now: float) -> bool:
         """Return whether the certificate has expired or should have been renewed by now.
 
-        Short-lived certificates count only in the last quarter of their lifetime, because issuers
-        such as cert-manager renew them after two thirds.
+        A short-lived certificate is reported only in the last quarter of its lifetime, because
+        issuers such as cert-manager renew certificates after two thirds of it.
         """
         margin = CA_WARN_SECONDS if self.is_ca else WARN_SECONDS
         return self.not_after - now <= min(margin, (self.not_after - self.not_before) / 4)
@@ -45,7 +45,7 @@ class Validity(NamedTuple):
 
 def validities(pem: str) -> tuple[Validity, ...]:
     """Return the validity of each certificate in ``pem``, in order."""
-    # Costs 6 MB, which nodes without TLS do not need.
+    # Imported lazily, to save 6 MB on nodes that do not use TLS.
     from cryptography import x509  # noqa: PLC0415
 
     found = []
