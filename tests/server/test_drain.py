@@ -9,7 +9,7 @@ from raftkv.node.events import Drained
 from raftkv.node.status import ClusterStatus, Status
 from raftkv.raft.messages import Member
 from raftkv.server import drain as drain_module
-from raftkv.server.drain import DrainProgress, Hurry, drain, may_end, may_stop_listening
+from raftkv.server.drain import DrainProgress, ForcedExit, drain, may_end, may_stop_listening
 from tests.server.fakes import cluster, status
 from tests.server.waiting import until
 
@@ -18,7 +18,7 @@ THREE = tuple(Member(n, f"n{n}", f"h{n}:1", "") for n in (1, 2, 3))
 
 def progress(
     drained_seconds: float = 8.0,
-    hurried_seconds: float | None = None,
+    forced_seconds: float | None = None,
     in_flight: int = 0,
     *,
     signal_seconds: float | None = None,
@@ -30,7 +30,7 @@ def progress(
         signal_seconds=drained_seconds if signal_seconds is None else signal_seconds,
         drained_seconds=drained_seconds,
         finishing_seconds=finishing_seconds,
-        hurried_seconds=hurried_seconds,
+        forced_seconds=forced_seconds,
         in_flight=in_flight,
         is_leader=is_leader,
         has_peers=has_peers,
@@ -145,7 +145,7 @@ async def test_the_sequence(node: DrainingNode, listeners: Listeners) -> None:
     node.role, node.pending_count, listeners.owed = "leader", 1, 1
     clock = asyncio.get_running_loop().time
     started_at = clock()
-    draining = asyncio.ensure_future(drain(node, listeners, 0.05, Hurry()))
+    draining = asyncio.ensure_future(drain(node, listeners, 0.05, ForcedExit()))
     await until("not ready", lambda: node.draining_since is not None)
     await until("the time has passed", lambda: clock() > started_at + 0.06)
     await some_polls()
@@ -168,13 +168,13 @@ async def test_earlier_drain_by_an_administrator_counts(
 ) -> None:
     node.draining_since = asyncio.get_running_loop().time() - 9
     async with asyncio.timeout(5):
-        await drain(node, listeners, 8.0, Hurry())
+        await drain(node, listeners, 8.0, ForcedExit())
 
 
 async def test_drain_cancelled_during_shutdown_restarts(
     node: DrainingNode, listeners: Listeners
 ) -> None:
-    draining = asyncio.ensure_future(drain(node, listeners, 8.0, Hurry()))
+    draining = asyncio.ensure_future(drain(node, listeners, 8.0, ForcedExit()))
     await until("not ready", lambda: node.draining_since is not None)
     node.draining_since = None
     await until("not ready again", lambda: node.draining_since is not None)
@@ -186,19 +186,19 @@ async def test_node_that_was_never_ready_does_not_wait(
 ) -> None:
     node.caught_up = False
     async with asyncio.timeout(5):
-        await drain(node, listeners, 30.0, Hurry())
+        await drain(node, listeners, 30.0, ForcedExit())
 
 
 async def test_second_signal_shortens_the_drain(node: DrainingNode, listeners: Listeners) -> None:
     node.role = "leader"
-    hurry = Hurry()
-    draining = asyncio.ensure_future(drain(node, listeners, 8.0, hurry))
+    force = ForcedExit()
+    draining = asyncio.ensure_future(drain(node, listeners, 8.0, force))
     await until("not ready", lambda: node.draining_since is not None)
     assert not draining.done()
-    hurry.start()
-    since = hurry.since
-    hurry.start()
-    assert hurry.since == since
+    force.record()
+    since = force.since
+    force.record()
+    assert force.since == since
     async with asyncio.timeout(5):
         await draining
 
@@ -207,7 +207,7 @@ async def test_a_node_that_stops_while_draining_ends_the_drain(
     node: DrainingNode, listeners: Listeners
 ) -> None:
     listeners.owed = 1
-    draining = asyncio.ensure_future(drain(node, listeners, 8.0, Hurry()))
+    draining = asyncio.ensure_future(drain(node, listeners, 8.0, ForcedExit()))
     await until("not ready", lambda: node.draining_since is not None)
     node.stopped.set_result("fsync failed")
     async with asyncio.timeout(5):

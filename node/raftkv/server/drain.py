@@ -24,7 +24,7 @@ DRAIN_SECONDS_LIMIT: Final = 50.0
 # How long a leader keeps looking for a successor after the drain time has passed.
 HAND_OVER_SECONDS_MAX: Final = 3.0
 # How long to wait for requests in flight after a second signal.
-HURRY_SECONDS_MAX: Final = 2.0
+FORCED_SECONDS_MAX: Final = 2.0
 # Time for a client that connected just before the listeners closed to send its request.
 FINISH_SECONDS_MIN: Final = 0.1
 POLL_SECONDS: Final = 0.05
@@ -38,7 +38,7 @@ class DrainProgress:
     # Time since the drain started. An administrator may have started it before the signal.
     drained_seconds: float
     finishing_seconds: float | None  # time since the listeners closed; None while they are open
-    hurried_seconds: float | None  # time since the second signal, if any
+    forced_seconds: float | None  # time since the second signal, if any
     in_flight: int  # unfinished requests and unsent responses
     is_leader: bool
     has_peers: bool  # whether other voters exist that could take over
@@ -46,7 +46,7 @@ class DrainProgress:
 
 def may_stop_listening(progress: DrainProgress, drain_seconds: float) -> bool:
     """Return whether the listeners can be closed."""
-    if progress.hurried_seconds is not None or progress.signal_seconds >= DRAIN_SECONDS_LIMIT:
+    if progress.forced_seconds is not None or progress.signal_seconds >= DRAIN_SECONDS_LIMIT:
         return True
     if progress.drained_seconds < drain_seconds:
         return False
@@ -60,18 +60,18 @@ def may_end(progress: DrainProgress) -> bool:
         return False
     if progress.signal_seconds >= DRAIN_SECONDS_LIMIT:
         return True
-    if progress.hurried_seconds is not None and progress.hurried_seconds >= HURRY_SECONDS_MAX:
+    if progress.forced_seconds is not None and progress.forced_seconds >= FORCED_SECONDS_MAX:
         return True
     return progress.in_flight == 0 and progress.finishing_seconds >= FINISH_SECONDS_MIN
 
 
-class Hurry:
-    """Records when a second signal asked for a faster shutdown."""
+class ForcedExit:
+    """Records when a second signal forced a faster shutdown."""
 
     def __init__(self) -> None:
         self.since: float | None = None
 
-    def start(self) -> None:
+    def record(self) -> None:
         if self.since is None:
             self.since = asyncio.get_running_loop().time()
 
@@ -88,7 +88,9 @@ class Listeners(Protocol):
         ...
 
 
-async def drain(node: Driver, listeners: Listeners, drain_seconds: float, hurry: Hurry) -> None:
+async def drain(
+    node: Driver, listeners: Listeners, drain_seconds: float, force: ForcedExit
+) -> None:
     """Take the node out of service, and return when its connections can be closed.
 
     If an administrator already started a drain, ``drain_seconds`` counts from then. A node that was
@@ -108,7 +110,7 @@ async def drain(node: Driver, listeners: Listeners, drain_seconds: float, hurry:
             signal_seconds=now - signalled_at,
             drained_seconds=now - (node.draining_since or now),
             finishing_seconds=None if finishing_at is None else now - finishing_at,
-            hurried_seconds=None if hurry.since is None else now - hurry.since,
+            forced_seconds=None if force.since is None else now - force.since,
             in_flight=listeners.in_flight() + node.pending_count,
             is_leader=node.status().role == "leader",
             has_peers=len(node.cluster().voters) > 1,

@@ -2,7 +2,7 @@
 
 Only the node that sorts first may bootstrap, and only when *every* other listed node has just
 replied that it has no cluster and the same list. A node that lost its disk and restarts with its
-old command line therefore never creates a second cluster: its peers report the first. The other nodes
+old command line therefore never creates a second cluster: its peers know of the first. Other nodes
 wait to be contacted.
 
 `decide` is pure, and `form_cluster` probes the peers until the node has a cluster. A conflict does

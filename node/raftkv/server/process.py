@@ -38,7 +38,7 @@ from raftkv.server.capacity import (
     other_connections_max,
     raise_open_files,
 )
-from raftkv.server.drain import Hurry, drain
+from raftkv.server.drain import ForcedExit, drain
 from raftkv.server.driver import Driver
 from raftkv.server.formation import form_cluster
 from raftkv.server.http.calls import Listener
@@ -149,7 +149,7 @@ class NodeProcess:
         self._recovery = Recovery(settings.data, driver, end)
         # The first signal resolves this to the drain time. A second one shortens the drain.
         self._shutdown: asyncio.Future[float] = asyncio.get_running_loop().create_future()
-        self._hurry = Hurry()
+        self._forced_exit = ForcedExit()
 
     async def run(self) -> int:
         """Start, serve and shut down. Return the exit code, or raise StartError."""
@@ -164,7 +164,7 @@ class NodeProcess:
                 await asyncio.wait((self._shutdown, stopped), return_when=asyncio.FIRST_COMPLETED)
                 if not stopped.done():
                     seconds = self._shutdown.result()
-                    await drain(self._driver, self._listeners, seconds, self._hurry)
+                    await drain(self._driver, self._listeners, seconds, self._forced_exit)
                 starting.cancel()
         finally:
             await self._close()
@@ -201,7 +201,7 @@ class NodeProcess:
 
     def _on_signal(self, drain_seconds: float) -> None:
         if self._shutdown.done():
-            self._hurry.start()
+            self._forced_exit.record()
         else:
             self._shutdown.set_result(drain_seconds)
 
@@ -274,7 +274,7 @@ class NodeProcess:
     def _tls_status(self) -> TlsStatus | None:
         plain = self._plain_clients
         return self._security.tls_status(
-            self._driver.transport.plain_links, 0 if plain is None else plain.seen_lately()
+            self._driver.transport.plain_links, 0 if plain is None else plain.recent_count()
         )
 
     def _lock_data(self) -> None:

@@ -24,7 +24,7 @@ class WatchedFiles:
     """A group of files that are loaded together."""
 
     def __init__(self, name: str, paths: Sequence[Path], load: Callable[[], None]) -> None:
-        """``load`` reads the files, or raises OSError or ValueError. ``name`` is a metric label."""
+        """``load`` applies the files or raises OSError or ValueError. ``name`` labels metrics."""
         self.name = name
         self.error: str | None = None  # why the current content is not in use
         self._paths = tuple(paths)

@@ -128,7 +128,6 @@ class Security:
         self._report_expiry()
 
     def close(self) -> None:
-        """Stop polling."""
         if self._timer is not None:
             self._timer.cancel()
 

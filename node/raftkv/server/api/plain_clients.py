@@ -47,7 +47,7 @@ class PlainClients:
             client = self._clients[address] = PlainClient()
         return client
 
-    def seen_lately(self) -> int:
+    def recent_count(self) -> int:
         """Return the number of clients seen in the last ten minutes."""
         since = perf_counter() - SEEN_SECONDS
         return sum(client.seen_at >= since for client in self._clients.values())

@@ -365,7 +365,7 @@ def parse_write(request: Request, key: bytes, value_bytes_max: int) -> Write:
     return Write(
         request,
         command,
-        take.how_to_write(given) if given else take.WRITE_AS_USUAL,
+        take.how_to_write(given) if given else take.WRITE_DEFAULTS,
         take.flag("prev", given.get("prev")),
         parse_guards(headers),
     )

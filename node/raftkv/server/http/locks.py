@@ -81,7 +81,7 @@ class Waiter(msgspec.Struct):
 
 
 class ListedLock(msgspec.Struct):
-    """A held lock and its waiters, in queue order. It will not expire for at least ``remaining``."""
+    """A held lock and its queue of waiters. It will not expire for at least ``remaining``."""
 
     name: str
     name_encoding: str

@@ -48,7 +48,7 @@ class HowToWrite(NamedTuple):
     may_redirect: bool = False  # redirect to the leader instead of forwarding
 
 
-WRITE_AS_USUAL: Final = HowToWrite()
+WRITE_DEFAULTS: Final = HowToWrite()
 
 
 # ---- the path -------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ def parse_read_query(query: str, more: Collection[str] = ()) -> tuple[HowToRead,
 def parse_write_query(query: str, more: Collection[str] = ()) -> tuple[HowToWrite, dict[str, str]]:
     """Return the write options and all parameters. ``more`` names additional valid parameters."""
     if not query:
-        return WRITE_AS_USUAL, {}
+        return WRITE_DEFAULTS, {}
     given = parse_query(query, (*more, *WRITE_PARAMETERS))
     return how_to_write(given), given
 

@@ -42,7 +42,7 @@ async def readyz(service: Service, request: Request) -> Response:
 
 
 def _split_excluded(query: str) -> tuple[str, set[str]]:
-    """Split off the repeatable ``exclude`` parameter. Return the other parameters and its values."""
+    """Return the query without the repeatable ``exclude`` parameter, and the excluded names."""
     parts = query.split("&")
     excluded = {unquote_plus(part[8:]) for part in parts if part.startswith("exclude=")}
     if not all(name.isprintable() for name in excluded):

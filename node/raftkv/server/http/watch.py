@@ -204,7 +204,6 @@ async def _as_events(service: Service, problem: ApiProblem) -> bytes | None:
 
 
 async def _send_and_end(events: bytes, connection: LiveConnection) -> None:
-    """Send ``events``, and end the stream."""
     await connection.write(events)
     await asyncio.sleep(_PAUSE_SECONDS)
 
