@@ -506,11 +506,11 @@ async def test_request_cancelled_during_shutdown_gets_no_result(setting: Setting
 
     def take(answer: object) -> None:
         answers.append(answer)
-        driver.forget(other.id)
+        driver.cancel(other.id)
 
-    driver.begin(reading(driver, b"a"), take)
+    driver.submit(reading(driver, b"a"), take)
     other = reading(driver, b"b")
-    driver.begin(other, answers.append)
+    driver.submit(other, answers.append)
     driver.refuse_requests()
     assert answers == [Failure(FailureCode.STOPPED, "the node is stopping")]
     assert driver.pending_count == 0

@@ -86,7 +86,7 @@ DISK_SECONDS_MAX: Final = 5.0
 
 
 class Driver:
-    """Runs one node. Callers build a request and pass it to `ask` or `begin`.
+    """Runs one node. Callers build a request and pass it to `ask` or `submit`.
 
     After `start`, the owner awaits `stopped` and exits the process when it resolves.
     """
@@ -219,15 +219,15 @@ class Driver:
     async def ask(self, request: Request[ResultT]) -> ResultT | Failure:
         """Submit ``request`` and await its result. Canceling this cancels the request."""
         future: asyncio.Future[Any] = self._loop.create_future()
-        self.begin(request, partial(_resolve, future))
+        self.submit(request, partial(_resolve, future))
         try:
             result: ResultT | Failure = await future
         except asyncio.CancelledError:
-            self.forget(request.id)
+            self.cancel(request.id)
             raise
         return result
 
-    def begin(self, request: Request[Any], done: Done) -> None:
+    def submit(self, request: Request[Any], done: Done) -> None:
         """Submit ``request``; ``done`` is called with the result, never synchronously."""
         if len(self._pending) >= self._pending_requests_max and type(request) in _CLIENT_REQUESTS:
             self._loop.call_soon(done, _OVERLOADED)
@@ -239,7 +239,7 @@ class Driver:
             if not self.turns.is_due:
                 self.turns.request()
 
-    def forget(self, request_id: RequestId) -> None:
+    def cancel(self, request_id: RequestId) -> None:
         """Cancel a request that its caller abandoned. Its callback will not be called."""
         if self._pending.pop(request_id, None) is not None:
             self.post(CancelRequest(request_id))

@@ -256,12 +256,12 @@ class FakeDriver:
                 return Bootstrapped(cluster_id, repeated)
         raise AssertionError(f"nobody asks so: {request}")
 
-    def begin(self, request: Request[Any], done: Done) -> None:
+    def submit(self, request: Request[Any], done: Done) -> None:
         task = asyncio.create_task(self.ask(request))
         self.begun[request.id] = task
         task.add_done_callback(lambda task: None if task.cancelled() else done(task.result()))
 
-    def forget(self, request_id: RequestId) -> None:
+    def cancel(self, request_id: RequestId) -> None:
         self.begun[request_id].cancel()
 
     @property

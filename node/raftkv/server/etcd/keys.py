@@ -109,8 +109,8 @@ class Keys:
             call.run(self._respond_with_range(call, query, how, caller))
             return
         read = self._service.read_request(Get(query.start, query.revision), how, caller)
-        call.on_cancel = partial(self._etcd.driver.forget, read.id)
-        self._etcd.driver.begin(read, partial(self._on_read, call, query))
+        call.on_cancel = partial(self._etcd.driver.cancel, read.id)
+        self._etcd.driver.submit(read, partial(self._on_read, call, query))
 
     def _on_read(self, call: Call, query: EtcdRange, result: Result) -> None:
         """Respond to a single-key read. This runs inside the driver, so it must not raise."""

@@ -194,7 +194,7 @@ class _KeepAlives:
         for wire_lease in wire_leases:
             command = encode_command(KeepLeaseAlive(lease_from_wire(wire_lease)))
             request = service.write_request(command, TIMEOUT_SECONDS, self._caller)
-            driver.begin(request, partial(on_result, wire_lease))
+            driver.submit(request, partial(on_result, wire_lease))
         await finished.wait()
         return {
             wire_lease: self._response(wire_lease, result.ttl_ms, service.done(result).revision)

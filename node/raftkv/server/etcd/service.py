@@ -266,8 +266,8 @@ class EtcdService:
     def start_write(self, call: Call, command: Command, respond: Respond, caller: Caller) -> None:
         """Propose ``command``, then send the response that ``respond`` builds from its outcome."""
         request = self.service.write_request(encode_command(command), TIMEOUT_SECONDS, caller)
-        call.on_cancel = partial(self.driver.forget, request.id)
-        self.driver.begin(request, partial(self._on_write, call, respond))
+        call.on_cancel = partial(self.driver.cancel, request.id)
+        self.driver.submit(request, partial(self._on_write, call, respond))
 
     def _on_write(self, call: Call, respond: Respond, result: Result) -> None:
         """Respond to a write. This runs inside the driver, so it must not raise."""

@@ -242,12 +242,12 @@ class FullDriver(FakeDriver):
     """Rejects reads like the real driver: asynchronously, and without keeping state."""
 
     @override
-    def begin(self, request: ReadRequest, done: Done) -> None:
+    def submit(self, request: ReadRequest, done: Done) -> None:
         failure = Failure(FailureCode.OVERLOADED, "too many requests are in flight on this node")
         asyncio.get_running_loop().call_soon(done, failure)
 
     @override
-    def forget(self, request_id: RequestId) -> None:
+    def cancel(self, request_id: RequestId) -> None:
         """There is nothing to cancel."""
 
 

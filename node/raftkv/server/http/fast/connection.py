@@ -167,7 +167,7 @@ class FastConnection(asyncio.Protocol):
         self._server.remove(self)
         for exchange in self._queue:
             if exchange.raw is None:
-                self._server.service.driver.forget(exchange.request_id)
+                self._server.service.driver.cancel(exchange.request_id)
                 self._server.exchanges.record(exchange, None, self._peer)
         self._queue.clear()
 
@@ -347,7 +347,7 @@ class FastConnection(asyncio.Protocol):
         self._is_ended = True
         self._buffer = b""
         for exchange in self._queue:
-            self._server.service.driver.forget(exchange.request_id)
+            self._server.service.driver.cancel(exchange.request_id)
         self._queue.clear()
         self._write()
         transport.close()

@@ -93,7 +93,7 @@ class Exchange:
 
     def _submit(self, service: Service, request: ReadRequest | WriteRequest) -> None:
         self.request_id = request.id
-        service.driver.begin(request, self.on_result)
+        service.driver.submit(request, self.on_result)
 
     def respond(self, service: Service, result: Result) -> Response:
         """Build the response from the node's result. Raises Refused."""
