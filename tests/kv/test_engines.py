@@ -246,7 +246,7 @@ def test_lmdb_map_full_in_one_transaction_rolls_back(tmp_path: Path) -> None:
 
 def test_memory_engine_refuses_a_snapshot_that_outlives_its_slice() -> None:
     engine = MemoryEngine()
-    message = "outlives its slice"
+    message = "outlived its slice"
     with engine.read(), pytest.raises(AssertionError, match=message), engine.write() as writer:
         writer.put(Table.CUR, b"k", b"v")
 

@@ -2,7 +2,7 @@
 
 from raftkv.node.messages import Channel, ForwardReplies, ForwardWrites, PeerMessage
 from raftkv.node.outbox import FRAME_BYTES_MAX, Outbox
-from raftkv.node.pending import Origin, ReplyBook
+from raftkv.node.pending import Origin, ReplyBuffer
 from raftkv.raft import Append, Entry, EntryType, Heartbeat
 from raftkv.server.peers.connection import BODY_BYTES_MAX, encode
 
@@ -44,7 +44,7 @@ def test_no_frame_exceeds_the_peers_limit() -> None:
 
 def test_hundred_large_responses_are_split_into_acceptable_frames() -> None:
     """An oversized frame would break the link, and make every forwarded write unknown."""
-    outbox, book = Outbox(), ReplyBook()
+    outbox, book = Outbox(), ReplyBuffer()
     for number in range(100):
         book.add(Origin(PEER, 9, number), bytes(1 << 20))
     book.flush(outbox.add)

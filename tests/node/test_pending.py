@@ -10,7 +10,7 @@ from typing_extensions import override
 from raftkv.kv.commands import DeleteRange, Put, encode_command
 from raftkv.node import pending as writes_module
 from raftkv.node.messages import ForwardReplies
-from raftkv.node.pending import REPLIES_BYTES_MAX, Origin, PendingWrite, PendingWrites, ReplyBook
+from raftkv.node.pending import REPLIES_BYTES_MAX, Origin, PendingWrite, PendingWrites, ReplyBuffer
 from raftkv.raft.messages import EntryId, NodeId
 
 LEADER = 7
@@ -232,7 +232,7 @@ def test_only_a_leader_holds_the_writes_of_peers() -> None:
 
 
 def test_responses_are_grouped_by_sending_process() -> None:
-    book = ReplyBook()
+    book = ReplyBuffer()
     book.add(Origin(peer=5, incarnation=6, id=1), b"a")
     book.add(Origin(peer=5, incarnation=6, id=2), None)
     book.add(Origin(peer=5, incarnation=7, id=1), b"b")
@@ -245,7 +245,7 @@ def test_responses_are_grouped_by_sending_process() -> None:
 
 def test_one_message_carries_about_a_mebibyte_of_responses() -> None:
     """Each write may return a 1 MiB previous item, so a single message could be too large."""
-    book = ReplyBook()
+    book = ReplyBuffer()
     half = bytes(REPLIES_BYTES_MAX // 2)
     for number, outcome in enumerate([half, None, half, b"x", 4, bytes(3 * len(half)), b"y", None]):
         book.add(Origin(peer=5, incarnation=6, id=number), outcome)
@@ -261,7 +261,7 @@ def test_one_message_carries_about_a_mebibyte_of_responses() -> None:
 
 @given(st.lists(st.none() | st.integers(0, 14) | st.binary(max_size=10), max_size=40))
 def test_no_response_is_lost_or_moved_between_messages(outcomes: list[bytes | int | None]) -> None:
-    book = ReplyBook()
+    book = ReplyBuffer()
     for number, outcome in enumerate(outcomes):
         book.add(Origin(peer=5, incarnation=6, id=number), outcome)
     sent: list[ForwardReplies] = []

@@ -19,7 +19,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.store import Store
 from raftkv.node.settings import NodeSettings
-from raftkv.node.upkeep import IN_FLIGHT_MAX, REVISIONS_MAX, Chores, Upkeep
+from raftkv.node.upkeep import IN_FLIGHT_MAX, REVISIONS_MAX, Housekeeping, Upkeep
 from raftkv.raft import Entry, EntryType
 
 TICK = 0.02
@@ -44,17 +44,17 @@ class Leader:
         self.term = 1
         self.turn()
 
-    def turn(self, seconds: float = 0.0, *, has_batch: bool = False) -> Chores:
+    def turn(self, seconds: float = 0.0, *, has_batch: bool = False) -> Housekeeping:
         """Advance the time and run a turn with a tick."""
         self.now += seconds
         self.upkeep.tick()
         raft: Any = self
-        return self.upkeep.chores(raft, self.store, self.now, has_batch=has_batch)
+        return self.upkeep.collect(raft, self.store, self.now, has_batch=has_batch)
 
     def commands(self, seconds: float = 0.0, *, has_batch: bool = False) -> list[Command]:
         """Return the commands that are due."""
-        chores = self.turn(seconds, has_batch=has_batch)
-        return [decode_command(command) for command in chores.commands]
+        housekeeping = self.turn(seconds, has_batch=has_batch)
+        return [decode_command(command) for command in housekeeping.commands]
 
     def apply(self, *commands: Command) -> None:
         """Apply these commands as one entry."""
@@ -66,22 +66,22 @@ class Leader:
     def pass_time(self, seconds: float) -> None:
         """Propose and apply the due commands, tick by tick."""
         for _ in range(round(seconds / TICK)):
-            chores = self.turn(TICK)
-            if not chores.is_empty:
-                self.upkeep.proposed(chores, self.store.applied_index + 1)
-                self.apply(*[decode_command(command) for command in chores.commands])
+            housekeeping = self.turn(TICK)
+            if not housekeeping.is_empty:
+                self.upkeep.proposed(housekeeping, self.store.applied_index + 1)
+                self.apply(*[decode_command(command) for command in housekeeping.commands])
 
 
 def test_a_stamp_leads_a_batch_when_a_tick_has_passed_since_the_last() -> None:
     leader = Leader()
     assert leader.commands(TICK / 2, has_batch=True) == []
-    chores = leader.turn(TICK / 2 + 0.0015, has_batch=True)
-    assert [decode_command(command) for command in chores.commands] == [Stamp(21)]
+    housekeeping = leader.turn(TICK / 2 + 0.0015, has_batch=True)
+    assert [decode_command(command) for command in housekeeping.commands] == [Stamp(21)]
     # Dropped by the core, its time is not lost.
-    leader.upkeep.dropped(chores)
-    chores = leader.turn(0.009, has_batch=True)
-    assert [decode_command(command) for command in chores.commands] == [Stamp(30)]
-    leader.upkeep.proposed(chores, 1)
+    leader.upkeep.dropped(housekeeping)
+    housekeeping = leader.turn(0.009, has_batch=True)
+    assert [decode_command(command) for command in housekeeping.commands] == [Stamp(30)]
+    leader.upkeep.proposed(housekeeping, 1)
     assert leader.commands(0.019, has_batch=True) == []
 
 
@@ -90,7 +90,7 @@ def test_log_time_passes_without_writes_only_if_something_ends_by_it() -> None:
     for _ in range(100):
         assert leader.commands(TICK) == []
     leader.apply(Stamp(5), GrantLease(60_000, 10))
-    leader.upkeep.proposed(Chores(stamp_ms=2000), 1)
+    leader.upkeep.proposed(Housekeeping(stamp_ms=2000), 1)
     stamped = [command for _ in range(100) for command in leader.commands(TICK)][:1]
     assert stamped == [Stamp(500)]
 
@@ -121,11 +121,11 @@ def test_command_in_flight_is_not_proposed_again_until_it_is_applied() -> None:
     for _ in range(IN_FLIGHT_MAX + 10):
         leader.apply(GrantLease(1, 10))
     leader.apply(Stamp(10_000))
-    chores = leader.turn()
-    first = [decode_command(command) for command in chores.commands]
+    housekeeping = leader.turn()
+    first = [decode_command(command) for command in housekeeping.commands]
     assert len(first) == IN_FLIGHT_MAX
     assert all(isinstance(command, Expire) for command in first)
-    leader.upkeep.proposed(chores, leader.store.applied_index + 1)
+    leader.upkeep.proposed(housekeeping, leader.store.applied_index + 1)
     assert leader.commands() == []
     leader.apply(*first)
     assert len(leader.commands()) == 10

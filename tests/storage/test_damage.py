@@ -258,7 +258,7 @@ def test_a_second_start_record_is_refused(sample: SampleLog) -> None:
     (first, *_) = frames_of(disk.read(LAST))
     forge(disk, LAST, 1, first.payload)
     assert (
-        refused(disk).reason == "a start record must be the first frame of a segment, and only that"
+        refused(disk).reason == "a segment must have exactly one start record, in its first frame"
     )
 
 

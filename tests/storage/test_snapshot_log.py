@@ -229,7 +229,7 @@ def test_a_configuration_of_any_size_fits_into_a_segments_start() -> None:
 @pytest.mark.parametrize(
     ("last", "installs", "message"),
     [
-        (EntryId(1, 9), False, "the log does not hold its last entry"),
+        (EntryId(1, 9), False, "the log lacks the snapshot's last entry"),
         (EntryId(1, 3), False, "must not be older"),
         (EntryId(1, 6), True, "must be new"),
     ],

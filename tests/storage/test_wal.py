@@ -34,7 +34,7 @@ def test_an_append_is_one_submission_that_ends_with_its_sync() -> None:
 def test_no_second_write_while_one_is_in_flight() -> None:
     wal = found_on(SimDisk()).wal
     next(wal.append(None, make_entries(1, 1)))
-    with pytest.raises(AssertionError, match="one WAL write at a time"):
+    with pytest.raises(AssertionError, match="already in flight"):
         next(wal.append(None, make_entries(2, 1)))
 
 
@@ -64,8 +64,8 @@ def test_an_overwritten_suffix_stays_overwritten() -> None:
     [
         (None, 5, "a gap in the log"),
         (None, 2, "a committed entry is never replaced"),
-        (HardState(1, None, 3), 3, "the term never goes back"),
-        (HardState(2, None, 6), 4, "committed beyond the log"),
+        (HardState(1, None, 3), 3, "the term must not decrease"),
+        (HardState(2, None, 6), 4, "the commit index is beyond the log"),
     ],
 )
 def test_write_that_recovery_would_reject_fails_an_assertion(

@@ -180,7 +180,7 @@ class Host:
         self.state = [*self.disk.state, *known]
 
     def crash(self) -> None:
-        """Lose everything except the disk, including all of the write in flight."""
+        """Discard all volatile state, including the entire write in flight."""
         self._raft = None
         self.write = None
         self.applied = []
@@ -276,7 +276,7 @@ class DemoCluster:
     # ---- building ---------------------------------------------------------------------------
 
     def add_empty(self, ids: Iterable[NodeId]) -> None:
-        """Add uninitialised nodes."""
+        """Add uninitialized nodes."""
         for node_id in ids:
             self._add(node_id, DemoDisk())
 
@@ -334,7 +334,7 @@ class DemoCluster:
         self.hand_over(message)
 
     def hand_over(self, message: Input) -> None:
-        """Step ``message`` into its receiver, even if it was never sent."""
+        """Pass ``message`` to its receiver's `step`, even if it was never sent."""
         host = self.hosts.get(message.receiver)
         if host is None or not host.is_up:
             self.lost(message)

@@ -1,4 +1,4 @@
-"""Commands that feed a node's core and carry out its output."""
+"""Commands that send input to a node's core and process its output."""
 
 from typing import Final
 
@@ -52,7 +52,7 @@ class Inputs(CommandSet):
 
     @command(_TIME, "tick N [COUNT]")
     def tick(self, node: str, count: str = "1") -> None:
-        """Advance N's clock by COUNT ticks: 3 are a heartbeat interval, 10 an election timeout."""
+        """Advance N's clock by COUNT ticks (heartbeat interval: 3, election timeout: 10)."""
         host = self.running_host(node)
         self.cluster.tick(host.id, parse_number(count, 1, _TICKS_MAX))
 
@@ -60,7 +60,7 @@ class Inputs(CommandSet):
     def miss(self, nodes: str) -> None:
         """Make these nodes time out on their leader, and drop their pre-votes.
 
-        A node that has recently heard from a leader ignores candidates. These nodes no longer do.
+        A node that has recently heard from a leader ignores candidates. These nodes will not.
         """
         hosts = [self.running_host(str(node)) for node in parse_ids(nodes)]
         for host in hosts:
@@ -87,7 +87,7 @@ class Inputs(CommandSet):
     def read(self, node: str, context: str) -> None:
         """Request a read index from node N. CONTEXT is a number that identifies the read.
 
-        The result repeats it, so use a different number for each read.
+        The result includes CONTEXT, so use a different number for each read.
         """
         self.raft(node).read_index(parse_number(context))
 
@@ -165,7 +165,7 @@ class Inputs(CommandSet):
 
     @command(_SNAPSHOTS, "compact N INDEX")
     def compact(self, node: str, index: str) -> None:
-        """Drop the entries up to INDEX from N's memory, as far as they are applied."""
+        """Drop the entries up to INDEX from N's memory, but only those already applied."""
         self.raft(node).compact(parse_number(index))
 
     @command(_SNAPSHOTS, "send_snapshots N")

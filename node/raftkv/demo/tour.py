@@ -82,7 +82,7 @@ _SPLIT_VOTE: Final = TourStep(
                 "ready 3",
                 "ready 4",
             ),
-            "Both asked before either had won, and a pre-vote is not binding, so nodes 3 and 4"
+            "Both sent a PreVote before either had won. It is not binding, so nodes 3 and 4"
             " grant both.",
             ("n3@2 -> n1 PreVoteResp granted", "n3@2 -> n2 PreVoteResp granted"),
         ),

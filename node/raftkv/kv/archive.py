@@ -24,12 +24,12 @@ class Revision(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     number: int
     at_ms: int  # when the archiver received it, in milliseconds since 1970
-    changes: tuple[tuple[bytes, bytes | None], ...]  # key and value, in order; None: deleted
+    changes: tuple[tuple[bytes, bytes | None], ...]  # (key, value) in order; None marks a deletion
     leases: tuple[int, ...] = ()  # one for each change, or empty if all are 0
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True):
-    """All changes of keys in the revisions (after, last]."""
+    """All key changes in the revisions (after, last]."""
 
     cluster_id: str
     after: int
@@ -51,7 +51,7 @@ def encode_segment(segment: Segment) -> bytes:
 
 
 def read_segments(file: BinaryIO) -> Iterator[Segment]:
-    """Decode segments up to the end of ``file``. Raise `ValueError` at a damaged one."""
+    """Decode segments up to the end of ``file``. Raise `ValueError` if one is corrupt."""
     while header := file.read(_HEADER.size):
         if header[: len(MAGIC)] != MAGIC:
             raise ValueError("this is not an archive segment")

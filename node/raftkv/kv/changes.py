@@ -4,7 +4,7 @@ REV stores every change under its revision, so a page of the feed is one bounded
 transaction. Pages contain whole revisions only, so that changes made together are delivered
 together. A page may therefore exceed its bounds by one revision, which has at most 10,000 changes.
 
-Revisions taken by leases and locks change no key, and are skipped.
+Revisions consumed by leases and locks change no key, and are skipped.
 """
 
 from typing import Final
@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from raftkv.kv.engine import Engine, EngineReader, Table
-from raftkv.kv.history import check_changes_are_left, check_not_compacted
+from raftkv.kv.history import check_changes_available, check_not_compacted
 from raftkv.kv.outcomes import Item
 from raftkv.kv.records import (
     current_rev_key,
@@ -73,7 +73,7 @@ class LastChanged(msgspec.Struct, frozen=True):
 
     item: Item | None
     changed_at: int
-    revision: int  # the store's
+    revision: int  # the store's current revision
     compacted_revision: int
 
 
@@ -87,7 +87,7 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
     revision = query.revision
     with engine.read() as reader:
         if query.may_start_compacted:
-            check_changes_are_left(reader, revision)
+            check_changes_available(reader, revision)
         else:
             check_not_compacted(reader, revision)
         for at, record in reader.scan(Table.REV, rev_key(revision + 1, 0), _REV_KEY_END):
@@ -129,5 +129,5 @@ def last_change(
 
 def _item(reader: EngineReader, at: bytes) -> Item | None:
     record = reader.get(Table.REV, at)
-    assert record is not None, "a table names a record that REV does not have"
+    assert record is not None, "a table refers to a record missing from REV"
     return decode_item(at, record)

@@ -49,7 +49,7 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Remove ``key``. A missing key is not an error and takes no revision."""
+    """Remove ``key``. A missing key is not an error and does not increment the revision."""
 
     key: Key
     condition: Condition | None = None
@@ -93,7 +93,7 @@ class DeleteRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5)
 class Target(IntEnum):
     """The attribute of a key that a `Compare` tests. All numbers are 0 for a missing key."""
 
-    VALUE = 0  # bytes; a missing key has none, so that only "!=" holds
+    VALUE = 0  # bytes; a missing key has no value, so only "!=" holds
     VERSION = 1
     CREATE_REVISION = 2
     MOD_REVISION = 3
@@ -113,7 +113,7 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: Key
     target: Target
     comparison: Comparison
-    value: bytes | int  # bytes exactly for Target.VALUE
+    value: bytes | int  # bytes for Target.VALUE, otherwise an int
 
 
 class ReadKey(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
@@ -151,7 +151,7 @@ class GrantLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12)
 
 
 class KeepLeaseAlive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """Renew the lease for its full TTL. This takes no revision."""
+    """Renew the lease for its full TTL. This does not increment the revision."""
 
     lease: int
 
@@ -159,7 +159,7 @@ class KeepLeaseAlive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 class RevokeLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
     """End the lease: delete its keys and pass its lock to the next waiter.
 
-    With ``prefix``, the outcome is `LeaseForbidden` unless all its keys start with it.
+    If ``prefix`` is set and any attached key lacks it, the outcome is `LeaseForbidden`.
     """
 
     lease: int
@@ -196,7 +196,7 @@ class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17
 
 
 class LeaveLock(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
-    """Remove the waiter with ``ticket`` from the queue, unless its owner has asked again since.
+    """Remove the waiter with ``ticket`` from the queue, unless its owner has a newer ticket.
 
     If the waiter has already been granted the lock, it keeps it (`LockHeld`), or releases it if
     ``releases`` is set. For a lock that was granted without waiting, the token is the ticket.
@@ -235,7 +235,7 @@ class EtcdCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     end: Bound | None
     target: Target
     comparison: Comparison
-    value: bytes | int  # bytes exactly for Target.VALUE
+    value: bytes | int  # bytes for Target.VALUE, otherwise an int
 
 
 class EtcdRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
@@ -269,7 +269,7 @@ class EtcdPut(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
 
 
 class EtcdDelete(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
-    """Remove a range, written as in `EtcdRange`, inside an `EtcdTxn`. The result is `Removed`."""
+    """Remove a range (given as in `EtcdRange`) inside an `EtcdTxn`. The result is `Removed`."""
 
     start: Key
     end: Bound | None = b""
@@ -305,7 +305,7 @@ class EtcdTxn(msgspec.Struct, frozen=True, array_like=True, tag=30):
 class EtcdGrant(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=31):
     """Create the lease ``lease``, which has the `ETCD_LEASE` bit set.
 
-    This takes no revision. Neither does renewing the lease, or ending it if it has no keys.
+    This does not increment the revision. Nor does renewing the lease, or ending an empty one.
     """
 
     lease: Annotated[int, msgspec.Meta(ge=0)]
@@ -321,7 +321,7 @@ class EtcdCompact(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32
 class EnableEtcd(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):
     """Enable the commands of etcd's API. The leader proposes this once all members support them.
 
-    An empty store takes its first revision, because etcd's clients never expect revision 0.
+    An empty store moves to revision 1, because etcd's clients never expect revision 0.
     """
 
 
@@ -335,9 +335,9 @@ class EtcdSweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
 
 
 class ChangeUsers(msgspec.Struct, frozen=True, array_like=True, tag=35):
-    """Change users and roles (`raftkv.kv.users`); None removes a name. Takes no revision.
+    """Change users and roles (`raftkv.kv.users`) without incrementing the store's revision.
 
-    Nothing is done if they were changed since ``revision``, which is theirs (`EtcdRefused`).
+    None removes a name. The outcome is `EtcdRefused` if the user table is not at ``revision``.
     """
 
     revision: int
@@ -468,7 +468,7 @@ def decode_batch(data: bytes) -> tuple[Command, ...]:
     return _BATCH_DECODER.decode(data)
 
 
-#: The limit on the total `effort_of` a batch's commands, unless it has only one.
+#: The limit on a batch's total effort (`effort_of`). A single command may exceed it.
 EFFORT_MAX: Final = 256
 # A command that may touch thousands of keys gets its own batch. A short command that may read or
 # write a whole value counts as several ordinary ones.
@@ -533,7 +533,7 @@ def effort_of(command: bytes) -> int:
 
 
 def _effort_of_branch(branch: EtcdBranch) -> int:
-    """Estimate a branch. Kubernetes' single-key conditional writes must be able to batch."""
+    """Estimate a branch's effort. Kubernetes' single-key conditional writes must stay batchable."""
     effort = sum(1 if compare.end == b"" else _ALONE for compare in branch.compares)
     return effort + max(_effort_of_ops(branch.success), _effort_of_ops(branch.failure))
 

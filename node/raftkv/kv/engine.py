@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager
 from enum import IntEnum
 from typing import BinaryIO, Final, Protocol
 
-KEY_BYTES_MAX: Final = 511  # LMDB's limit, which is also the limit of clients' keys
+KEY_BYTES_MAX: Final = 511  # LMDB's limit, which also applies to client keys
 
 Pair = tuple[bytes, bytes]
 
@@ -82,7 +82,7 @@ class EngineWriter(EngineReader, Protocol):
     def put(self, table: Table, key: bytes, value: bytes) -> None: ...
 
     def putmulti(self, table: Table, pairs: Sequence[Pair]) -> None:
-        """`put` all pairs in one call; fastest when they are sorted."""
+        """Store all pairs in one call. This is fastest when they are sorted."""
         ...
 
     def append(self, table: Table, pairs: Sequence[Pair]) -> None:

@@ -1,10 +1,10 @@
-"""The decision whether an LMDB environment can be reused after a restart.
+"""Decides whether an LMDB environment can be reused after a restart.
 
 LMDB runs without syncing, so after a power loss its file may hold any mix of old and new pages,
 with nothing in the file to show it. A small separate file, ``env.state``, records the circumstances
 under which the environment was last opened, and whether it has been synced and closed since. The
 environment is trusted after a clean close. It is also trusted if the same kernel is still running
-and the volume was never unmounted, because the page cache then holds all that a killed process
+and the volume was never unmounted, because the page cache then holds everything a killed process
 wrote.
 
 That assumes that write-back succeeds: the kernel evicts pages that it failed to write like any
@@ -55,18 +55,18 @@ class EngineInstall(Protocol):
 
 
 class EngineFactory(Protocol):
-    """Opens the node's engine at startup, or creates a new one if the old one is in doubt.
+    """Opens the node's engine at startup, or creates a new one if the old one is unreliable.
 
     At most one engine is open: `open` and `rebuild` close the previous one. All methods raise
     `EngineError` if the disk fails.
     """
 
     def open(self) -> Engine:
-        """Return the engine as the last process left it if it can be trusted, else an empty one."""
+        """Return the previous process's engine if it can be trusted, otherwise an empty one."""
         ...
 
     def rebuild(self, reason: str) -> Engine:
-        """Replace the engine with an empty one. ``reason`` is for the log."""
+        """Replace the engine with an empty one, and log ``reason``."""
         ...
 
     def start_install(self) -> EngineInstall:
@@ -100,7 +100,7 @@ class EnvironmentState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     record_format: int  # `raftkv.kv.records.FORMAT` of the process that wrote it
     is_clean: bool  # synced and closed, and not opened since
-    circumstances: Circumstances  # in which it was opened
+    circumstances: Circumstances  # at the time it was opened
 
 
 class Reuse(msgspec.Struct, frozen=True):
@@ -108,7 +108,7 @@ class Reuse(msgspec.Struct, frozen=True):
 
 
 class Rebuild(msgspec.Struct, frozen=True):
-    """The environment must be discarded. ``reason`` is for the log."""
+    """The environment must be discarded. ``reason`` is logged."""
 
     reason: str
 

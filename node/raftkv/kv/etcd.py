@@ -2,7 +2,7 @@
 
 Both APIs share the same keys, values, revisions, versions and leases. In etcd, however, all
 comparisons of a transaction, nested ones included, are evaluated before its first operation; leases
-take no revision, and clients may choose their IDs; and compacting to a revision that is already
+consume no revision and may have client-chosen IDs; and compacting to a revision that is already
 compacted is an error.
 """
 
@@ -64,7 +64,7 @@ _SORT_KEYS: Final[dict[SortBy, Callable[[Item], bytes | int]]] = {
 
 
 def enable_etcd_api(slice_: Slice) -> Swept:
-    """Enable these commands. An empty store moves to revision 1, where etcd starts."""
+    """Enable etcd's commands. An empty store moves to revision 1, where etcd starts."""
     if not slice_.etcd_enabled:
         slice_.etcd_enabled = True
         slice_.note(Table.META, ETCD_KEY, b"1")
@@ -74,7 +74,7 @@ def enable_etcd_api(slice_: Slice) -> Swept:
 
 
 def grant(slice_: Slice, command: EtcdGrant | EtcdGrantNegative) -> LeaseGranted | EtcdRefused:
-    """Create an empty lease without taking a revision."""
+    """Create an empty lease without incrementing the revision."""
     lease = command.lease
     if isinstance(command, EtcdGrant):
         lease |= ETCD_LEASE  # keeps it apart from IDs that are revisions

@@ -26,7 +26,7 @@ from raftkv.kv.records import (
 )
 from raftkv.kv.slice import Slice
 
-# Record bytes that one sweep scans. This affects apply, so all versions must agree on it.
+# Record bytes that one sweep scans. This affects the state, so all versions must agree on it.
 _SWEEP_BYTES_MAX: Final = 4 << 20
 
 LOG_TIME_KEY: Final = b"log_time"
@@ -50,10 +50,10 @@ def check_not_compacted(reader: EngineReader, revision: int) -> None:
         raise RevisionCompacted(oldest)
 
 
-def check_changes_are_left(reader: EngineReader, revision: int) -> None:
+def check_changes_available(reader: EngineReader, revision: int) -> None:
     """Raise `RevisionCompacted` unless all changes after ``revision`` are available.
 
-    The changes at the compacted revision itself may still be, because `EtcdSweep` keeps them.
+    The changes at the compacted revision itself may be available, because `EtcdSweep` keeps them.
     """
     data = reader.get(Table.META, META_KEY)
     meta = Meta() if data is None else decode_meta(data)
@@ -63,7 +63,7 @@ def check_changes_are_left(reader: EngineReader, revision: int) -> None:
 
 
 def compact(slice_: Slice, command: Compact) -> Compacted | NotYetReached:
-    """Compact the history before a revision. This changes no key, so it takes no revision."""
+    """Compact the history before a revision. No key changes, so the revision stays the same."""
     if command.revision > slice_.revision:
         return NotYetReached(slice_.revision)
     if command.revision > slice_.compacted_revision:
@@ -107,7 +107,7 @@ def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
         before = writer.hist_floor(key, rev_key_before(at))
         if before is not None:
             superseded = writer.get(Table.REV, before)
-            assert superseded is not None, "the history names a record that REV does not have"
+            assert superseded is not None, "the history refers to a record missing from REV"
             slice_.remove_record(before, key, superseded)
             count += 1
         if tombstone is not None:

@@ -1,6 +1,6 @@
 """Commands on single keys and key ranges, alone or inside a transaction.
 
-A command that fails changes nothing and takes no revision.
+A command that fails changes nothing and does not increment the revision.
 """
 
 import re
@@ -65,7 +65,7 @@ def do_key_command(slice_: Slice, command: KeyCommand) -> KeyOutcome:
 
 
 def put(slice_: Slice, command: Put) -> KeyOutcome:
-    """Store a value. The key ends up attached to the command's lease, or to none."""
+    """Store a value, and attach the key to the command's lease (or detach it if there is none)."""
     key = command.key
     current = slice_.look_up(key)
     condition = command.condition
@@ -106,7 +106,7 @@ def remove_all(slice_: Slice, keys: list[bytes]) -> None:
     """Remove ``keys``, which must all exist."""
     for key in keys:
         current = slice_.look_up(key)
-        assert current is not None, "a key that is to be removed does not exist"
+        assert current is not None, "the key to remove must exist"
         slice_.remove(key, current)
 
 

@@ -28,7 +28,7 @@ def keep_alive(slice_: Slice, command: KeepLeaseAlive) -> LeaseGranted | LeaseNo
 
 
 def revoke(slice_: Slice, command: RevokeLease) -> LeaseRevoked | LeaseNotFound | LeaseForbidden:
-    """Revoke a lease. With a prefix, do so only if its keys and lock name all start with it."""
+    """Revoke a lease. If a prefix is given, the lease's keys and lock name must all have it."""
     record = slice_.lease(command.lease)
     if record is None:
         return LeaseNotFound(slice_.revision)
@@ -54,7 +54,7 @@ def expire(slice_: Slice, command: Expire) -> LeaseRevoked:
 def end_of_lock(slice_: Slice, lease: int) -> None:
     """End the lease of a released lock, and remove its keys."""
     record = slice_.lease(lease)
-    assert record is not None, "a held lock has a lease"
+    assert record is not None, "a held lock must have a lease"
     _end(slice_, lease, record, slice_.attached(lease))
 
 

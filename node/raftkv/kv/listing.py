@@ -1,4 +1,4 @@
-"""Queries for leases and locks, singly or a page at a time.
+"""Queries for leases and locks, individually or one page at a time.
 
 Each call opens its own transaction and reads no more than requested, as it runs on the event loop.
 """
@@ -73,5 +73,5 @@ def list_locks(engine: Engine, after: bytes, limit: int) -> list[HeldLock]:
 def _held(reader: EngineReader, name: bytes, data: bytes) -> HeldLock:
     lock = decode_lock(data)
     lease = reader.get(Table.LEASE, encode_number(lock.token))
-    assert lease is not None, "a held lock has a lease"
+    assert lease is not None, "a held lock must have a lease"
     return HeldLock(name, lock, decode_lease(lease))

@@ -30,7 +30,7 @@ from raftkv.kv.engine import (
     Table,
 )
 
-# Address space, not memory or disk: the file grows as it is used.
+# This reserves address space, not memory or disk space: the file grows on demand.
 MAP_BYTES_DEFAULT: Final = 64 << 30
 
 # Limit on uncommitted data, counting a page per record. It bounds both the open transaction's

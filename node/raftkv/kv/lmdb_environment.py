@@ -60,7 +60,7 @@ class WriteBack:
         self._descriptor = os.open(path, os.O_RDONLY)
 
     def error(self) -> str | None:
-        """Return the error since the last call, or None if there is none or no way to know."""
+        """Return the error since the last call, or None if there was none or it is undetectable."""
         if _SYNC_FILE_RANGE is None:
             return None
         # A range far beyond the end of the file has nothing to wait for.
@@ -125,7 +125,7 @@ class Files:
         return WriteBack(path)
 
     def boot_id(self) -> str:
-        """Return the kernel's boot id, or a random value that matches nothing if it has none."""
+        """Return the kernel's boot id or, if there is none, a random value that matches nothing."""
         try:
             return _BOOT_ID.read_text().strip()
         except OSError:
@@ -154,7 +154,7 @@ class Files:
             file.write(fresh.encode())
         return fresh
 
-    def spoil_on_fault(self, path: Path) -> None:
+    def invalidate_on_fault(self, path: Path) -> None:
         """Make a fatal signal overwrite the nonce in the file ``path``.
 
         LMDB maps its file into memory, so an unreadable page kills the process with SIGBUS, and a
@@ -200,7 +200,7 @@ class LmdbEngineFactory:
         self._catches_faults = catches_faults
         self._files = files or Files()
         self._engine: LmdbEngine | None = None
-        self._write_back: WriteBack | None = None  # of the data file of ``_engine``
+        self._write_back: WriteBack | None = None  # monitors the data file of ``_engine``
         self._install: LmdbEngineInstall | None = None
         # Why the last `open` or `rebuild` returned an empty engine, or None if it reused one.
         self.rebuild_reason: str | None = None
@@ -220,7 +220,7 @@ class LmdbEngineFactory:
                 return self._rebuild(verdict.reason)
             # Left over from an interrupted install.
             self._files.remove_tree(self._new_environment)
-            # Clear the clean flag before the first write: now only the circumstances count.
+            # Clear the clean flag before the first write. Reuse now depends on `Circumstances`.
             self._record(is_clean=False)
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
@@ -233,12 +233,12 @@ class LmdbEngineFactory:
         return self._rebuild(reason)
 
     def start_install(self) -> "LmdbEngineInstall":
-        assert self._install is None, "one install at a time"
+        assert self._install is None, "an install is already in progress"
         self._install = LmdbEngineInstall(self)
         return self._install
 
     def fill_new_environment(self, file: BinaryIO, size: int) -> None:
-        """Implement `EngineInstall.read_from`. This touches only env.new, in any thread."""
+        """Implement `EngineInstall.read_from`. It uses only env.new and may run in any thread."""
         left = read_preamble(file, size, NAME)
         self._files.remove_tree(self._new_environment)
         self._files.make_directory(self._new_environment)
@@ -246,7 +246,7 @@ class LmdbEngineFactory:
         if copied < left:
             raise EngineError(f"the copy ends {left - copied} bytes early")
         check_copied(str(self._new_environment), copied)
-        # Open the tables once as a check, here where it cannot block the event loop.
+        # Validate the tables by opening them here, where that cannot block the event loop.
         LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes).close()
 
     def end_install(self, *, is_finished: bool) -> LmdbEngine | None:
@@ -287,7 +287,7 @@ class LmdbEngineFactory:
         thread.join(_DISTRUST_SECONDS_MAX)
 
     def close_clean(self, engine: Engine) -> None:
-        assert engine is self._engine, "not the engine of this factory"
+        assert engine is self._engine, "the engine belongs to another factory"
         self._engine.sync()
         self._close()
         try:
@@ -320,13 +320,13 @@ class LmdbEngineFactory:
         """Move the new environment into place and record its state."""
         self._files.remove_tree(self._environment)
         self._files.rename(self._new_environment, self._environment)
-        # Its directory sync makes both renames durable.
+        # This also syncs the directory, which makes both renames durable.
         self._record(is_clean=False)
 
     def _open_environment(self, rebuild_reason: str | None) -> LmdbEngine:
         try:
             if self._catches_faults:
-                self._files.spoil_on_fault(self._nonce_file())
+                self._files.invalidate_on_fault(self._nonce_file())
             self._write_back = self._files.watch(self._environment / _DATA_FILE)
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
@@ -365,14 +365,14 @@ class LmdbEngineFactory:
         return self._runtime_dir / f"raftkv-mount-{directory.st_dev:x}-{directory.st_ino:x}"
 
     def _last_fault(self) -> str | None:
-        """Return the first line of a report left by `Files.spoil_on_fault`, if any."""
+        """Return the first line of a report left by `Files.invalidate_on_fault`, if any."""
         found = self._files.read(self._nonce_file()) or b""
         return found.decode(errors="replace").split("\n")[0] if found.startswith(b"Fatal") else None
 
     def _record(self, *, is_clean: bool) -> None:
         """Replace env.state durably."""
         circumstances = self._circumstances()
-        assert circumstances is not None, "there is an environment"
+        assert circumstances is not None, "the environment must exist"
         state = EnvironmentState(FORMAT, is_clean, circumstances)
         written = self._state_file.with_suffix(".state.new")
         self._files.write(written, encode_state(state))
@@ -389,14 +389,14 @@ class LmdbEngineInstall:
         self._is_over = False
 
     def read_from(self, file: BinaryIO, size: int) -> None:
-        assert not self._is_filled, "read_from is called once"
-        assert not self._is_over, "the install is over"
+        assert not self._is_filled, "read_from may be called only once"
+        assert not self._is_over, "the install has already ended"
         self._factory.fill_new_environment(file, size)
         self._is_filled = True
 
     def finish(self) -> LmdbEngine:
         assert self._is_filled, "nothing was installed"
-        assert not self._is_over, "the install is over"
+        assert not self._is_over, "the install has already ended"
         self._is_over = True
         engine = self._factory.end_install(is_finished=True)
         assert engine is not None

@@ -4,8 +4,8 @@ The token is the revision of the grant, so each holder has a higher token than t
 is also the id of the lock's lease, and the lock is held as long as that lease exists. A command
 grants at most one lock, which keeps these ids unique.
 
-Each waiter has a ticket: the revision at which it was queued, or at which its owner last asked
-again. An owner has one place in the queue, and only its latest ticket is valid. An abandoned
+Each waiter has a ticket: the revision at which it was queued, or at which its owner last repeated
+the request. An owner has one place in the queue, and only its latest ticket is valid. An abandoned
 request that leaves with an old ticket therefore cannot cancel a newer request by the same owner. If
 the lock was granted without waiting, the token is the ticket. When a waiter gets the lock, the
 slice records a `LockGrant`, because the command that caused it came from another client.
@@ -32,7 +32,7 @@ from raftkv.kv.outcomes import (
 from raftkv.kv.records import Lock, Waiter, decode_lock, encode_lock
 from raftkv.kv.slice import Slice
 
-# Keys that may be attached to a lock's lease. This affects apply, so all versions must agree.
+# Limit on the keys of a lock's lease. This affects the state, so all versions must agree on it.
 _LEASE_KEYS_MAX: Final = 10_000
 
 
@@ -86,9 +86,9 @@ def keep_alive(slice_: Slice, command: KeepLockAlive) -> LockHeld | LockLost:
 
 
 def leave(slice_: Slice, command: LeaveLock) -> int | LockHeld | LockReleased:
-    """Remove a waiter from the queue. An unknown ticket has already left.
+    """Remove a waiter from the queue. An unknown ticket means that it has already left.
 
-    Return a token if the waiter has been granted the lock since, and the caller must release it.
+    If the waiter has since been granted the lock and the caller must release it, return the token.
     """
     lock = look_up(slice_, command.name)
     if lock is None:
@@ -107,7 +107,7 @@ def leave(slice_: Slice, command: LeaveLock) -> int | LockHeld | LockReleased:
 def pass_on(slice_: Slice, name: bytes) -> None:
     """Grant a lock whose lease has ended to the first live waiter, or free it."""
     lock = look_up(slice_, name)
-    assert lock is not None, "a lease names a lock that is not held"
+    assert lock is not None, "the lease refers to a lock that is not held"
     waiters = _alive(slice_, lock)
     if not waiters:
         slice_.set(Table.LOCK, name, None)
@@ -127,7 +127,7 @@ def _grant(slice_: Slice, name: bytes, to: Waiter, others: tuple[Waiter, ...] = 
 
 def _renew(slice_: Slice, lock: Lock) -> LockHeld:
     lease = slice_.lease(lock.token)
-    assert lease is not None, "a held lock has a lease"
+    assert lease is not None, "a held lock must have a lease"
     slice_.renew_lease(lock.token, lease)
     return LockHeld(slice_.revision, lock.token, lock.ttl_ms)
 

@@ -27,7 +27,7 @@ from raftkv.kv.engine import (
     Table,
 )
 
-_NAME: Final = "memory"  # in copies
+_NAME: Final = "memory"  # the engine's name in its copies
 _UNCOMMITTED_CHANGES: Final = 100  # a write that exceeds this commits when it ends
 
 
@@ -43,7 +43,7 @@ def _set(table: "SortedDict[SortKey, bytes]", key: SortKey, value: bytes | None)
 
 
 class Tables:
-    """The stored data. Once committed it outlives the engine, as the page cache does a process."""
+    """The stored data. Committed data outlives the engine, like data in the page cache."""
 
     def __init__(self) -> None:
         self.tables: tuple[SortedDict[bytes, bytes], ...] = tuple(SortedDict() for _ in Table)
@@ -194,7 +194,7 @@ class _MemoryWriter(_View):
             self._engine.tables.roll_back()
             return
         self._engine.check_open()
-        assert self._engine.reader_count == 0, "a snapshot outlives its slice"
+        assert self._engine.reader_count == 0, "a reader outlived its slice"
         tables = self._engine.tables
         for table, changes in zip(self._tables, self._changes, strict=True):
             tables.change(table, changes)
@@ -251,12 +251,12 @@ class _MemoryCopy:
 
 
 class MemoryEngine:
-    """An in-memory `Engine`. Its data is lost with it unless a factory keeps the tables."""
+    """An in-memory `Engine`. Its data outlives it only if a factory keeps the tables."""
 
     def __init__(self, tables: Tables | None = None) -> None:
         self.tables = tables if tables is not None else Tables()
         self.is_writing = False  # a write transaction is open
-        self.reader_count = 0  # snapshots that are open
+        self.reader_count = 0  # the number of open readers
         self._is_open = True
 
     def check_open(self) -> None:
@@ -319,7 +319,7 @@ class MemoryEngineFactory:
         return self.open()
 
     def close_clean(self, engine: Engine) -> None:
-        assert engine is self._engine, "not the engine of this factory"
+        assert engine is self._engine, "the engine belongs to another factory"
         self._engine.commit()
         engine.close()
         self._is_clean = True
@@ -344,7 +344,7 @@ class MemoryEngineInstall:
         self._tables: Tables | None = None
 
     def read_from(self, file: BinaryIO, size: int) -> None:
-        assert self._tables is None, "read_from is called once"
+        assert self._tables is None, "read_from may be called only once"
         left = read_preamble(file, size, _NAME)
         data = file.read(left)
         if len(data) < left:

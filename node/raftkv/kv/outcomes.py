@@ -1,7 +1,7 @@
 """The outcomes of the commands in `raftkv.kv.commands`.
 
-Every outcome carries the store's revision after the command. "Nothing changed" also means that no
-revision was taken.
+Every outcome carries the store's revision after the command. "Nothing changed" also means that the
+revision was not incremented.
 """
 
 from enum import IntEnum
@@ -36,7 +36,7 @@ class ConditionFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 class TooLarge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """Nothing changed: the value would have had ``value_bytes``, more than the limit."""
+    """Nothing changed: the resulting value's size, ``value_bytes``, would exceed the limit."""
 
     revision: int
     value_bytes: int
@@ -88,7 +88,7 @@ class Returned(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
 
 
 class Got(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """The result of `ReadKey`: None if the key does not exist, or in a replayed outcome."""
+    """The result of `ReadKey`. The item is None for a missing key, and in a replayed outcome."""
 
     item: Item | None
 
@@ -146,7 +146,7 @@ class LeaseGranted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class LeaseRevoked(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
-    """The lease ended and ``count`` keys were removed. An `Expire` that was not due has 0."""
+    """The lease ended and ``count`` keys were removed (0 for an `Expire` that was not due)."""
 
     revision: int
     count: int
@@ -187,7 +187,7 @@ class LockReleased(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2
 
 
 class LockLost(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
-    """Nothing changed: the lock is not, or no longer, held under that token."""
+    """Nothing changed: the lock is not currently held under that token."""
 
     revision: int
 
@@ -239,7 +239,7 @@ class Removed(msgspec.Struct, frozen=True, array_like=True, tag=32):
 
 
 class Branched(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """The result of an `EtcdTxn` or a nested `EtcdBranch`: that of the branch that ran."""
+    """The results of the branch that ran in an `EtcdTxn` or a nested `EtcdBranch`."""
 
     revision: int
     succeeded: bool
@@ -260,7 +260,7 @@ class EtcdReason(IntEnum):
     COMPACTED = 6
     TOO_MANY_KEYS = 7
     TOO_LARGE = 8
-    USERS_CHANGED = 9  # since the request read them
+    USERS_CHANGED = 9  # the users changed after the request read them
 
 
 class EtcdRefused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):

@@ -1,7 +1,7 @@
 """Range reads at one revision, a bounded page at a time.
 
 A cursor pins a revision and a key, never a transaction. Each page opens its own transaction and
-scans at most ``scan_max`` keys, so it is short whatever the range holds. The caller continues at
+scans at most ``scan_max`` keys, so it is fast whatever the range's size. The caller continues at
 `Page.resume`.
 
 A key that existed at an earlier revision either exists now or has a history, so historical reads
@@ -44,7 +44,7 @@ class Page(msgspec.Struct, frozen=True):
     revision: int
     items: tuple[Item, ...] = ()
     prefixes: tuple[bytes, ...] = ()
-    count: int = 0  # keys counted, when counting; else items and prefixes
+    count: int = 0  # the key count if ``count_only``, otherwise items plus prefixes
     # The next page's ``start`` (its ``end`` if descending), or None if this is the last page.
     resume: bytes | None = None
 
@@ -182,7 +182,7 @@ class _PageReader:
             if at is None:
                 return None
         record = self._reader.get(Table.REV, at)
-        assert record is not None, "a table names a record that REV does not have"
+        assert record is not None, "a table refers to a record missing from REV"
         item = decode_item(at, record)
         if item is None or self._query.with_values:
             return item

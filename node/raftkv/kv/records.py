@@ -166,7 +166,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     ttl_ms: int
     ends_at_ms: int  # in log time; the lease ends when an `Expire` is applied after that
     keys_max: int
-    key_count: int = 0  # its records of ATTACHED
+    key_count: int = 0  # the number of its records in ATTACHED
     is_private: bool = False  # created for one key, and ends with it
     lock: bytes = b""  # the name of the lock that it holds, if any
 
@@ -174,7 +174,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
 class Waiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One place in the queue for a lock."""
 
-    ticket: int  # the revision that queued it
+    ticket: int  # the revision at which it was queued
     owner: bytes
     ttl_ms: int
     until_ms: int  # in log time
@@ -186,7 +186,7 @@ class Lock(msgspec.Struct, frozen=True, array_like=True):
     token: int  # the revision of the grant, and the id of its lease
     owner: bytes
     ttl_ms: int
-    ticket: int = 0  # the ticket it was granted to, or 0 if its owner has asked again since
+    ticket: int = 0  # the holder's ticket, or 0 if its owner has since repeated the request
     waiters: tuple[Waiter, ...] = ()  # in queue order
 
 
@@ -194,7 +194,7 @@ class OnceRecord(msgspec.Struct, frozen=True, gc=False):
     """A record of ONCE: the outcome of a request with an idempotency key."""
 
     ends_at_ms: int  # in log time; it may be swept from then on
-    fingerprint: bytes  # 16 bytes, of the request
+    fingerprint: bytes  # a 16-byte hash of the request
     outcome: bytes  # encoded
 
 

@@ -1,7 +1,7 @@
-"""Turns the state of one cluster into the initial state of a new one. Pure.
+"""Converts the state of one cluster into the initial state of a new one. This module does no I/O.
 
 Keys keep their values, revisions, versions and leases; archived changes may be replayed first.
-Nothing else that a client holds may stay valid by accident:
+Nothing else that clients hold from the old cluster may remain valid by accident:
 
 - The revision jumps beyond that of every earlier cluster, and all history is compacted. So no ETag,
   watch position or fencing token is issued twice.
@@ -41,11 +41,11 @@ from raftkv.kv.records import (
 )
 from raftkv.kv.slice import Slice
 
-#: The minimum distance from a backup's revision where the clock cannot be used. Earlier releases
+#: The minimum increase over a backup's revision when the clock cannot be used. Earlier releases
 #: always added exactly this.
 REVISION_JUMP: Final = 10**9
-# More than any cluster can write, yet revisions stay below 2**46, where the ids of a transaction's
-# additional leases start, until 2046.
+# This rate exceeds any cluster's write rate, yet until 2046 it keeps revisions below 2**46, where
+# the ids of a transaction's additional leases start.
 _REVISIONS_PER_MS: Final = 100
 _REVISION_EPOCH_MS: Final = 1_704_067_200_000  # 2024-01-01
 _FALLBACK_RANGE: Final = 10**11
@@ -53,8 +53,8 @@ _FALLBACK_RANGE: Final = 10**11
 _ORIGIN_KEY: Final = b"origin"
 _ANCESTORS_MAX: Final = 64
 
-# For leases of archived keys whose TTL the archiver could not read: the lease had already ended, or
-# the cluster had failed.
+# The TTL for leases of archived keys if the archiver could not read it, because the lease had
+# already ended or the cluster had failed.
 _ENDED_LEASE_TTL_MS: Final = 60_000
 _UNKNOWN_LEASE_TTL_MS: Final = 3_600_000
 _LEASE_KEYS_MAX: Final = 0xFFFF
@@ -66,7 +66,7 @@ _BATCH_BYTES: Final = 4 << 20
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
-    """Where a restored cluster came from. A record in META that only restores use."""
+    """The ancestry of a restored cluster. This META record is used only by restores."""
 
     ancestors: tuple[str, ...]  # cluster ids, the parent last
     restored_ms: int
@@ -82,13 +82,13 @@ def read_origin(engine: Engine) -> Origin | None:
 def first_revision(old_revision: int, now_ms: int) -> int:
     """Return the revision at which a cluster that is restored now starts.
 
-    Two restores of one backup know nothing of each other, so only the clock can order them. It
+    Two restores of one backup are independent, so only the clock can order them. The clock
     counts revisions faster than a cluster uses them, and so is ahead of every earlier cluster.
     """
     by_clock = (now_ms - _REVISION_EPOCH_MS) * _REVISIONS_PER_MS
     if by_clock > old_revision:
         return by_clock
-    # This clock or an earlier one was wrong. Still differ from other restores of the same backup.
+    # This clock or an earlier one was wrong. The offset keeps restores of one backup distinct.
     return old_revision + REVISION_JUMP + by_clock % _FALLBACK_RANGE
 
 
@@ -144,7 +144,7 @@ def restore(
 def check_continuity(
     segments: Iterable[Segment], cluster_id: str, revision: int
 ) -> Iterator[Segment]:
-    """Pass the segments on, raising `StoreError` unless they continue ``revision`` of a cluster."""
+    """Yield the segments. Raise `StoreError` unless they continue the cluster's ``revision``."""
     for segment in segments:
         if segment.cluster_id != cluster_id:
             raise StoreError(f"a segment is from cluster {segment.cluster_id}, not {cluster_id}")
@@ -168,7 +168,7 @@ def _replay(engine: Engine, meta: Meta, segment: Segment) -> Meta:
 
 
 def _replay_revision(slice_: Slice, revision: Revision, ttls: dict[int, int]) -> int:
-    """Repeat the changes of one revision, and return the size of their values."""
+    """Replay the changes of one revision, and return the size of their values."""
     if revision.number <= slice_.revision:
         raise StoreError(f"revision {revision.number} is out of order in the archive")
     slice_.revision = revision.number - 1  # revisions in between changed only leases and locks
@@ -222,7 +222,7 @@ def _restart_leases(engine: Engine, meta: Meta) -> Meta:
 def _reissue_lock(slice_: Slice, name: bytes, lock: Lock) -> None:
     # The old lease keeps its keys, but no longer holds the lock.
     old = slice_.lease(lock.token)
-    assert old is not None, "a held lock has a lease"
+    assert old is not None, "a held lock must have a lease"
     slice_.set(Table.LEASE, encode_number(lock.token), encode_lease(replace(old, lock=b"")))
     slice_.start_command()
     token = slice_.add_lease(lock.ttl_ms, old.keys_max, lock=name)

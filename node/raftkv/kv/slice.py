@@ -8,7 +8,7 @@ A slice lives inside one write of the engine. Each command sees the effects of a
 whether they are in the engine or still buffered, and the changes are flushed with one `putmulti`
 per table. Rolling back to a savepoint is cheap, because nothing has reached the engine yet.
 
-It is deterministic: the result depends only on the tables and the commands.
+A slice is deterministic: the result depends only on the tables and the commands.
 """
 
 import struct
@@ -109,8 +109,8 @@ class Slice:
         # Locks that were passed to waiters.
         self.grants: list[LockGrant] = []
         # State of the current command:
-        self._has_revision = False  # it has taken a revision
-        self.changes = 0  # records with its revision
+        self._has_revision = False  # whether it has been assigned a revision
+        self.changes = 0  # the number of records at its revision
         self._leases_created = 0
         self._savepoint: _Savepoint | None = None
 
@@ -195,7 +195,7 @@ class Slice:
         return None if current is None else decode_item(current.rev_key, self._record_of(current))
 
     def existing(self, start: bytes, end: bytes | None, count_max: int) -> list[bytes]:
-        """Return a range's first ``count_max`` keys (or all it has), and possibly some more."""
+        """Return at least the first ``count_max`` keys of a range, or all if it has fewer."""
         here = {key for key in self._changed if start <= key and (end is None or key < end)}
         stored = (key for key, _ in self._reader.scan(Table.CUR, start, end) if key not in here)
         found = [key for key in here if self._current[key] is not None]
@@ -236,11 +236,11 @@ class Slice:
         record = self._record_at.get(current.rev_key)
         if record is None:
             record = self._reader.get(Table.REV, current.rev_key)
-            assert record is not None, "CUR names a record that REV does not have"
+            assert record is not None, "CUR refers to a record missing from REV"
         return record
 
     def _record(self, record: bytes) -> bytes:
-        """Add a record to REV, under the revision that the command has taken."""
+        """Add a record to REV, under the current command's revision."""
         at = rev_key(self.revision, self.changes)
         self.changes += 1
         self.records.append((at, record))
@@ -280,7 +280,7 @@ class Slice:
 
     def store_lease(self, lease: int, record: Lease) -> None:
         """Create a lease with an unused id."""
-        assert self.lease(lease) is None, "the id of a new lease is new"
+        assert self.lease(lease) is None, "the lease id is already in use"
         self.set(Table.LEASE, encode_number(lease), encode_lease(record))
         self.set(Table.DEADLINE, deadline_key(record.ends_at_ms, lease), b"")
         self.lease_count += 1
@@ -296,8 +296,8 @@ class Slice:
 
     def drop_lease(self, lease: int, known: Lease) -> None:
         """Remove ``lease``. The caller handles its keys and its lock."""
-        # A lease of etcd's API takes no revision. Other IDs this high are private leases, whose
-        # key takes it.
+        # Leases of etcd's API consume no revision. Other IDs this high belong to private leases,
+        # where deleting the key consumes one.
         if lease < NEGATIVE_LEASE_MIN:
             self.take_revision()
         self.set(Table.LEASE, encode_number(lease), None)

@@ -120,7 +120,7 @@ class AppliedEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 class Store:
-    """The state machine. It needs exclusive use of ``engine``, which is empty or its own.
+    """The state machine. It needs exclusive use of ``engine``, which may be empty.
 
     Every method raises `StoreError` if the engine fails. After any exception the caller must stop,
     and the tables are as of the engine's last commit.
@@ -245,7 +245,7 @@ class Store:
                     break
                 commands.append(Expire(decode_number(deadline[8:])))
                 record = reader.get(Table.LEASE, deadline[8:])
-                assert record is not None, "DEADLINE names a lease that does not exist"
+                assert record is not None, "DEADLINE refers to a lease that does not exist"
                 key_count += decode_lease(record).key_count
         return commands
 
@@ -343,7 +343,7 @@ class Store:
             if at is None:
                 return None
             record = reader.get(Table.REV, at)
-        assert record is not None, "history names a record that REV does not have"
+        assert record is not None, "the history refers to a record missing from REV"
         return decode_item(at, record)
 
 
@@ -353,7 +353,7 @@ def _get(reader: EngineReader, key: bytes) -> Item | None:
         return None
     at = current_rev_key(current)
     record = reader.get(Table.REV, at)
-    assert record is not None, "CUR names a record that REV does not have"
+    assert record is not None, "CUR refers to a record missing from REV"
     return decode_item(at, record)
 
 

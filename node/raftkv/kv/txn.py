@@ -1,4 +1,4 @@
-"""Transactions: compares on several keys, followed by an atomic list of operations.
+"""Transactions: comparisons on several keys, followed by an atomic list of operations.
 
 The operations are those of `raftkv.kv.keys`, run in order after a savepoint. Each sees the effects
 of the previous ones. Their changes share one revision and differ in their sub-revision. A key may
@@ -36,7 +36,7 @@ Comparable = TypeVar("Comparable", bytes, int)
 
 
 def transact(slice_: Slice, txn: Txn) -> TxnDone | TxnFailed:
-    """Run the branch of ``txn`` that its compares select.
+    """Run the branch of ``txn`` that its comparisons select.
 
     If any operation fails, including on its own condition, the whole transaction is rolled back.
     """
@@ -84,7 +84,7 @@ def _after_rollback(slice_: Slice, op: TxnOp, reason: TxnReason) -> TxnReason:
 
 
 def _is_met(slice_: Slice, compare: Compare) -> bool:
-    """Return whether a compare holds. Comparing bytes with a number is always false."""
+    """Return whether a comparison holds. Comparing bytes with a number is always false."""
     current = slice_.look_up(compare.key)
     expected = compare.value
     if compare.target is Target.VALUE:

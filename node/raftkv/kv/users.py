@@ -44,7 +44,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True):
 #: The state before any user or role is created. The hot path compares it by identity.
 NO_USERS: Final = Users()
 
-# Each step doubles the time of a login; this one takes several seconds. etcd's default is 10.
+# Each increment doubles the login time, which is several seconds at 16. etcd's default is 10.
 BCRYPT_COST_MAX: Final = 16
 _BCRYPT_HASH: Final = re.compile(rb"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 BCRYPT_SETTING_BYTES: Final = 29  # version, cost and salt

@@ -45,7 +45,7 @@ SILENT: Final = "silent"
 # Temporary refusals: the request is retried until its deadline.
 _RETRIED: Final = (RefusalReason.NOT_LEADER, RefusalReason.NOT_READY)
 
-# Pending admin requests per node. Administrators and operators send them one at a time.
+# Limit on pending admin requests per node. Administrators and operators send one at a time.
 _PENDING_MAX: Final = 64
 
 _FULL = Failure(FailureCode.OVERLOADED, "too many admin requests are in flight on this node")
@@ -61,7 +61,7 @@ _OVERWRITTEN = Failure(
 class _AdminRequest(Pending, eq=False):
     """An admin request. ``command`` is an encoded change, or empty for a transfer."""
 
-    config_index: int | None = None  # the change applies only to this configuration
+    config_index: int | None = None  # if set, the change requires this configuration index
     target: NodeId | None = None  # the transfer's target; None picks the best voter
     # The leader's latest temporary refusal, reported if the deadline passes.
     refusal: Failure | None = None
@@ -79,7 +79,7 @@ class _RunningTransfer(msgspec.Struct, eq=False):
 
 
 class AdminRequests:
-    """Forwards admin requests, and on the leader tracks them to completion."""
+    """Forwards admin requests to the leader, which tracks them until they complete."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class AdminRequests:
         send: Callable[[NodeId, PeerMessage], None],
         users_in_force: Callable[[], Users | None],
     ) -> None:
-        """``users_in_force`` returns None while a change of the users waits to be applied."""
+        """``users_in_force`` returns the current users, or None if a change is still unapplied."""
         self._users_in_force = users_in_force
         self._incarnation = incarnation
         self._settings = settings
@@ -205,7 +205,7 @@ class AdminRequests:
             self._send(leader, message)
 
     def _authorize(self, admin: _AdminRequest, users: Users) -> bool:
-        """Return whether ``users`` allow the request; refuse it otherwise."""
+        """Return whether the request is authorized, and reject it if it is not."""
         refusal = refusal_of(admin.authorize, users)
         if refusal is not None:
             self._settle(admin, refusal)
@@ -337,8 +337,8 @@ def best_successor(
 ) -> NodeId | None:
     """Return the best voter to transfer leadership to: responsive and most up to date.
 
-    Voters in ``avoid`` are a last resort. A silent one is chosen only if all are and
-    ``may_be_silent``.
+    Voters in ``avoid`` are a last resort. An unresponsive voter is chosen only if all of them are
+    unresponsive and ``may_be_silent`` is set.
     """
     candidates = [
         (progress.silent_ticks > election_ticks, peer in avoid, -progress.match, peer)
@@ -360,14 +360,14 @@ def _refusal(reason: str, detail: str) -> Failure:
 
 
 PAUSE_SECONDS = 1.0
-# A draining node declines leadership (`takes_leadership`). Otherwise, when all nodes drain
-# together, as in a deleted cluster, they would pass it around. So a target that did not take over
-# is draining or unreachable, and is not asked again for this long.
-ASK_AGAIN_SECONDS = 3.0
+# A draining node declines leadership (`takes_leadership`), or nodes that all drain together, as in
+# a deleted cluster, would keep passing it around. A target that did not take over is therefore
+# draining or unreachable, and is not retried for this long.
+TRANSFER_BACKOFF_SECONDS = 3.0
 
 
 class HandOver:
-    """Picks the time and target of a leadership transfer, while draining or on a disk stall.
+    """Decides when and to whom a draining or disk-stalled leader transfers leadership.
 
     The core performs the transfer itself (thesis 3.10).
     """
@@ -400,7 +400,7 @@ class HandOver:
             or now < self._not_before
         ):
             return
-        asked = {peer for peer, at in self._asked_at.items() if now - at < ASK_AGAIN_SECONDS}
+        asked = {peer for peer, at in self._asked_at.items() if now - at < TRANSFER_BACKOFF_SECONDS}
         avoid = (*self._avoid, *asked)
         target = best_successor(raft, election_ticks, avoid, may_be_silent=True)
         if target is not None and target not in asked:

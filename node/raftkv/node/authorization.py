@@ -1,14 +1,14 @@
-"""Tracks whether the store's users are the ones in force, so that requests can be authorized.
+"""Tracks whether the store's user table is up to date, so that requests can be authorized.
 
 The server authorizes a request on arrival, but its copy of the users may be out of date. A request
 therefore carries an `Authorize` callback, which the node calls where the request takes effect:
 
-- A read is authorized against the store that serves it. While users are enabled, every client read
-  waits for a read index. Otherwise a local read waits only until `UserTracker.are_known`.
+- A read is authorized against the store that serves it. With authentication on, every client read
+  waits for a read index. Otherwise a local read waits only until `UserTracker.are_known` is true.
 - A write or a membership change is authorized just before it is proposed or forwarded. The leader
-  appends none while a `ChangeUsers` in its log is unapplied, so its store holds the users in force
-  at the new entry. A forwarded request names the revision of the users that authorized it. If that
-  is not the leader's, the follower gets the request back and authorizes it again.
+  appends neither while its log has an unapplied `ChangeUsers`, so its user table is the one in
+  effect at the new entry. A forwarded request carries the user table revision that authorized it.
+  If the leader's revision differs, it returns the request, and the follower authorizes it again.
 
 Nothing is added to the log, so replicas of every version apply the same entries in the same way.
 """
@@ -23,10 +23,10 @@ from raftkv.node.messages import Failure
 from raftkv.raft import EntryType, RawNode, Role
 from raftkv.raft.messages import EntryId, Term
 
-#: Returns why the given users do not allow a request, or None if they do. Must not raise.
+#: A callback that returns why a request is denied, or None if it is allowed. It must not raise.
 Authorize = Callable[[Users], Failure | None]
 
-#: The users revision of requests forwarded by versions that do not send one. They are accepted.
+#: The user table revision of requests from older versions, which send none. These are accepted.
 UNKNOWN_REVISION: Final = 0
 
 # Bounds the part of the log that one call inspects, because it runs on the event loop.
@@ -34,22 +34,22 @@ _SCAN_BYTES_MAX: Final = 1 << 20
 
 
 def refusal_of(authorize: Authorize | None, users: Users) -> Failure | None:
-    """Return why ``users`` do not allow a request, or None."""
+    """Return the reason why the request is denied, or None if it is allowed."""
     return authorize(users) if authorize is not None and users is not NO_USERS else None
 
 
 class UserTracker:
-    """Knows whether the log holds changes of the users that the store has not applied."""
+    """Tracks whether the log has user table changes that the store has not applied."""
 
     def __init__(self, grace_ticks: int) -> None:
-        """``grace_ticks`` is how long a restarted node expects to hear from a leader."""
+        """``grace_ticks`` is how long a restarted node waits to hear from a leader."""
         self._grace_ticks = grace_ticks
         self._scanned = EntryId(index=0, term=0)
         self._last_change = 0  # index of the last `ChangeUsers` up to `_scanned`
         #: Whether this process started with an empty log.
         self.is_joining = False
-        #: A term in which this node leads and has applied every change of the users in its log.
-        #: Only its own proposals can add one, so until then the log needs no scan.
+        #: A term in which this node leads and has applied every user table change in its log. Only
+        #: its own proposals can add another, so the log needs no scan until it proposes one.
         self.settled_term: Term | None = None
 
     def tick(self) -> None:
@@ -59,7 +59,7 @@ class UserTracker:
     def has_pending(self, raft: RawNode, store: Store, *, is_strict: bool = True) -> bool:
         """Return whether an unapplied entry changes the users.
 
-        ``is_strict``: also return True while part of the log is still to be scanned.
+        If ``is_strict`` is set, also return True while part of the log has not been scanned.
         """
         if raft.term == self.settled_term:
             return False
@@ -84,9 +84,9 @@ class UserTracker:
         return is_strict and not is_complete
 
     def are_known(self, raft: RawNode, store: Store, *, is_caught_up: bool) -> bool:
-        """Return whether the store's users are as current as this node can know without a quorum.
+        """Return whether the user table is up to date, as far as is known without a quorum.
 
-        A node that has not caught up since it started may lack the entry that enabled users. It
+        A node that has not caught up since it started may lack the entry that enabled auth. It
         relies on its own log only if it was a member before and finds no leader to catch up with.
         """
         if not is_caught_up and (

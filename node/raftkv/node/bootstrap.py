@@ -101,7 +101,7 @@ class Joining:
     def adopt(
         self, core: Core, frame: PeerFrame, on_joined: Callable[[Core, PeerFrame], None]
     ) -> None:
-        """Join the cluster whose frame is addressed to this node's own random id."""
+        """Join the cluster that sent a frame addressed to this node's random id."""
         self.is_in_progress = True
 
         def adopted(identity: Identity) -> None:

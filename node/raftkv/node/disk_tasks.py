@@ -56,7 +56,7 @@ class DiskTasks:
     def complete(self, event: DiskDone) -> None:
         """Resume the task that waited for this submission.
 
-        The task's exceptions, `DiskError` above all, propagate, and the caller stops the node.
+        The task's exceptions, notably `DiskError`, propagate to the caller, which stops the node.
         """
         self._resume(self._running.pop(event.submission), event.results)
 
@@ -85,8 +85,8 @@ class WalWrites:
     """Serializes the tasks on the write-ahead log.
 
     The core has at most one write in flight, but the node may record a snapshot at any time, so
-    later tasks queue here. The running task is timed, because a leader with a stalled disk hands
-    over.
+    later tasks queue here. The running task is timed, because a leader with a stalled disk must
+    transfer leadership.
     """
 
     def __init__(self, disk: DiskTasks, clock: Callable[[], float]) -> None:
@@ -117,7 +117,7 @@ class WalWrites:
         self._is_busy = True
         self.started_at = self._clock()
 
-        def ended(result: Any) -> None:  # noqa: ANN401 - of the task's own type
+        def ended(result: Any) -> None:  # noqa: ANN401 - the type depends on the task
             self._is_busy = False
             self.started_at = None
             done(result)

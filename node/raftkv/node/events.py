@@ -40,7 +40,7 @@ class LeaseInfo(msgspec.Struct, frozen=True):
 
     @property
     def names(self) -> tuple[bytes, ...]:
-        """The keys and the lock that end with the lease. Rights on these govern access to it."""
+        """The lease's keys and lock name. Access to the lease requires permission on these."""
         return (*self.keys, self.lock) if self.lock else self.keys
 
 
@@ -135,7 +135,7 @@ class BackupChunk(msgspec.Struct, frozen=True):
 
 
 class Bootstrapped(msgspec.Struct, frozen=True):
-    """The node belongs to ``cluster_id``. ``repeated`` means that it already did."""
+    """The node belongs to ``cluster_id``. ``repeated`` is set if it was already a member."""
 
     cluster_id: str
     repeated: bool
@@ -170,7 +170,7 @@ class Consistency(IntEnum):
 
 
 class Get(msgspec.Struct, frozen=True):
-    """A query for the item under ``key`` at ``revision``, or currently if that is 0."""
+    """A query for the item under ``key`` at ``revision``, where 0 means the latest."""
 
     key: bytes
     revision: int = 0
@@ -274,7 +274,7 @@ class ConfigChangeRequest(Request[ConfigChanged], frozen=True):
     """
 
     change: ConfigChange
-    config_index: int | None  # fail with PRECONDITION unless this is the current one
+    config_index: int | None  # fail with PRECONDITION unless this index is current
     deadline: float
     authorize: Authorize | None = None
 
@@ -360,7 +360,7 @@ class PeerDown(msgspec.Struct, frozen=True):
 
 
 class DiskDone(msgspec.Struct, frozen=True):
-    """A submission has finished, with all its results or its first error."""
+    """A disk submission has finished. The event carries its results or its first error."""
 
     submission: int
     results: list[DiskResult] | DiskError
@@ -384,7 +384,7 @@ Event = (
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """Respond to a request. Each request that is not cancelled gets exactly one."""
+    """Respond to a request. Every request gets exactly one reply, unless it is canceled."""
 
     id: RequestId
     result: Result
@@ -427,7 +427,7 @@ class Advanced(msgspec.Struct, frozen=True):
 
 
 class UsersKnown(msgspec.Struct, frozen=True):
-    """The users of etcd's API, reported at startup and after every change."""
+    """The current user table, reported at startup and after every change."""
 
     users: Users
 

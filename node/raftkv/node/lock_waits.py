@@ -5,7 +5,7 @@ The queue is replicated, and a waiter learns of its grant from the local state m
 grants, so the locks are then inspected directly. A request goes through these states:
 
     acquiring  its `AcquireLock` is in flight; the outcome is the lock or a ticket
-    waiting    for the grant of its ticket
+    waiting    it has a ticket and is waiting for the lock to be granted
     leaving    its wait has timed out; a `LeaveLock` decides whether it got the lock in time
 
 A grant may be applied here before the leader's response with the ticket arrives, so grants for
@@ -83,7 +83,7 @@ class LockWaits:
             self._abandon(wait)
 
     def granted(self, grants: tuple[LockGrant, ...]) -> None:
-        """Complete the local waiters among these grants."""
+        """Complete the local requests that these grants belong to."""
         for grant in grants:
             ticket = (grant.name, grant.ticket)
             waits = self._by_ticket.get(ticket)
@@ -107,15 +107,15 @@ class LockWaits:
             if lock.ticket:
                 self.granted((LockGrant(name, lock.ticket, lock.token, lock.ttl_ms),))
         for ticket, waits in list(self._by_ticket.items()):
-            # A ticket is the revision that queued it, so one beyond the snapshot is still valid.
+            # A ticket is the revision at which it was issued; one after the snapshot stays valid.
             if ticket[1] <= revision and ticket not in queued:
-                # It got the lock and lost it again, or its owner has a newer ticket.
+                # The waiter got the lock and lost it again, or its owner has a newer ticket.
                 for wait in waits.copy():
                     if not wait.is_leaving:
                         self._leave(wait)
 
     def expire(self, now: float) -> None:
-        """Leave the queue for the waiters that have timed out."""
+        """Remove the waiters that have timed out from their lock queues."""
         for waits in list(self._by_ticket.values()):
             for wait in waits.copy():
                 if wait.wait_deadline <= now and not wait.is_leaving:

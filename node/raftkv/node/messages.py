@@ -95,8 +95,8 @@ class ForwardAdmin(msgspec.Struct, frozen=True, array_like=True, tag=103):
 class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, tag=102):
     """The leader's responses to forwarded writes.
 
-    Bytes are an encoded outcome. None means that the write never reached the log, so the sender
-    should retry it with the current leader. A number is the `FailureCode` of a final refusal.
+    Each is an encoded outcome (bytes), the `FailureCode` of a final rejection (int), or None if the
+    write never reached the log and the sender should retry it with the current leader.
     """
 
     incarnation: int
@@ -114,14 +114,14 @@ class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=105):
 class ReportRequest(msgspec.Struct, frozen=True, array_like=True, tag=106):
     """A request for the receiver's `Report` (`raftkv.node.reports`)."""
 
-    wants_etcd: bool = False  # instead, ask the leader to enable etcd's API
+    wants_etcd: bool = False  # if set, ask the leader to enable etcd's API instead
     poll_id: int = 0  # echoed in the report
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     """The sender's role and log position. A leader adds each member's match index."""
 
-    role: str  # as `raftkv.node.status.Status.role`
+    role: str  # same values as `raftkv.node.status.Status.role`
     term: Term
     last_index: Index
     durable_index: Index
@@ -137,14 +137,14 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=111):
     """The leader's offer of a snapshot to a follower that needs compacted entries."""
 
-    transfer: int  # a random id of this attempt
+    transfer: int  # a random id that identifies this attempt
     term: Term
     session: Index
     info: SnapshotInfo
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=112):
-    """The bytes of the offered file from ``offset`` on."""
+    """A chunk of the offered file, starting at ``offset``."""
 
     transfer: int
     offset: int
@@ -190,7 +190,7 @@ PeerMessage = (
 
 
 class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
-    """One unit of peer traffic, labelled with the cluster, sender and receiver."""
+    """One unit of peer traffic, labeled with the cluster, sender and receiver."""
 
     cluster_id: str
     sender: NodeId
@@ -203,4 +203,4 @@ class Channel(IntEnum):
 
     BULK = 0  # appends, forwarded writes and their responses
     CONTROL = 1  # heartbeats, votes, reads, transfer
-    SNAPSHOT = 2  # chunks of snapshots and their acknowledgements
+    SNAPSHOT = 2  # chunks of snapshots and their acknowledgments

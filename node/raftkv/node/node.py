@@ -154,7 +154,7 @@ class Node:
         self.applying = Applying(settings.slice_commands_max, self.reads, self.writes)
         self._reported_revision = 0  # last reported in `Advanced`
         self._reported_users: Users | None = None
-        self._is_tick_taken = False  # in this turn
+        self._is_tick_taken = False  # whether this turn has already processed a tick
         self.leader_seen_at: float | None = None
         self.is_stopped = False
         self._handlers: dict[type, Callable[..., None]] = {
@@ -196,7 +196,7 @@ class Node:
         return self.core is not None and self.core.store.etcd_enabled
 
     def knows_users(self) -> bool:
-        """Return whether the store's users are as current as can be known without a quorum."""
+        """Return whether the user table is up to date, as far as is known without a quorum."""
         core = self.core
         return core is not None and self.writes.user_tracker.are_known(
             core.raft, core.store, is_caught_up=self.reads.is_caught_up
@@ -206,7 +206,7 @@ class Node:
         core = self.core
         if core is None:
             return None
-        # A follower need not be sure: the leader checks the revision of what it forwards.
+        # A follower's user table may be stale: the leader checks its revision on forwarding.
         is_leader = core.raft.role.kind is Role.LEADER
         if self.writes.user_tracker.has_pending(core.raft, core.store, is_strict=is_leader):
             return None
@@ -256,7 +256,7 @@ class Node:
             is_refused = self.core is None and isinstance(error, StorageError)
             self._stop(str(error), is_refused=is_refused)
         except Exception:
-            # A bug, or undetected damage in the engine.
+            # The cause is a bug or undetected corruption in the engine.
             self._engine_factory.distrust()
             raise
         yield from self._take_effects()
@@ -264,9 +264,9 @@ class Node:
     def may_wait(self, event: Event) -> bool:
         """Return whether ``event`` causes no work, and so can be delivered with the next one.
 
-        This applies to a follower's acknowledgement and to the completion of the leader's own
+        This applies to a follower's acknowledgment and to the completion of the leader's own
         write, if the entry is either still short of a quorum or already committed. Deferring them
-        saves a loop turn, which costs as much as a write, and the next tick is never far away.
+        saves a loop turn, which costs as much as a write, and delays them by one tick at most.
         """
         if self.core is None:
             return False
@@ -322,8 +322,8 @@ class Node:
         self.snapshots.newest = recovered.snapshot
         founding = recovered.identity.founding
         if founding is not None and raft.last_index == 0:
-            # Crashed between writing the identity and the first entry: resume with the same
-            # members.
+            # The node crashed after writing its identity but before the first entry. Resume the
+            # bootstrap with the same members.
             raft.bootstrap(founding)
         if raft.contacts:
             self._peers_changed(self.core)
@@ -465,7 +465,7 @@ class Node:
         return ready
 
     def _apply_and_respond(self, core: Core, ready: Ready | None) -> None:
-        """Apply committed entries and respond to waiting requests. ``ready`` is this turn's."""
+        """Apply committed entries and respond to waiting requests, given this turn's `Ready`."""
         reads, writes = self.reads, self.writes
         # Applying entries or starting a snapshot calls the core, which may produce another `Ready`.
         core_has_input = self.applying.has_any or bool(ready and ready.snapshots_needed)
@@ -551,7 +551,7 @@ class Node:
     def _watch_disk(self, core: Core) -> None:
         """Transfer leadership if the disk is stalled, and stop the node if the stall persists.
 
-        Call this only after all events of a ticking turn: after a pause of the whole process, the
+        Call this only after all events of a turn with a tick: if the whole process was paused, the
         tick may arrive before the write's completion.
         """
         self._engine_factory.check_written()
@@ -624,7 +624,7 @@ class Node:
 
 
 def _is_idle_ack(core: Core, frame: PeerFrame) -> bool:
-    """Return whether ``frame`` is a lone acknowledgement that causes no work on this leader."""
+    """Return whether ``frame`` is a lone acknowledgment that causes no work on this leader."""
     messages = frame.messages
     return (
         len(messages) == 1
@@ -634,7 +634,7 @@ def _is_idle_ack(core: Core, frame: PeerFrame) -> bool:
     )
 
 
-# Applying this many together delays a follower's next acknowledgement by one or two milliseconds.
+# Applying this many at once delays a follower's next acknowledgment by one or two milliseconds.
 _GATHERED_ENTRIES_MAX: Final = 16
 
 
@@ -667,9 +667,9 @@ class Applying:
     def should_defer(self, raft: RawNode, *, is_ticking: bool, is_writing: bool) -> bool:
         """Return whether to defer applying the committed entries to a later turn.
 
-        No client waits for a follower to apply, unless it reads, watches or waits for a lock there.
-        Entries are cheaper in bulk, so they accumulate until a tick or until there are many. Even
-        then a running WAL write goes first, because the leader is waiting for its acknowledgement.
+        A client waits for a follower to apply only if it reads, watches or awaits a lock there.
+        Applying in bulk is cheaper, so entries accumulate until a tick or until there are many.
+        Even then a running WAL write goes first, because the leader awaits its acknowledgment.
         """
         if (
             not self._waiting

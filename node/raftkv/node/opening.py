@@ -1,8 +1,8 @@
 """Opens the state machine at startup, and brings it in line with the log.
 
 The snapshot and the log are the source of truth. The engine left by the previous process only saves
-replaying them, and is reused if its applied index lies within the log. An engine that shows damage
-is rebuilt. If the damage only shows later, the node exits and makes the next start rebuild it
+replaying them, and is reused if its applied index lies within the log. A corrupt engine is rebuilt.
+If corruption is detected only later, the node exits and forces a rebuild at the next start
 (`EngineFactory.distrust`).
 """
 
@@ -38,8 +38,8 @@ def open_store(recovered: Recovered, engines: EngineFactory, last: Index) -> Dis
     """
     try:
         store = Store(engines.open())
-        # A store behind the snapshot needs entries that are gone. One beyond the log has applied
-        # entries that this node may yet see overwritten.
+        # A store that is behind the snapshot needs compacted entries. A store that is ahead of the
+        # log has applied entries that could still be overwritten on this node.
         if recovered.snapshot_index <= store.applied_index <= recovered.last_index:
             yield from _catch_up(store, recovered, last)
             return store

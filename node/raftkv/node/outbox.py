@@ -32,12 +32,12 @@ _BULK_MESSAGES: Final = (
 )
 _SNAPSHOT_MESSAGES: Final = (SnapshotOffer, SnapshotChunk, SnapshotAck)
 
-# Data per frame. A single message may be larger, as a single entry may be; peers accept 64 MiB.
+# Payload limit per frame. A single message or entry may exceed it; peers accept up to 64 MiB.
 FRAME_BYTES_MAX: Final = 8 << 20
 
 
 class Outbox:
-    """The messages of one turn."""
+    """Collects the outgoing messages of one turn."""
 
     def __init__(self) -> None:
         self._messages: dict[tuple[NodeId, Channel], list[PeerMessage]] = {}
@@ -102,13 +102,13 @@ def _data_bytes(message: PeerMessage) -> int:
 class CommitNotices:
     """Briefly delays commit notifications, so that the next entry can carry them instead.
 
-    Once a leader has committed an entry it has responded to its client, and the followers only need
-    to know so that they can apply it too. A separate notification costs each follower a message, a
-    loop turn and a response, and the leader two of each. The next Append carries the same
+    After committing an entry, the leader responds to its client, and the followers need the new
+    commit index only to apply the entry too. A separate notification costs each follower a message,
+    a loop turn and a response, and the leader two of each. The next Append carries the same
     information, and a client that writes sequentially triggers it within a millisecond. So a
     notification waits for any other message to the same peer, for at most
-    `NodeSettings.commit_notice_seconds`. If the last entry came later than that, notifications are
-    sent immediately, so that watches on followers do not wait in vain.
+    `NodeSettings.commit_notice_seconds`. If the previous entry took longer than that to arrive,
+    notifications are sent immediately, so that watches on followers are not delayed needlessly.
 
     Losing, delaying or reordering these messages is harmless to the core (`raftkv.raft.rawnode`).
     """

@@ -42,7 +42,7 @@ class Origin(msgspec.Struct, frozen=True):
     users_revision: int = UNKNOWN_REVISION  # the user table's revision when the peer authorized it
 
     def is_outdated(self, users: Users) -> bool:
-        """Return whether the peer authorized the request against other users than these."""
+        """Return whether the peer authorized the request against a different user table."""
         return self.users_revision not in (UNKNOWN_REVISION, users.revision)
 
 
@@ -55,7 +55,7 @@ class Pending(msgspec.Struct, eq=False):
     origin: Origin | None = None
     authorize: Authorize | None = None
     cancelled: bool = False
-    is_held: bool = False  # it is in a `ForwardingQueue`
+    is_held: bool = False  # whether it is in a `ForwardingQueue`
 
 
 class PendingWrite(Pending, eq=False):
@@ -75,14 +75,14 @@ class ForwardingQueue(Generic[P]):
     """The held and forwarded requests of one kind."""
 
     def __init__(self) -> None:
-        # Includes cancelled requests until the next scan. Clients can disconnect by the thousand,
+        # Includes canceled requests until the next scan. Clients can disconnect by the thousand,
         # and removing each from the list would be quadratic.
         self._held: list[P] = []
-        self.held_count = 0  # excludes cancelled requests
+        self.held_count = 0  # excludes canceled requests
         self.held_bytes = 0
         self.forwarded: dict[RequestId, tuple[NodeId, P]] = {}
         self.forwarded_bytes = 0
-        # Local clients' requests by id, in any state. Used only for cancelling.
+        # Local clients' requests by id, in any state. Used only for canceling.
         self._local: dict[RequestId, P] = {}
         self._connected: set[NodeId] = set()
         # The peer that returned a request since the last tick. Retrying immediately would only keep
@@ -97,7 +97,7 @@ class ForwardingQueue(Generic[P]):
         return self._held
 
     def hold(self, item: P) -> None:
-        """Queue a new request, or one that is known not to have happened."""
+        """Queue a new request, or one that is known not to have taken effect."""
         item.is_held = True
         self._held.append(item)
         self.held_count += 1
@@ -199,7 +199,7 @@ class Proposal(msgspec.Struct, eq=False):
 
     term: Term
     writes: list[PendingWrite]
-    own_count: int = 0  # commands of the leader, which come first
+    own_count: int = 0  # the number of leader commands, which come first
     size_bytes: int = 0
     # This node's proposal at the same index in an earlier term. It has been truncated here, but
     # another node may still get it committed. Only the entry that is applied decides.
@@ -224,7 +224,7 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
         return bool(self.held_count or self.forwarded or self.proposed)
 
     def take_batch(self, commands_max: int, bytes_max: int) -> list[PendingWrite]:
-        """Remove the oldest held writes, at least one, up to both limits and `EFFORT_MAX`."""
+        """Remove the oldest held writes that fit both limits and `EFFORT_MAX`; at least one."""
         size = 0
         effort = 0
         count = 0
@@ -263,7 +263,7 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
         """Resolve the proposals at ``index``, where an entry of ``term`` has been applied.
 
         Return that entry's proposal if this node made it, and the writes that this node proposed at
-        that index in other terms, which are now known not to have happened.
+        that index in other terms, which are now known not to have taken effect.
         """
         ours: Proposal | None = None
         lost: list[PendingWrite] = []
@@ -292,7 +292,7 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
         return skipped
 
     def drop_foreign_held(self) -> list[PendingWrite]:
-        """Remove the held writes of peers, which only a leader may hold."""
+        """Remove the held writes that peers forwarded, because only a leader may keep them."""
         return self._take_held(lambda write: write.origin is not None)
 
     def expire_sent(self, now: float) -> list[PendingWrite]:
@@ -321,7 +321,7 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
                     yield write
 
 
-class ReplyBook:
+class ReplyBuffer:
     """Collects one turn's responses to forwarded writes, grouped by the sending process."""
 
     def __init__(self) -> None:

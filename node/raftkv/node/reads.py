@@ -61,8 +61,8 @@ class _Round(msgspec.Struct):
     context: int
     requests: _Queue
     started_at: float  # just before the request was sent
-    ticks: int = 0  # since then
-    is_barrier: bool = False  # it also establishes that the node has caught up
+    ticks: int = 0  # ticks since the round started
+    is_barrier: bool = False  # whether it also establishes that the node has caught up
 
 
 class _Indexed(msgspec.Struct):
@@ -125,15 +125,15 @@ class Reads:
         self._next_context = first_context
         self._retry_ticks = retry_ticks
         self._count_max = count_max
-        self.count = 0  # reads that are neither completed nor cancelled
-        self.waiting: _Queue = {}  # for a round
+        self.count = 0  # reads that are neither completed nor canceled
+        self.waiting: _Queue = {}  # reads waiting for a round
         # A round was dropped since the last tick. The next one waits for a tick, so that this node
         # and a former leader do not keep each other busy.
         self._is_deferred = False
         self._round: _Round | None = None
         self._indexed: list[_Indexed] = []  # in the order of the rounds
         self._for_revision: _Queue = {}  # confirmed, waiting for their minimum revision
-        self._unconfirmed: _Queue = {}  # local and bounded ones
+        self._unconfirmed: _Queue = {}  # local and bounded reads
         # Servable reads that did not fit in the last turn. A turn serves a few out of thousands,
         # and requeueing the others individually would cost as much as serving them.
         self._ready = _Backlog()
@@ -148,7 +148,7 @@ class Reads:
         # Whether the store has reached the index of this process's first read round.
         self.is_caught_up = False
 
-    # ---- the life of a read -------------------------------------------------------------------
+    # ---- read lifecycle -----------------------------------------------------------------------
 
     def on_read(self, request: ReadRequest) -> None:
         if self.count >= self._count_max:
@@ -185,7 +185,7 @@ class Reads:
         ready = self.take_unconfirmed(store.revision, now)
         has_clients = any(request.authorize is not None for request in ready) if ready else False
         if has_clients and (users.are_needed or not self._knows_users()):
-            # Clients wait for a read index, or until the node knows that there are no users.
+            # Client reads wait for a read index, or until authentication is known to be disabled.
             for request in ready:
                 if request.authorize is not None:
                     self._put(request, self.waiting if users.are_needed else self._unconfirmed)
@@ -200,7 +200,7 @@ class Reads:
         return bool(len(self._ready) or len(self._unserved))
 
     def expire(self, now: float, no_leader: Failure | None) -> None:
-        """Fail the reads whose deadline has passed, with ``no_leader`` if none is known."""
+        """Fail the reads whose deadline has passed, with ``no_leader`` if there is no leader."""
         for request in self._expire_unconfirmed(now):
             self._settle(request, no_leader or _LATE)
         for request in self._expire_lagging(now):
@@ -230,7 +230,7 @@ class Reads:
         return context
 
     def abandon_round(self, context: int | None = None) -> None:
-        """Give up the current round. Its reads wait for the next one, with a new context."""
+        """Abandon the current round. Its reads wait for the next one, with a new context."""
         if self._round is None or context not in (None, self._round.context):
             return
         arrived, self.waiting = self.waiting, self._round.requests
@@ -335,7 +335,7 @@ class Reads:
             self.count -= 1
 
     def _leave(self, request_id: RequestId) -> bool:
-        """Remove a read from its queue. Return False if it is in none."""
+        """Remove a read from its queue. Return False if it is not queued."""
         queue = self._queue_of.pop(request_id, None)
         if queue is None:
             return False

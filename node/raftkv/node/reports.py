@@ -27,7 +27,7 @@ from raftkv.raft.messages import Index, Term
 POLL_SECONDS_MIN: Final = 0.2
 # Reports are stale after this long without a poll.
 _STALE_SECONDS: Final = 3.0
-# Reports received within this time of each other are shown as one moment.
+# Reports received within this interval are treated as simultaneous.
 _TOGETHER_SECONDS: Final = 1.0
 # How many changes of role, term or leader are kept: enough for several elections.
 ROLE_CHANGES_MAX: Final = 32
@@ -36,7 +36,7 @@ ROLE_CHANGES_MAX: Final = 32
 class MemberReport(msgspec.Struct, frozen=True):
     """A member's latest report."""
 
-    role: str  # as `Status.role`
+    role: str  # same values as `Status.role`
     term: int
     last_log_index: int
     durable_index: int
@@ -66,7 +66,7 @@ class Reports:
         self._poll_id = first_poll_id
         self._polled_at = float("-inf")
         self._received: dict[NodeId, tuple[float, Report]] = {}
-        # For each member with an outstanding request, when it was first sent.
+        # The time of the oldest unanswered request to each member.
         self._outstanding: dict[NodeId, float] = {}
         # (sequence number, time, role, term, leader), oldest first.
         self._changes: deque[tuple[int, float, str, Term, NodeId | None]] = deque(
@@ -79,7 +79,7 @@ class Reports:
     # ---- reports ----------------------------------------------------------------------------
 
     def poll(self, raft: RawNode, now: float) -> None:
-        """Request a report from every member, unless that was just done."""
+        """Request a report from every member, unless the last poll was too recent."""
         if now - self._polled_at < POLL_SECONDS_MIN:
             return
         if now - self._polled_at > _STALE_SECONDS:
@@ -144,9 +144,9 @@ class Reports:
         return now - self._outstanding.get(member, now)
 
     def _own(self, raft: RawNode, store: Store, now: float) -> tuple[float, Report]:
-        """Return this node's report from when the others reported.
+        """Return this node's report as of the time when the other members reported.
 
-        Compared with its current log, theirs would appear to lag.
+        Compared with this node's current log, their logs would appear to lag.
         """
         report = own_report(raft, store)
         at, kept = self._received.get(raft.id, (now, report))

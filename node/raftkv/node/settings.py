@@ -11,7 +11,7 @@ LOG_BYTES_MAX: Final = 24 << 20
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """Times are in ticks or in seconds of the injected clock, and sizes are in bytes."""
+    """Node settings. Times are in ticks or seconds of the injected clock; sizes are in bytes."""
 
     name: str
     peer_url: str  # where peers find this node: "host:port"
@@ -28,8 +28,8 @@ class NodeSettings:
     append_bytes_max: int = 1 << 20
     inflight_appends_max: int = 4
     uncommitted_bytes_max: int = 64 << 20
-    # What the core hands out per Ready, and how much of it one slice applies: about 2 ms of work at
-    # 4 to 8 us per command.
+    # Limits on the entries in one Ready, and on those that one slice applies. A slice takes about 2
+    # ms at 4 to 8 us per command.
     apply_bytes_max: int = 1 << 20
     slice_commands_max: int = 256
     segment_bytes: int = 64 << 20
@@ -52,7 +52,7 @@ class NodeSettings:
     # Limits on pending writes and reads, above which new ones are refused (429).
     pending_requests_max: int = 16384
     pending_bytes_max: int = 128 << 20
-    # Forwarded bytes awaiting the leader's response. This is well below the frame limit.
+    # Limit on forwarded bytes awaiting the leader's response. It is well below the frame limit.
     forwarded_bytes_max: int = 8 << 20
 
     # A leader whose disk write takes longer than this transfers leadership ...

@@ -34,8 +34,8 @@ T = TypeVar("T")
 
 CHUNK_BYTES: Final = 256 << 10
 WINDOW_BYTES: Final = 8 * CHUNK_BYTES
-CHUNKS_MAX: Final = 32  # queued for writing; more than any window holds
-# A follower may have to verify the whole file before its last acknowledgement.
+CHUNKS_MAX: Final = 32  # chunks queued for writing; more than any window holds
+# A follower may have to verify the whole file before its last acknowledgment.
 SILENCE_SECONDS_MAX: Final = 30.0
 REPEAT_SECONDS: Final = 2.0
 
@@ -84,7 +84,7 @@ class OutgoingSnapshot:
         )
 
     def acknowledged(self, received_bytes: int, now: float) -> None:
-        """Advance the window. The first acknowledgement sets the starting offset."""
+        """Advance the window. The first acknowledgment sets the starting offset."""
         self._heard_at = self._timer_reset_at = now
         self.acked_bytes = max(self.acked_bytes, min(received_bytes, self.offer.info.size_bytes))
         self._sent_bytes = max(self._sent_bytes, self.acked_bytes)

@@ -1,4 +1,4 @@
-"""When a node creates, sends, receives and installs snapshots, and truncates its log.
+"""Decides when a node creates, sends, receives and installs snapshots, and truncates its log.
 
 `raftkv.storage.snapshots` handles the files and `snapshot_transfer` the transfers. The consensus
 core decides which follower needs a snapshot (`Ready.snapshots_needed`).
@@ -70,10 +70,10 @@ _GROWTH_DIVISOR: Final = 2
 RETRY_SECONDS: Final = 30.0
 # Backoff after a follower refused a snapshot.
 REFUSED_SECONDS: Final = 5.0
-# The in-memory log may be this many times longer while a follower catches up. This must last from
-# before its snapshot is created until after it is installed, or it would need another one.
+# The in-memory log may be this many times longer while a follower catches up. It must cover the
+# time from creating that follower's snapshot to installing it, or the follower would need another.
 CATCH_UP_FACTOR: Final = 4
-# A follower that needs a snapshot is not waited for after this many silent election timeouts.
+# Stop waiting for a follower that needs a snapshot after this many election timeouts of silence.
 _SILENT_TIMEOUTS: Final = 10
 
 
@@ -111,12 +111,12 @@ class Snapshots:
         self._is_creating = False
         self._is_dropping = False  # log segments are being removed
         self._not_before = float("-inf")
-        # Served by the next snapshot to start, which includes everything applied before them.
+        # Requests for the next snapshot, which will include everything applied before they arrived.
         self._requests: list[SnapshotRequest | BackupRequest] = []
         self._waiting: dict[NodeId, SnapshotNeeded] = {}  # followers waiting for the next one
         self.sending: dict[NodeId, OutgoingSnapshot] = {}
         self._incoming: IncomingSnapshot | None = None
-        # starts once `_incoming` has ended
+        # The offer to accept once `_incoming` has ended.
         self._next_offer: tuple[NodeId, SnapshotOffer] | None = None
         # When to repeat the offer to followers that refused it.
         self._retry_at: dict[NodeId, float] = {}
@@ -196,7 +196,7 @@ class Snapshots:
             copy.close()
             # After a failed write-back the copy could contain stale pages, and spread to followers.
             self._engines.check_written()
-            if self._is_overtaken(info):
+            if self._is_superseded(info):
                 self._is_creating = False
                 self._requests[:0] = requests
                 return
@@ -232,7 +232,7 @@ class Snapshots:
             refused=refused,
         )
 
-    def _is_overtaken(self, info: SnapshotInfo) -> bool:
+    def _is_superseded(self, info: SnapshotInfo) -> bool:
         """Return whether a newer snapshot was installed while ``info`` was being created."""
         newest = self.newest
         return self.is_installing or (
@@ -246,7 +246,7 @@ class Snapshots:
     def _created(
         self, core: Core, info: SnapshotInfo, requests: list[SnapshotRequest | BackupRequest]
     ) -> None:
-        """Make ``info`` the latest snapshot, and serve all that were waiting for it."""
+        """Make ``info`` the latest snapshot, and serve the requests and peers waiting for it."""
         self.newest = info
         self.last_refusal = ""
         for request in requests:
@@ -297,7 +297,7 @@ class Snapshots:
         if transfer is None or transfer.offer.transfer != ack.transfer:
             return
         if ack.received_bytes is None:
-            # Its disk is full, or the file was damaged, either here or in transit.
+            # The follower's disk is full, or the file was corrupted here or in transit.
             del self.sending[sender]
             transfer.end()
             self._retry_at[sender] = self._clock() + REFUSED_SECONDS
@@ -346,7 +346,7 @@ class Snapshots:
         if offer.term < raft.term or meta.cluster_id != core.identity.cluster_id:
             return
         if meta.last.index <= raft.commit_index:
-            # Obsolete. The core responds with this node's commit index.
+            # The snapshot is obsolete. The core responds with this node's commit index.
             self._step(core, sender, offer)
             return
         if meta.record_format not in (0, FORMAT):

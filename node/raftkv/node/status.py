@@ -34,7 +34,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     last_contact_seconds: float | None  # since the member last responded to this leader
     rtt_seconds: float | None  # measured in the last quorum round
     healthy: bool | None  # responded within an election timeout
-    # Its state differed from this node's at the same index, so one of the two is wrong.
+    # Whether its state differed from this node's at the same index, so that one of them is wrong.
     diverged: bool = False
     report: MemberReport | None = None  # None if it has not reported since polling started
     unanswered_seconds: float = 0.0  # how long its report has been outstanding
@@ -65,7 +65,7 @@ class Status(msgspec.Struct, frozen=True):
     seconds_since_leader: float | None  # None if it has known none since startup
     is_transferring: bool  # this node is transferring its leadership
     version: str
-    # It was permanently removed from its cluster, and can be shut down.
+    # Whether the node was permanently removed from its cluster, and can be shut down.
     removed: bool = False
     # The state machine's counters, equal on all nodes at the same revision.
     leases: int = 0  # including those of locks and of single keys
@@ -103,7 +103,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     learners: tuple[NodeId, ...]
     voters_outgoing: tuple[NodeId, ...]  # non-empty in a joint configuration
     members: tuple[MemberStatus, ...]
-    fault_tolerance: int | None  # voters that can still fail; None except on the leader
+    fault_tolerance: int | None  # how many more voters may fail; None except on the leader
     state_hash: str  # hex chain hash of the state machine ...
     state_hash_index: int  # ... after applying this index
     auto_promote: tuple[NodeId, ...] = ()  # learners that will vote once they have caught up

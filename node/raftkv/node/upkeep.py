@@ -31,12 +31,12 @@ _SAMPLES: Final = 32
 # old values cannot block its next write. If live data alone exceeds the share, history may use half
 # of the remaining quota.
 _EARLY_COMPACTION_SHARE: Final = 0.8
-# The most revisions kept regardless of age, and the step in which the excess is compacted.
+# The maximum number of revisions kept, however recent, and the step for compacting the excess.
 REVISIONS_MAX: Final = 1_000_000
 _REVISIONS_STEP: Final = 10_000
 
 
-class Chores(msgspec.Struct, frozen=True):
+class Housekeeping(msgspec.Struct, frozen=True):
     """Encoded leader commands to put at the front of an entry."""
 
     commands: tuple[bytes, ...] = ()
@@ -48,7 +48,7 @@ class Chores(msgspec.Struct, frozen=True):
         return not self.commands
 
 
-NO_CHORES: Final = Chores()
+NO_HOUSEKEEPING: Final = Housekeeping()
 
 
 class Upkeep:
@@ -79,7 +79,7 @@ class Upkeep:
         self.is_check_due = True
 
     def free_space(self) -> None:
-        """Compact history however full the store is, because a write is waiting for space."""
+        """Request a compaction regardless of store size, because a write is waiting for space."""
         self._is_space_needed = True
 
     def applied(self, store: Store) -> None:
@@ -95,10 +95,10 @@ class Upkeep:
             if last_ms < 0 or store.log_time_ms - last_ms >= self._keep_ms // _SAMPLES:
                 self._samples.append((store.log_time_ms, store.revision))
 
-    def chores(self, raft: RawNode, store: Store, now: float, *, has_batch: bool) -> Chores:
+    def collect(self, raft: RawNode, store: Store, now: float, *, has_batch: bool) -> Housekeeping:
         """Return the commands to propose now. They count as in flight only after `proposed`.
 
-        A leader must call this on every tick. ``has_batch`` says that client commands are being
+        A leader must call this on every tick. ``has_batch`` means that client commands are being
         proposed anyway.
         """
         if self._clock.lead(raft.term, now):
@@ -116,17 +116,17 @@ class Upkeep:
         stamp_ms = self._clock.unstamped_ms if is_stamp_due or is_idle_stamp_due else 0
         if stamp_ms:
             commands.insert(0, encode_command(Stamp(stamp_ms)))
-        return Chores(tuple(commands), stamp_ms, names) if commands else NO_CHORES
+        return Housekeeping(tuple(commands), stamp_ms, names) if commands else NO_HOUSEKEEPING
 
-    def proposed(self, chores: Chores, index: Index) -> None:
+    def proposed(self, housekeeping: Housekeeping, index: Index) -> None:
         """Record that the commands are in this leader's entry at ``index``."""
-        self._clock.stamped(chores.stamp_ms)
-        for name in chores.names:
+        self._clock.stamped(housekeeping.stamp_ms)
+        for name in housekeeping.names:
             self._in_flight[name] = index
 
-    def dropped(self, chores: Chores) -> None:
-        """Check again after the core has dropped the proposal."""
-        self.is_check_due = self.is_check_due or bool(chores.names)
+    def dropped(self, housekeeping: Housekeeping) -> None:
+        """Schedule another check, because the core has dropped the proposal."""
+        self.is_check_due = self.is_check_due or bool(housekeeping.names)
 
     def _due(self, store: Store) -> list[Compact | LeaderCommand]:
         due: list[Compact | LeaderCommand] = []
@@ -167,7 +167,7 @@ class LogClock:
 
     Log time is a counter in the state machine that only entries advance, so all replicas agree on
     when a lease expires. The leader adds the time that its monotonic clock has counted since its
-    last stamp. It excludes time that it cannot vouch for: the time before it became leader, and any
+    last stamp. It excludes time that may be unreliable: the time before it became leader, and any
     gap of more than two ticks between clock readings, since a paused process could not have served
     keepalives either. Log time therefore never runs ahead of real time, and a lease may live longer
     than its TTL but never shorter.

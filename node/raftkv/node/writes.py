@@ -1,7 +1,7 @@
 """Client writes from arrival to response: admission, batching, forwarding and deadlines.
 
 A write's state determines what its client may be promised after a failure (`raftkv.node.pending`).
-Every request that is not cancelled gets exactly one response.
+Every request that is not canceled gets exactly one response.
 
 The leader batches all held writes into one entry, up to the batch limits. Other nodes forward them.
 """
@@ -52,9 +52,9 @@ from raftkv.node.messages import (
     PeerMessage,
     RequestId,
 )
-from raftkv.node.pending import FULL, NO_LEADER, Origin, PendingWrite, PendingWrites, ReplyBook
+from raftkv.node.pending import FULL, NO_LEADER, Origin, PendingWrite, PendingWrites, ReplyBuffer
 from raftkv.node.settings import NodeSettings
-from raftkv.node.upkeep import NO_CHORES, Chores, Upkeep
+from raftkv.node.upkeep import NO_HOUSEKEEPING, Housekeeping, Upkeep
 from raftkv.raft import NodeId, ProposalDropped, RawNode, Role
 from raftkv.raft.messages import Index
 
@@ -99,10 +99,10 @@ class Writes:
         self.pending = PendingWrites()
         self.upkeep = Upkeep(settings)
         self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
-        #: Whether this leader holds writes until a change of the users has been applied.
+        #: Whether this leader is holding writes until a user table change has been applied.
         self.awaits_users = False
         self.locks = LockWaits(respond, self._write_own)
-        self.replies = ReplyBook()
+        self.replies = ReplyBuffer()
         self.replayed_count = 0  # responses replayed from an idempotency record
         self._settings = settings
         self._incarnation = incarnation
@@ -206,11 +206,11 @@ class Writes:
         self.awaits_users = False
         if raft.role.kind is Role.LEADER:
             has_batch = self.pending.held_count > 0
-            chores = self.upkeep.chores(raft, store, now, has_batch=has_batch)
-            if not has_batch and chores.is_empty:
+            housekeeping = self.upkeep.collect(raft, store, now, has_batch=has_batch)
+            if not has_batch and housekeeping.is_empty:
                 return
-            while self._propose_batch(raft, store, chores) and self.pending.held:
-                chores = NO_CHORES
+            while self._propose_batch(raft, store, housekeeping) and self.pending.held:
+                housekeeping = NO_HOUSEKEEPING
             return
         if not self.pending.held_count:
             return
@@ -247,7 +247,7 @@ class Writes:
                 self.replies.add(write.origin, encode_outcome(outcome))
 
     def skip_to(self, index: Index) -> None:
-        """Fail the writes up to ``index`` as unknown, because a snapshot replaces their entries."""
+        """Fail the writes up to ``index`` with an unknown outcome: a snapshot replaced them."""
         for write in self.pending.skip_to(index):
             if write.origin is None:
                 self._settle(write, _SKIPPED)
@@ -265,8 +265,8 @@ class Writes:
 
     # ---- helpers ----------------------------------------------------------------------------
 
-    def _propose_batch(self, raft: RawNode, store: Store, chores: Chores) -> bool:
-        """Propose one entry of chores and held writes. Return whether another may follow now."""
+    def _propose_batch(self, raft: RawNode, store: Store, housekeeping: Housekeeping) -> bool:
+        """Propose an entry of leader commands and held writes. Return whether to continue."""
         batch: list[PendingWrite] = []
         if self.pending.held:
             tracker = self.user_tracker
@@ -279,8 +279,8 @@ class Writes:
         self.pending.put_back(waiting)
         commands = [write.command for write in batch]
         size_bytes = sum(map(len, commands))
-        if not chores.is_empty:
-            commands[:0] = chores.commands
+        if not housekeeping.is_empty:
+            commands[:0] = housekeeping.commands
         if not commands:
             return not (waiting or self.awaits_users)
         try:
@@ -288,10 +288,10 @@ class Writes:
         except ProposalDropped:
             # Transferring, bootstrapping or overloaded: the writes stay held until their deadline.
             self.pending.put_back(batch)
-            self.upkeep.dropped(chores)
+            self.upkeep.dropped(housekeeping)
             return False
-        self.pending.propose(entry, batch, len(chores.commands), size_bytes)
-        self.upkeep.proposed(chores, entry.index)
+        self.pending.propose(entry, batch, len(housekeeping.commands), size_bytes)
+        self.upkeep.proposed(housekeeping, entry.index)
         # `ChangeUsers` never shares a batch with another write: see `effort_of`.
         if len(batch) == 1 and is_change_of_users(batch[0].command):
             self.user_tracker.settled_term = None
@@ -300,7 +300,7 @@ class Writes:
     def _admit(
         self, store: Store, batch: list[PendingWrite]
     ) -> tuple[list[PendingWrite], list[PendingWrite]]:
-        """Split a batch into admitted writes and those waiting for space, and refuse the others."""
+        """Split a batch into admitted writes and those waiting for space. Reject the rest."""
         # An upper bound on the batch's size: only a single command can exceed the limit.
         most_bytes = max(self._settings.batch_bytes_max, len(batch[0].command))
         if self._admission.is_open(store, self.pending.proposed_bytes + most_bytes):
@@ -336,7 +336,7 @@ class Writes:
         self.pending.hold(PendingWrite(self._last_own_id, command, deadline, then=then))
 
     def _take_authorized(self, store: Store) -> list[PendingWrite]:
-        """Take the next batch, and return those of its writes that the store's users allow."""
+        """Take the next batch, and return the writes in it that are authorized."""
         settings, users = self._settings, store.users
         batch = self.pending.take_batch(settings.batch_commands_max, settings.batch_bytes_max)
         if users is NO_USERS:
@@ -359,7 +359,7 @@ class Writes:
         )
 
     def _hold_again(self, write: PendingWrite) -> None:
-        """Retry a write that is known not to have happened, or return it to its sender."""
+        """Retry a write that is known not to have taken effect, or return it to its sender."""
         if write.origin is not None:
             self.replies.add(write.origin, None)
         elif not write.cancelled:
@@ -405,7 +405,7 @@ def _is_command(data: bytes) -> bool:
 class Admission:
     """Decides which writes the leader accepts when the store is nearly full.
 
-    Apply enforces only the limits inside its entries, so that replicas agree. The quota is
+    To keep replicas identical, the store enforces only limits carried in the entries. The quota is
     therefore enforced here, before proposing. It is measured by the store's replicated byte count
     plus unapplied proposals, never by a file size. Commands that free space (deletes, revocations,
     compaction) are always admitted, and so are keepalives and releases. Commands are not decoded
@@ -418,7 +418,7 @@ class Admission:
         self._once_bytes_max = settings.once_bytes_max
 
     def is_open(self, store: Store, proposed_bytes: int) -> bool:
-        """Return whether any command fits, given ``proposed_bytes`` that include its own."""
+        """Return whether every command is admitted. ``proposed_bytes`` includes the new one."""
         return (
             store.logical_bytes + proposed_bytes <= self._quota_bytes
             and not store.alarms
@@ -427,7 +427,7 @@ class Admission:
         )
 
     def refuse(self, store: Store, proposed_bytes: int, data: bytes) -> FailureCode | None:
-        """Return why a command is refused, or None. This is needed only if not `is_open`."""
+        """Return why a command is rejected, or None. Needed only if `is_open` returns False."""
         has_space = not store.alarms and store.logical_bytes + proposed_bytes <= self._quota_bytes
         if has_space and not is_once(data):
             return None

@@ -2,7 +2,7 @@
 
 This package is the consensus core. It takes values and returns values, and has no I/O, clock or
 randomness of its own. The host (`raftkv.node`) calls a `RawNode` and carries out the `Ready` that
-it returns. Read this essay first, then `rawnode` (the API) and `state` (what it changes), along
+it returns. Read this overview first, then `rawnode` (the API) and `state` (its data), along
 with `election`, `replication` and `reading`. Sources: "In Search of an Understandable Consensus
 Algorithm" (the paper) and Diego Ongaro's dissertation (the thesis). Names follow etcd-io/raft, and
 the structure follows toydb.
@@ -68,7 +68,7 @@ READS
 A linearizable read needs no log entry (ReadIndex, thesis 6.4). The leader records its commit index,
 then uses a round of heartbeats to prove that it was still the leader after the read arrived. Any
 node can serve the read once it has applied that index (`RawNode.read_index`, `ReadState`). All
-pending reads share one round. A follower's `ReadIndex` request also counts as its acknowledgement,
+pending reads share one round. A follower's `ReadIndex` request also counts as its acknowledgment,
 so no round is needed if leader and follower form a quorum. A leader confirms no reads until it has
 committed an entry in its own term. Reads never depend on clocks: there are no leader leases.
 
@@ -111,7 +111,7 @@ others have just heard from it). If it crashes before that, it finds 1@1, term 1
 commit index 0 on disk, and resumes: it cannot have sent anything else. If it never returns, any
 node that holds 1@1 can be elected in term 2, because 1@1 is the same everywhere.
 
-WHAT IS NOT HERE
+OUT OF SCOPE
 
 The host decides when to take a snapshot, and transfers it. Client sessions belong to the state
 machine (thesis 6.3). Nodes are trusted to run this code: `messages.is_plausible` guards against

@@ -33,7 +33,7 @@ class AddLearner(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     member: Member
     promote_when_caught_up: bool = False  # done by the host, see `RawNode.learners_to_promote`
-    # A removed member returns with the same disk that it left with (docs/design.md).
+    # Whether a removed member is returning with its original disk (docs/design.md).
     rejoins: bool = False
     # The current addresses of a cluster's only member. Its disk may have been moved without any
     # peer noticing, and the new member accepts connections only from the configured address.
@@ -41,7 +41,7 @@ class AddLearner(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class PromoteLearner(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Make a learner that has caught up a voter."""
+    """Promote a learner that has caught up to a voter."""
 
     id: NodeId
 
@@ -259,7 +259,7 @@ def _check_new(conf: ConfState, member: Member, health: MemberHealth) -> None:
 
 
 def _check_update(conf: ConfState, change: UpdateMember, health: MemberHealth) -> None:
-    """The member is unreachable until it runs at its new address, so treat it as lost."""
+    """Validate an address change, treating the member as down until it restarts there."""
     _check_member(conf, change.id)
     if not change.peer_url:
         raise _refused(RefusalReason.INVALID_MEMBER, "a member needs a peer address")
@@ -300,7 +300,7 @@ def _check_learner(conf: ConfState, node_id: NodeId, health: MemberHealth) -> No
 
 
 def _check_name_is_free(conf: ConfState, node_id: NodeId) -> None:
-    """Refuse to promote a learner that should replace the voter of the same name instead."""
+    """Reject the promotion of a learner that has the same name as a voter it should replace."""
     own = next((member for member in conf.members if member.id == node_id), None)
     for known in conf.members:
         if own and known.id in conf.voters and own.name == known.name:

@@ -52,7 +52,7 @@ class Write:
 class DurabilityQueue:
     """Messages waiting for the disk, and the hard state that is known to be durable."""
 
-    durable: HardState  # what a restart is guaranteed to read back
+    durable: HardState  # the state that is guaranteed to survive a restart
     _in_flight: Write | None = None
     _number: int = 0  # the number of the last write issued
     _handed_out: HardState = field(init=False)  # the latest hard state included in a write
@@ -69,7 +69,7 @@ class DurabilityQueue:
     def wait(self, message: Message, durable_index: Index = 0) -> None:
         """Hold ``message`` until the current hard state and ``durable_index`` are on disk.
 
-        Only the highest of several acknowledgements to the same leader is kept.
+        Only the highest of several acknowledgments to the same leader is kept.
         """
         if isinstance(message, AppendResp) and message.rejected_index is None:
             for position, (index, other) in enumerate(self._waiting):
@@ -104,7 +104,7 @@ class DurabilityQueue:
 
     @property
     def is_silent(self) -> bool:
-        """Whether a write is in flight that no message is waiting for."""
+        """Whether a write is in flight and no message is waiting for it."""
         return self._in_flight is not None and not (self._in_flight.messages or self._waiting)
 
     def can_start(self, term: Term, vote: NodeId | None, log: RaftLog) -> bool:

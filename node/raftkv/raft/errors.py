@@ -48,7 +48,7 @@ class RefusalReason(StrEnum):
 
     NOT_LEADER = "not_leader"
     NOT_READY = "not_ready"  # the leader is new, bootstrapping or transferring: retry
-    CHANGE_IN_PROGRESS = "change_in_progress"  # one at a time: retry
+    CHANGE_IN_PROGRESS = "change_in_progress"  # only one change may run at a time: retry
     UNKNOWN_MEMBER = "unknown_member"
     ALREADY_MEMBER = "already_member"  # the id, or the name or address of a live member
     ID_REUSED = "id_reused"  # the id of a removed member

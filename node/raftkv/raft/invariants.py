@@ -1,4 +1,4 @@
-"""Invariants of a single node: of each state, and between two consecutive states.
+"""Invariant checks for a single node's state and its state transitions.
 
 `raftkv.raft.rawnode.RawNode` checks them after every call if ``Config.check_invariants`` is set, as
 it is in the tests and the simulation. Cluster-wide properties, such as Election Safety and Log
@@ -77,7 +77,7 @@ def check_basic(raft: RaftState) -> None:
 def _check_leader(raft: RaftState, leader: Leader) -> None:
     log, ids = raft.log, raft.log.conf_state.ids
     last_index, inflights_max = log.last_index, raft.config.inflight_appends_max
-    assert leader.progress[raft.id].match == log.durable, "a leader counts what is on its disk"
+    assert leader.progress[raft.id].match == log.durable, "the leader's match is incorrect"
     assert leader.is_bootstrapping or log.last_term == raft.term, "a term starts with a no-op"
     uncommitted = log.entries(log.commit + 1, last_index + 1) if leader.uncommitted_bytes else ()
     assert leader.uncommitted_bytes == sum(len(entry.data) for entry in uncommitted)

@@ -246,7 +246,7 @@ class RaftLog:
         return EntryId(0, 0) if own_term is None else EntryId(own_term, index)
 
     def count_present(self, entries: Sequence[Entry]) -> int:
-        """Return how many leading ``entries`` are already in the log. Their predecessor matches."""
+        """Count the leading ``entries`` already in the log. Their predecessor must match."""
         if entries and entries[0].index > self.last_index:
             return 0
         for position, entry in enumerate(entries):
@@ -289,7 +289,7 @@ class RaftLog:
     def trim(self, bytes_max: int) -> Index:
         """Return the index to `compact` to so that the log fits in ``bytes_max``, if possible.
 
-        Return the base's index while the gain is small, because compacting copies the remainder.
+        Return the base's index if little would be freed, because compacting copies the remainder.
         """
         excess = self.data_bytes + len(self._entries) * ENTRY_MEMORY_BYTES - bytes_max
         index = self.base.index
@@ -335,7 +335,7 @@ class RaftLog:
         return self.last_index > self.durable
 
     def start_write(self) -> tuple[SnapshotBase | None, tuple[Entry, ...]]:
-        """Return what is not durable: a snapshot that replaces the log, if any, and the entries."""
+        """Return the unpersisted entries, and the snapshot that replaces the log, if any."""
         assert self._writing is None
         self._writing = self.last_index
         snapshot, self._uninstalled = self._uninstalled, None
@@ -352,7 +352,7 @@ class RaftLog:
 
     def commit_to(self, index: Index) -> None:
         """Advance the commit index. It never decreases."""
-        assert index <= self.last_index, "a commit index beyond the log"
+        assert index <= self.last_index, "the commit index is beyond the log"
         self.commit = max(self.commit, index)
 
     @property
@@ -372,5 +372,5 @@ class RaftLog:
         """Record that the host has applied the entries up to ``index``."""
         if index < self.base.index:
             return  # it was handed out before a snapshot replaced the log
-        assert self.applied <= index <= self.applying, "applied what was not handed out"
+        assert self.applied <= index <= self.applying, "the entry was never handed out"
         self.applied = index

@@ -9,7 +9,7 @@
 
 A configuration takes effect on every node as soon as it is appended (`raftkv.raft.log`).
 
-A removed member is sent its removal once that is committed, and the leader replicates to it for one
+Once a removal is committed, the leader sends the entry to that member and replicates to it for one
 more election timeout. It therefore usually learns that it was removed and stays quiet. If it does
 not, pre-vote and leader stickiness keep it from disrupting the cluster (thesis 4.2.3).
 """

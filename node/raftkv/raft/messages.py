@@ -78,7 +78,7 @@ class ConfState(msgspec.Struct, frozen=True, array_like=True):
     members: tuple[Member, ...] = ()
     # Each member's replication session: the index of the entry that added it. Messages from past
     # sessions are dropped, so that a node that was removed and added again is not credited with its
-    # earlier acknowledgements.
+    # earlier acknowledgments.
     sessions: tuple[tuple[NodeId, Index], ...] = ()
     # Learners that the host should promote as soon as they have caught up.
     auto_promote: tuple[NodeId, ...] = ()
@@ -137,14 +137,14 @@ class _Message(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PreVote(_Message, frozen=True, tag=1):
-    """A check for whether a vote would be granted in ``term``, the sender's next (thesis 9.6)."""
+    """A request asking whether the receiver would vote in the sender's next term (thesis 9.6)."""
 
     last_term: Term
     last_index: Index
 
 
 class PreVoteResp(_Message, frozen=True, tag=2):
-    """``term`` echoes the request if granted, and is the responder's own term otherwise."""
+    """The response to a PreVote. ``term`` is the request's if granted, else the responder's."""
 
     granted: bool
 
@@ -158,13 +158,13 @@ class Vote(_Message, frozen=True, tag=3):
 
 
 class VoteResp(_Message, frozen=True, tag=4):
-    """Sent only after the vote is on disk."""
+    """The response to a Vote. It is sent only after the vote is on disk."""
 
     granted: bool
 
 
 class Append(_Message, frozen=True, tag=5):
-    """AppendEntries (paper 5.3); empty ``entries`` probe or carry a commit index."""
+    """AppendEntries (paper 5.3). Without entries, it is a probe or carries a commit index."""
 
     session: Index
     prev_term: Term
@@ -219,7 +219,7 @@ class ReadIndex(_Message, frozen=True, tag=10):
 
 
 class ReadIndexResp(_Message, frozen=True, tag=11):
-    """The ``index`` to apply before reading, or None if the follower must retry."""
+    """The response to a ReadIndex: the index to apply before reading, or None to retry."""
 
     context: int
     index: Index | None
@@ -260,7 +260,7 @@ Input = Message | InstallSnapshot
 
 # ---- sanity checks --------------------------------------------------------------------------
 #
-# Raft trusts its members, so these checks are no defence against a malicious one. They keep a
+# Raft trusts its members, so these checks are no defense against a malicious one. They keep a
 # corrupt or misdirected message from being accepted or from crashing the process. Dropping a
 # message is always safe in Raft.
 

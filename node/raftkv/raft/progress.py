@@ -114,7 +114,7 @@ class Progress:
 
     @property
     def is_nudge_due(self) -> bool:
-        """Whether an empty Append must be sent unless another Append is."""
+        """Whether an empty Append must be sent if there is no other Append to send."""
         return self._is_nudge_due
 
     def sent(self, last: Index, commit: Index) -> None:

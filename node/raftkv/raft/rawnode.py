@@ -94,15 +94,15 @@ _NO_PROGRESS: Mapping[NodeId, Progress] = MappingProxyType({})
 class Ready:
     """The work that the host must do now. The core issues each item only once."""
 
-    soft_state: SoftState | None = None  # when changed since the last Ready
+    soft_state: SoftState | None = None  # set if it changed since the last Ready
     messages: list[Message] = field(default_factory=list)  # may be sent now
-    write: Write | None = None  # to be started now; None also while one is in flight
+    write: Write | None = None  # to be started now; always None while a write is in flight
     # To be applied in order.
     committed_entries: list[Entry] = field(default_factory=list)
     read_states: list[ReadState] = field(default_factory=list)
     reads_dropped: list[int] = field(default_factory=list)  # contexts that will never be confirmed
-    conf_state: ConfState | None = None  # when the current configuration changed
-    # When the peers to stay connected to changed: the other members, and those just removed.
+    conf_state: ConfState | None = None  # set if the current configuration changed
+    # The peers to stay connected to, if they changed: the other members and those just removed.
     contacts: tuple[Member, ...] | None = None
     snapshots_needed: list[SnapshotNeeded] = field(default_factory=list)
 
@@ -112,7 +112,7 @@ class Positions(NamedTuple):
 
     is_leader: bool
     last_index: Index
-    handed_out_index: Index  # durable up to here, or will be by the write in flight
+    handed_out_index: Index  # durable up to here once the write in flight completes
     commit_index: Index
 
 
@@ -419,7 +419,7 @@ class RawNode(RaftState):
         """
         leader = self.role
         assert isinstance(leader, Leader), "only a leader transfers leadership"
-        assert target != self.id, "leadership is transferred to another node"
+        assert target != self.id, "the target must be another node"
         assert any(target in half for half in self.quorum.halves), "only a voter can lead"
         if leader.is_bootstrapping or (leader.transfer and leader.transfer.target == target):
             return
@@ -641,7 +641,7 @@ class RawNode(RaftState):
         )
 
     def can_defer_ack(self, peer: NodeId, match: Index) -> bool:
-        """Return whether an acknowledgement of ``match`` from ``peer`` would cause no new work.
+        """Return whether an acknowledgment of ``match`` from ``peer`` would cause no new work.
 
         This holds on a leader that has sent ``peer`` everything, if the entries are either already
         committed or still short of a quorum. The host may then step the response with a later turn.

@@ -143,7 +143,7 @@ def on_append_resp(raft: RaftState, response: AppendResp) -> None:
         if progress.rejected(response.rejected_index, hint.index):
             leader.needs_flush = True
     elif response.match > log.last_index:
-        raft.dropped_messages += 1  # acknowledges what was never sent
+        raft.dropped_messages += 1  # the response acknowledges entries that were never sent
     elif progress.accepted(response.match, log.base.index):
         leader.needs_flush = True
         if response.match > log.commit:
@@ -180,7 +180,7 @@ def _request_snapshot(raft: RaftState, peer: NodeId, progress: Progress) -> None
 
 
 def snapshot_sent(raft: RaftState, peer: NodeId, index: Index) -> None:
-    assert index <= raft.log.applied, "a snapshot of what is not applied"
+    assert index <= raft.log.applied, "the snapshot includes unapplied entries"
     if isinstance(raft.role, Leader) and peer in raft.role.progress:
         raft.role.progress[peer].snapshot_sent(index)
 

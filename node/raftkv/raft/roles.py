@@ -33,7 +33,7 @@ class SoftState:
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """The read of ``context`` may be served once everything up to ``index`` is applied."""
+    """A confirmed read: ``context`` may be served once ``index`` has been applied."""
 
     context: int
     index: Index
@@ -69,7 +69,7 @@ class LeaderReads:
 
 @dataclass(slots=True)
 class Follower:
-    """Accepts entries and votes. Learners and nodes without a cluster are followers too."""
+    """The follower role, which learners and nodes without a cluster also have."""
 
     kind: ClassVar[Role] = Role.FOLLOWER
     leader_id: NodeId | None = None  # the current term's leader, if known
@@ -79,7 +79,7 @@ class Follower:
 
 @dataclass(slots=True)
 class PreCandidate:
-    """Checks whether it could win an election, without changing any term (thesis 9.6)."""
+    """A node that checks whether it could win an election, without changing terms (thesis 9.6)."""
 
     kind: ClassVar[Role] = Role.PRE_CANDIDATE
     votes: dict[NodeId, bool] = field(default_factory=dict)
@@ -87,7 +87,7 @@ class PreCandidate:
 
 @dataclass(slots=True)
 class Candidate:
-    """Requests votes (paper 5.2)."""
+    """A node that is requesting votes (paper 5.2)."""
 
     kind: ClassVar[Role] = Role.CANDIDATE
     votes: dict[NodeId, bool] = field(default_factory=dict)
@@ -103,7 +103,7 @@ class Transfer:
 
 @dataclass(slots=True)
 class Leader:
-    """Replicates its log to all others."""
+    """The leader role, which replicates its log to all other members."""
 
     kind: ClassVar[Role] = Role.LEADER
     # Sorted by id. Includes this node and departing members.

@@ -103,7 +103,7 @@ class RaftState:
         self.contacts: tuple[Member, ...] = ()
         self.dropped_messages = 0  # implausible, misdirected or from a past session
         self._rng = rng
-        self._conf_state = log.conf_state  # from which ``quorum`` was built
+        self._conf_state = log.conf_state  # the configuration that ``quorum`` was built from
         self._restart_election_timer()
         self.contacts_may_have_changed()
         assert log.last_term <= self.term, "the recovered term is older than the log"
@@ -137,7 +137,7 @@ class RaftState:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this node is a voter, or a non-voter without which no election may succeed.
+        """Whether this node is a voter, or a non-voter that may be the only possible leader.
 
         There are two such cases. First, this node may be the only live one that holds an
         uncommitted configuration that removes it. No other node can win against its log, and only
@@ -315,7 +315,7 @@ class RaftState:
         return entry.id
 
     def _enter_term(self, term: Term, vote: NodeId | None) -> None:
-        assert term > self.term, "terms never go back"
+        assert term > self.term, "the term must increase"
         self.term = term
         self.vote = vote
         self.durability.discard_waiting()
@@ -352,7 +352,7 @@ class RaftState:
         sessions = dict(conf.sessions)
         for member in conf.ids:
             known = leader.progress.get(member)
-            # A new session means it was removed and added again, which voids its old progress.
+            # A new session means that the member was removed and re-added, voiding its progress.
             is_rejoining = known is not None and known.session != sessions.get(member, 0)
             if known is None or (is_rejoining and member != self.id):
                 leader.progress[member] = self._new_progress(conf, member)

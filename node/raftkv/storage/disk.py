@@ -109,7 +109,7 @@ class ReadInto(msgspec.Struct, frozen=True):
 
 
 class Allocate(msgspec.Struct, frozen=True):
-    """Extend a file with zeros to ``size`` bytes and reserve the space. It never shrinks."""
+    """Extend a file with zeros to ``size`` bytes and reserve the space. Never shrink it."""
 
     handle: Handle
     size: int

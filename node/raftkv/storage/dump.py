@@ -48,7 +48,7 @@ class Damage(msgspec.Struct, frozen=True):
 
 
 class Tail(msgspec.Struct, frozen=True):
-    """Non-frame bytes after the last frame: a torn write, or one in progress."""
+    """Bytes after the last valid frame, left by a torn write or a write in progress."""
 
     path: str
     offset: int

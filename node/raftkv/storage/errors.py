@@ -5,7 +5,7 @@
     │   ├── CommittedEntriesLostError
     │   └── SnapshotMissingError
     ├── ForeignDirectoryError    the directory has files but no identity; nothing was changed
-    ├── UnexpectedFileError      an unknown file is among ours; nothing was changed
+    ├── UnexpectedFileError      wal/ or snapshots/ has an unknown file; nothing was changed
     ├── DirectoryLockedError     another process is using the directory
     └── DirectoryUnusableError   not a directory, or not readable or writable
 
@@ -102,7 +102,7 @@ class DirectoryUnusableError(StorageError):
 
 
 class SnapshotRefusedError(Exception):
-    """A snapshot was not created or received: the disk is full, or the file is not as offered.
+    """A snapshot was not created or received: the disk is full, or the file is invalid.
 
     Nothing has changed and no files are left behind, so the node continues.
     """

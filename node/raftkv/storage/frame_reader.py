@@ -1,4 +1,4 @@
-"""Buffered reading of a segment's frames, in memory that does not grow with the file.
+"""Buffered reading of a segment's frames, with memory use independent of the file's size.
 
 A node must be able to restart within the memory limit it ran with. The buffer holds one chunk of
 the file, or one frame if that is larger. All methods that read are disk tasks.

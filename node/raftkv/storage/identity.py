@@ -52,7 +52,7 @@ def adopt_cluster(
     The caller must not act as a member until the task has finished.
     """
     assert identity.cluster_id is None, "a member never changes its cluster"
-    assert cluster_id, "a cluster has an id"
+    assert cluster_id, "the cluster id must not be empty"
     adopted = msgspec.structs.replace(identity, cluster_id=cluster_id, founding=founding)
     yield from write_identity(adopted)
     return adopted

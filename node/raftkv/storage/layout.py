@@ -7,7 +7,7 @@
     snapshots/<index>-<term>.snapshot   the state machine as of that entry (`.snapshots`)
     *.tmp                 an incomplete file, removed after a crash
 
-Once the identity file shows that the directory is ours, this package ignores anything else in it,
+Once the identity file marks the directory as RaftKV's, this package ignores anything else in it,
 such as the state machine's LMDB environment or `lost+found`.
 """
 

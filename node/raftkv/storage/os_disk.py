@@ -69,7 +69,7 @@ class KernelSync(Protocol):
 
     @property
     def fileno(self) -> int:
-        """A descriptor that becomes readable when the sync has finished and `collect` is due."""
+        """A descriptor that becomes readable when the sync has finished. Then call `collect`."""
         ...
 
     def start(self, op: Fdatasync, done: Done) -> bool:
@@ -119,7 +119,7 @@ if sys.platform == "linux":
             return results == [None]
 
         def start(self, op: Fdatasync, done: Done) -> bool:
-            assert self._in_flight is None, "one at a time"
+            assert self._in_flight is None, "a sync is already in flight"
             operation = linux_aio.Operation.fdsync(op.handle)
             operation.set_callback(self._on_complete)
             try:
@@ -305,7 +305,7 @@ class _WholeFile(io.FileIO):
 def _paced_file(handle: Handle) -> _WholeFile:
     """Reopen a file with O_DSYNC, so that every write waits for the disk.
 
-    A blob is as large as the state. Written unpaced, it fills the page cache, and the log's
+    A blob is as large as the state. Without pacing, it fills the page cache, and the log's
     fdatasync waits behind all of it. On ext4, while 512 MiB are copied, the slowest fdatasync takes
     20 to 60 ms with pacing and 110 to 230 ms without.
     """

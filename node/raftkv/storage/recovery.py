@@ -74,9 +74,9 @@ from raftkv.storage.wal import (
     seal,
 )
 
-# Stands for the term of an entry whose segment was removed. No real entry has term 0.
+# A placeholder for the term of an entry whose segment was removed. No real entry has term 0.
 _UNKNOWN_TERM: Final = 0
-# Entry memory that `read_entries` holds. It delivers about an eighth of this per batch.
+# Memory limit for the entries that `read_entries` buffers. A batch is about an eighth of this.
 _STREAMED_BYTES: Final = 2 << 20
 
 
@@ -86,7 +86,7 @@ class Recovered:
 
     identity: Identity
     hard_state: HardState
-    base: EntryId  # the entries in memory follow this one
+    base: EntryId  # the entry just before those in memory
     base_conf: ConfState  # the configuration as of ``base``
     base_config_index: Index  # the entry that holds that configuration
     # The snapshot that the log continues from, or None for the empty state. Its header and trailer
@@ -317,7 +317,7 @@ class _Replay:
         self._number = segment.number
 
     def close(self) -> DiskTask[None]:
-        """Close the segment read last."""
+        """Close the most recently read segment."""
         frames, self.frames = self.frames, None
         if frames is not None:
             yield from frames.close()
@@ -341,7 +341,7 @@ class _Replay:
         except ValueError as error:
             raise damage(f"the record is unknown to this version of raftkv: {error}") from None
         if isinstance(record, SegmentStart) is not (frame.offset == 0):
-            raise damage("a start record must be the first frame of a segment, and only that")
+            raise damage("a segment must have exactly one start record, in its first frame")
         if isinstance(record, SegmentStart):
             reason = self._start(segment, record)
         elif isinstance(record, SnapshotRecord):
@@ -393,7 +393,7 @@ class _Replay:
                 if entry.index != index:
                     return f"entry {entry.index} follows entry {index - 1}"
             if first_index <= self.base.index:
-                # They overwrite entries of removed segments.
+                # The new entries overwrite entries of removed segments.
                 self._restart_after(self._entry_before(first_index))
             replaced = self.entries[first_index - 1 - self.base.index :]
             self._entry_bytes += _memory_bytes(entries) - _memory_bytes(replaced)
@@ -423,8 +423,8 @@ class _Replay:
             self._restart_after(ref.last)
             mark_obsolete(self.sealed, ref.last.index)
         elif ref.last.index >= self._terms[0].index:
-            # A snapshot older than the log's start cannot be checked: a later one removed its
-            # segments.
+            # A snapshot older than the log's start cannot be checked, because its segments were
+            # removed after a later snapshot.
             if self._id_of(ref.last.index) not in (
                 ref.last,
                 EntryId(_UNKNOWN_TERM, ref.last.index),

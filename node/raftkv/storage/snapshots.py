@@ -69,7 +69,7 @@ _HEADER_FIELDS: Final = struct.Struct("<4sI")  # magic, payload length; then the
 _CRC: Final = struct.Struct("<I")
 _PAYLOAD_AT: Final = _HEADER_FIELDS.size + _CRC.size
 
-# A sanity limit on the size that a peer announces, far above any file system's.
+# A sanity limit on the size that a peer announces, far above any file system's capacity.
 _BLOB_BYTES_MAX: Final = 1 << 60
 # Bytes read and hashed per submission: about a millisecond of CPU.
 _CHUNK_BYTES: Final = 1 << 20
@@ -77,7 +77,7 @@ _CHUNK_BYTES: Final = 1 << 20
 _SYNC_BYTES: Final = 8 << 20
 # A separate suffix, so that a download cannot collide with a local snapshot of the same entry.
 _RECEIVING_SUFFIX: Final = ".receiving" + TEMPORARY_SUFFIX
-# Resource exhaustion. Unlike an I/O error it is temporary, and leaves no data in doubt.
+# Resource exhaustion errors. Unlike I/O errors, they are temporary and cannot corrupt data.
 _EXHAUSTED: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG}) | NO_DESCRIPTOR
 
 

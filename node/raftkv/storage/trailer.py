@@ -24,7 +24,7 @@ def encode_trailer(blob_bytes: int, digest: bytes) -> bytes:
 
 
 def decode_trailer(block: bytes, blob_bytes: int) -> bytes:
-    """Return the digest. Raise `ValueError` if the trailer is damaged or of another blob."""
+    """Return the digest. Raise `ValueError` if the trailer is damaged or mismatches the blob."""
     if len(block) != TRAILER_BYTES:
         raise ValueError("the file is truncated: its trailer is incomplete")
     magic, written_blob_bytes, digest = _FIELDS.unpack_from(block)
@@ -38,7 +38,7 @@ def decode_trailer(block: bytes, blob_bytes: int) -> bytes:
 
 
 class Checksum:
-    """Incremental verification of a snapshot file, fed in chunks of any size."""
+    """Verifies a snapshot file incrementally, from chunks of any size."""
 
     def __init__(self) -> None:
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)

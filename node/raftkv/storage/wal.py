@@ -260,8 +260,8 @@ class Wal:
         sealed: Sequence[SealedSegment] = (),
         bytes_since_snapshot: int = 0,
     ) -> None:
-        self.bytes_written = 0  # in frames, since the process started
-        self.bytes_since_snapshot = bytes_since_snapshot  # in frames after its record
+        self.bytes_written = 0  # frame bytes since the process started
+        self.bytes_since_snapshot = bytes_since_snapshot  # frame bytes since the last snapshot
         self._rng = rng
         self._member_id = member_id
         self._segment_bytes = segment_bytes
@@ -283,7 +283,7 @@ class Wal:
         The first entry replaces everything from its index on. Do not start an append before the
         previous one has finished, or after one has raised `DiskError`.
         """
-        assert not self._is_writing, "one WAL write at a time"
+        assert not self._is_writing, "a WAL write is already in flight"
         tail = self._tail
         if hard_state is not None:
             hard_state = tail.with_base(hard_state)
@@ -313,7 +313,7 @@ class Wal:
         unchanged). Either way the commit index is raised to cover the snapshot. As with `append`,
         only one write may be in flight.
         """
-        assert not self._is_writing, "one WAL write at a time"
+        assert not self._is_writing, "a WAL write is already in flight"
         tail, meta = self._tail, snapshot.meta
         ref = SnapshotRef(meta.last, meta.config_index, meta.conf, meta.chain_hash, snapshot.name)
         assert meta.last.index >= tail.base_index, (
@@ -322,8 +322,8 @@ class Wal:
         if installs:
             assert meta.last.index > tail.hard_state.commit, "an installed snapshot must be new"
         else:
-            assert meta.last.index <= tail.last.index, "the log does not hold its last entry"
-            assert not entries, "entries come with an installed snapshot only"
+            assert meta.last.index <= tail.last.index, "the log lacks the snapshot's last entry"
+            assert not entries, "only an installed snapshot may have entries"
         after = LogTail(
             sequence=0,
             crc=0,
@@ -353,7 +353,7 @@ class Wal:
         durably, so that a crash leaves no gap. This may run concurrently with an append, in the
         other lane.
         """
-        assert not self._is_dropping, "one at a time"
+        assert not self._is_dropping, "segments are already being removed"
         if self._tail.snapshot is None:
             return 0  # even a segment with only terms and votes is still needed
         self._is_dropping = True
@@ -445,8 +445,8 @@ def _check(
         assert entries[-1].index - entries[0].index == len(entries) - 1, "a gap in the entries"
         last_index = entries[-1].index
     if hard_state is not None:
-        assert hard_state.term >= before.term, "the term never goes back"
-        assert hard_state.commit <= last_index, "committed beyond the log"
+        assert hard_state.term >= before.term, "the term must not decrease"
+        assert hard_state.commit <= last_index, "the commit index is beyond the log"
 
 
 def mark_obsolete(sealed: Sequence[SealedSegment], base_index: Index) -> None:
