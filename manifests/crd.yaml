@@ -5,7 +5,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: a23c73d8f631a202
+    raftkv.io/schema: c6c403c0e8323305
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -227,7 +227,7 @@ spec:
                   snapshotMinBytes: 64Mi
               settings:
                 type: object
-                description: The flags of `raftkv node` with the same names. A change triggers a rolling
+                description: Sets the `raftkv node` flags of the same names. A change triggers a rolling
                   restart.
                 properties:
                   maxValueBytes:
@@ -378,13 +378,13 @@ spec:
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
-                    description: NetworkPolicyPeers allowed to port 7400.
+                    description: NetworkPolicyPeers allowed to reach port 7400.
                   metricsFrom:
                     type: array
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
-                    description: NetworkPolicyPeers allowed to port 7402.
+                    description: NetworkPolicyPeers allowed to reach port 7402.
                 default:
                   enabled: true
               imagePullPolicy:
@@ -511,7 +511,7 @@ spec:
                     type: string
                     pattern: ^[1-9][0-9]{0,4}[hd]$
                     nullable: true
-                    description: Also keep the backups needed to restore this period, such as 30d.
+                    description: Also keep the backups needed to go back this far, such as 30d.
                   suspend:
                     type: boolean
                     description: Stop scheduled backups. Continuous archiving is not affected.

@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 27c1b2e981b6285fc2f8c2cc082b180d5098f6bd683cc6b107bc746dacd4cde8
+# Digest of the chart's sources: 93ed7b4aea4807abe6f9dd71a4c4b8dae796051cf9efb8c8a46a46be983d170f
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: a23c73d8f631a202
+    raftkv.io/schema: c6c403c0e8323305
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -247,7 +247,7 @@ spec:
                   snapshotMinBytes: 64Mi
               settings:
                 type: object
-                description: The flags of `raftkv node` with the same names. A change triggers a rolling
+                description: Sets the `raftkv node` flags of the same names. A change triggers a rolling
                   restart.
                 properties:
                   maxValueBytes:
@@ -398,13 +398,13 @@ spec:
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
-                    description: NetworkPolicyPeers allowed to port 7400.
+                    description: NetworkPolicyPeers allowed to reach port 7400.
                   metricsFrom:
                     type: array
                     items:
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
-                    description: NetworkPolicyPeers allowed to port 7402.
+                    description: NetworkPolicyPeers allowed to reach port 7402.
                 default:
                   enabled: true
               imagePullPolicy:
@@ -531,7 +531,7 @@ spec:
                     type: string
                     pattern: ^[1-9][0-9]{0,4}[hd]$
                     nullable: true
-                    description: Also keep the backups needed to restore this period, such as 30d.
+                    description: Also keep the backups needed to go back this far, such as 30d.
                   suspend:
                     type: boolean
                     description: Stop scheduled backups. Continuous archiving is not affected.
