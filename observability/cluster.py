@@ -41,7 +41,7 @@ def cluster() -> Layout:
         ),
         number(
             "Fault tolerance",
-            "Further voters that can fail, according to the leader",
+            "Additional voters that can fail, according to the leader",
             "none",
             Query(f"max(raftkv_fault_tolerance{JOB})"),
             thresholds={None: "red", 0.0: "orange", 1.0: "green"},
@@ -105,7 +105,7 @@ def _roles(page: Layout) -> None:
         ),
         graph(
             "Fault tolerance",
-            "Further voters that can fail",
+            "Additional voters that can fail",
             "none",
             Query(f"max(raftkv_fault_tolerance{JOB})", "fault tolerance"),
             Query(f"max(raftkv_voters{JOB})", "voters"),

@@ -77,7 +77,7 @@ def operator() -> Layout:
         ),
         graph(
             "Fault tolerance",
-            "Further voters that can fail; 0 without a leader",
+            "Additional voters that can fail; 0 without a leader",
             "none",
             Query(f"raftkv_operator_cluster_fault_tolerance{JOB}", name),
         ),

@@ -26,6 +26,7 @@ PACKAGES = (ROOT, ROOT / "node" / "raftkv", ROOT / "operator" / "raftkv_operator
 FOREIGN_FLAGS = {
     *("--path-as-is", "--data-binary", "--set", "--replicas", "--rev", "--consistency"),
     *("--lease-namespace", "--only", "--length", "--delete-emptydir-data"),
+    "--etcd-compaction-interval",
 }
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
