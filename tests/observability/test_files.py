@@ -112,8 +112,8 @@ def test_every_alert_has_a_runbook() -> None:
         text = sections[alert.name]
         assert alert.severity in text
         assert f"`{alert.hold}`" in text
-        assert "**Means.**" in text
-        assert "**Do.**" in text
+        assert "**Meaning.**" in text
+        assert "**Action.**" in text
 
 
 @pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
