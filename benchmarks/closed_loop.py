@@ -164,7 +164,7 @@ async def measure(  # noqa: PLR0917
     seconds: float,
     first_number: int,
 ) -> Run:
-    """One run of one case. The checking client's writes are numbered from ``first_number``."""
+    """Run one case once. The checking client's writes are numbered from ``first_number``."""
     leader = await system.leader()
     nodes = system.nodes if case.everywhere else [leader]
     urls = [system.load_url(node) for node in nodes]

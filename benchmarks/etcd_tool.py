@@ -62,7 +62,7 @@ async def puts(
     trusted: Path | None = None,
     seconds_max: float = 120.0,
 ) -> ToolResult:
-    """``count`` puts over ``keys`` keys."""
+    """Send ``count`` puts, spread over ``keys`` keys."""
     arguments = [
         *("put", "--conns", str(min(clients, 256)), "--total", str(count), "--sequential-keys"),
         *("--key-space-size", str(keys), "--key-size", str(key_bytes)),
@@ -74,7 +74,7 @@ async def puts(
 async def txns(
     urls: Sequence[str], *, clients: int, count: int, keys: int, key_bytes: int, value_bytes: int
 ) -> ToolResult:
-    """``count`` transactions of one put, over ``keys`` keys."""
+    """Send ``count`` single-put transactions, spread over ``keys`` keys."""
     arguments = [
         *("txn-put", "--conns", str(min(clients, 256)), "--total", str(count)),
         *("--key-space-size", str(keys), "--key-size", str(key_bytes)),
@@ -86,7 +86,7 @@ async def txns(
 async def gets(
     urls: Sequence[str], *, clients: int, count: int, key: str, trusted: Path | None = None
 ) -> ToolResult:
-    """``count`` linearizable reads of ``key``."""
+    """Send ``count`` linearizable reads of ``key``."""
     conns = str(max(len(urls), min(clients, _READ_CONNECTIONS_MAX)))
     arguments = ["range", key, "--conns", conns, "--total", str(count)]
     return await _run(urls, clients, count, arguments, trusted=trusted)

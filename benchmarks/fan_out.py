@@ -41,7 +41,6 @@ class FanOut(msgspec.Struct):
     memory_bytes_each: int  # node memory per watcher
 
     def describe(self) -> str:
-        """Return a one-line summary."""
         tally, writes = self.tally, self.write_seconds
         acknowledged = ", ".join(
             f"p{100 * share:g} {1000 * writes[int(share * (len(writes) - 1))]:.1f} ms"

@@ -94,7 +94,7 @@ async def _restarts(cluster: Cluster, keys: int, recorder: Recorder) -> None:
 
 
 async def _newcomer(cluster: Cluster, session: aiohttp.ClientSession, recorder: Recorder) -> None:
-    """An empty node joins as a learner while the leader keeps serving."""
+    """Measure how an empty node joins as a learner while the leader keeps serving."""
     ports = (free_port(), free_port())
     newcomer = cluster.new_node("n4", ports, ())
     leader = await cluster.wait_leader()

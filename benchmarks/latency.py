@@ -98,7 +98,6 @@ async def _round(
 
 
 def describe(number: int, system: str, case: Case, result: Result) -> str:
-    """Return a one-line summary."""
     ordered = result.latencies("put")
     said = ", ".join(
         f"{name} {percentile(ordered, share) * 1e3:.1f}"

@@ -50,8 +50,8 @@ class Conditions(msgspec.Struct, frozen=True):
     machine: Machine
     systems: tuple[str, ...]  # names and versions
     rounds: int
-    date: str  # as year-month-day
-    plan: str  # how long, how often
+    date: str  # ISO 8601 date
+    plan: str  # the durations and repetitions
 
 
 class Outcome(msgspec.Struct, frozen=True):

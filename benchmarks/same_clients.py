@@ -1,4 +1,4 @@
-"""etcd's own load tool against both systems, showing what an existing etcd client would get.
+"""Run etcd's load tool against both systems, to show what an existing etcd client would see.
 
 All clients use gRPC, spread over the three nodes. Reads are linearizable and use one key.
 """

@@ -159,7 +159,6 @@ class Recorder:
         self._measured.samples.append(Sample(metric, system, value))
 
     def note(self, text: str) -> None:
-        """Record a note for the page."""
         self.log(text)
         self._measured.notes.append(text)
 

@@ -44,7 +44,7 @@ async def run_all(
     *,
     is_quick: bool,
 ) -> None:
-    """Run each system once."""
+    """Benchmark each system once."""
     recorder.note(
         f"**The large store** has {keys:,} keys of {KEY_BYTES} bytes with values of {VALUE_BYTES} "
         f"bytes, written one by one by {_FILL_CONNECTIONS} clients: wrk for RaftKV, etcd's own "

@@ -1,4 +1,4 @@
-"""Running an external benchmark tool with a timeout."""
+"""Run an external benchmark tool with a timeout."""
 
 import asyncio
 import os

@@ -50,7 +50,6 @@ def key(number: int) -> str:
 
 
 def value() -> str:
-    """Return a fixed value."""
     return "".join(Random(0).choices("abcdefghijklmnopqrstuvwxyz", k=VALUE_BYTES))
 
 

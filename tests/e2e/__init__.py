@@ -1,1 +1,1 @@
-"""RaftKV on a real Kubernetes. `python -m tests.e2e --list` names the scenarios."""
+"""End-to-end tests on a real Kubernetes. `python -m tests.e2e --list` lists the scenarios."""

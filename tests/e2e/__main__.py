@@ -23,7 +23,7 @@ _LIGHT_MAX = 3  # concurrent light scenarios
 
 
 def main() -> int:
-    """Run the scenarios; 0 when all passed."""
+    """Run the scenarios. Return 0 if all of them passed."""
     options = _parse_options()
     known = (*SCENARIOS, *LONG_SCENARIOS)
     if options.list:

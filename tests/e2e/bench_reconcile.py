@@ -42,7 +42,7 @@ class Sample:
 
 @dataclass(frozen=True)
 class Result:
-    """One variant, measured."""
+    """The measurements of one variant."""
 
     variant: str
     clusters: int
@@ -174,7 +174,7 @@ def _require(kubectl: Kubectl, count: int, kind: str, reason: str) -> None:
 
 
 def _versions(kubectl: Kubectl) -> dict[str, str]:
-    """The resourceVersion of every object, by kind and name."""
+    """Return the resourceVersion of every object, by kind and name."""
     return {
         f"{item['kind']}/{item['metadata']['name']}": item["metadata"]["resourceVersion"]
         for item in kubectl.items(_KINDS, "-n", CLUSTERS_NAMESPACE)

@@ -41,7 +41,6 @@ class Response:
     body: str
 
     def json(self) -> Any:
-        """The body, parsed."""
         return json.loads(self.body)
 
 
@@ -53,7 +52,7 @@ class Client:
         self._namespace = namespace
         self._image = image
         self._pods: dict[str, str] = {}  # by machine
-        self._loading: list[str] = []  # the pods that make the present load
+        self._loading: list[str] = []  # the pods that generate the current load
         self._connections = 0
 
     def start(self) -> None:

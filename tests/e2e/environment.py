@@ -1,8 +1,7 @@
 """Select the Kubernetes cluster and load the image into it.
 
 Uses `KUBECONFIG` if set, and a temporary `kind` cluster otherwise. Operations outside the
-Kubernetes API are shell commands in environment variables; scenarios that need a missing one say
-so.
+Kubernetes API are shell commands in environment variables; a scenario reports any that it lacks.
 
 - `E2E_BUILD` builds and loads the image `$IMAGE`. `kind` has a default.
 - `E2E_NODE_STOP` and `E2E_NODE_START` power the machine `$NODE` off and on.

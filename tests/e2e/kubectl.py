@@ -85,11 +85,7 @@ def run_command(
     seconds: float = 60,
     cwd: Path | None = None,
 ) -> str:
-    """Run a command and return its output.
-
-    Raises:
-        CommandError: it failed, is not installed, or took longer than ``seconds``.
-    """
+    """Return a command's output. Raise CommandError if it fails, is missing or times out."""
     try:
         finished = subprocess.run(
             argv,
@@ -155,24 +151,19 @@ class Kubectl:
         return found
 
     def items(self, *args: str) -> list[JsonObject]:
-        """The objects of a list."""
+        """Return the items of a list request."""
         items: list[JsonObject] = self.get(*args)["items"]
         return items
 
     def apply(self, *objects: JsonObject) -> None:
-        """Create or change objects, as `kubectl apply` does."""
+        """Create or update objects with `kubectl apply`."""
         stdin = json.dumps({"apiVersion": "v1", "kind": "List", "items": list(objects)})
         self("apply", "-f", "-", stdin=stdin)
 
     def delete(self, *args: str, seconds: float = 60) -> None:
-        """Delete, and wait until the objects are gone.
-
-        Raises:
-            CommandError: they are still there after ``seconds``.
-        """
+        """Delete objects and wait. Raise CommandError if they still exist after ``seconds``."""
         limit = f"--timeout={seconds:g}s"
         self("delete", *args, "--ignore-not-found", limit, seconds=seconds + 10)
 
     def patch(self, kind: str, name: str, namespace: str, change: JsonObject) -> None:
-        """Merge ``change`` into an object."""
         self("patch", kind, name, "-n", namespace, "--type=merge", "-p", json.dumps(change))

@@ -25,19 +25,19 @@ _COMMAND_SECONDS = 240.0
 
 @dataclass(frozen=True)
 class Show:
-    """A command whose output is shown, optionally only from ``begin`` to ``end``."""
+    """A command whose output is shown, optionally only the part from ``begin`` to ``end``."""
 
     command: str
     begin: str = ""
     end: str = ""
-    lines_max: int = 0  # 0: all
+    lines_max: int = 0  # 0 shows all lines
     is_tail: bool = False  # keep the last lines instead of the first
     may_fail: bool = False
 
 
 @dataclass(frozen=True)
 class Watched:
-    """A watch that runs while ``during`` does."""
+    """A watch command that runs for the duration of ``during``."""
 
     command: str
     during: str
@@ -294,7 +294,7 @@ def _cut(step: Show, lines: list[str]) -> list[str]:
 
 
 def _block(command: str, lines: Sequence[str]) -> str:
-    """An indented block, as elsewhere in the docs."""
+    """Format the lines as an indented Markdown code block."""
     return "\n".join(f"    {line}".rstrip() for line in [f"$ {command}", *lines]) + "\n"
 
 

@@ -17,29 +17,29 @@ from tests.linearizability.witness import find_revision_violation
 
 GAP_MAX_SECONDS = 1.0  # between acknowledged writes, with three voters or more
 CONNECTIONS_MIN = 8
-RATE_MIN = 200.0  # requests a second
+RATE_MIN = 200.0  # requests per second
 
 
 @dataclass(frozen=True)
 class Load:
-    """One load, from one pod or many."""
+    """The combined results of a load from one or more pods."""
 
     results: Sequence[LoadResult]
     connections: int
 
     @property
     def sent(self) -> int:
-        """Requests, including retries."""
+        """The number of requests, including retries."""
         return sum(result.sent for result in self.results)
 
     @property
     def failed(self) -> int:
-        """5xx responses, timeouts, and connections that broke twice."""
+        """The number of 5xx responses, timeouts, and connections that broke twice."""
         return sum(result.failed for result in self.results)
 
     @property
     def again(self) -> int:
-        """Retries after a broken connection or a `not_committed` response."""
+        """The number of retries after a broken connection or a `not_committed` response."""
         return sum(result.retried + result.reconnected for result in self.results)
 
     @property
@@ -48,7 +48,7 @@ class Load:
 
     @property
     def rate(self) -> float:
-        """Requests a second while all pods ran."""
+        """The requests per second while all pods were running."""
         return sum(_sent_in_time(result) / result.seconds for result in self.results)
 
     @property

@@ -57,7 +57,7 @@ def _daemon_set(namespace: str, image: str) -> JsonObject:
         "image": image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["python3", "-c", "import signal; signal.pause()"],
-        # Root, so that it may signal a process of another user.
+        # Run as root, to be able to signal other users' processes.
         "securityContext": {"runAsUser": 0, "runAsNonRoot": False},
     }
     pod = {

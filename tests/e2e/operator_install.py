@@ -53,7 +53,6 @@ class OperatorInstall:
         self._install(_SECOND_RELEASE, namespace, "--set", "crds.install=false", *options)
 
     def uninstall_second(self, namespace: str) -> None:
-        """Uninstall the second release."""
         self._helm(
             "uninstall", _SECOND_RELEASE, "--ignore-not-found", "--wait", "--timeout=60s",
             namespace=namespace,
@@ -83,7 +82,6 @@ class OperatorInstall:
         return wait_until("the operator runs", require_running, seconds=60)
 
     def pods(self) -> list[JsonObject]:
-        """The operator's pods."""
         return self._kubectl.items("pods", "-n", NAMESPACE, "-l", _SELECTOR)
 
     def log_lines(self) -> list[str]:
@@ -140,7 +138,6 @@ class OperatorInstall:
         wait_until("the operator is gone", self._require_gone, seconds=60)
 
     def scale(self, replicas: int) -> None:
-        """Scale the operator's Deployment."""
         count = f"--replicas={replicas}"
         self._kubectl("scale", "deployment", "-n", NAMESPACE, "-l", _SELECTOR, count)
 

@@ -13,7 +13,7 @@ CONTAINER = "raftkv"
 
 
 class RaftCluster:
-    """The object ``name`` in ``namespace``, whether it exists or not."""
+    """A handle for the cluster ``name`` in ``namespace``, which need not exist."""
 
     def __init__(
         self, kubectl: Kubectl, client: Client, namespace: str, name: str, image: str
@@ -43,7 +43,6 @@ class RaftCluster:
         }
 
     def apply(self, **spec: Any) -> None:
-        """Create or change it."""
         self.kubectl.apply(self.manifest(**spec))
 
     def patch_spec(self, **spec: Any) -> None:
@@ -62,7 +61,6 @@ class RaftCluster:
         self.kubectl("delete", "pvc,secret", "-l", self.selector, *where)
 
     def object(self) -> JsonObject:
-        """Fetch the current resource."""
         return self.kubectl.get("raftkvcluster", self.name, "-n", self.namespace)
 
     def status(self) -> JsonObject:
@@ -107,20 +105,17 @@ class RaftCluster:
         return ",".join(f"app.kubernetes.io/{key}={value}" for key, value in labels.items())
 
     def pods(self) -> list[JsonObject]:
-        """Its pods, by name."""
+        """Return the cluster's pods by name."""
         items = self.kubectl.items("pods", "-n", self.namespace, "-l", self.selector)
         return sorted(items, key=lambda pod: str(pod["metadata"]["name"]))
 
     def pod(self, name: str) -> JsonObject:
-        """One pod."""
         return self.kubectl.get("pod", name, "-n", self.namespace)
 
     def stateful_set(self) -> JsonObject:
-        """The StatefulSet."""
         return self.kubectl.get("statefulset", self.name, "-n", self.namespace)
 
     def pod_url(self, pod: str, port: int = CLIENT_PORT) -> str:
-        """Return the URL of one node."""
         return f"http://{pod}.{self.name}-peers.{self.namespace}.svc:{port}"
 
     def node_status(self, pod: str) -> JsonObject:
@@ -200,7 +195,7 @@ class RaftCluster:
             raise E2EError(f"PUT {key}: {response.status} {response.body}")
 
     def get(self, key: str) -> str | None:
-        """Read through the client Service; None when there is no such key."""
+        """Read a key through the client Service. Return None if it does not exist."""
         response = self._request("GET", key)
         if response.status == 404 and "x-raftkv-revision" in response.headers:
             return None
@@ -230,7 +225,6 @@ def is_ready(pod: JsonObject) -> bool:
 
 
 def restart_count(pod: JsonObject) -> int:
-    """Return the pod's restart count."""
     return sum(status["restartCount"] for status in pod["status"].get("containerStatuses", []))
 
 

@@ -7,12 +7,12 @@ from tests.e2e.load import Load
 
 @dataclass
 class Row:
-    """One scenario's line."""
+    """One scenario's row in the summary table."""
 
     name: str
     behaviour: str
     seconds: float = 0.0
-    failure: str = ""  # empty: passed
+    failure: str = ""  # empty if the scenario passed
     loads: list[Load] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 

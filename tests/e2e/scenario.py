@@ -7,7 +7,7 @@ from tests.e2e.suite import Suite
 
 
 class Scenario(NamedTuple):
-    """``run`` raises `E2EError` when the behaviour is not as described."""
+    """A scenario. ``run`` raises `E2EError` if the behavior differs from the description."""
 
     name: str
     behaviour: str

@@ -26,8 +26,8 @@ CLUSTERS_NAMESPACE = "raftkv-e2e"
 CLIENT_NAMESPACE = "raftkv-e2e-client"
 AGENT_NAMESPACE = "raftkv-e2e-agent"
 LOST_NAMESPACE = "raftkv-e2e-lost"  # deleted by a scenario
-SECOND_NAMESPACE = "raftkv-e2e-second"  # of a second operator
-COPY_NAMESPACE = "raftkv-e2e-copy"  # where copied volumes come up
+SECOND_NAMESPACE = "raftkv-e2e-second"  # holds a second operator
+COPY_NAMESPACE = "raftkv-e2e-copy"  # receives the copied volumes
 CLOSED_NAMESPACE = "raftkv-e2e-closed"  # denies all traffic
 REWRITTEN_NAMESPACE = "raftkv-e2e-rewritten"  # mutated by a webhook
 OPENSHIFT_NAMESPACE = "raftkv-e2e-openshift"  # has its own user ID range
@@ -66,10 +66,10 @@ class Suite:
         self.kubectl = kubectl
         self.image = image
         self.operator = OperatorInstall(kubectl, image)
-        self.row = Row("", "")  # of the running scenario
+        self.row = Row("", "")  # the running scenario's row
         self._is_operator_installed = False
 
-    # ---- life ---------------------------------------------------------------------------------
+    # ---- lifecycle ----------------------------------------------------------------------------
 
     def open(self) -> None:
         """Clean up after an earlier run. Raise E2EError if RaftKV was installed by others."""
@@ -87,7 +87,7 @@ class Suite:
         self.close()
 
     def close(self) -> None:
-        """Remove everything. A namespace that hangs is an error."""
+        """Remove everything. Raise an error if a namespace is stuck terminating."""
         admission.remove(self.kubectl)
         self.operator.uninstall_chart()
         for name in _NAMESPACES:
@@ -100,7 +100,7 @@ class Suite:
         )
         self._is_operator_installed = False
 
-    # ---- what scenarios need ------------------------------------------------------------------
+    # ---- shared resources ---------------------------------------------------------------------
 
     def create_namespace(self, name: str) -> None:
         """Create or keep a namespace with its Pod Security level."""

@@ -23,7 +23,7 @@ def result(
     history: tuple[Operation, ...] = (),
     failed: int = 0,
 ) -> LoadResult:
-    """A load from second 0 to second 10; times in seconds."""
+    """Build a load that runs from 0 to 10 s. All times are in seconds."""
     return LoadResult(
         is_read_back=True,
         seconds=10.0,
@@ -47,7 +47,7 @@ def test_pods_with_one_clock_fill_each_others_gaps() -> None:
     assert load.longest_gap_seconds == 1.0
 
 
-def test_pods_with_clocks_of_their_own_do_not() -> None:
+def test_pods_with_separate_clocks_do_not_fill_each_others_gaps() -> None:
     load = Load([result(1, 3, 5, 7, 9), result(2, 4, 6, 8, clock="two")], connections=16)
     assert load.longest_gap_seconds == 2.0
     assert len(load.histories()) == 2
@@ -78,12 +78,12 @@ def test_a_long_pause_a_failure_and_a_light_load_fail_the_run() -> None:
         require_full_load(Load([result(history=reads[:1990])], connections=8))
 
 
-def test_reads_after_the_load_do_not_make_it_heavier() -> None:
+def test_final_reads_do_not_count_toward_the_rate() -> None:
     late = tuple(Operation(0, "k", OpKind.GET, 11 * SECOND, 12 * SECOND) for _ in range(2000))
     assert Load([result(history=late)], connections=8).rate == 0
 
 
-def test_a_stale_read_of_another_pod_is_found() -> None:
+def test_stale_read_on_another_pod_is_detected() -> None:
     writes = (
         Operation(0, "k", OpKind.PUT, 1, 2, argument="a", existed=False, revision=1),
         Operation(0, "k", OpKind.PUT, 3, 4, argument="b", existed=True, revision=2),

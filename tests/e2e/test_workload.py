@@ -183,7 +183,7 @@ async def test_a_refused_request_fails_the_run() -> None:
         verify(result_of(load))
 
 
-def test_a_lost_write_is_named() -> None:
+def test_lost_write_is_reported() -> None:
     put = Operation(0, "t/ledger/0/1", OpKind.PUT, 1, 2, argument="0.1;", existed=False, revision=1)
     read = Operation(0, "t/ledger/0/1", OpKind.GET, 3, 4, existed=False, revision=1)
     load = Workload(Settings("", ""), history=[put, read])
@@ -191,7 +191,7 @@ def test_a_lost_write_is_named() -> None:
         verify(result_of(load))
 
 
-def test_a_stale_read_is_found() -> None:
+def test_stale_read_is_detected() -> None:
     history = [
         Operation(0, "k", OpKind.PUT, 1, 2, argument="a", existed=False, revision=1),
         Operation(0, "k", OpKind.PUT, 3, 4, argument="b", existed=True, revision=2),

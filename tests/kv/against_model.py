@@ -58,7 +58,7 @@ def check_against_model(
             assert without_swept_history(applied.outcomes, expected) == expected
             assert list(applied.grants) == model.grants
             model.grants.clear()
-    # A store opened on the same tables is the same.
+    # Reopening the same tables gives an identical store.
     for view in (store, Store(engine)):
         assert view.applied_index == len(log)
         assert view.revision == model.revision
@@ -87,7 +87,7 @@ def check_against_model(
 def without_swept_history(
     outcomes: Sequence[Outcome] | None, expected: Sequence[Outcome] | None
 ) -> Sequence[Outcome] | None:
-    """Return ``outcomes`` with sweep counts as the model has them, without history records."""
+    """Return ``outcomes`` with history records excluded from sweep counts, as in the model."""
     if outcomes is None or expected is None:
         return outcomes
     return tuple(

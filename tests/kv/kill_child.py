@@ -16,7 +16,7 @@ KEY_COUNT = 20
 
 
 def entry_number(index: int) -> Entry:
-    """Creates, overwrites, appends and deletes, so that every table changes."""
+    """Build an entry that creates, overwrites, appends and deletes, to change every table."""
     key = b"key/%d" % (index % KEY_COUNT)
     last = b"key/%d" % ((index + 7) % KEY_COUNT)
     return entry(

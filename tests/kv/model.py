@@ -124,7 +124,7 @@ class Model:
     """One dictionary per revision, plus the current leases, locks and idempotency records."""
 
     def __init__(self) -> None:
-        # The whole content after each revision; 0 is the empty store.
+        # The full contents after each revision. Revision 0 is the empty store.
         self.states: list[dict[bytes, Item]] = [{}]
         self.compacted_revision = 0
         self.log_time_ms = 0

@@ -62,7 +62,7 @@ DETERMINISTIC = settings(derandomize=True, deadline=None, database=None)
 
 
 def entry(index: int, *commands: Command, term: int = 1) -> Entry:
-    """The log entry that holds ``commands``."""
+    """Return a log entry that holds ``commands``."""
     return Entry(term, index, EntryType.NORMAL, join_batch([encode_command(c) for c in commands]))
 
 
@@ -91,7 +91,7 @@ def counted_bytes(engine: Engine, tables: Sequence[Table] = COUNTED_TABLES) -> i
 
 @contextmanager
 def open_engine(kind: str) -> Iterator[Engine]:
-    """An empty engine: "memory", or "lmdb" in a directory of its own."""
+    """Open an empty engine: "memory", or "lmdb" in its own directory."""
     if kind == "memory":
         yield MemoryEngine()
         return
@@ -102,7 +102,7 @@ def open_engine(kind: str) -> Iterator[Engine]:
 
 
 def dump(engine: Engine, keys: Sequence[bytes]) -> tuple[list[list[Pair]], list[list[bytes]]]:
-    """All that an engine holds: its tables, and the histories of ``keys``, latest first."""
+    """Return an engine's tables, and the histories of ``keys``, newest first."""
     with engine.read() as reader:
         tables = [list(reader.scan(table, b"", None)) for table in Table]
         histories = []
@@ -125,7 +125,7 @@ conditions = st.none() | st.builds(
     exists=st.none() | st.booleans(),
 )
 
-# Values that are counters, close to being one, or about to overflow.
+# Values that are valid counters, almost valid counters, or about to overflow.
 values = st.binary(max_size=6) | st.sampled_from(
     (b"0", b"-7", b"+7", b" 7", b"7\n", b"-", b"007", b"%d" % (2**63 - 1), b"%d" % 2**63)
 )
@@ -139,7 +139,7 @@ key_commands = st.one_of(
     st.builds(Append, st.sampled_from(KEYS), st.binary(max_size=6), st.integers(0, 14), conditions),
 )
 
-# Revisions, and with them the ids of leases, tokens and tickets, of short logs.
+# The revisions of short logs, which also serve as lease ids, tokens and tickets.
 numbers = st.integers(0, 14)
 times = st.integers(0, 60)
 lifetimes = st.integers(1, 60)

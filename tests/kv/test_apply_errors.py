@@ -38,7 +38,7 @@ from tests.kv.support import entry, open_engine, run
 ENGINES = ["memory", "lmdb"]
 
 
-def test_the_limit_of_an_append_is_in_the_command() -> None:
+def test_append_limit_comes_from_the_command() -> None:
     store = Store(MemoryEngine())
     assert run(
         store,
@@ -67,7 +67,7 @@ def test_an_entry_that_cannot_be_decoded_stops_the_node(kind: str, data: bytes) 
 
 
 class FailingEngine:
-    """An engine whose write transactions fail at the call that ``fail_at`` counts down to."""
+    """An engine whose write transactions fail after ``fail_at`` calls."""
 
     def __init__(self, engine: Engine, fail_at: int) -> None:
         self.engine = engine
@@ -129,7 +129,7 @@ class FailingWriter:
         self.writer.put(table, key, value)
 
     def putmulti(self, table: Table, pairs: Sequence[Pair]) -> None:
-        # Half of it has happened when it fails.
+        # The operation is half done when it fails.
         for pair in pairs:
             self.engine.call()
             self.writer.put(table, *pair)

@@ -123,7 +123,7 @@ def test_replicas_that_differ_in_a_side_table_diverge_at_its_next_use(
 
 
 def damaged(table: Table, record: bytes) -> bytes:
-    """Another record, with the same outcomes."""
+    """Return a modified record that leads to the same outcomes."""
     if table is Table.META:
         meta = decode_meta(record)
         return encode_meta(replace(meta, log_time_ms=meta.log_time_ms + 1))
@@ -136,7 +136,7 @@ def damaged(table: Table, record: bytes) -> bytes:
 
 @pytest.mark.parametrize("slice_size", [1, 700, 3000])
 def test_the_hash_is_kept_at_every_1024th_index(slice_size: int) -> None:
-    """The last eight of them, whatever the slices, and over a restart."""
+    """The last eight hashes are kept, regardless of slicing and across a restart."""
     count = 10 * 1024 + 5
     entries = [entry(index, Put(b"k", b"%d" % index)) for index in range(1, count + 1)]
     one, other = Store(MemoryEngine()), Store(MemoryEngine())
@@ -151,7 +151,7 @@ def test_the_hash_is_kept_at_every_1024th_index(slice_size: int) -> None:
 
 
 def test_the_hash_is_stable_between_versions() -> None:
-    """A change here means that replicas of two versions cannot be compared: raise the format."""
+    """If this hash changes, replicas of two versions cannot be compared: bump the format."""
     store = Store(MemoryEngine())
     store.apply([entry(1, Put(b"k", b"v"), Delete(b"k")), Entry(2, 2, EntryType.NOOP, b"")])
     assert (

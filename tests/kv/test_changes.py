@@ -89,7 +89,7 @@ def check(engine: Engine, content: Sequence[Command], requested: ChangesAfter) -
         item = model.items.get(key)
         last = changed_at[-1] if changed_at else 0
         if item is None and last <= store.compacted_revision:
-            assert found_last.changed_at in (0, last)  # swept, or not yet
+            assert found_last.changed_at in (0, last)  # 0 if already swept
         else:
             assert found_last.changed_at == last
         assert found_last.item == item

@@ -87,19 +87,19 @@ any_outcome = st.one_of(
 
 @DETERMINISTIC
 @given(any_command)
-def test_a_command_survives_its_encoding(command: Command) -> None:
+def test_command_round_trips(command: Command) -> None:
     assert decode_command(encode_command(command)) == command
 
 
 @DETERMINISTIC
 @given(any_outcome)
-def test_an_outcome_survives_its_encoding(outcome: Outcome) -> None:
+def test_outcome_round_trips(outcome: Outcome) -> None:
     assert decode_outcome(encode_outcome(outcome)) == outcome
 
 
 @DETERMINISTIC
 @given(st.lists(any_command, max_size=20))
-def test_a_batch_is_its_commands_joined(commands: list[Command]) -> None:
+def test_batch_is_the_concatenation_of_its_commands(commands: list[Command]) -> None:
     encoded = [encode_command(command) for command in commands]
     data = join_batch(encoded)
     assert decode_batch(data) == tuple(commands)
@@ -107,7 +107,7 @@ def test_a_batch_is_its_commands_joined(commands: list[Command]) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 17, 65535])
-def test_a_batch_of_every_header_size(count: int) -> None:
+def test_batch_round_trips_with_every_header_size(count: int) -> None:
     command = Put(b"k", b"v")
     data = join_batch([encode_command(command)] * count)
     assert data == msgspec.msgpack.encode([command] * count)
@@ -129,9 +129,7 @@ def test_garbage_raises_decode_errors_only(garbage: bytes) -> None:
 
 @DETERMINISTIC
 @given(any_command, st.data())
-def test_a_truncated_or_changed_command_never_raises_anything_else(
-    command: Command, data: st.DataObject
-) -> None:
+def test_corrupted_command_raises_only_decode_errors(command: Command, data: st.DataObject) -> None:
     encoded = bytearray(encode_command(command))
     with pytest.raises(msgspec.DecodeError):
         decode_command(bytes(encoded[: data.draw(st.integers(0, len(encoded) - 1))]))
@@ -179,7 +177,7 @@ def test_command_encodings_are_stable(command: Command, encoded: str) -> None:
     ],
 )
 def test_outcome_encodings_are_stable(outcome: Outcome, encoded: str) -> None:
-    """They are in the chain hash, and go between nodes of two versions."""
+    """Outcomes are part of the chain hash, and are sent between nodes of different versions."""
     assert encode_outcome(outcome).hex() == encoded
     assert decode_outcome(bytes.fromhex(encoded)) == outcome
 
@@ -197,7 +195,7 @@ def test_outcome_encodings_are_stable(outcome: Outcome, encoded: str) -> None:
         (Once(b"i", bytes(16), 9, Put(b"k", b"v")), 1),
         (Once(b"i", bytes(16), 9, Fenced(b"l", 1, Append(b"k", b"v", 9))), 16),
         (Once(b"i", bytes(16), 9, Txn((), (), (), 9, 9)), EFFORT_MAX + 1),
-        # As Kubernetes updates a key: many share an entry.
+        # The transaction that Kubernetes uses to update a key. Many of these share one entry.
         (
             EtcdTxn(
                 EtcdBranch(

@@ -1,4 +1,4 @@
-"""Copies of an engine, for snapshots: pinned now, written later, installed elsewhere."""
+"""Engine copies for snapshots: pinning the state, writing it, and installing it on another node."""
 
 import errno
 import io
@@ -84,10 +84,10 @@ def test_copy_holds_the_state_from_when_it_was_started(kind: str, tmp_path: Path
         assert (installed.applied_index, installed.chain_hash) == (3, chain_hash)
         with pytest.raises(EngineError):
             old.get(b"a")
-        # The restored store continues like the original.
+        # The restored store behaves like the original from here on.
         installed.apply([entry(4, Put(b"later", b""), Put(b"a", b"3"))])
         assert installed.chain_hash == store.chain_hash
-        # And it is what the next process finds.
+        # The next process finds the restored store too.
         installed.engine.commit()
         assert Store(target.open()).chain_hash == store.chain_hash
 
@@ -111,7 +111,7 @@ def test_a_key_with_a_long_history_is_copied(kind: str, tmp_path: Path) -> None:
             assert item.mod_revision == revision
 
 
-def test_a_memory_copy_is_the_same_bytes_for_the_same_content() -> None:
+def test_memory_copy_is_deterministic() -> None:
     stores = [Store(MemoryEngineFactory().open()) for _ in range(2)]
     for item in LOG:
         stores[0].apply([item])
@@ -120,7 +120,7 @@ def test_a_memory_copy_is_the_same_bytes_for_the_same_content() -> None:
 
 
 def test_copy_in_another_thread_does_not_block_apply(tmp_path: Path) -> None:
-    """Through a real descriptor, while the map would have to grow and the engine is closed."""
+    """The copy writes to a real descriptor while the map fills up and the engine is closed."""
 
     class Gate(io.FileIO):
         """Blocks before the preamble until the test releases it."""
@@ -247,7 +247,7 @@ def test_invalid_copy_is_refused_and_the_open_engine_keeps_working(
 
 
 @pytest.mark.parametrize("kind", ENGINES)
-def test_an_aborted_install_leaves_the_open_engine(kind: str, tmp_path: Path) -> None:
+def test_aborted_install_keeps_the_open_engine(kind: str, tmp_path: Path) -> None:
     with factory_of(kind, tmp_path / "1") as source, factory_of(kind, tmp_path / "2") as target:
         original = Store(source.open())
         original.apply(LOG)
@@ -264,7 +264,7 @@ def test_an_aborted_install_leaves_the_open_engine(kind: str, tmp_path: Path) ->
             started.finish()
 
 
-def test_a_file_that_cannot_be_written_is_an_os_error(tmp_path: Path) -> None:
+def test_unwritable_file_raises_os_error(tmp_path: Path) -> None:
     class Full(io.FileIO):
         """Accepts the preamble, but writes to its descriptor fail."""
 
@@ -283,7 +283,7 @@ def test_a_file_that_cannot_be_written_is_an_os_error(tmp_path: Path) -> None:
         assert store.get(b"a") is not None
 
 
-def test_a_file_that_cannot_be_read_leaves_the_open_engine(tmp_path: Path) -> None:
+def test_unreadable_file_keeps_the_open_engine(tmp_path: Path) -> None:
     class Broken(io.BytesIO):
         @override
         def read(self, _size: int | None = -1, /) -> bytes:

@@ -54,7 +54,7 @@ Operation = tuple[Any, ...]
 
 
 class _RollBackError(Exception):
-    """Leaves a write transaction so that it rolls back."""
+    """Raised inside a write transaction to roll it back."""
 
 
 def perform(target: EngineReader | EngineWriter, operation: Operation) -> object:
@@ -78,13 +78,13 @@ def transact(engine: Engine, operations: list[Operation], *, is_committed: bool)
                 raise _RollBackError  # noqa: TRY301 - the way to roll back is to raise
     except _RollBackError:
         pass
-    except EngineError:  # keys that do not ascend: nothing of the transaction is left
+    except EngineError:  # keys are out of order, so the whole transaction is rolled back
         results.append("refused")
     return results
 
 
 class EnginesMachine(RuleBasedStateMachine):
-    """Both engines, given the same operations."""
+    """Applies the same operations to both engines."""
 
     @initialize()
     def begin(self) -> None:
@@ -166,7 +166,7 @@ def test_engines_are_equal() -> None:
 
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
 @pytest.mark.parametrize("key", [b"", b"k" * 512])
-def test_an_impossible_key_is_an_engine_error_and_changes_nothing(kind: str, key: bytes) -> None:
+def test_invalid_key_raises_engine_error_and_changes_nothing(kind: str, key: bytes) -> None:
     with open_engine(kind) as engine:
         with pytest.raises(EngineError), engine.write() as writer:
             writer.putmulti(Table.CUR, [(b"before", b""), (key, b"")])
@@ -182,7 +182,7 @@ def write_once(engine: Engine, number: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
-def test_a_killed_process_leaves_the_writes_up_to_a_commit(kind: str, tmp_path: Path) -> None:
+def test_killed_process_keeps_only_committed_writes(kind: str, tmp_path: Path) -> None:
     path = str(tmp_path)
     factory = MemoryEngineFactory() if kind == "memory" else LmdbEngineFactory(path, path)
     engine = factory.open()
@@ -251,7 +251,7 @@ def test_memory_engine_refuses_a_snapshot_that_outlives_its_slice() -> None:
         writer.put(Table.CUR, b"k", b"v")
 
 
-def test_memory_engine_keeps_commits_over_a_kill_and_loses_them_with_power() -> None:
+def test_memory_engine_commits_survive_a_kill_but_not_a_power_loss() -> None:
     factory = MemoryEngineFactory()
     engine = factory.open()
     with engine.write() as writer:

@@ -57,7 +57,7 @@ def test_one_changed_field_is_enough_to_rebuild(present: Circumstances) -> None:
 
 
 @pytest.mark.parametrize("present", [SAME, *OTHERS])
-def test_reused_when_closed_clean_whatever_changed(present: Circumstances) -> None:
+def test_always_reused_after_a_clean_close(present: Circumstances) -> None:
     assert decide(EnvironmentState(FORMAT, True, SAME), present) == Reuse()
 
 
@@ -82,7 +82,7 @@ def test_incomplete_env_state_is_unreadable() -> None:
 
 
 @pytest.mark.parametrize("is_clean", [False, True])
-def test_no_flipped_bit_makes_env_state_more_trusting(
+def test_flipped_bit_in_env_state_never_causes_a_wrong_reuse(
     is_clean: bool,
 ) -> None:
     data = encode_state(EnvironmentState(FORMAT, is_clean, OTHERS[0]))
@@ -110,7 +110,7 @@ class CrashingFiles(Files):
         self.boot = boot_id
         self.crash_at = crash_at
         self.steps = 0
-        # What a power loss may bring back of env.state: its content at the last directory sync.
+        # The content of env.state at the last directory sync, which a power loss may restore.
         self.durable_state = self.read(self.state_file)
 
     def step(self) -> None:
@@ -151,7 +151,7 @@ class CrashingFiles(Files):
 
     @override
     def remove_tree(self, path: Path) -> None:
-        # File by file: a crash may leave a part of it.
+        # Remove one file at a time, so that a crash can leave a partial directory.
         for file in sorted(path.iterdir()) if path.exists() else ():
             self.step()
             file.unlink()
@@ -188,7 +188,7 @@ class Scene:
         )
 
     def prepare(self, *, is_clean: bool) -> None:
-        """A process that applied `LOG`, committed it, and ended."""
+        """Run a process that applies `LOG`, commits it, and exits."""
         factory = self.factory()
         engine = factory.open()
         Store(engine).apply(LOG)
@@ -275,7 +275,7 @@ def copy_of_log() -> bytes:
 
 
 def do_close_clean(factory: LmdbEngineFactory) -> None:
-    # The crash point counts from the close: the open before it is another test's subject.
+    # Count crash points from the close. Another test covers the open before it.
     files = factory._files
     assert isinstance(files, CrashingFiles)
     crash_at, files.crash_at = files.crash_at, None
@@ -310,7 +310,7 @@ def test_crash_at_any_step_leaves_correct_data_or_an_empty_store(
             is_complete = True
         except CrashError:
             pass
-        factory._close()  # as the end of a process does: nothing is synced
+        factory._close()  # like a process exit: nothing is synced
 
         # A kill loses nothing, unless the store was being discarded anyway.
         had_data = is_clean is not None and action not in (do_rebuild, do_install)
@@ -320,7 +320,7 @@ def test_crash_at_any_step_leaves_correct_data_or_an_empty_store(
             # Every step of a clean close follows its sync. Otherwise, data is durable only if it
             # was closed cleanly before and has not been opened since.
             was_synced = is_clean is True and not is_complete and scene.inode() == inode
-            # Its open of the engine counts too.
+            # Opening the engine also counts as a step.
             was_synced = was_synced and action is not do_install
             scene.lose_power(
                 decoy,
@@ -353,7 +353,7 @@ def test_reused_after_kill_and_rebuilt_after_reboot(tmp_path: Path) -> None:
     factory._close()
 
 
-def test_closed_clean_only_once_it_is_durable(
+def test_clean_close_is_recorded_only_after_the_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_engine: LmdbEngine) -> None:
@@ -372,7 +372,7 @@ def test_closed_clean_only_once_it_is_durable(
     engine.close()
 
 
-def test_a_lost_mount_nonce_lets_only_a_clean_close_count(tmp_path: Path) -> None:
+def test_without_the_mount_nonce_only_a_clean_close_allows_reuse(tmp_path: Path) -> None:
     for is_clean, applied_index in ((False, 0), (True, 3)):
         scene = Scene(tmp_path / str(is_clean))
         scene.prepare(is_clean=is_clean)
@@ -383,7 +383,7 @@ def test_a_lost_mount_nonce_lets_only_a_clean_close_count(tmp_path: Path) -> Non
         assert scene.found() == applied_index
 
 
-def test_a_copied_environment_is_not_the_one_that_was_opened(tmp_path: Path) -> None:
+def test_copied_environment_is_not_reused(tmp_path: Path) -> None:
     scene = Scene(tmp_path / "scene")
     scene.prepare(is_clean=False)
     data_file = scene.root / "env" / "data.mdb"
@@ -404,7 +404,7 @@ def test_a_flag_forces_one_rebuild(tmp_path: Path) -> None:
     factory._close()
 
 
-def test_damage_that_lmdb_itself_notices_is_rebuilt(tmp_path: Path) -> None:
+def test_damage_detected_by_lmdb_causes_a_rebuild(tmp_path: Path) -> None:
     scene = Scene(tmp_path / "scene")
     scene.prepare(is_clean=True)
     (scene.root / "env" / "data.mdb").write_bytes(b"not LMDB" * 1024)
@@ -422,9 +422,7 @@ def test_incomplete_mount_nonce_is_regenerated(tmp_path: Path, content: bytes) -
     assert path.stat().st_size == 32
 
 
-def test_a_mount_nonce_of_someone_else_never_matches(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_foreign_mount_nonce_never_matches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "nonce"
     planted = Files().mount_nonce(path)
     (tmp_path / "link").symlink_to(path)
@@ -436,7 +434,7 @@ def test_a_mount_nonce_of_someone_else_never_matches(
     assert path.read_text() == planted
 
 
-def test_a_path_that_is_no_directory_is_an_engine_error(tmp_path: Path) -> None:
+def test_path_that_is_not_a_directory_raises_engine_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     factory = LmdbEngineFactory(str(tmp_path / "file"), str(tmp_path))
     for method in (factory.open, partial(factory.rebuild, "test")):
@@ -445,16 +443,16 @@ def test_a_path_that_is_no_directory_is_an_engine_error(tmp_path: Path) -> None:
     assert (tmp_path / "file").read_bytes() == b""
 
 
-# ---- a real process, really killed ----------------------------------------------------------
+# ---- killing a real process -----------------------------------------------------------------
 
 
 @pytest.mark.process
-def test_sigkill_amid_transactions_leaves_index_and_data_in_agreement(
+def test_sigkill_during_transactions_keeps_index_and_data_consistent(
     tmp_path: Path,
 ) -> None:
     path, runtime_dir = str(tmp_path / "kv"), str(tmp_path)
     expected = Store(MemoryEngine())
-    # One kill early, later ones elsewhere in the life of the file.
+    # Kill once early, then at later stages of the file's growth.
     for slices_before_kill in (1, 40, 7, 150):
         command = [sys.executable, "-m", "tests.kv.kill_child", path, runtime_dir]
         root = Path(__file__).parents[2]
@@ -512,16 +510,14 @@ class FailingFiles(Files):
 
 
 def filled(path: Path, files: Files) -> LmdbEngineFactory:
-    """An open store with three entries."""
+    """Return the factory of an open store with three entries."""
     factory = LmdbEngineFactory(str(path / "kv"), str(path), map_bytes=1 << 20, files=files)
     Store(factory.open()).apply(LOG)
     return factory
 
 
 @pytest.mark.parametrize("stuck", ["", "env.state", "raftkv-mount"])
-def test_a_store_that_is_distrusted_is_rebuilt_though_one_of_the_removals_fails(
-    tmp_path: Path, stuck: str
-) -> None:
+def test_invalidated_store_is_rebuilt_even_if_a_removal_fails(tmp_path: Path, stuck: str) -> None:
     files = FailingFiles()
     factory = filled(tmp_path, files)
     files.stuck = stuck
@@ -575,7 +571,7 @@ def test_healthy_file_reports_no_write_back_error(tmp_path: Path) -> None:
 def test_a_fault_within_the_store_makes_the_next_process_rebuild_it(
     tmp_path: Path, fault: str
 ) -> None:
-    """A kill does not: what was committed is in the page cache."""
+    """A kill does not cause a rebuild, because committed data is still in the page cache."""
     program = (
         "import os, signal, sys\n"
         "from raftkv.kv.lmdb_environment import LmdbEngineFactory\n"

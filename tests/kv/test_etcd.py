@@ -97,7 +97,7 @@ def test_an_empty_store_takes_its_first_revision_once() -> None:
     assert one(older, EnableEtcd()) == Swept(2, 0)
 
 
-def test_conditional_write_or_current_item(store: Store) -> None:
+def test_conditional_write_returns_the_current_item_on_failure(store: Store) -> None:
     create = txn(EtcdPut(b"k", b"1"), compares=(mod_is(b"k", 0),), orelse=(EtcdRange(b"k"),))
     assert one(store, create) == Branched(2, True, (Written(2, 1),))
     item = Item(b"k", b"1", 2, 2, 1)
@@ -108,7 +108,7 @@ def test_conditional_write_or_current_item(store: Store) -> None:
     assert one(store, delete) == Branched(3, False, ())
 
 
-def test_all_compares_come_before_the_first_operation(store: Store) -> None:
+def test_comparisons_are_evaluated_before_the_first_operation(store: Store) -> None:
     inner = EtcdBranch((mod_is(b"k", 0),), (EtcdPut(b"new", b""),), (EtcdPut(b"old", b""),))
     assert one(store, txn(EtcdPut(b"k", b"1"), inner, EtcdRange(b"a", None))) == Branched(
         2,

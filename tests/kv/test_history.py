@@ -20,7 +20,7 @@ def rev_keys(store: Store) -> list[bytes]:
         return [key for key, _ in reader.scan(Table.REV, b"", None)]
 
 
-def test_reads_before_the_compacted_revision_are_refused_and_those_at_it_work() -> None:
+def test_reads_fail_before_the_compacted_revision_and_succeed_at_it() -> None:
     store = Store(MemoryEngine())
     run(store, Put(b"k", b"1"), Put(b"k", b"2"), Put(b"k", b"3"))
     assert store.compacted_revision == 0
@@ -39,7 +39,7 @@ def test_reads_before_the_compacted_revision_are_refused_and_those_at_it_work() 
     assert Store(store.engine).compacted_revision == 2
 
 
-def test_a_compaction_goes_forward_only_and_not_into_the_future() -> None:
+def test_compaction_rejects_earlier_and_future_revisions() -> None:
     store = Store(MemoryEngine())
     run(store, Put(b"k", b"1"), Put(b"k", b"2"))
     assert run(store, Compact(3), Compact(2), Compact(1), Compact(0), Compact(-1)) == [
@@ -64,7 +64,7 @@ def test_a_sweep_is_bounded_resumes_and_frees_the_quota() -> None:
     assert rev_keys(store)[0] == rev_key(4, 0)
     assert one(store, Sweep(0)) == Swept(12, 0)
     assert one(store, Sweep(4)) == Swept(12, 4)
-    # In the same slice as a write that it has to see, and another compaction.
+    # Sweep in the same slice as a write that it must see, and a second compaction.
     assert run(store, Put(b"k", b"last"), Compact(13), Sweep(4), Sweep(4)) == [
         Written(13, 11),
         Compacted(13, 13),
@@ -95,7 +95,7 @@ history_logs = st.lists(all_commands, max_size=30)
 
 
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
-def test_a_swept_store_reads_as_the_model_and_holds_no_more_than_that(kind: str) -> None:
+def test_swept_store_matches_the_model_and_has_no_obsolete_records(kind: str) -> None:
     @settings(DETERMINISTIC, max_examples=150 if kind == "memory" else 40)
     @given(history_logs, st.integers(0, 20))
     def check(log: list[Command], revision: int) -> None:
@@ -130,7 +130,7 @@ def test_a_swept_store_reads_as_the_model_and_holds_no_more_than_that(kind: str)
     check()
 
 
-def test_log_time_is_what_stamps_add_up_to() -> None:
+def test_log_time_is_the_sum_of_the_stamps() -> None:
     store = Store(MemoryEngine())
     assert run(store, Stamp(40), Stamp(0), Stamp(2)) == [Swept(0, 0)] * 3
     assert (store.log_time_ms, store.revision) == (42, 0)

@@ -56,7 +56,7 @@ def once(command: ClientCommand, key: bytes = b"key", fingerprint: bytes = PRINT
     return Once(key, fingerprint, 1000, command)  # type: ignore[arg-type]
 
 
-def test_duplicates_have_one_effect_and_one_outcome_also_after_a_restart() -> None:
+def test_duplicates_share_one_effect_and_outcome_even_after_a_restart() -> None:
     store = Store(MemoryEngine())
     requested = once(Append(b"k", b"x", 9))
     # Concurrent duplicates may be in one entry; a retry comes later.
@@ -112,7 +112,7 @@ BIG = b"a value that must not be kept" * 10
         (Fenced(b"l", 7, Put(b"k", b"")), LockLost(1), LockLost(1)),
     ],
 )
-def test_every_applied_outcome_is_kept_without_values(
+def test_every_applied_outcome_is_stored_without_values(
     command: ClientCommand, first: Outcome, replayed: Outcome
 ) -> None:
     store = Store(MemoryEngine())
@@ -136,7 +136,7 @@ def test_queued_lock_outcome_is_not_stored() -> None:
     assert run(store, busy, busy) == [LockBusy(4, b"b"), Replayed(4, LockBusy(4, b"b"))]
 
 
-def test_a_record_ends_only_by_a_sweep_after_its_time() -> None:
+def test_record_is_removed_only_by_a_sweep_after_it_expires() -> None:
     store = Store(MemoryEngine())
     requested = once(Put(b"k", b""))
     run(store, requested)

@@ -1,4 +1,4 @@
-"""When leases end, and what ends with them."""
+"""Lease expiry and revocation, and their effect on attached keys."""
 
 import pytest
 
@@ -41,20 +41,20 @@ def keys_of(store: Store) -> list[bytes]:
 
 
 def empty_tables(store: Store) -> bool:
-    """Whether nothing is left of any lease."""
+    """Return whether no lease records remain."""
     with store.engine.read() as reader:
         tables = (Table.LEASE, Table.ATTACHED, Table.DEADLINE)
         return not any(True for table in tables for _ in reader.scan(table, b"", None))
 
 
-def test_a_lease_ends_only_by_an_expire_that_apply_checks_again() -> None:
+def test_expiry_is_checked_again_on_apply() -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(100, 9), Put(b"k", b"", None, 1))
     assert store.is_time_needed
     assert run(store, Stamp(99), Expire(1)) == [Swept(2, 0), LeaseRevoked(2, 0)]
     assert store.due(99, 9) == []
     assert store.due(100, 9) == [Expire(1)]
-    # Kept alive between the leader's proposal and its application.
+    # The lease is renewed after the leader proposes the expiry, but before it is applied.
     assert run(store, KeepLeaseAlive(1), Stamp(1), Expire(1)) == [
         LeaseGranted(2, 1, 100),
         Swept(2, 0),
@@ -136,7 +136,7 @@ def test_lease_key_limit_is_enforced() -> None:
     assert run(
         store,
         Put(b"b", b"", None, 1),
-        Put(b"a", b"2", None, 1),  # it is one of its keys already
+        Put(b"a", b"2", None, 1),  # this key is already attached
         Delete(b"a"),
         Put(b"b", b"", None, 1),
     ) == [LeaseFull(2), Written(3, 2), Deleted(4, 1), Written(5, 1)]
@@ -152,7 +152,7 @@ def test_put_replaces_the_lease_of_its_key() -> None:
     assert store.get(b"k") == Item(b"k", b"mine", 3, 6, 3, 0)
 
 
-def test_append_and_increment_leave_the_key_with_its_lease() -> None:
+def test_append_and_increment_keep_the_lease() -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(100, 9), Put(b"k", b"1", None, 1), Append(b"k", b"2", 9))
     run(store, Increment(b"k", 1))
@@ -161,7 +161,7 @@ def test_append_and_increment_leave_the_key_with_its_lease() -> None:
     assert store.get(b"k") is None
 
 
-def test_a_deleted_key_leaves_its_lease_and_comes_back_without_one() -> None:
+def test_deleted_key_is_detached_and_recreated_without_a_lease() -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(100, 9), Put(b"a", b"", None, 1), Put(b"b", b"", None, 1))
     run(store, Delete(b"a"), DeleteRange(b"b", None, 9), Put(b"a", b""), Append(b"b", b"", 9))
@@ -170,7 +170,7 @@ def test_a_deleted_key_leaves_its_lease_and_comes_back_without_one() -> None:
 
 
 @pytest.mark.parametrize("last", [Delete(b"k"), Put(b"k", b""), Put(b"k", b"", None, 1)])
-def test_the_lease_of_a_ttl_ends_with_its_key(last: Delete | Put) -> None:
+def test_ttl_lease_ends_with_its_key(last: Delete | Put) -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(100, 9), Put(b"k", b"", None, 0, 50))
     assert store.get(b"k") == Item(b"k", b"", 2, 2, 1, 2)
@@ -178,7 +178,7 @@ def test_the_lease_of_a_ttl_ends_with_its_key(last: Delete | Put) -> None:
     run(store, last)
     assert store.lease_count == 1
     assert run(store, RevokeLease(2)) == [LeaseNotFound(3)]
-    # A new ttl is a new lease.
+    # A new ttl creates a new lease.
     run(store, Put(b"k", b"", None, 0, 50), Put(b"k", b"", None, 0, 70))
     assert store.lease_count == 2
     assert store.due(70, 9) == [Expire(5)]
@@ -188,7 +188,7 @@ def test_the_lease_of_a_ttl_ends_with_its_key(last: Delete | Put) -> None:
     assert empty_tables(store)
 
 
-def test_each_ttl_in_a_transaction_is_a_lease_of_its_own() -> None:
+def test_each_ttl_in_a_transaction_gets_its_own_lease() -> None:
     store = Store(MemoryEngine())
     ops = (Put(b"a", b"", None, 0, 50), Put(b"b", b"", None, 0, 60), Put(b"a", b"", None, 0, 70))
     assert one(store, Txn((), ops, (), 9, 9)) == TxnDone(
@@ -212,7 +212,7 @@ def test_prefixed_revoke_requires_all_keys_and_the_lock_to_match() -> None:
     assert run(store, RevokeLease(6, b"b")) == [LeaseRevoked(7, 0)]
 
 
-def test_no_number_in_a_command_stops_a_node() -> None:
+def test_extreme_numbers_in_a_command_do_not_stop_the_node() -> None:
     store = Store(MemoryEngine())
     largest = 2**64 - 1
     run(

@@ -47,7 +47,7 @@ def apply(store: Store, *wanted: Command) -> tuple[list[Outcome], tuple[LockGran
     return list(applied.outcomes), applied.grants
 
 
-def test_a_later_holder_has_a_greater_token_and_one_owner_the_same() -> None:
+def test_token_increases_per_holder_and_is_stable_for_one_owner() -> None:
     store = Store(MemoryEngine())
     run(store, Put(b"k", b""))
     assert run(
@@ -71,7 +71,7 @@ def test_a_later_holder_has_a_greater_token_and_one_owner_the_same() -> None:
     assert (store.lock_count, store.lease_count) == (1, 1)
 
 
-def test_a_place_in_the_queue_is_kept_and_its_ticket_is_the_newest() -> None:
+def test_waiter_keeps_its_position_and_gets_a_new_ticket() -> None:
     store = Store(MemoryEngine())
     outcomes, grants = apply(
         store,
@@ -93,7 +93,7 @@ def test_a_place_in_the_queue_is_kept_and_its_ticket_is_the_newest() -> None:
     assert outcomes == [LockReleased(5), Written(6, 1)]
     assert grants == (LockGrant(LOCK, 4, 5, 70),)
     assert run(store, acquire(b"b")) == [LockHeld(6, 5, 70)]
-    # Now with the grant in an entry that grants to each in turn.
+    # Repeat with a single entry that grants the lock to each waiter in turn.
     outcomes, grants = apply(store, ReleaseLock(LOCK, 5), ReleaseLock(LOCK, 7))
     assert outcomes == [LockReleased(7), LockReleased(8)]
     assert grants == (LockGrant(LOCK, 3, 7, 100),)
@@ -105,7 +105,7 @@ def test_a_place_in_the_queue_is_kept_and_its_ticket_is_the_newest() -> None:
 def test_abandoned_request_does_not_cancel_a_retry_on_another_node() -> None:
     store = Store(MemoryEngine())
     run(store, acquire(b"a"), acquire(b"b", wait_ms=50), acquire(b"b", wait_ms=50))
-    # The first request of b leaves, while the second waits; and once the lock was granted.
+    # b's first request leaves while its second one waits, and again after the grant.
     assert run(store, LeaveLock(LOCK, 2, releases=True)) == [LockReleased(3)]
     _, grants = apply(store, ReleaseLock(LOCK, 1))
     assert grants == (LockGrant(LOCK, 3, 4, 100),)
@@ -142,7 +142,7 @@ def test_lock_passes_on_when_its_lease_expires_or_is_revoked() -> None:
     assert store.logical_bytes == counted_bytes(store.engine)
 
 
-def test_a_lock_is_kept_alive_by_its_token_or_as_a_lease() -> None:
+def test_lock_is_renewed_by_its_token_or_its_lease() -> None:
     store = Store(MemoryEngine())
     run(store, acquire(b"a"))
     kept: list[tuple[Command, Outcome]] = [

@@ -109,5 +109,5 @@ def test_page_scans_no_more_keys_than_its_limit() -> None:
     ("prefix", "end"),
     [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", None), (b"", None), (b"a\x00", b"a\x01")],
 )
-def test_the_end_of_a_prefix(prefix: bytes, end: bytes | None) -> None:
+def test_prefix_end(prefix: bytes, end: bytes | None) -> None:
     assert end_of_prefix(prefix) == end

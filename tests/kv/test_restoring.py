@@ -100,7 +100,7 @@ def test_a_restored_store_keeps_its_keys_but_no_history_or_idempotency_records(k
         assert (restored.key_count, restored.lease_count) == (3, 0)
 
 
-def test_a_restored_lock_is_held_for_one_ttl_under_a_token_that_nobody_has() -> None:
+def test_restored_lock_is_held_for_one_ttl_under_a_new_token() -> None:
     with open_engine("memory") as engine:
         store = Store(engine)
         held = one(store, AcquireLock(b"lock", b"owner", 1000, 0, 9))
@@ -120,7 +120,7 @@ def test_a_restored_lock_is_held_for_one_ttl_under_a_token_that_nobody_has() -> 
 
 
 def test_revisions_are_never_reused() -> None:
-    """Not even by a cluster that writes 50,000 times a second until the next restore."""
+    """This holds even if the cluster writes 50,000 times per second until the next restore."""
     backups, highest = [7], 7
     for second in range(50):
         start = first_revision(backups[second * 7 % len(backups)], NOW_MS + second * 1000)

@@ -51,7 +51,7 @@ def test_entries_are_applied_without_gap_or_repetition(index: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ENGINES)
-def test_a_slice_ends_when_it_has_touched_too_much(kind: str) -> None:
+def test_slice_ends_when_it_reaches_its_work_limit(kind: str) -> None:
     count = SLICE_RECORDS_MAX + 1
     with open_engine(kind) as engine:
         store = Store(engine)
@@ -91,7 +91,7 @@ def test_only_a_command_that_changed_a_key_takes_a_revision() -> None:
         ConditionFailed(0, 0),
         TooLarge(0, 2),
         Written(1, 1),
-        Written(2, 2),  # the same value is a change: the ETag is the revision
+        Written(2, 2),  # rewriting the same value is a change, because the ETag is the revision
         ConditionFailed(2, 2),
         ConditionFailed(2, 2),
         Written(3, 3),
@@ -134,7 +134,7 @@ def test_recreated_key_restarts_its_version() -> None:
 
 
 @pytest.mark.parametrize("kind", ENGINES)
-def test_records_of_a_key_that_is_written_overwritten_deleted(kind: str) -> None:
+def test_records_of_a_key_after_write_overwrite_and_delete(kind: str) -> None:
     with open_engine(kind) as engine:
         store = Store(engine)
         run(store, Put(b"a", b"1"))
@@ -157,7 +157,7 @@ def test_records_of_a_key_that_is_written_overwritten_deleted(kind: str) -> None
 
 
 def test_no_reader_outlives_a_call() -> None:
-    # A write while a reader is open fails in this engine, so each call proves the one before.
+    # This engine fails a write while a reader is open, so each write checks the previous call.
     store = Store(MemoryEngine())
     for _ in range(2):
         run(store, Put(b"a", b"1"), Delete(b"b"))
@@ -173,7 +173,7 @@ def test_no_reader_outlives_a_call() -> None:
 
 
 @pytest.mark.parametrize("kind", ENGINES)
-def test_keys_of_every_byte_and_length_are_kept_apart(kind: str) -> None:
+def test_keys_of_every_byte_and_length_stay_distinct(kind: str) -> None:
     keys = [bytes((byte,)) for byte in range(256)]
     keys += [b"/" * length for length in range(2, 512)]
     keys += [b"\x00" * 511, b"\xff" * 511, b"\x00" * 510 + b"\x01", bytes(range(256))]
@@ -181,7 +181,7 @@ def test_keys_of_every_byte_and_length_are_kept_apart(kind: str) -> None:
     assert len(set(keys)) == len(keys)
     with open_engine(kind) as engine:
         store = Store(engine)
-        # Twice, so that the history holds each of them too.
+        # Write each key twice, so that it also appears in the history.
         for round_ in (b"first", b"second"):
             run(store, *(Put(key, round_ + key) for key in keys))
         assert store.key_count == len(keys)

@@ -95,7 +95,7 @@ def test_a_transaction_that_changes_nothing_takes_no_revision() -> None:
         (Target.LEASE, 0, -1, 0),
     ],
 )
-def test_each_target_is_compared_in_each_way(
+def test_every_target_with_every_comparison_operator(
     target: Target, value: bytes | int, less: bytes | int, equal: bytes | int
 ) -> None:
     store = Store(MemoryEngine())
@@ -115,11 +115,11 @@ def test_each_target_is_compared_in_each_way(
     assert holds(Comparison.GREATER, less)
     assert not holds(Comparison.GREATER, equal)
     assert not holds(Comparison.LESS, equal)
-    # Bytes are never compared with a number, and it is no error: no entry may stop a node.
+    # Comparing bytes with a number is false, not an error, because no entry may stop a node.
     assert not holds(Comparison.NOT_EQUAL, 0 if isinstance(value, bytes) else b"0")
 
 
-def test_a_missing_key_has_no_value_and_numbers_of_zero() -> None:
+def test_missing_key_has_no_value_and_zero_metadata() -> None:
     store = Store(MemoryEngine())
     for comparison in Comparison:
         requested = (Compare(b"k", Target.VALUE, comparison, b""),)
@@ -176,7 +176,7 @@ def test_failed_operation_rolls_back_the_transaction(last: TxnOp, reason: object
     assert outcomes == [TxnFailed(2, True, 5, reason), Written(3, 1)]  # type: ignore[arg-type]
     run(store, Delete(b"after"))
     assert store.get(b"after") is None
-    # All that is left is the key that came after.
+    # Only the key written after the transaction remains.
     assert counts == (2, store.key_count, counts[2], store.lease_count)
     assert store.logical_bytes == counted_bytes(engine)
     tables, histories = dump(engine, [b"text", b"large", b"new"])
@@ -198,7 +198,7 @@ def test_transaction_key_limit_is_enforced() -> None:
     assert isinstance(one(store, txn(DeleteRange(b"0", b"2", 9), keys_max=2)), TxnDone)
 
 
-def test_a_transaction_fills_all_sub_revisions_and_not_one_more() -> None:
+def test_transaction_can_use_every_sub_revision_but_no_more() -> None:
     store = Store(MemoryEngine())
     run(store, *(Put(b"%05d" % n, b"") for n in range(65_500)))
     puts = [Put(b"more", b"")] * 40

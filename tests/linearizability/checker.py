@@ -1,29 +1,28 @@
-"""A linearizability checker: the Wing-Gong-Lowe search, key by key.
+"""A linearizability checker that runs the Wing-Gong-Lowe search on each key.
 
-Linearizability is a local property (Herlihy and Wing, theorem 1), so each key is searched alone.
-The search walks the calls and returns of a key in time order and keeps every *configuration* that
-explains what was seen so far: which of the operations still open have already taken effect (a
-bit set) and the state they left. Pairs already seen are not searched again (Wing and Gong; Lowe,
-"Testing for linearizability", 2017). An operation takes effect only when its return, or that of
-another, forces it; a configuration in which an operation cannot have taken effect before its
-return is dropped. When none is left the history is not linearizable, and that operation, with
-the states it could have seen, is the counterexample.
+Linearizability is a local property (Herlihy and Wing, theorem 1), so each key is searched
+separately. The search walks a key's calls and returns in time order, and keeps every
+*configuration* that explains the history so far: a bit set of the open operations that have already
+taken effect, and the resulting state. Configurations that were already seen are not searched again
+(Wing and Gong; Lowe, "Testing for linearizability", 2017). An operation takes effect only when its
+own return or another one forces it to. A configuration is dropped if an operation cannot have taken
+effect before its return. If none is left, the history is not linearizable, and that operation is
+the counterexample, together with the states it could have seen.
 
-The bit set covers open operations only, so every quiescent point is a natural cut: the
-configurations there are just states. What would grow is the number of writes of *unknown*
-outcome, which stay open for ever. Three exact reductions keep it small:
+The bit set covers only open operations, so at every quiescent point the configurations reduce to
+plain states. Writes with an *unknown* outcome stay open forever, however, and would make the search
+grow. Three exact reductions keep it small:
 
-- A configuration that used up more of them than another, for the same state, is dropped: an
-  unused one may always stay unused.
-- Unknown writes with the same effect are interchangeable, so the earliest unused one is taken;
-  of two that leave the same state, the one that needs a precondition.
+- A configuration is dropped if another one reaches the same state with a subset of its unknown
+  writes, because an unused write can always stay unused.
+- Unknown writes with the same effect are interchangeable, so the earliest unused one is chosen.
+  If two writes leave the same state, the one with a precondition is chosen.
 - A value that is neither read nor a prefix of a read value can only be overwritten. All such
-  values are one (`_UNREAD`), so unread writes are interchangeable too.
+  values are represented by `_UNREAD`, so unread writes are interchangeable too.
 
-Operations known not to have been committed are dropped, and so are reads without a response.
-Revisions are trusted only where the contract makes them part of the result: a read's mod
-revision and a precondition, and that no two writes share one. `tests.linearizability.witness`
-checks everything else.
+Operations that were certainly not committed are dropped, as are reads without a response. Revisions
+are used only where the API makes them part of the result: a read's mod revision, a precondition,
+and the rule that no two writes share a revision. `tests.linearizability.witness` checks the rest.
 """
 
 from bisect import bisect_left
@@ -86,7 +85,7 @@ def find_violation(history: Iterable[Operation]) -> Violation | None:
 
 
 def group_by_key(history: Iterable[Operation]) -> Mapping[str, Sequence[Operation]]:
-    """The operations that constrain the outcome, by key and in order of their calls."""
+    """Return the operations that constrain the outcome, by key and in call order."""
     by_key: defaultdict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         is_silent_read = operation.kind is OpKind.GET and operation.certainty is Certainty.UNKNOWN
@@ -98,7 +97,7 @@ def group_by_key(history: Iterable[Operation]) -> Mapping[str, Sequence[Operatio
 
 
 def window_around(operations: Sequence[Operation], centre: Operation) -> tuple[Operation, ...]:
-    """Up to two dozen of the key's operations called before ``centre`` returned."""
+    """Return up to 24 of the key's operations that were called before ``centre`` returned."""
     end_ns = centre.call_ns if centre.return_ns is None else centre.return_ns
     earlier = [operation for operation in operations if operation.call_ns <= end_ns]
     settled = [operation for operation in earlier if operation.return_ns is not None]
@@ -113,18 +112,18 @@ class _KeySearch:
     def __init__(self, key: str, operations: Sequence[Operation]) -> None:
         self._key = key
         self._operations = operations
-        # Every value a read returned, sorted: what a live value must be a prefix of.
+        # All values that reads returned, sorted. A value matters only if it is a prefix of one.
         self._read_values = sorted(
             {operation.value for operation in operations if operation.value is not None}
         )
         self._frontier: _Frontier = {(0, ABSENT): [0]}
-        # Operations called and not yet returned, by their bit; freed bits are used again.
+        # Open operations, indexed by their bit. Freed bits are reused.
         self._open: dict[int, Operation] = {}
-        # The revisions that acknowledged writes took: no unknown write has one of them.
+        # The revisions of acknowledged writes, which no unknown write can have.
         self._known_revisions = {
             operation.revision for operation in operations if operation.is_effective_write
         } - {None}
-        # Unknown writes called so far by their effect, with bits of their own, earliest first.
+        # The unknown writes called so far, grouped by effect, earliest first. Each has its own bit.
         self._conditional: defaultdict[_Effect, list[tuple[int, Operation]]] = defaultdict(list)
         self._blind: defaultdict[_Effect, list[tuple[int, Operation]]] = defaultdict(list)
         self._unknown_count = 0
@@ -149,7 +148,7 @@ class _KeySearch:
         return None
 
     def _events(self) -> list[tuple[int, bool, int]]:
-        """Calls and returns in time order; at equal times calls first, which only weakens."""
+        """Return calls and returns in time order. Calls win ties, which only weakens the check."""
         events = [(op.call_ns, False, number) for number, op in enumerate(self._operations)]
         events += [
             (op.return_ns, True, number)
@@ -167,8 +166,8 @@ class _KeySearch:
     def _add_unknown(self, operation: Operation) -> None:
         effect = self._effect_of(operation)
         if operation.kind is OpKind.CAS and operation.expected_revision in self._known_revisions:
-            # The key has this revision once, so the operation cannot take effect a second time:
-            # no bit is needed to remember that it did.
+            # The key has this revision only once, so the operation cannot take effect twice and
+            # needs no bit.
             bit = 0
         else:
             bit = 1 << self._unknown_count
@@ -188,7 +187,7 @@ class _KeySearch:
         return (operation.kind, operation.argument, operation.expected_revision)
 
     def _force(self, returning: int) -> _Frontier:
-        """All configurations in which the returning operation has taken effect."""
+        """Return all configurations in which the returning operation has taken effect."""
         reached: _Frontier = {}
         seen: _Frontier = {}
         pending: list[tuple[int, State, int]] = []
@@ -210,7 +209,7 @@ class _KeySearch:
         return reached
 
     def _steps(self, taken: int, state: State, used: int) -> Iterator[tuple[int, State, int]]:
-        """What may take effect next: (bit, or 0 for an unknown write; state; used afterwards)."""
+        """List the next steps as (bit or 0 for an unknown write, state, unknown writes used)."""
         for bit, operation in self._open.items():
             if not taken & bit:
                 following = apply(state, operation)
@@ -220,7 +219,7 @@ class _KeySearch:
             yield 0, following, used | bit
 
     def _unknown_steps(self, state: State, used: int) -> Iterator[tuple[int, State]]:
-        """The writes of unknown outcome that change ``state``, one for each effect."""
+        """List the unknown writes that change ``state``, one per distinct effect."""
         is_unread_reached = False
         for alternatives in self._conditional.values():
             step = self._first_unused(alternatives, used, state)

@@ -47,10 +47,10 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
     return_ns: int | None = None  # None unless the certainty is KNOWN
     certainty: Certainty = Certainty.KNOWN
     argument: str = ""  # the value to store, or the suffix to append
-    expected_revision: int = 0  # of a CAS; 0: the key must not exist
-    succeeded: bool = True  # False: the precondition of a CAS failed
+    expected_revision: int = 0  # for a CAS; 0 means that the key must not exist
+    succeeded: bool = True  # False if the precondition of a CAS failed
     existed: bool | None = None
-    value: str | None = None  # of a GET that found the key
+    value: str | None = None  # set if a GET found the key
     mod_revision: int | None = None
     revision: int | None = None
 
@@ -82,13 +82,13 @@ def describe(operation: Operation, origin_ns: int = 0) -> str:
 
 
 def write_history(path: Path, history: Iterable[Operation]) -> None:
-    """Store one operation a line, in the given order."""
+    """Write one operation per line, in the given order."""
     encoder = msgspec.json.Encoder()
     path.write_bytes(b"".join(encoder.encode(operation) + b"\n" for operation in history))
 
 
 def read_history(path: Path) -> list[Operation]:
-    """Inverse of `write_history`. Raises ``msgspec.DecodeError`` naming what does not fit."""
+    """Read a file from `write_history`. Raise ``msgspec.DecodeError`` if it is malformed."""
     decoder = msgspec.json.Decoder(Operation)
     return [decoder.decode(line) for line in path.read_bytes().splitlines() if line]
 

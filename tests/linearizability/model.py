@@ -15,7 +15,7 @@ UNKNOWN_REVISION: Final = -1
 
 
 class State(NamedTuple):
-    """A key: its value, or None when it does not exist, and the revision that wrote it (0)."""
+    """A key's value and mod revision, which are None and 0 if the key does not exist."""
 
     value: str | None
     mod_revision: int

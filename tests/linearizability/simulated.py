@@ -16,18 +16,18 @@ from tests.linearizability.history import Certainty, Operation, OpKind
 
 @dataclass(frozen=True)
 class Shape:
-    """How much to make, and how rough the times are."""
+    """The size and timing parameters of a generated history."""
 
     clients: int
     keys: int
     operations: int
     unknown_share: float = 0.1
     refused_share: float = 0.0
-    reset_share: float = 0.3  # of the writes that are puts: they keep appended values short
+    reset_share: float = 0.3  # share of writes that are puts, which keep appended values short
 
 
 def make_history(random: Random, shape: Shape) -> list[Operation]:
-    """A linearizable history; revisions included, in order of the calls."""
+    """Return a linearizable history with revisions, in call order."""
     return _Simulation(random, shape).run()
 
 
@@ -39,7 +39,7 @@ class _Simulation:
         self._revision = 0
         self._numbers = count(1)
         self._history: list[Operation] = []
-        self._last_seen: dict[tuple[int, str], int] = {}  # revisions clients compare with
+        self._last_seen: dict[tuple[int, str], int] = {}  # expected revisions for CAS
 
     def run(self) -> list[Operation]:
         ready = [(self._random.randrange(1000), client) for client in range(self._shape.clients)]

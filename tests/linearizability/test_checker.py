@@ -1,4 +1,4 @@
-"""The search and the witness against histories made of a store that is atomic by construction."""
+"""Run both checkers on histories generated from an atomic store."""
 
 from collections.abc import Sequence
 from random import Random
@@ -22,7 +22,7 @@ shares = st.sampled_from((0.0, 0.1, 0.4))
 
 @given(randoms, sizes, shares, shares)
 @settings(max_examples=150, deadline=None)
-def test_accepts_what_an_atomic_store_did(
+def test_accepts_histories_of_an_atomic_store(
     random: Random, size: tuple[int, int, int], unknown: float, refused: float
 ) -> None:
     history = make_history(random, Shape(*size, unknown, refused))
@@ -32,7 +32,7 @@ def test_accepts_what_an_atomic_store_did(
 
 @given(randoms, st.integers(1, 6), shares, st.booleans())
 @settings(max_examples=300, deadline=None)
-def test_agrees_with_trying_every_order(
+def test_agrees_with_brute_force(
     random: Random, operations: int, unknown: float, with_revisions: bool
 ) -> None:
     history = make_history(random, Shape(3, 1, operations, unknown, reset_share=0.0))
@@ -46,7 +46,7 @@ def test_agrees_with_trying_every_order(
 
 @given(randoms, st.integers(10, 80))
 @settings(max_examples=60, deadline=None)
-def test_refuses_a_lost_append(random: Random, operations: int) -> None:
+def test_rejects_a_lost_append(random: Random, operations: int) -> None:
     history = make_history(random, Shape(3, 1, operations, 0.1))
     last_ns = max(operation.return_ns or operation.call_ns for operation in history)
     lost = Operation(9, "k0", OpKind.APPEND, last_ns + 1, last_ns + 2, argument="lost;")
@@ -60,7 +60,7 @@ def test_refuses_a_lost_append(random: Random, operations: int) -> None:
 def test_checks_20_000_operations_in_few_steps(
     unknown_share: float, steps_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Steps are counted, because seconds would measure the machine."""
+    """Count steps instead of seconds, so that the result does not depend on the machine."""
     steps = 0
 
     def counted(state: State, operation: Operation) -> State | None:
@@ -119,7 +119,7 @@ def has_order(state: State, remaining: list[Operation]) -> bool:
     first_return_ns = min(o.return_ns for o in remaining if o.return_ns is not None)
     for place, operation in enumerate(remaining):
         if operation.call_ns > first_return_ns:
-            continue  # another returned before this was called
+            continue  # another operation returned before this one was called
         following = apply(state, operation)
         if following is not None and has_order(
             following, remaining[:place] + remaining[place + 1 :]

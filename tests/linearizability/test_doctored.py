@@ -53,13 +53,13 @@ def test_every_doctored_file_is_checked() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(SEARCH_ONLY | BOTH))
-def test_search_refuses(name: str) -> None:
+def test_search_rejects_the_history(name: str) -> None:
     history = read_history(DOCTORED / f"{name}.jsonl")
     assert_names_its_culprits(find_violation(history), history)
 
 
 @pytest.mark.parametrize("name", sorted(WITNESS_ONLY | BOTH))
-def test_witness_refuses(name: str) -> None:
+def test_witness_rejects_the_history(name: str) -> None:
     history = read_history(DOCTORED / f"{name}.jsonl")
     assert_names_its_culprits(find_revision_violation(history), history)
 
@@ -90,7 +90,7 @@ def test_counterexample_names_operation_key_and_window() -> None:
     ]
 
 
-def test_history_survives_the_disk(tmp_path: Path) -> None:
+def test_history_round_trips_through_a_file(tmp_path: Path) -> None:
     history = read_history(DOCTORED / "lost_key.jsonl")
     write_history(tmp_path / "copy.jsonl", history)
     assert read_history(tmp_path / "copy.jsonl") == history

@@ -1,4 +1,4 @@
-"""The recorder sends once, and claims no more than it knows."""
+"""The recorder sends each request once, and records an uncertain outcome as unknown."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -50,13 +50,13 @@ CREATED = response("201 Created", b"{}", b"X-RaftKV-Revision: 7")
 
 
 @pytest.mark.parametrize("kind", list(OpKind))
-async def test_request_on_a_broken_kept_connection_is_not_sent_again(kind: OpKind) -> None:
+async def test_request_on_a_broken_keepalive_connection_is_not_resent(kind: OpKind) -> None:
     asked = Operation(1, "k", kind, 0, argument="" if kind in (OpKind.GET, OpKind.DELETE) else "v")
     async with (
         server(lambda number: CREATED if number == 1 else b"") as (url, seen),
         recording_session(2.0) as session,
     ):
-        await attempt(session, url, PUT)  # leaves a connection to be kept
+        await attempt(session, url, PUT)  # opens a keep-alive connection
         done = await attempt(session, url, asked)
     assert done.certainty is Certainty.UNKNOWN
     assert len(seen) == 2
@@ -72,7 +72,7 @@ async def test_response_is_recorded() -> None:
 
 
 @pytest.mark.parametrize("said", ["not_committed", "unknown"])
-async def test_problem_is_believed(said: str) -> None:
+async def test_outcome_is_taken_from_the_problem_response(said: str) -> None:
     body = b'{"code":"x","outcome":"%s"}' % said.encode()
     async with (
         server(lambda _: response("503 Service Unavailable", body)) as (url, _),
@@ -83,7 +83,7 @@ async def test_problem_is_believed(said: str) -> None:
     assert done.return_ns is None
 
 
-async def test_no_connection_is_no_effect() -> None:
+async def test_failed_connection_is_recorded_as_not_committed() -> None:
     async with server(lambda _: b"") as (url, _):
         pass
     async with recording_session(2.0) as session:

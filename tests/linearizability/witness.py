@@ -1,17 +1,17 @@
 """Checks a history's order against its revisions, across all keys, in O(n log n).
 
-Every write returns the revision it took and every read with the store revision it was served
-at, so the order the system claims can be checked against the order clients saw, without a search:
+Every write returns its revision, and every read returns the store revision it was served at. The
+order that the system claims can therefore be compared with what clients saw, without a search:
 
-1. Real time: if A returned before B was called, A's revision is not above B's, and below it if B
-   is a write. Per key the same holds for the mod revisions that results show.
-2. No two writes took the same revision.
-3. A read's (mod revision, value) was written by exactly that write; if no acknowledged write has
-   this revision, by one of unknown outcome, always the same one.
+1. Real time: if A returned before B was called, A's revision is at most B's, and lower if B is a
+   write. The same holds for the mod revisions of each key.
+2. No two writes have the same revision.
+3. A read's (mod revision, value) comes from the write with that revision. If no acknowledged write
+   has that revision, it comes from a write with an unknown outcome, and always from the same one.
 4. A read served at revision R shows the newest acknowledged write at or below R.
 
-It trusts what `checker` does not, and finds what that cannot: an order across keys, a revision
-used twice. It checks only known outcomes; an unknown write counts once a read shows it.
+Unlike `checker`, this module relies on all revisions, so it also finds ordering errors across keys
+and reused revisions. It checks only known outcomes; an unknown write counts once a read shows it.
 """
 
 from bisect import bisect_right
@@ -24,7 +24,7 @@ _RULE = "revisions disagree"
 
 
 def find_revision_violation(history: Iterable[Operation]) -> Violation | None:
-    """The first contradiction between revisions and what clients saw; None: there is none."""
+    """Return the first contradiction between revisions and what clients saw, or None."""
     by_key = group_by_key(history)
     everything = sorted(
         (operation for operations in by_key.values() for operation in operations),
@@ -61,12 +61,12 @@ def _shown_mod_revision(operation: Operation) -> int | None:
 def _find_disorder(
     operations: Sequence[Operation], revision_of: Callable[[Operation], int | None], reason: str
 ) -> Violation | None:
-    """Revisions follow real time. ``operations`` are in order of their calls."""
+    """Check that revisions follow real time. ``operations`` must be in call order."""
     returned = sorted(
         (operation for operation in operations if operation.return_ns is not None),
         key=lambda operation: operation.return_ns or 0,
     )
-    highest: Operation | None = None  # of those that returned before the current call
+    highest: Operation | None = None  # among those that returned before the current call
     highest_revision = 0
     place = 0
     for operation in operations:
@@ -85,7 +85,7 @@ def _find_disorder(
 
 
 def _find_repeated_revision(operations: Sequence[Operation]) -> Violation | None:
-    """No two writes took the same revision."""
+    """Check that no two writes have the same revision."""
     taken: dict[int, Operation] = {}
     for operation in operations:
         if operation.is_effective_write and operation.revision is not None:
@@ -96,7 +96,7 @@ def _find_repeated_revision(operations: Sequence[Operation]) -> Violation | None
 
 
 class _KeyWitness:
-    """Each read of one key shows a real write, and the newest one."""
+    """Checks that each read of one key shows the newest write."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._operations = operations
@@ -110,9 +110,9 @@ class _KeyWitness:
         self._unknown = [
             operation for operation in operations if operation.certainty is Certainty.UNKNOWN
         ]
-        # What reads have shown of revisions that no acknowledged write took.
+        # What reads returned for revisions that belong to no acknowledged write.
         self._shown: dict[int, Operation] = {}
-        self._author: dict[int, int] = {}  # id of an unknown write: the revision it took
+        self._author: dict[int, int] = {}  # maps an unknown write's id to its revision
 
     def find(self) -> Violation | None:
         for operation in self._operations:
@@ -140,7 +140,7 @@ class _KeyWitness:
     def _origin_contradiction(
         self, read: Operation, value: str, revision: int
     ) -> tuple[str, tuple[Operation, ...]] | None:
-        """Exactly one write made what the read shows."""
+        """Check that exactly one write produced the value that the read returned."""
         if read.revision is not None and revision > read.revision:
             return "a read shows a revision above the one it was served at", (read,)
         write = self._write_at.get(revision)
@@ -165,7 +165,7 @@ class _KeyWitness:
     def _absence_contradiction(
         self, read: Operation, newest: Operation | None
     ) -> tuple[str, tuple[Operation, ...]] | None:
-        """A key that was not found had no value at the read's revision."""
+        """Check that a key that was not found had no value at the read's revision."""
         if newest is None or newest.kind is OpKind.DELETE:
             return None
         may_be_deleted = any(
@@ -176,7 +176,7 @@ class _KeyWitness:
 
 
 def _can_leave(write: Operation, value: str) -> bool:
-    """Whether ``value`` can be the key's right after ``write``."""
+    """Return whether the key can have ``value`` right after ``write``."""
     if write.kind is OpKind.APPEND:
         return value.endswith(write.argument)
     return write.kind is not OpKind.DELETE and value == write.argument

@@ -27,11 +27,11 @@ class ClusterChecker:
         self.committed: dict[int, tuple[Entry, int]] = {}
         self.applied: dict[int, Entry] = {}
         self.commit_max = 0
-        # context -> the highest commit index anywhere when the read was asked
+        # context -> the highest commit index on any node when the read was requested
         self.reads: dict[int, int] = {}
         self.reads_answered = 0
-        self.truncations = 0  # how often a log was seen to have lost entries to a leader
-        self.rollbacks = 0  # how often one of them was a configuration
+        self.truncations = 0  # how often a leader truncated a follower's log
+        self.rollbacks = 0  # how often such a truncation removed a configuration
         self._last: dict[NodeId, tuple[int, int]] = {}
         self._config_index: dict[NodeId, int] = {}
 

@@ -1,8 +1,8 @@
 """Random schedules: a seed decides every tick, delivery, loss, crash and request.
 
-    python -m tests.raft.random_schedule SEED     prints what happened, for a failing seed
+    python -m tests.raft.random_schedule SEED     prints every step of that seed
 
-The same seed gives the same schedule, byte by byte and under every PYTHONHASHSEED.
+The same seed gives the same schedule, byte for byte, under every PYTHONHASHSEED.
 """
 
 import sys
@@ -179,7 +179,7 @@ class Schedule:
     def deliver(self) -> None:
         for _ in range(self.rng.randrange(1, 4)):
             if self.cluster.in_flight:
-                # Mostly in order, sometimes from anywhere.
+                # Usually deliver in order, but sometimes pick any message.
                 in_order = self.rng.random() < 0.7
                 message = self.cluster.in_flight[0 if in_order else self._any_in_flight()]
                 self.cluster.deliver(message)
@@ -371,7 +371,7 @@ class Schedule:
             self.checker.check([host])
 
     def fall_behind(self) -> None:
-        """A member misses entries that the leader then drops."""
+        """Make a member miss entries that the leader then compacts."""
         leader = self.cluster.leader()
         if leader is None or len(self.cluster.raft(leader).conf_state.ids) < 3:
             return

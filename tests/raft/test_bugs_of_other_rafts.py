@@ -100,7 +100,7 @@ def test_a_snapshot_carries_the_configuration_and_its_index() -> None:
     assert learner.conf_state == cluster.raft(1).conf_state
     assert learner.config_index == cluster.raft(1).config_index == 3
     assert learner.log.conf_at(learner.first_index - 1) == (3, learner.conf_state)
-    # And through a restart.
+    # Both survive a restart.
     cluster.hosts[4].crash()
     cluster.hosts[4].start()
     assert cluster.raft(4).config_index == 3
@@ -124,7 +124,7 @@ def test_rejoined_node_is_not_credited_with_its_earlier_acknowledgements() -> No
     assert cluster.raft(1).dropped_messages == 3
 
 
-def test_an_id_is_never_used_again() -> None:
+def test_member_id_is_never_reused() -> None:
     cluster = led_cluster(1, 2, 3, learners=(4,))
     cluster.raft(1).propose_config(RemoveMember(4))
     cluster.settle()
@@ -137,7 +137,7 @@ def test_an_id_is_never_used_again() -> None:
         assert cluster.raft(removed).is_removed
 
 
-def test_a_removed_member_may_come_back_with_its_own_disk() -> None:
+def test_removed_member_may_rejoin_with_its_own_disk() -> None:
     cluster = led_cluster(1, 2, 3)
     cluster.raft(1).propose_config(RemoveMember(3))
     cluster.settle()
@@ -145,7 +145,7 @@ def test_a_removed_member_may_come_back_with_its_own_disk() -> None:
     for value in (b"while", b"it", b"was", b"away"):
         cluster.raft(1).propose(value)
         cluster.settle([1, 2])
-    for node in (1, 2):  # what it lacks comes in a snapshot
+    for node in (1, 2):  # the missing entries must come from a snapshot
         cluster.raft(node).compact(cluster.raft(node).applied_index)
     cluster.hosts[3].start()
     assert cluster.raft(3).is_removed
@@ -194,7 +194,7 @@ def test_voter_starts_as_a_learner_and_must_catch_up() -> None:
     assert cluster.raft(1).learners_to_promote() == []
     beat(cluster)
     assert cluster.raft(1).learners_to_promote() == [4]
-    # Two entries short of the end is near enough, three are not.
+    # A lag of two entries counts as caught up, but a lag of three does not.
     for lag, expected in ((2, [4]), (3, [])):
         while cluster.raft(1).last_index < cluster.raft(1).progress[4].match + lag:
             cluster.raft(1).propose(b"x")
@@ -234,7 +234,7 @@ def test_removed_node_does_not_raise_any_term() -> None:
 
 
 def test_leader_needs_a_quorum_of_the_current_configuration() -> None:
-    # Of the four that vote since n4's promotion, two are not enough, though two of three were.
+    # Since n4's promotion there are four voters, so two are no longer a quorum.
     cluster = led_cluster(1, 2, 3, learners=(4,))
     cluster.raft(1).propose_config(PromoteLearner(4))
     cluster.settle()

@@ -150,7 +150,7 @@ def test_unchecked_invalid_change_fails_an_assertion() -> None:
 
 
 def majorities(conf: ConfState) -> list[set[int]]:
-    """Every set of members that may decide."""
+    """Return every set of members that forms a quorum."""
     quorum, ids = Quorum.of(conf), conf.ids
     subsets = (set(s) for size in range(1, len(ids) + 1) for s in combinations(ids, size))
     return [subset for subset in subsets if quorum.is_reached(subset.__contains__)]
@@ -187,7 +187,7 @@ def test_majorities_of_adjacent_configurations_overlap(data: Any, size: int) -> 
         assert decode_conf_state(encode_conf_state(after)) == after
         for majority in majorities(conf):
             assert all(majority & other for other in majorities(after))
-        # Every member is described and has a session; none is in two sets of one half.
+        # Every member has a description and a session, and only one role in each half.
         assert [member for member, _ in after.sessions] == list(after.ids)
         assert [member.id for member in after.members] == list(after.ids)
         assert not set(after.voters) & set(after.learners)
@@ -266,7 +266,7 @@ def test_a_learner_that_lags_is_not_promoted() -> None:
     assert refusal(CONF, ReplaceMember(3, 4), seen) is RefusalReason.LEARNER_LAGS
 
 
-def test_a_member_not_heard_of_yet_is_neither_silent_nor_healthy() -> None:
+def test_member_without_contact_yet_is_neither_silent_nor_healthy() -> None:
     # A newly elected leader does not know yet whether n3 is up.
     seen = MemberHealth(1, frozenset({1, 2}), frozenset(), frozenset({2}))
     assert refusal(CONF, AddLearner(make_member(5, "n3")), seen) is RefusalReason.ALREADY_MEMBER
@@ -286,7 +286,7 @@ def test_learner_with_a_voters_name_must_replace_it() -> None:
     assert refusal(conf, ReplaceMember(3, 4), seen) is None
 
 
-def test_members_are_bounded() -> None:
+def test_member_count_is_limited() -> None:
     voters = make_conf(range(1, VOTERS_MAX + 1), learners=[20])
     assert refusal(voters, PromoteLearner(20)) is RefusalReason.TOO_MANY_MEMBERS
     assert refusal(voters, ReplaceMember(2, 20)) is None

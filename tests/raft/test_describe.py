@@ -95,7 +95,7 @@ def test_states_and_writes() -> None:
     assert describe_write(Write(4, None, (), [], snapshot)) == "write 4 snapshot 7@2"
 
 
-def test_snapshots_and_members_that_left() -> None:
+def test_snapshots_and_removed_members() -> None:
     message = InstallSnapshot(1, 2, 5, 1, EntryId(2, 7), 3, make_conf([1]))
     assert describe_message(message) == "n1@5 -> n2 InstallSnapshot last=7@2 config=3"
     conf = ConfState(voters=(1,), learners=(2,), auto_promote=(2,), removed=(9,))

@@ -1,4 +1,4 @@
-"""The queue that holds messages until their promises are durable."""
+"""The queue that holds back messages until the state they report is durable."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def accept(match: int, receiver: int = 2) -> AppendResp:
     return AppendResp(1, receiver, 3, session=1, match=match)
 
 
-def test_vote_waits_for_the_hard_state_that_has_it() -> None:
+def test_vote_waits_until_its_hard_state_is_durable() -> None:
     queue, log = DurabilityQueue(HardState(2, None, 0)), make_log(1)
     queue.wait(VOTE)
     assert queue.release(3, 2, log.durable) == []
@@ -65,7 +65,7 @@ def test_unchanged_hard_state_is_not_written_again() -> None:
     assert [entry.index for entry in write.entries] == [1]
 
 
-def test_commit_index_is_saved_along_but_triggers_no_write() -> None:
+def test_commit_index_is_saved_with_other_writes_but_triggers_none() -> None:
     queue, log = DurabilityQueue(HardState(3, None, 0)), make_log(1)
     log.commit_to(1)
     assert not queue.can_start(3, None, log)

@@ -74,7 +74,7 @@ def _match_beyond_next(raft: RawNode) -> None:
         _break("role", Follower(leader_id=1)),
     ],
 )
-def test_check_basic_finds(damage: Callable[[RawNode], None]) -> None:
+def test_check_basic_detects_violations(damage: Callable[[RawNode], None]) -> None:
     raft = leading_raft()
     damage(raft)
     with pytest.raises(AssertionError):
@@ -97,7 +97,7 @@ def test_check_basic_finds(damage: Callable[[RawNode], None]) -> None:
     ],
     ids=str,
 )
-def test_check_delta_finds(change: dict[str, Any]) -> None:
+def test_check_delta_detects_violations(change: dict[str, Any]) -> None:
     with pytest.raises(AssertionError):
         check_delta(BEFORE, replace(BEFORE, **change))
 
@@ -112,5 +112,5 @@ def test_check_delta_finds(change: dict[str, Any]) -> None:
     ],
     ids=str,
 )
-def test_check_delta_allows(change: dict[str, Any]) -> None:
+def test_check_delta_allows_valid_transitions(change: dict[str, Any]) -> None:
     check_delta(BEFORE, replace(BEFORE, **change))

@@ -1,4 +1,4 @@
-"""RaftLog against a plain list, and the calls it must refuse."""
+"""RaftLog compared with a plain list, and the calls that it must reject."""
 
 from typing import Any
 
@@ -26,11 +26,11 @@ class LogMachine(RuleBasedStateMachine):
     def start(self, terms: list[int]) -> None:
         self.model = [make_entry(index, term) for index, term in enumerate(sorted(terms), 1)]
         self.log = RaftLog(EntryId(0, 0), BASE_CONF, self.model, 0, 0)
-        self.written = list(self.model)  # what is on disk, as far as it is known
+        self.written = list(self.model)  # the entries known to be on disk
         self.writing: list[Entry] | None = None
         self.applied = 0
         self.base_conf = (0, BASE_CONF)
-        self.installing: SnapshotBase | None = None  # no write has carried it yet
+        self.installing: SnapshotBase | None = None  # not yet included in a write
 
     @rule(count=st.integers(1, 3), raise_term=st.booleans(), is_config=st.booleans())
     def append(self, count: int, raise_term: bool, is_config: bool) -> None:
@@ -231,7 +231,7 @@ def test_compaction_keeps_the_current_configuration() -> None:
 
 
 def log_with_an_install() -> RaftLog:
-    """2@1..4@1 are here, 2@1 is committed; then a snapshot of 7@2 arrives."""
+    """Return a log with 2@1..4@1 and 2@1 committed, which then receives a snapshot at 7@2."""
     log = RaftLog(EntryId(0, 0), make_conf([1]), [make_entry(i, 1) for i in range(1, 5)], 2, 1)
     log.install(SnapshotBase(EntryId(2, 7), 6, make_conf([1, 6])))
     return log
@@ -247,14 +247,14 @@ def test_an_install_replaces_the_log_and_its_configuration() -> None:
     assert log.durable == 0
 
 
-def test_an_install_is_durable_with_its_write_and_no_sooner() -> None:
+def test_install_is_durable_only_when_its_write_completes() -> None:
     log = RaftLog(EntryId(0, 0), make_conf([1]), [make_entry(1, 1)], 1, 1)
     log.append([make_entry(2, 1)])
     log.start_write()
     log.install(SnapshotBase(EntryId(2, 7), 6, make_conf([1, 6])))
     log.append([make_entry(8, 2)])
     log.commit_to(8)
-    log.write_done()  # of entry 2, which is void now
+    log.write_done()  # the write of entry 2, which is now obsolete
     assert log.is_installing
     assert not log.has_applicable
     snapshot, entries = log.start_write()
@@ -271,7 +271,7 @@ def test_two_installs_in_quick_succession() -> None:
     log = log_with_an_install()
     log.start_write()
     log.install(SnapshotBase(EntryId(3, 9), 8, make_conf([1, 8])))
-    log.write_done()  # of the first
+    log.write_done()  # the first install's write
     assert log.is_installing
     snapshot, entries = log.start_write()
     assert snapshot is not None

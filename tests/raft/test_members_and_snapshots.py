@@ -95,7 +95,7 @@ def test_leader_that_steps_down_disconnects_from_removed_members() -> None:
     assert contacts(cluster, 1) == [2]
 
 
-def test_a_removed_node_knows_it_after_a_restart_without_its_old_log() -> None:
+def test_removed_node_stays_removed_after_a_restart_without_its_old_log() -> None:
     cluster = led_cluster(1, 2, 3)
     cluster.raft(1).propose_config(RemoveMember(3))
     cluster.settle()
@@ -160,7 +160,7 @@ def test_compaction_while_a_snapshot_is_installed_changes_nothing() -> None:
     assert (raft.first_index, raft.last_index) == (8, 7)
 
 
-def test_a_host_may_report_what_it_applied_before_it_heard_of_the_install() -> None:
+def test_host_may_report_entries_applied_before_it_saw_the_install() -> None:
     raft = behind()
     (entry,) = raft.ready().committed_entries
     raft.step(install(EntryId(1, 7)))

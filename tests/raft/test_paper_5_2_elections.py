@@ -9,7 +9,7 @@ from raftkv.demo.cluster import ELECTION_TICKS, HEARTBEAT_TICKS, bootstrapped_cl
 from raftkv.raft import PreVoteResp, Role, Vote, VoteResp
 
 
-def test_follower_stays_one_while_it_hears_a_leader() -> None:
+def test_follower_stays_a_follower_while_it_hears_from_a_leader() -> None:
     """'A server remains in follower state as long as it receives valid RPCs.' (5.2)."""
     cluster = bootstrapped_cluster(1, 2, 3)
     cluster.elect(1)

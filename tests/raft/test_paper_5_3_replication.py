@@ -31,12 +31,12 @@ def add(cluster: DemoCluster, node: int, terms: list[int], term: int) -> None:
 
 
 @pytest.mark.parametrize("terms", FIGURE_7.values(), ids=FIGURE_7)
-def test_leader_brings_every_log_of_figure_7_to_its_own(terms: list[int]) -> None:
+def test_leader_repairs_every_log_of_figure_7(terms: list[int]) -> None:
     """'The leader forces the followers' logs to duplicate its own.' (5.3, fig. 7)."""
     cluster = DemoCluster()
     add(cluster, 1, LEADER_TERMS, term=7)
     add(cluster, 2, terms, term=7)
-    add(cluster, 3, [1], term=7)  # the third, which lets node 1 win
+    add(cluster, 3, [1], term=7)  # a third node, whose vote lets node 1 win
     cluster.raft(1).campaign()
     cluster.settle([1, 3])
     assert cluster.leader() == 1

@@ -1,4 +1,4 @@
-"""Progress and its window: the transitions, and Inflights against a list."""
+"""The state transitions of Progress, and Inflights compared with a plain list."""
 
 import pytest
 from hypothesis import given, settings
@@ -40,7 +40,7 @@ def test_inflights_is_a_bounded_list_of_last_indexes(
     assert len(inflights) == 0
 
 
-def test_a_full_window_takes_no_more() -> None:
+def test_full_window_accepts_no_more_appends() -> None:
     inflights = Inflights(1)
     inflights.add(3)
     with pytest.raises(AssertionError):
@@ -168,7 +168,7 @@ def test_no_appends_while_a_snapshot_is_in_flight() -> None:
     progress = waiting_for_a_snapshot()
     assert not progress.may_send_entries
     assert not progress.heartbeat_interval_passed()
-    assert not progress.rejected(3, 0)  # of an earlier Append
+    assert not progress.rejected(3, 0)  # the rejection of an earlier Append
     assert not progress.tick_snapshot(1)
     assert progress.state is ProgressState.SNAPSHOT
 
@@ -204,7 +204,7 @@ def test_overdue_response_triggers_a_probe_after_the_snapshot() -> None:
     assert progress.may_send_entries
 
 
-def test_after_a_failure_a_heartbeat_interval_passes_first() -> None:
+def test_retry_after_a_failure_waits_one_heartbeat_interval() -> None:
     progress = waiting_for_a_snapshot()
     progress.snapshot_failed()
     assert (progress.state, progress.next) == ("probe", 4)
@@ -221,7 +221,7 @@ def test_reports_of_a_snapshot_that_is_no_longer_awaited_change_nothing() -> Non
     assert str(progress) == before
 
 
-def test_peer_is_heard_if_it_responded_recently() -> None:
+def test_peer_counts_as_heard_if_it_responded_recently() -> None:
     progress = probing(5)
     assert not progress.is_heard(3)
     progress.silent_ticks = 7

@@ -47,7 +47,7 @@ def test_random_schedules_are_safe_and_converge(first_seed: int) -> None:
             lines = "\n".join(schedule.cluster.lines[-50:])
             pytest.fail(f"seed {seed}: {error!r}\n{lines}")
         reached += schedule.reached
-    # A fault that never strikes tests nothing.
+    # Check that every kind of fault actually occurred.
     for rare in RARE:
         assert reached[rare] > 0, f"no {rare} in any schedule: {reached}"
     for common in ("terms", "committed", "reads"):

@@ -20,7 +20,7 @@ def quorum_of(voters: frozenset[int], outgoing: frozenset[int]) -> Quorum:
 
 
 def dumb_is_reached(halves: list[frozenset[int]], agreeing: frozenset[int]) -> bool:
-    """Some strict majority of each half agrees."""
+    """Return whether a strict majority of each half agrees."""
     halves = [half for half in halves if half]
     return bool(halves) and all(
         any(
@@ -94,7 +94,7 @@ def test_majority_is_half_rounded_down_plus_one(count: int, expected: int) -> No
     assert majority(count) == expected
 
 
-def test_no_voters_can_decide_nothing() -> None:
+def test_empty_voter_set_never_reaches_a_quorum() -> None:
     nobody = Quorum.of(ConfState(learners=(1, 2)))
     assert not nobody.is_reached(lambda _: True)
     assert nobody.agreed_value(lambda _: 9) == 0

@@ -98,7 +98,7 @@ def test_properties_of_a_leader() -> None:
     assert raft.progress[2].silent_ticks == 0
 
 
-def test_properties_of_others() -> None:
+def test_properties_of_non_leaders() -> None:
     cluster = DemoCluster()
     conf = make_conf([1, 2], learners=[3])
     cluster.add_bootstrapped(conf, [1, 2, 3])

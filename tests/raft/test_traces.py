@@ -1,4 +1,4 @@
-"""The golden traces: one fact a file, see `tests.raft.trace_runner`."""
+"""Run the golden traces. Each file demonstrates one fact; see `tests.raft.trace_runner`."""
 
 import os
 from pathlib import Path

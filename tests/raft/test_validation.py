@@ -31,12 +31,12 @@ from raftkv.raft.messages import NUMBER_MAX, is_plausible
 
 SMALL = st.integers(-1, 6)
 NUMBERS = SMALL | st.sampled_from([NUMBER_MAX - 1, NUMBER_MAX, 1 << 63])
-# Node 1 receives; 2 and 3 are its peers, 4 is a stranger.
+# Node 1 is the receiver, 2 and 3 are its peers, and 4 is not a member.
 ENDS = {"sender": st.integers(1, 4), "receiver": st.sampled_from([1, 1, 1, 2]), "term": NUMBERS}
 ENTRIES = st.lists(
     st.builds(Entry, SMALL, SMALL, st.sampled_from(EntryType), st.just(b"\xc1")), max_size=3
 ).map(tuple)
-# A commit index beyond the log is left out: see test_acknowledged_entries_that_are_gone_...
+# A commit index beyond the log is left out: see test_losing_acknowledged_entries_...
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(PreVote, **ENDS, last_term=NUMBERS, last_index=NUMBERS),
     st.builds(PreVoteResp, **ENDS, granted=st.booleans()),
@@ -167,7 +167,7 @@ def test_snapshot_that_no_correct_leader_sends_is_dropped(message: InstallSnapsh
         Heartbeat(2, 1, 1, 1, -1, 0),
         Heartbeat(2, 1, 0, 1, 0, 0),  # term 0 has no leader
         Append(2, 1, 0, 1, 0, 0, 0, ()),
-        Vote(2, 1, 2, 2, 5),  # a last entry of the term it only now enters
+        Vote(2, 1, 2, 2, 5),  # its last entry is from the term that is just starting
         Append(2, 1, 2, 1, 3, 4, 0, ()),  # a log newer than its term
         Append(2, 1, 2, 1, 0, 4, 0, ()),  # an entry without a term
         Append(2, 1, 2, 1, 1, 0, 0, ()),  # index 0 with a term
@@ -189,7 +189,7 @@ def test_message_that_no_correct_node_sends_is_dropped(message: Message) -> None
     assert cluster.raft(1).term == 1
 
 
-def test_acknowledged_entries_that_are_gone_stop_the_node() -> None:
+def test_losing_acknowledged_entries_stops_the_node() -> None:
     # Its disk lost acknowledged data, so it must neither vote nor count in a quorum.
     cluster = bootstrapped_cluster(1, 2, 3)
     with pytest.raises(AssertionError, match="acknowledged its log up to 7 and holds 1"):

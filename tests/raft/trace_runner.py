@@ -1,6 +1,6 @@
 """Runs golden traces: text files of commands and their expected output.
 
-A file proves one fact, which its first line states. Then come blocks, separated by empty lines:
+A file proves one fact, which its first line states. Blocks separated by empty lines follow:
 
     # An optional comment.
     propose 1 hello
@@ -9,9 +9,8 @@ A file proves one fact, which its first line states. Then come blocks, separated
     n1 write 3 [3@2]
     ...
 
-To accept new output, run with the environment variable REWRITE_TRACES=1 and read the diff as
-what it is: a change of behaviour. The commands are those of `raftkv demo`, which explains them
-(``help``); they are run by `raftkv.demo`.
+To accept new output, run with the environment variable REWRITE_TRACES=1 and review the diff as a
+change in behavior. `raftkv.demo` runs the commands, and ``help`` in `raftkv demo` explains them.
 """
 
 from collections.abc import Iterator
@@ -56,7 +55,7 @@ def parse_trace(text: str) -> Trace:
 
 
 def run_trace(trace: Trace) -> Trace:
-    """Run all commands; returns the trace with what they printed in place of ``expected``."""
+    """Run all commands, and return the trace with their output in place of ``expected``."""
     interpreter = Interpreter()
     return Trace(
         trace.fact,
@@ -71,6 +70,6 @@ def _run(interpreter: Interpreter, commands: list[str]) -> Iterator[str]:
 
 
 def run_file(path: Path) -> tuple[str, str]:
-    """Returns the file's text and what it should be according to the code."""
+    """Return the file's current text, and the text that running it produces."""
     text = path.read_text()
     return text, run_trace(parse_trace(text)).text()

@@ -1,4 +1,4 @@
-"""`make simulate`: many seeds, or one again.
+"""`make simulate`: run many seeds, or replay one.
 
 A failing seed prints the invariant, the end of its trace and the command that replays it.
 """

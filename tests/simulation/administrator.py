@@ -94,7 +94,7 @@ class Administrator:
         return AddLearner(member_of(self._random.choice(new)))
 
     def _may_join(self, machine: Machine) -> bool:
-        """Return whether it can be added now. An older version cannot once etcd's API is in use."""
+        """Return whether the machine can be added. Older versions cannot once etcd's API is on."""
         process = machine.process
         if process is None or not machine.is_started:
             return False

@@ -22,9 +22,9 @@ from tests.simulation.network_faults import NetworkFaults
 
 SLEEP_SECONDS_MAX = 3.0
 POLL_SECONDS = 0.05
-# Some election timeouts of the slowest clock.
+# Several election timeouts on the slowest clock.
 CUT_SECONDS = (1.0, 2.5)
-# Until the leader has stepped down, another is elected, and two entries are on a majority.
+# Long enough to elect a new leader and replicate two entries to a majority.
 JOINT_CUT_SECONDS = (2.0, 4.0)
 
 
@@ -49,7 +49,7 @@ class AimedFaults:
         # with its own majority.
         self._change_cut = random.choice((0.0, 0.4, 0.8))
         self._majority_cut = random.choice((0.0, 0.7, 1.0))
-        # Or one in which only the departing voter can win an election.
+        # A partition in which only the departing voter can win an election.
         self._leaver_random = Random(cluster.world.seed + 7)
         self._leaver_cut = self._leaver_random.choice((0.5, 1.0))
         self._change_seen: Index = 0
@@ -88,7 +88,7 @@ class AimedFaults:
             self._change_seen = raft.config_index
             self._cut_amid_a_change(raft)
 
-    # ---- a change of members ----------------------------------------------------------------
+    # ---- membership changes -----------------------------------------------------------------
 
     def _cut_amid_a_change(self, raft: RawNode) -> None:
         """Strike when a configuration has just been appended and no other node has it."""
@@ -140,7 +140,7 @@ class AimedFaults:
             self.reached["leader cut off with an old entry on a majority"] += 1
             self._network.isolate(machine, self._random.uniform(*CUT_SECONDS))
 
-    # ---- leaders that sleep -----------------------------------------------------------------
+    # ---- paused leaders ---------------------------------------------------------------------
 
     def sleep_alone(self, leader: Machine) -> None:
         """Pause a leader, and resume it where it cannot learn what it missed.

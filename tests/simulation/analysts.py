@@ -56,7 +56,7 @@ class Analysts:
 
     @property
     def are_done(self) -> bool:
-        """Whether all have stopped, as they do once ``is_stopping`` is set."""
+        """Whether all clients have stopped, which they do once ``is_stopping`` is set."""
         return self._idle_count == self._count
 
     def pause(self) -> None:

@@ -2,9 +2,9 @@
 
 A failure names the invariant that it broke. The first five are those of the paper's figure 3.
 
-- election safety: a term has at most one leader; a node votes once a term, also across restarts.
+- election safety: a term has at most one leader; a node votes once per term, even across restarts.
 - leader append-only: a leader never drops an entry.
-- log matching: index and term name one entry with one predecessor, everywhere.
+- log matching: an index and term identify the same entry and predecessor on every node.
 - leader completeness: a new leader has every entry that was ever committed.
 - state machine safety: nodes apply only what is committed, and agree after the same index.
 - linearizability: what clients saw is linearizable, and responses match the model (`oracle`).
@@ -76,7 +76,7 @@ class Invariants:
         self._config_holders: dict[Index, set[NodeId]] = {}
         self._last_ids: dict[NodeId, tuple[Term, Index]] = {}
         self._leaders: dict[Term, NodeId] = {}  # for election safety
-        self._votes: dict[tuple[NodeId, Term], NodeId] = {}  # one vote a term
+        self._votes: dict[tuple[NodeId, Term], NodeId] = {}  # one vote per term
         # For log matching.
         self._entries: dict[tuple[Index, Term], tuple[Term | None, EntryType, bytes]] = {}
         self._committed: dict[Index, Term] = {}  # for leader completeness
@@ -259,7 +259,7 @@ class Invariants:
                 f"leader append-only: the leader of term {term} dropped its entry {last_index}"
             )
         self._led[raft.id] = (raft.term, raft.last_index)
-        # It counts itself without a message.
+        # A leader counts its own log toward the majority without sending a message.
         if raft.durable_index > self._acknowledged.get(raft.id, (0, 0))[0]:
             self._acknowledged[raft.id] = (raft.durable_index, raft.term)
         if raft.id not in raft.conf_state.ids and self._leaver_seen != (raft.id, raft.term):
@@ -316,7 +316,7 @@ class Invariants:
                 f"applied {raft.applied_index} <= commit {raft.commit_index} "
                 f"<= last {raft.last_index} does not hold"
             )
-        # A log that is being replaced by a snapshot is not durable until that is.
+        # A log that is being replaced by a snapshot is not durable until the snapshot is.
         is_replaced = raft.first_index - 1 > applied_index
         if applied_index > raft.durable_index and not is_replaced:
             raise InvariantError(f"applied {applied_index}, but durable only {raft.durable_index}")

@@ -46,8 +46,8 @@ from tests.simulation.network import Network, Weather
 from tests.simulation.old_formats import older_version
 from tests.simulation.world import World
 
-TURN_SECONDS_MAX = 0.0003  # from an input to the loop turn that takes it
-MIXED_EVERY = 7  # seeds of which one mixes versions
+TURN_SECONDS_MAX = 0.0003  # delay between an input and the turn that processes it
+MIXED_EVERY = 7  # one seed in this many mixes versions
 
 
 @dataclass(frozen=True)
@@ -57,13 +57,13 @@ class Climate:
     weather: Weather
     disk_seconds_max: float = 0.002
     disk_stall: float = 0.0  # probability that a submission takes up to two seconds
-    tick_skew: float = 0.0  # a node's ticks are up to this share faster or slower
+    tick_skew: float = 0.0  # maximum relative error of a node's tick rate
     # A node's monotonic clock runs up to this share faster or slower, from a new origin in each
     # process. With 0, all clocks show the world's time.
     clock_skew: float = 0.0
-    append_bytes_max: int = 1 << 20  # tiny: every entry travels alone
-    snapshot_bytes_min: int = 1 << 40  # tiny: a snapshot every few writes
-    log_bytes_max: int = 1 << 40  # tiny: any lagging follower needs a snapshot
+    append_bytes_max: int = 1 << 20  # if tiny, every entry is sent separately
+    snapshot_bytes_min: int = 1 << 40  # if tiny, a snapshot follows every few writes
+    log_bytes_max: int = 1 << 40  # if tiny, any lagging follower needs a snapshot
 
 
 class SimulatedNode(Node):
@@ -95,7 +95,7 @@ class Process:
     is_paused: bool = False
     stopped: str | None = None
     pending_disk: dict[int, SubmitDisk] = field(default_factory=dict)
-    is_older: bool = False  # a version that writes its files as `old_formats` says
+    is_older: bool = False  # writes its files in the formats of `old_formats`
     life: int = 0  # for a disk copy: its process number in the network
     commit_timers: int = 0  # commit timers set so far; only the last one fires
 
@@ -110,9 +110,9 @@ class Machine:
         self.engines = engines
         self.process: Process | None = None
         self.member_id: NodeId | None = None
-        self.clock_rate = 1.0  # seconds of its clock in one second
-        self.disk_seconds_max: float | None = None  # slower than the climate says
-        # Submissions that wait for a disk that hangs; None: it does not.
+        self.clock_rate = 1.0  # speed of its clock relative to world time
+        self.disk_seconds_max: float | None = None  # overrides the climate's disk latency
+        # Submissions that are queued on a hanging disk, or None if the disk is not hanging.
         self.hung: list[Callable[[], None]] | None = None
         self.harm: Harm | None = None  # damage done to its disk while it was down
         self.ran_older = False  # its last process ran an older version
@@ -130,7 +130,7 @@ class Cluster:
     def __init__(
         self, world: World, size: int, climate: Climate, lmdb_directory: Path | None = None
     ) -> None:
-        """``lmdb_directory``: where the nodes keep their stores; None: in memory."""
+        """Create the cluster. Stores are kept in ``lmdb_directory``, or in memory if it is None."""
         self.world = world
         self._lmdb_directory = lmdb_directory
         self.climate = climate
@@ -436,7 +436,7 @@ class Cluster:
             self.reached["crash in a write of the log"] += 1
 
     def hang_disk(self, machine: Machine) -> None:
-        """From now on the machine's disk finishes nothing."""
+        """Make the machine's disk stop completing operations."""
         if machine.hung is None:
             machine.hung = []
             self.world.trace(f"{machine.name} disk hangs")
@@ -455,10 +455,7 @@ class Cluster:
         responded: Callable[[Result], None],
         founders: list[Machine] | None = None,
     ) -> None:
-        """Bootstrap the cluster on the first machine, with ``founders`` or all as members.
-
-        They must have started.
-        """
+        """Bootstrap on the first machine. ``founders`` (default: all) must already be running."""
         listed = tuple(member_of(machine) for machine in founders or self.machines)
         self.request(
             self.machines[0],

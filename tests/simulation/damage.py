@@ -83,7 +83,7 @@ def rot(disk: SimDisk, rng: Random) -> Harm | None:
 
 
 def _frames(content: bytes) -> list[Frame]:
-    """The frames of a segment, up to the first place without one."""
+    """Parse a segment's frames, up to the first offset without a valid one."""
     frames = []
     frame = decode_frame(content, 0)
     while frame is not None:

@@ -143,7 +143,7 @@ class Directory:
         self.pending.append(step)
 
     def sync(self) -> None:
-        """FsyncDir."""
+        """Make the directory's names durable, as `FsyncDir` does."""
         self.durable = dict(self.names)
         self.pending.clear()
 
@@ -188,22 +188,22 @@ class _Rename:
 
 
 class SimDisk:
-    """One disk. Its files hold at most ``capacity_bytes`` together; None: without limit."""
+    """A disk that holds at most ``capacity_bytes``, or any amount if that is None."""
 
     def __init__(self, capacity_bytes: int | None = None) -> None:
         self.capacity_bytes = capacity_bytes
         self.op_count = 0  # operations started so far
-        self.failed_syncs = 0  # of those that `fail_next_sync` asked for
+        self.failed_syncs = 0  # failures injected by `fail_next_sync`
         self._next_sync_errno: int | None = None
         self._root = Directory()
         self._handles: dict[Handle, File] = {}
-        # What to do instead of the operation with this number.
+        # Planned faults, by operation number.
         self._faults: dict[int, Callable[[DiskOp], None]] = {}
 
     # ---- faults -----------------------------------------------------------------------------
 
     def fail_at(self, op_number: int, errno: int) -> None:
-        """Let the operation with this number (the next one is ``op_count + 1``) fail, once."""
+        """Make the operation with this number fail once. The next number is ``op_count + 1``."""
 
         def fail(op: DiskOp) -> None:
             if isinstance(op, Fdatasync):
@@ -213,11 +213,11 @@ class SimDisk:
         self._faults[op_number] = fail
 
     def fail_next_sync(self, errno: int) -> None:
-        """Let the next `Fdatasync` fail, once."""
+        """Make the next `Fdatasync` fail once."""
         self._next_sync_errno = errno
 
     def crash_at(self, op_number: int) -> None:
-        """Raise `Crash` at the operation with this number: a write is half done, others not."""
+        """Raise `Crash` at this operation. A write is half completed; others have no effect."""
 
         def crash(op: DiskOp) -> None:
             if isinstance(op, Pwrite):
@@ -245,7 +245,7 @@ class SimDisk:
         self._root.lose_power(rng)
 
     def clone(self) -> "SimDisk":
-        """An independent copy, without the planned faults."""
+        """Return an independent copy without the planned faults."""
         other = SimDisk(self.capacity_bytes)
         other.op_count = self.op_count
         other._root, other._handles = copy.deepcopy((self._root, self._handles))
@@ -260,21 +260,21 @@ class SimDisk:
     # ---- inspection and damage, for tests ----------------------------------------------------
 
     def paths(self) -> list[str]:
-        """All files, as they are seen, sorted."""
+        """Return the paths of all visible files, sorted."""
         return sorted(path for path, _ in _walk(self._root, ""))
 
     def read(self, path: str) -> bytes:
-        """The content of a file, as it is seen."""
+        """Return a file's content as a reader sees it."""
         return bytes(self._named_file(path).content)
 
     def write(self, path: str, content: bytes) -> None:
-        """Make ``path`` a file with this content, durably; its directory exists."""
+        """Durably write this content to ``path``, whose directory must exist."""
         parent, name = self._parent(path)
         file = File(bytearray(content), bytearray(content))
         parent.names[name] = parent.durable[name] = file
 
     def settle_names(self) -> None:
-        """Let all names be durable, as they are some time after a process ended."""
+        """Make all names durable, as the kernel eventually does after a process exits."""
         directories = [self._root]
         while directories:
             directory = directories.pop()
@@ -294,13 +294,13 @@ class SimDisk:
         self.write(path, bytes(content))
 
     def truncate(self, path: str, size: int) -> None:
-        """Cut a file, durably."""
+        """Truncate a file durably."""
         self.write(path, self.read(path)[:size])
 
     # ---- the operations ----------------------------------------------------------------------
 
     def perform(self, ops: DiskOps) -> list[DiskResult]:
-        """Perform ``ops`` in order; raises `DiskError` for the first that fails."""
+        """Perform ``ops`` in order. Raise `DiskError` for the first one that fails."""
         return [self._perform_one(op) for op in ops]
 
     def _perform_one(self, op: DiskOp) -> DiskResult:
@@ -316,7 +316,7 @@ class SimDisk:
             raise _error(op, errnos.ENOTDIR) from None
 
     def _on_names(self, op: DiskOp) -> DiskResult:
-        """The operations that take a path."""
+        """Perform an operation that takes a path."""
         match op:
             case Open():
                 return self._open(op)
@@ -357,7 +357,7 @@ class SimDisk:
     def _on_file(
         self, op: Close | Pread | Pwrite | WriteFrom | ReadInto | Allocate | Truncate | Fdatasync
     ) -> int | bytes | None:
-        """The operations that take a handle."""
+        """Perform an operation that takes a handle."""
         file = self._file(op, op.handle)
         match op:
             case Close(handle):
@@ -459,7 +459,7 @@ def _walk(directory: Directory, prefix: str) -> Iterator[tuple[str, File]]:
 
 
 def _blob(op: WriteFrom, file: File) -> bytes:
-    """What the source writes."""
+    """Return the bytes that the source writes."""
     content = io.BytesIO(file.content)
     content.seek(op.offset)
     try:
@@ -471,7 +471,7 @@ def _blob(op: WriteFrom, file: File) -> bytes:
 
 
 def _blob_error(op: WriteFrom | ReadInto, error: Exception) -> DiskError:
-    """As `OsDisk` reports it."""
+    """Build the error that `OsDisk` would raise."""
     if isinstance(error, OSError):
         return DiskError(op, error.errno, error.strerror or str(error))
     return DiskError(op, None, f"{type(error).__name__}: {error}")

@@ -59,7 +59,7 @@ class _Files(Files):
 
 
 class LmdbEngines(LmdbEngineFactory):
-    """LMDB in a directory of the run."""
+    """LMDB engines in the run's directory."""
 
     def __init__(self, path: Path) -> None:
         self._kernel = _Files()
@@ -70,7 +70,7 @@ class LmdbEngines(LmdbEngineFactory):
         )
 
     def power_loss(self) -> None:
-        """The next open finds another boot, and throws the environment away."""
+        """Change the boot id, so that the next open discards the environment."""
         self._kernel.boots += 1
 
     def kill(self) -> None:
@@ -93,7 +93,7 @@ class MemoryEngines(MemoryEngineFactory):
         self._was_reported = False  # the kernel reports the error only once
 
     def kill(self) -> None:
-        """Nothing but the tables is kept."""
+        """Do nothing, because the tables are the only state."""
 
     def lose_pages(self) -> None:
         self._has_lost_pages = True
@@ -132,5 +132,5 @@ class MemoryEngines(MemoryEngineFactory):
 
 
 def make_engines(directory: Path | None, name: str) -> SimulatedEngines:
-    """LMDB below ``directory``, or in memory if there is none."""
+    """Return a factory for LMDB under ``directory``, or for memory engines if it is None."""
     return MemoryEngines() if directory is None else LmdbEngines(directory / name)

@@ -22,7 +22,7 @@ from tests.simulation.cluster import Cluster, Machine, Process
 from tests.simulation.damage import Harm, harm, rot
 from tests.simulation.network_faults import NetworkFaults
 
-HANG_SECONDS = (1.0, 4.0, 10.0, 25.0)  # a hand-over after 3 s, the end after 20 s
+HANG_SECONDS = (1.0, 4.0, 10.0, 25.0)  # a leader hands over after 3 s; a node stops after 20 s
 # How often a fault is followed by a quiet period, so that faults also hit a working cluster.
 LULL = 0.3
 LULL_SECONDS = (1.0, 4.0)
@@ -63,11 +63,11 @@ class Faults:
         self._pause_seconds_max = rng.choice((0.5, 1.5, 5.0))
         # Crashes while votes are in flight, where a lost vote or log tail does harm.
         self._election_crash = rng.choice((0.0, 0.2, 0.8))
-        # And in each turn of a leader that has not committed in its term yet.
+        # Crashes in any turn of a leader that has not committed in its term yet.
         self._fragile_leaders = rng.choice((0.0, 0.15, 0.3))
-        # A restart that is cut short, perhaps again and again.
+        # Crashes during a restart, possibly several in a row.
         self._recovery_crash = rng.choice((0.0, 0.1, 0.5))
-        # And a crash within a turn, after sending and writing but before applying.
+        # Crashes within a turn, after sending and writing but before applying.
         self._turn_random = Random(cluster.world.seed + 11)
         self._turn_crash = self._turn_random.choice((0.0, 0.0, 0.001))
         cluster.on_effect = self._crash_amid_a_turn
@@ -421,5 +421,5 @@ class Faults:
 
 
 def ids_of(machines: list[Machine]) -> list[NodeId]:
-    """The members that these machines are, as far as they know."""
+    """Return the member ids of these machines, where known."""
     return [machine.member_id for machine in machines if machine.member_id is not None]

@@ -71,7 +71,7 @@ class _Follower:
         acknowledged: Callable[[], int],
         keys: tuple[bytes, bytes | None],
     ) -> None:
-        self.keys = keys  # the range that it follows
+        self.keys = keys  # the watched key range
         self._followers = followers
         self._cluster, self._world = cluster, cluster.world
         self._acknowledged = acknowledged
@@ -82,7 +82,7 @@ class _Follower:
         self.received: list[KeyChange] = []
 
     def pause(self) -> None:
-        """Ask again after some time."""
+        """Schedule the next query."""
         self._attempt += 1
         seconds = self._followers.random.uniform(0.0, PAUSE_SECONDS_MAX)
         self._world.after(seconds, self._ask)

@@ -61,7 +61,7 @@ Mutant = Callable[[], AbstractContextManager[None]]
 
 @contextmanager
 def vote_not_persisted() -> Iterator[None]:
-    """The term reaches the disk, the vote does not: a restarted node votes again."""
+    """The term is persisted but the vote is not, so a restarted node votes again."""
     original = Wal.append
 
     def append(self: Wal, hard_state: HardState | None, entries: Sequence[Entry]) -> DiskTask[None]:
@@ -75,7 +75,7 @@ def vote_not_persisted() -> Iterator[None]:
 
 @contextmanager
 def acknowledged_before_fsync() -> Iterator[None]:
-    """Votes and acknowledgements leave when the write starts instead of when it is durable."""
+    """Votes and acknowledgements are sent when the write starts, before it is durable."""
     original = Node._start_write
 
     def start_write(self: Node, core: Core, write: Write) -> None:
@@ -108,7 +108,7 @@ def commit_of_old_term() -> Iterator[None]:
 
 @contextmanager
 def applied_before_it_is_committed() -> Iterator[None]:
-    """What is durable here is applied, whether a quorum holds it or not."""
+    """A node applies its durable entries even if no quorum has them."""
 
     def take_applicable(self: RaftLog, bytes_max: int) -> tuple[Entry, ...]:
         if self.applying >= self.durable:
@@ -223,7 +223,7 @@ def tokens_repeat_after_a_snapshot() -> Iterator[None]:
 
 @contextmanager
 def forwarded_write_sent_again() -> Iterator[None]:
-    """When the connection to the leader breaks, what was sent over it is sent to the next."""
+    """Writes that were forwarded on a broken connection are resent to the next leader."""
 
     def on_peer_down(self: Writes, peer: NodeId) -> None:
         for write in self.pending.lose_peer(peer):
@@ -259,7 +259,7 @@ def watch_resumes_one_late() -> Iterator[None]:
 
 @contextmanager
 def lease_ends_early_after_an_election() -> Iterator[None]:
-    """A new leader stamps all the time since it led last, or since its machine was booted."""
+    """A new leader stamps all the time since it last led, or since its machine booted."""
     original = LogClock.lead
 
     def lead(self: LogClock, term: int, now: float) -> bool:
@@ -356,7 +356,7 @@ def fence_without_a_lock() -> Iterator[None]:
 
 @contextmanager
 def lock_outlives_its_lease() -> Iterator[None]:
-    """The end of a lease passes its lock on, but leaves it in the hands of its holder too."""
+    """When a lease ends, its lock is granted to the next waiter but the old holder keeps it."""
 
     def pass_on(slice_: Slice, name: bytes) -> None:
         slice_.grants.append(LockGrant(name, 0, slice_.revision, 1))
@@ -367,7 +367,7 @@ def lock_outlives_its_lease() -> Iterator[None]:
 
 @contextmanager
 def log_time_runs_ahead() -> Iterator[None]:
-    """Every stamp counts twice: leases end before their ttl is over."""
+    """Every stamp counts twice, so leases expire before their TTL."""
     original = Slice.after
 
     def after(self: Slice, duration_ms: int) -> int:
@@ -391,7 +391,7 @@ def change_confirmed_when_appended() -> Iterator[None]:
 
 @contextmanager
 def follower_read_skips_the_round() -> Iterator[None]:
-    """A leader confirms a follower's read without a round, even if the two are no quorum."""
+    """A leader confirms a follower's read without a round, even if the two are not a quorum."""
     with patch.object(reading, "_are_quorum", lambda raft, _: raft.has_committed_in_term):
         yield
 
@@ -428,7 +428,7 @@ def last_change_of_users_wins() -> Iterator[None]:
 
 @contextmanager
 def follower_authorizes_by_its_own_users() -> Iterator[None]:
-    """The leader accepts a forwarded write whichever users authorized it."""
+    """The leader accepts a forwarded write that was authorized against outdated users."""
     with patch.object(Origin, "is_outdated", lambda *_: False):
         yield
 
@@ -515,7 +515,7 @@ def _hunt_named(name: str, first: int, length: str) -> str | None:
 @click.option("--length", type=click.Choice(list(LENGTHS)), default="standard", show_default=True)
 @click.option("--jobs", default=2, show_default=True, help="Processes.")
 def main(only: str, first: int, length: str, jobs: int) -> None:
-    """Hunt every mutant."""
+    """Search for a seed that kills each mutant."""
     survivors = 0
     names = only.split(",") if only else list(MUTANTS)
     with ProcessPoolExecutor(jobs) as pool:

@@ -34,13 +34,13 @@ _KEPT_MAX = 40  # frames kept for redelivery
 
 @dataclass(frozen=True)
 class Weather:
-    """How bad the network is: probabilities for each frame, delays in seconds."""
+    """The network's fault rates, as probabilities per frame, and its delays in seconds."""
 
     loss: float = 0.0
     duplicate: float = 0.0
     delay_min_seconds: float = 0.0001
     delay_max_seconds: float = 0.002
-    clog: float = 0.0  # a frame that takes up to a second
+    clog: float = 0.0  # the frame is delayed by up to a second
     ancient: float = 0.0  # an arbitrarily old frame is redelivered along with this one
 
 
@@ -52,21 +52,20 @@ class Network:
         self.weather = weather
         self._deliver: dict[NodeId, Callable[[Event], None]] = {}
         self._cut: set[tuple[NodeId, NodeId]] = set()
-        self._links: dict[tuple[NodeId, NodeId], int] = {}  # links that are up: generation
+        self._links: dict[tuple[NodeId, NodeId], int] = {}  # the generation of each link that is up
         self._clogged_until: dict[tuple[NodeId, NodeId], float] = {}
         self._is_cleared = False
         self._slow: NodeId | None = None
         self._thin_bytes_per_second: dict[NodeId, float] = {}
-        self._busy_until: dict[tuple[NodeId, NodeId], float] = {}  # links of a thin pipe
-        # Frames that a member sent before this time, and that are still in flight, were lost with
-        # it.
+        self._busy_until: dict[tuple[NodeId, NodeId], float] = {}  # for bandwidth-limited links
+        # Frames in flight that a member sent before this time were lost when it went down.
         self._lost_until: dict[NodeId, float] = {}
         self._kept: list[tuple[tuple[NodeId, NodeId], bytes]] = []
         self.ancient_count = 0  # old frames redelivered
         self._generation = 0
-        self._life = 0  # of the process that came up last
-        self._lives: dict[NodeId, int] = {}  # of the processes at the members' addresses
-        self._books: dict[NodeId, AddressBook] = {}  # and what each has found at the others'
+        self._life = 0  # the number of the most recently started process
+        self._lives: dict[NodeId, int] = {}  # the process number at each member's address
+        self._books: dict[NodeId, AddressBook] = {}  # each member's address book
         self._copies: dict[int, Callable[[Event], None]] = {}
         # (receiver, member) pairs that accepted a copy
         self._heard_copies: dict[tuple[NodeId, NodeId], int] = {}
@@ -113,7 +112,7 @@ class Network:
             self._world.after(self.weather.delay_max_seconds, partial(self._copies[life], event))
 
     def detach(self, member: NodeId) -> None:
-        """The process is gone, perhaps with what it had sent; connections to it are reset."""
+        """Detach a process and reset its connections. Its frames in flight may be lost."""
         if self._deliver.pop(member, None) is None:
             return  # it was never attached
         del self._books[member]
@@ -129,7 +128,7 @@ class Network:
         self._kept = [kept for kept in self._kept if kept[0][0] != member]
 
     def cut(self, pairs: set[tuple[NodeId, NodeId]]) -> None:
-        """Let exactly these directed pairs be unable to talk, and heal all others."""
+        """Block exactly these directed links, and heal all others."""
         self._cut = set(pairs)
         for link in sorted(self._links):
             if link in self._cut:
@@ -168,7 +167,7 @@ class Network:
         self.cut(set())
 
     def send(self, frame: PeerFrame) -> None:
-        """Carry a frame, or lose it."""
+        """Schedule a frame's delivery, or drop it."""
         link = (frame.sender, frame.receiver)
         generation = self._links.get(link)
         if generation is None:
@@ -189,7 +188,7 @@ class Network:
             self._repeat(link, data)
 
     def _delay(self, link: tuple[NodeId, NodeId], size_bytes: int) -> float:
-        """Seconds that a frame of this size takes now."""
+        """Return the current delay in seconds for a frame of this size."""
         weather, world = self.weather, self._world
         delay = world.rng.uniform(weather.delay_min_seconds, weather.delay_max_seconds)
         if world.chance(weather.clog):

@@ -1,4 +1,4 @@
-"""Cuts, clogs and bottlenecks of the simulated network."""
+"""Partitions, delays and bandwidth limits in the simulated network."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -17,7 +17,7 @@ class NetworkFaults:
     def __init__(self, cluster: Cluster, leads: Callable[[Machine], bool]) -> None:
         self._cluster, self._world = cluster, cluster.world
         self._leads = leads
-        self._cut_number = 0  # of the last cut: an earlier one's end does not heal it
+        self._cut_number = 0  # keeps an earlier cut's timer from healing the latest cut
         self.reached: Counter[str] = Counter()
         self.kinds: list[Callable[[], None]] = [
             self._partition,
@@ -28,7 +28,6 @@ class NetworkFaults:
         ]
 
     def end(self) -> None:
-        """End all network faults."""
         if self._cluster.network.ancient_count:
             self.reached["ancient message"] += self._cluster.network.ancient_count
         self._cluster.network.clear(Weather())
@@ -45,7 +44,7 @@ class NetworkFaults:
         self._cut(self._draw_cut(shape, ids), self._world.rng.uniform(0.2, 3.0))
 
     def _cut(self, pairs: set[tuple[NodeId, NodeId]], seconds: float) -> None:
-        """Let exactly these be unable to talk, for so long or until the next cut."""
+        """Block exactly these links for the given time, or until the next cut."""
         self._cut_number += 1
         number = self._cut_number
         self._cluster.network.cut(pairs)
@@ -62,17 +61,16 @@ class NetworkFaults:
         self._cut({(a, b) for a in ids for b in ids if (a in side) is not (b in side)}, seconds)
 
     def star(self, hub: NodeId, seconds: float) -> None:
-        """Let the members talk only to this one."""
+        """Partition the members so that they can reach only this one."""
         self._cut({pair for pair in permutations(self._ids(), 2) if hub not in pair}, seconds)
 
     def split_near(self, leader: NodeId, random: Random) -> None:
-        """The leader and one or two others, and the rest."""
+        """Separate the leader and one or two other members from the rest."""
         others = [member for member in self._ids() if member != leader]
         near = random.sample(others, min(len(others), random.choice((1, 1, 2))))
         self.split({leader, *near}, random.uniform(0.5, 2.5))
 
     def isolate(self, machine: Machine, seconds: float) -> None:
-        """Isolate this member for a while."""
         if machine.member_id is not None:
             self.split({machine.member_id}, seconds)
 
@@ -81,7 +79,7 @@ class NetworkFaults:
         shuffled = rng.sample(ids, len(ids))
         leaders = [m.member_id for m in self._cluster.machines if self._leads(m) and m.member_id]
         if leaders and self._world.chance(0.5):
-            # Cut off the leader: it serves on for a moment, and another is elected.
+            # Isolate the leader. It keeps serving for a moment while another one is elected.
             shuffled.remove(leaders[0])
             shuffled.insert(0, leaders[0])
         match shape:
@@ -99,7 +97,7 @@ class NetworkFaults:
                 return {pair for a in side for b in rest for pair in ((a, b), (b, a))}
 
     def _clog(self) -> None:
-        """One direction between two members is held up for up to five seconds."""
+        """Stall one direction between two members for up to five seconds."""
         ids = self._ids()
         if len(ids) > 1:
             self.reached["clog"] += 1
@@ -107,7 +105,7 @@ class NetworkFaults:
             self._cluster.network.clog((first, second), self._world.rng.uniform(0.0, 5.0))
 
     def _swizzle(self) -> None:
-        """Some members are clogged one after the other, and freed in another order."""
+        """Stall several members one by one, then release them in a different order."""
         ids = self._ids()
         if len(ids) < 2:
             return

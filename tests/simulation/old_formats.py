@@ -32,7 +32,7 @@ class OlderEncoder:
     """Replaces the record encoder."""
 
     def encode(self, value: object) -> bytes:
-        """As `msgspec.msgpack.Encoder.encode`, with the shorter arrays."""
+        """Encode like `msgspec.msgpack.Encoder.encode`, but with the older, shorter arrays."""
         return msgspec.msgpack.encode(_shortened(value))
 
 
@@ -69,7 +69,6 @@ def _received_by_older(self: reports.Reports, sender: int, message: Any, *args: 
 
 @contextmanager
 def older_version() -> Iterator[None]:
-    """Run the enclosed code as the older version."""
     with (
         patch.object(store, "decode_batch", _decode_batch),
         patch.object(reports.Reports, "received", _received_by_older),

@@ -1,4 +1,4 @@
-"""The rare paths that a campaign must take, or it would prove less than it claims."""
+"""The rare code paths that a simulation campaign must cover."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -73,7 +73,7 @@ RARE: Final = frozenset(
         "snapshot made",
         "torn tail cut",
         "vote refused for an old log",
-        # what clients and administrators met
+        # outcomes seen by clients and administrators
         "asked another node again",
         "change of users",
         "compacted under a follower",

@@ -39,9 +39,9 @@ CLIENTS = 4
 SESSIONS = 2
 FOLLOWERS = 3
 ANALYSTS = 2
-LMDB_EVERY = 10  # seeds that are a multiple of it run the real LMDB adapter
+LMDB_EVERY = 10  # seeds that are a multiple of this use the real LMDB adapter
 HEAL_SECONDS_MAX = 60.0
-LEADER_SECONDS_MAX = 10.0  # some ten election timeouts, of the slowest clock
+LEADER_SECONDS_MAX = 10.0  # about ten election timeouts on the slowest clock
 STABLE_SECONDS = 2.0
 CHECKPOINT_SECONDS = 5.0
 
@@ -113,7 +113,7 @@ def run(seed: int, length: Length = STANDARD, *, copies: bool = False) -> Report
 
 
 def run_or_explain(seed: int, length: str, copies: bool) -> Report | str:
-    """The report of a seed, or what went wrong with it."""
+    """Return a seed's report, or a description of its failure."""
     try:
         return run(seed, LENGTHS[length], copies=copies)
     except InvariantError as error:
@@ -129,13 +129,13 @@ class _Run:
         self.reached: Counter[str] = Counter()
         rng = world.rng
         size = rng.choices((1, 2, 3, 5), (5, 5, 70, 20))[0]
-        # In some seeds the members change; two machines more take part then.
+        # Some seeds change the membership, and use two additional machines.
         self.has_changes = size > 1 and world.seed % 2 == 1
         spare = 2 if self.has_changes else 0
         self.cluster = Cluster(world, size + spare, self._draw_climate(), lmdb_directory)
         self.founders = self.cluster.machines[:size]
         self.administrator = Administrator(self.cluster)
-        # Members that are lost are replaced; in some seeds nothing else changes.
+        # Lost members are replaced. In some seeds, that is the only membership change.
         self.administrator.repairs_only = rng.random() < 0.2
         self.invariants = Invariants(self.cluster)
         oracle = self.oracle = self.invariants.oracle
@@ -213,7 +213,7 @@ class _Run:
         is_enough = (
             self.faults.crash_count >= length.crashes and self._operations >= length.operations
         )
-        # Some seeds allow almost no progress, and must end too.
+        # Some seeds allow almost no progress, but must still terminate.
         return is_enough or world.now > 4 * length.seconds
 
     def _report(self) -> Report:

@@ -41,7 +41,7 @@ class Script:
     ) -> None:
         """Also start ``spare`` machines that belong to no cluster."""
         self.world = World(seed)
-        # Every entry travels alone, so that a script can stop between two.
+        # Send every entry separately, so that a script can stop between two entries.
         climate = climate or Climate(Weather(), append_bytes_max=1)
         self.cluster = Cluster(self.world, size + spare, climate)
         self.voters, self.spares = self.cluster.machines[:size], self.cluster.machines[size:]
@@ -57,14 +57,14 @@ class Script:
         self.until(lambda: all(self.raft(m).applied_index == 2 for m in self.voters), "calm")
 
     def until(self, condition: Callable[[], bool], what: str) -> None:
-        """Let time pass until ``condition`` holds."""
+        """Advance time until ``condition`` holds."""
         deadline = self.world.now + STEP_SECONDS_MAX
         while not condition():
             if self.world.now > deadline or not self.world.step():
                 raise InvariantError(f"seed {self.world.seed}: timed out waiting for {what}")
 
     def raft(self, machine: Machine) -> RawNode:
-        """The machine's core; its process has recovered."""
+        """Return the machine's consensus core. Its process must have recovered."""
         assert machine.process is not None
         assert machine.process.node.core is not None
         return machine.process.node.core.raft
@@ -77,7 +77,7 @@ class Script:
         self.invariants.inspect(process, process.node.core)
 
     def leader(self, among: list[Machine] | None = None) -> Machine | None:
-        """A leader among these machines that have recovered, or all."""
+        """Return a leader among the given machines (default: all) that have recovered."""
         for machine in among or self.cluster.machines:
             if machine.is_started and self.raft(machine).role.kind is Role.LEADER:
                 return machine
@@ -97,7 +97,7 @@ class Script:
         self.cluster.network.cut({(a, b) for a in ids for b in ids if a != b} - inside)
 
     def mute(self, machine: Machine, towards: list[Machine]) -> None:
-        """The machine hears all, but is not heard by these."""
+        """Block the machine's messages to these others. It still receives from everyone."""
         self.cluster.network.cut({(member_id(machine), member_id(other)) for other in towards})
 
     def ask(self, machine: Machine, make: Callable[[RequestId, float], Event]) -> list[Result]:
@@ -135,7 +135,7 @@ class Script:
 
 
 def member_id(machine: Machine) -> NodeId:
-    """The member id; the machine has recovered."""
+    """Return the machine's member id. Its process must have recovered."""
     assert machine.member_id is not None
     return machine.member_id
 
@@ -150,7 +150,7 @@ def figure_8(seed: int) -> None:
     cluster = script.cluster
     first = script.elected(cluster.machines)
 
-    # The leader gets an entry to one other node only, and dies.
+    # The leader replicates an entry to only one other node, and crashes.
     second, third, fourth, fifth = (m for m in cluster.machines if m is not first)
     script.only_links([first, second], [third, fourth, fifth])
     index = script.raft(first).last_index + 1
@@ -161,14 +161,14 @@ def figure_8(seed: int) -> None:
     )
     cluster.kill(first)
 
-    # Another leader gets an entry of its later term to its own disk only, and dies.
+    # The next leader writes an entry of its later term only to its own disk, and crashes.
     other = script.elected([third, fourth, fifth])
     rest = [m for m in (third, fourth, fifth) if m is not other]
     script.only_links([first, second], rest)
     script.until(lambda: script.raft(other).durable_index == index, "an entry of the later term")
     cluster.kill(other)
 
-    # A third leader spreads the first entry to a majority, and nothing of its own term.
+    # A third leader replicates the first entry to a majority, but none from its own term.
     cluster.start(first)
     script.until(lambda: first.is_started, "the first to start")
     script.only_links([first, second, *rest])
@@ -222,7 +222,7 @@ def paused_minority(seed: int) -> None:
 
 
 def _read_after_a_sleep(script: Script, sleepers: list[Machine], asked: Machine) -> None:
-    """Read at ``asked`` what a new leader wrote while ``sleepers`` were paused."""
+    """Read from ``asked`` the value that a new leader wrote while ``sleepers`` were paused."""
     cluster = script.cluster
     others = [m for m in cluster.machines if m not in sleepers]
     for machine in sleepers:
@@ -290,7 +290,7 @@ def _amid_a_replacement(script: Script) -> tuple[Machine, Machine, Machine, Mach
 
 
 def two_majorities(seed: int) -> None:
-    """A leader with a majority of the new voters alone decides nothing (paper 6)."""
+    """A leader with a majority of only the new voters cannot commit (paper 6)."""
     script = Script(seed, size=3, spare=1)
     first, old, other, new = _amid_a_replacement(script)
     index = script.raft(first).config_index
@@ -352,9 +352,9 @@ def member_of_an_older_version(seed: int) -> None:
 
 
 def voter_that_leaves_leads(seed: int) -> None:
-    """A voter that is replaced may be the only one who can win an election (thesis 4.2.2).
+    """A voter that is being replaced may be the only one that can win an election (thesis 4.2.2).
 
-    It leads until the configuration without it is committed, and hands over then.
+    It leads until the configuration without it is committed, then transfers leadership.
     """
     script = Script(seed, size=3, spare=1)
     leader, old, other, new = _amid_a_replacement(script)

@@ -58,7 +58,7 @@ VALUE_BYTES_MAX = 1 << 20
 KEEP_MS = 3_600_000  # longer than any run
 TTL_MS = 400
 TRY_SECONDS = 0.8
-PAUSE_SECONDS_MAX = 2.0  # now and then, between two errands
+PAUSE_SECONDS_MAX = 2.0  # an occasional pause between two errands
 
 # A client's script. It yields commands and receives each outcome, or None if it must stop.
 Errand = Generator[ClientCommand, PlainOutcome | None, None]
@@ -80,12 +80,12 @@ class Sessions:
         self.reached: Counter[str] = Counter()
         # In real time, a lease may end early by as much as its leader's clock ran fast.
         self._ttl_ms_min = TTL_MS / (1 + cluster.climate.clock_skew)
-        # Appended words: those that were acknowledged, with the revision; all that were sent.
+        # The appended words: those acknowledged, with their revisions, and all that were sent.
         self._appended: dict[bytes, int] = {}
         self._sent: set[bytes] = set()
         self._holders: dict[tuple[bytes, int], bytes] = {}  # lock and token -> owner
-        self._stolen: set[int] = set()  # tokens
-        self._revoked_keys: set[bytes] = set()  # of leases that were revoked
+        self._stolen: set[int] = set()  # tokens of stolen locks
+        self._revoked_keys: set[bytes] = set()  # keys of revoked leases
 
     def start(self) -> None:
         for client in range(self._count):
@@ -93,11 +93,11 @@ class Sessions:
 
     @property
     def are_done(self) -> bool:
-        """Whether all have stopped, as they do once ``is_stopping`` is set."""
+        """Whether all clients have stopped, which they do once ``is_stopping`` is set."""
         return self._idle_count == self._count
 
     def once(self, command: ClientCommand) -> Once:
-        """``command`` under an idempotency key of its own."""
+        """Wrap ``command`` with a unique idempotency key."""
         key = self._new(b"once")
         fingerprint = key.ljust(16, b".")
         return Once(key, fingerprint, KEEP_MS, command)  # type: ignore[arg-type]
@@ -239,7 +239,7 @@ class Sessions:
                 assert isinstance(outcome, LeaseRevoked | LeaseNotFound), outcome
                 self._revoked_keys.update(keys)
 
-    # ---- the end ----------------------------------------------------------------------------
+    # ---- checks -----------------------------------------------------------------------------
 
     def check(self, store: Store) -> None:
         """Assert that the store matches the responses that the clients received."""

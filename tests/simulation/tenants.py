@@ -38,7 +38,7 @@ class Tenants:
         self.reached: Counter[str] = Counter()
         self._history = [NO_USERS, NO_USERS]  # by revision, which starts at 1
         self._acknowledged = 1  # the newest revision that a client knows to be in force
-        self._applied: Counter[int] = Counter()  # the newest that each member has ever applied
+        self._applied: Counter[int] = Counter()  # the newest revision that each member has applied
         self._at_start: dict[Process, int] = {}  # a lower bound of `_acknowledged` at its start
         self._last_round = 1
         self._count = 0

@@ -1,4 +1,4 @@
-"""Members with an outdated copy of the users, one situation at a time."""
+"""Scripted scenarios in which a member has an outdated copy of the users."""
 
 from functools import partial
 

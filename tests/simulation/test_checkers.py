@@ -42,7 +42,7 @@ COMMANDS: tuple[Command, ...] = (
 
 
 def fed() -> tuple[Oracle, Store]:
-    """An oracle and a store that were given `COMMANDS`, an entry each."""
+    """Return an oracle and a store that have applied `COMMANDS`, one per entry."""
     oracle, store = Oracle(), Store(MemoryEngine())
     for index, command in enumerate(COMMANDS, 1):
         entry = Entry(1, index, EntryType.NORMAL, join_batch([encode_command(command)]))
@@ -75,15 +75,16 @@ def test_correct_evidence_is_accepted() -> None:
     [
         (Get(b"a"), ReadResult(Item(b"a", b"1", 1, 1, 1), 3)),  # a value that was replaced
         (Get(b"b"), ReadResult(Item(b"b", b"2", 2, 2, 1), 4)),  # a key that was removed
-        (Get(b"b"), ReadResult(None, 2)),  # a key that is not seen
-        (Get(b"a"), ReadResult(None, 6)),  # a revision that never was
-        (Get(b"a", 1), ReadResult(Item(b"a", b"13", 1, 3, 2), 5)),  # the present for the past
+        (Get(b"b"), ReadResult(None, 2)),  # an existing key reported as missing
+        (Get(b"a"), ReadResult(None, 6)),  # a revision that never existed
+        # the current value for a past revision
+        (Get(b"a", 1), ReadResult(Item(b"a", b"13", 1, 3, 2), 5)),
         (Range(b"a", None, 2), Page(2, (Item(b"a", b"1", 1, 1, 1),), (), 1)),  # a key left out
         (Range(count_only=True), Page(5, (), (), 3)),
     ],
     ids=str,
 )
-def test_a_read_of_another_state_is_refused(query: tuple[Get, ReadResult]) -> None:
+def test_read_of_a_wrong_state_is_rejected(query: tuple[Get, ReadResult]) -> None:
     oracle, _ = fed()
     oracle.read_answered(query[0], 0, query[1])
     with pytest.raises(AssertionError, match=r"linearizability|durability"):
@@ -96,7 +97,7 @@ def test_response_older_than_a_known_revision_is_rejected() -> None:
         oracle.read_answered(Get(b"a"), 3, ReadResult(Item(b"a", b"1", 1, 1, 1), 2))
 
 
-def test_a_known_revision_that_is_called_the_future_is_refused() -> None:
+def test_known_revision_reported_as_future_is_rejected() -> None:
     oracle, _ = fed()
     with pytest.raises(AssertionError, match="linearizability:"):
         oracle.read_answered(Get(b"a", 3), 3, Failure(FailureCode.FUTURE_REVISION, ""))
@@ -118,7 +119,7 @@ def test_write_that_was_both_refused_and_applied_is_rejected() -> None:
         oracle.check()
 
 
-def test_a_write_of_unknown_outcome_may_be_done_or_not() -> None:
+def test_write_with_unknown_outcome_may_or_may_not_be_applied() -> None:
     for command in (COMMANDS[0], Put(b"never", b"")):
         oracle, _ = fed()
         oracle.sent_once(encode_command(command))
@@ -126,7 +127,7 @@ def test_a_write_of_unknown_outcome_may_be_done_or_not() -> None:
         oracle.check()
 
 
-def test_a_write_that_was_sent_once_and_done_twice_is_refused() -> None:
+def test_write_sent_once_but_applied_twice_is_rejected() -> None:
     oracle, _ = fed()
     command = encode_command(COMMANDS[4])
     oracle.sent_once(command)
@@ -178,7 +179,7 @@ def test_watcher_with_wrong_changes_is_rejected(
         oracle.check_told(doctor(received(store)), 0, store.revision, b"", None)
 
 
-def test_a_store_with_another_value_is_refused() -> None:
+def test_store_with_a_wrong_value_is_rejected() -> None:
     oracle, _ = fed()
     store = Store(MemoryEngine())
     for index, command in enumerate(COMMANDS, 1):
@@ -192,7 +193,7 @@ def test_a_store_with_another_value_is_refused() -> None:
 # ---- the invariants of consensus ---------------------------------------------------------------
 
 
-def test_two_votes_of_one_node_in_one_term_are_refused() -> None:
+def test_two_votes_by_one_node_in_one_term_are_rejected() -> None:
     script = Script(1, 3)
     first, second, third = map(member_id, script.voters)
     script.invariants._check_promise(VoteResp(first, second, 90, granted=True))
@@ -200,7 +201,7 @@ def test_two_votes_of_one_node_in_one_term_are_refused() -> None:
         script.invariants._check_promise(VoteResp(first, third, 90, granted=True))
 
 
-def test_two_leaders_of_one_term_are_refused() -> None:
+def test_two_leaders_in_one_term_are_rejected() -> None:
     script = Script(1, 3)
     leader = script.elected(script.voters)
     script.invariants._leaders[script.raft(leader).term] = 12345
@@ -208,7 +209,7 @@ def test_two_leaders_of_one_term_are_refused() -> None:
         script.inspect(leader)
 
 
-def test_a_leader_that_drops_an_entry_is_refused() -> None:
+def test_leader_that_drops_an_entry_is_rejected() -> None:
     script = Script(1, 3)
     leader = script.elected(script.voters)
     raft = script.raft(leader)
@@ -231,7 +232,7 @@ def test_different_entry_with_a_known_id_is_rejected() -> None:
         invariants._check_completeness(leader)
 
 
-def test_another_state_after_the_same_index_is_refused() -> None:
+def test_different_state_at_the_same_index_is_rejected() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     script.invariants._applied[script.raft(machine).applied_index] = b"another"
@@ -239,7 +240,7 @@ def test_another_state_after_the_same_index_is_refused() -> None:
         script.inspect(machine)
 
 
-def test_a_node_that_came_back_with_less_is_refused() -> None:
+def test_node_that_lost_durable_entries_in_a_restart_is_rejected() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     raft = script.raft(machine)
@@ -253,7 +254,7 @@ def test_a_node_that_came_back_with_less_is_refused() -> None:
         script.invariants.after_recovery(machine)
 
 
-def test_a_leader_that_came_back_with_less_than_it_counted_is_refused() -> None:
+def test_leader_that_lost_entries_it_counted_toward_a_quorum_is_rejected() -> None:
     script = Script(1, 3)
     leader = script.elected(script.voters)
     raft = script.raft(leader)
@@ -266,20 +267,20 @@ def test_a_leader_that_came_back_with_less_than_it_counted_is_refused() -> None:
         script.invariants.after_recovery(leader)
 
 
-def test_a_node_that_starts_with_damage_is_refused() -> None:
+def test_node_that_starts_despite_damage_is_rejected() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     script.invariants.after_recovery(machine)
     machine.harm = Harm(
         "a frame", "flip in the log", lambda: None
-    )  # perhaps one that does not matter any more
+    )  # the damage may be in bytes that are no longer used
     script.invariants.after_recovery(machine)
     machine.harm = Harm("a frame", "flip in what is durable", lambda: None, is_fatal=True)
     with pytest.raises(InvariantError, match="damage:"):
         script.invariants.after_recovery(machine)
 
 
-def test_two_uncommitted_configurations_are_refused() -> None:
+def test_two_uncommitted_configurations_are_rejected() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     raft = script.raft(machine)
@@ -295,7 +296,7 @@ def test_two_uncommitted_configurations_are_refused() -> None:
         script.invariants._check_configurations(raft, process)
 
 
-def test_a_disk_with_too_many_files_is_refused() -> None:
+def test_disk_with_too_many_files_is_rejected() -> None:
     script = Script(1, 3)
     machine = script.voters[0]
     script.invariants.check_bounds(machine)

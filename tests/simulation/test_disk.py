@@ -1,4 +1,4 @@
-"""The simulated disk keeps the model that its docstring states."""
+"""The simulated disk implements the model described in its docstring."""
 
 import errno
 from random import Random
@@ -43,7 +43,7 @@ def open_file(disk: SimDisk, path: str) -> Handle:
 
 
 def durable_file(disk: SimDisk, content: bytes) -> Handle:
-    """A file ``f`` that survives everything."""
+    """Create a fully durable file ``f``."""
     handle = open_file(disk, "f")
     disk.perform((Pwrite(handle, 0, [content]), Fdatasync(handle), FsyncDir(".")))
     return handle
@@ -111,7 +111,7 @@ def test_a_rename_over_a_file_leaves_one_of_the_two_whole() -> None:
     assert {after_power_loss(disk, seed).read("f") for seed in SEEDS} == {OLD, NEW}
 
 
-def test_a_directory_is_lost_with_what_is_in_it() -> None:
+def test_lost_directory_loses_its_contents() -> None:
     disk = SimDisk()
     do(disk, Mkdir("d"))
     handle = open_file(disk, "d/f")
@@ -121,7 +121,7 @@ def test_a_directory_is_lost_with_what_is_in_it() -> None:
     assert {tuple(after_power_loss(disk, seed).paths()) for seed in SEEDS} == {("d/f",)}
 
 
-def test_a_kill_keeps_what_was_written_and_ends_the_handles() -> None:
+def test_kill_keeps_written_data_and_closes_handles() -> None:
     disk = SimDisk()
     handle = open_file(disk, "f")
     do(disk, Pwrite(handle, 0, [NEW]))
@@ -132,7 +132,7 @@ def test_a_kill_keeps_what_was_written_and_ends_the_handles() -> None:
     assert raised.value.errno == errno.EBADF
 
 
-def test_after_a_failed_sync_a_second_one_saves_nothing() -> None:
+def test_sync_after_a_failed_sync_persists_nothing() -> None:
     disk = SimDisk()
     handle = durable_file(disk, OLD)
     do(disk, Pwrite(handle, 0, [NEW]))
@@ -142,12 +142,12 @@ def test_after_a_failed_sync_a_second_one_saves_nothing() -> None:
     do(disk, Fdatasync(handle))
     assert disk.read("f") == NEW
     assert OLD in {after_power_loss(disk, seed).read("f") for seed in SEEDS}
-    # Written once more, it is an ordinary unsynced write.
+    # Writing the data again makes it an ordinary unsynced write.
     disk.perform((Pwrite(handle, 0, [NEW]), Fdatasync(handle)))
     assert {after_power_loss(disk, seed).read("f") for seed in SEEDS} == {NEW}
 
 
-def test_faults_hit_the_operation_they_name() -> None:
+def test_faults_hit_the_specified_operation() -> None:
     disk = SimDisk()
     handle = durable_file(disk, OLD)
     disk.fail_at(disk.op_count + 2, errno.ENOSPC)
@@ -163,7 +163,7 @@ def test_faults_hit_the_operation_they_name() -> None:
     assert disk.read("f") == NEW[:half] + OLD[half:]
 
 
-def test_what_a_source_writes_is_a_write_like_any_other() -> None:
+def test_write_from_a_source_behaves_like_any_other_write() -> None:
     disk = SimDisk(capacity_bytes=4 * SECTOR_BYTES)
     handle = durable_file(disk, OLD * 3)
     assert do(disk, WriteFrom(handle, SECTOR_BYTES, Blob(NEW * 2))) == 2 * SECTOR_BYTES
@@ -178,7 +178,7 @@ def test_what_a_source_writes_is_a_write_like_any_other() -> None:
     assert disk.read("f") == b"x" * half + OLD[half:] + NEW * 2
 
 
-def test_a_full_disk_refuses_growth_and_heals() -> None:
+def test_full_disk_rejects_growth_until_space_is_freed() -> None:
     disk = SimDisk(capacity_bytes=1000)
     handle = open_file(disk, "f")
     assert do(disk, FreeBytes(".")) == 1000

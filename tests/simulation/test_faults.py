@@ -1,4 +1,4 @@
-"""The simulation's faults are survivable, and hit what they aim at."""
+"""The simulation's faults are survivable, and hit their intended targets."""
 
 from functools import partial
 from random import Random
@@ -27,7 +27,7 @@ def _has_applied(raft: RawNode, index: int) -> bool:
 
 
 def _written() -> Script:
-    """A cluster of three with some frames in its logs."""
+    """Return a three-node cluster with some frames in its logs."""
     script = Script(1, 3)
     raft = script.raft(script.voters[0])
     for count in range(1, 6):
@@ -40,7 +40,7 @@ def _written() -> Script:
 
 
 @pytest.mark.parametrize(("size", "losses"), [(1, 0), (2, 0), (3, 1), (5, 2)])
-def test_the_atlas_keeps_a_majority_whole(size: int, losses: int) -> None:
+def test_atlas_keeps_a_majority_intact(size: int, losses: int) -> None:
     script = Script(1, size)
     faults = _faults(script)
     lost: list[Machine] = []
@@ -65,7 +65,7 @@ def test_no_disk_is_lost_while_a_leader_counts_on_it() -> None:
     assert faults._may_lose(follower)
 
 
-def test_a_crash_amid_a_turn_comes_before_it_applies() -> None:
+def test_crash_within_a_turn_happens_before_apply() -> None:
     script = Script(1, 3)
     leader = script.elected(script.voters)
     faults = _faults(script)
@@ -82,7 +82,7 @@ def test_a_crash_amid_a_turn_comes_before_it_applies() -> None:
     script.write(script.elected(script.voters))
 
 
-# ---- harm to files ---------------------------------------------------------------------------
+# ---- file damage -----------------------------------------------------------------------------
 
 
 def test_every_damage_changes_a_file_names_it_and_can_be_undone() -> None:
@@ -130,7 +130,7 @@ def _joint(voters: str, outgoing: str) -> ConfState:
 @pytest.mark.parametrize(
     ("conf", "leader"), [("abd abc", "a"), ("abd abc", "b"), ("abcdf abcde", "c")], ids=str
 )
-def test_the_line_between_two_majorities_gives_each_its_own(conf: str, leader: str) -> None:
+def test_partition_gives_each_configuration_its_own_majority(conf: str, leader: str) -> None:
     new, old = conf.split()
     for seed in range(20):
         side = side_of_new_majority(_joint(new, old), ord(leader), Random(seed))
@@ -143,12 +143,12 @@ def test_the_line_between_two_majorities_gives_each_its_own(conf: str, leader: s
 
 
 @pytest.mark.parametrize("conf", ["abcd abce", "abc ", "b a"])
-def test_there_is_no_line_where_majorities_overlap(conf: str) -> None:
+def test_no_such_partition_exists_if_majorities_overlap(conf: str) -> None:
     new, old = conf.split(" ")
     assert side_of_new_majority(_joint(new, old), ord("a"), Random(1)) is None
 
 
-def test_a_star_leaves_the_links_of_its_middle_alone() -> None:
+def test_star_partition_keeps_the_links_of_its_center() -> None:
     script = Script(1, 3)
     network = _faults(script).network
     middle, first, second = map(member_id, script.voters)

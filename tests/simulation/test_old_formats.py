@@ -14,7 +14,7 @@ def test_shorter_array_decodes_to_the_same_value() -> None:
         older_conf, older_start = encode_conf_state(conf), encode_record(start)
     assert decode_conf_state(older_conf) == conf
     assert decode_record(older_start) == start
-    # Two arrays that were left out, and a nil.
+    # The difference is two omitted arrays and a nil.
     assert len(older_conf) == len(encode_conf_state(conf)) - 2
     assert len(older_start) == len(encode_record(start)) - 1
 
@@ -26,7 +26,7 @@ def test_non_default_fields_are_never_omitted() -> None:
     assert older == encode_conf_state(conf)
 
 
-def test_nodes_are_rolled_up_and_down_between_the_versions() -> None:
+def test_nodes_are_upgraded_and_downgraded_between_versions() -> None:
     reached = run(5, SHORT).reached
     assert reached["rolled up"]
     assert reached["rolled down"]

@@ -83,10 +83,10 @@ FOUND_BY = {
     "watch_resumes_one_late": 1,
 }
 
-# Mutants that die within the first moments of their seed. `make test-long` runs the others.
+# Mutants that are killed early in their seed. `make test-long` runs the others.
 QUICK = {name for name, seed in FOUND_BY.items() if seed == 1}
 
-# Mutants whose bug random short seeds trigger too rarely.
+# Mutants that short random seeds rarely kill.
 FOUND_IN_A_SCENARIO = {
     "change_confirmed_when_appended": "change_that_is_lost",
     "commit_of_old_term": "figure_8",
@@ -97,13 +97,13 @@ FOUND_IN_A_SCENARIO = {
 }
 
 
-def test_no_mutant_is_left_out() -> None:
+def test_every_mutant_is_tested() -> None:
     assert {*FOUND_BY, *FOUND_IN_A_SCENARIO} == set(MUTANTS)
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", sample(FOUND_BY, QUICK))
-def test_the_mutant_dies(name: str) -> None:
+def test_mutant_is_killed(name: str) -> None:
     seed = FOUND_BY[name]
     assert hunt(MUTANTS[name], 1, seed, SHORT) is not None, (
         f"seed {seed} no longer kills {name}. Find a new seed for FOUND_BY with: "
@@ -112,13 +112,13 @@ def test_the_mutant_dies(name: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "scenario"), FOUND_IN_A_SCENARIO.items())
-def test_the_mutant_dies_in_a_scenario(name: str, scenario: str) -> None:
+def test_mutant_is_killed_by_a_scenario(name: str, scenario: str) -> None:
     """A scripted scenario needs no luck to trigger the bug."""
     with MUTANTS[name](), pytest.raises(InvariantError):
         SCENARIOS[scenario](1)
 
 
-def test_a_seed_replays_byte_for_byte_whatever_the_hash_seed() -> None:
+def test_seed_replays_identically_under_any_hash_seed() -> None:
     program = "from tests.simulation.run import SHORT, run; print(run(7, SHORT).digest)"
     digests = {
         subprocess.run(

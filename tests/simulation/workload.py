@@ -52,7 +52,7 @@ ETCD_FROM_SECONDS = 4.0  # in seeds in which some clients use etcd's API
 
 
 class Clients:
-    """All clients of a run, and the history they make together."""
+    """All clients of a run, and their combined history."""
 
     def __init__(self, cluster: Cluster, oracle: Oracle, count: int) -> None:
         self._cluster = cluster
@@ -75,7 +75,7 @@ class Clients:
 
     @property
     def are_done(self) -> bool:
-        """Whether all have stopped, as they do once ``is_stopping`` is set."""
+        """Whether all clients have stopped, which they do once ``is_stopping`` is set."""
         return self.idle_count == self._count
 
     def _next(self, client: int) -> None:
@@ -135,12 +135,12 @@ class Clients:
         self._world.after(pause, lambda: self._next(operation.client))
 
     def new_value(self) -> str:
-        """A value that no other write of the run has."""
+        """Return a value that is unique within the run."""
         self._values_made += 1
         return f"v{self._values_made};"
 
     def guess_revision(self, key: str) -> int:
-        """A revision that the key may well have now; 0 for 'it does not exist'."""
+        """Return a plausible current revision for the key, or 0 for a missing key."""
         return self._last_revision.get(key, 0)
 
 

@@ -1,7 +1,7 @@
-"""Virtual time: a clock, an agenda of what happens next, and one source of randomness.
+"""Virtual time: a clock, a queue of scheduled actions, and a single source of randomness.
 
-Everything that a simulated run does is an action on the agenda; equal times happen in the order
-they were scheduled. So a run is a function of its seed, whatever the machine and the hash seed.
+Everything in a simulated run is a scheduled action. Actions with equal times run in the order they
+were scheduled, so a run depends only on its seed, not on the machine or the hash seed.
 """
 
 import hashlib
@@ -11,7 +11,7 @@ from random import Random
 
 
 class World:
-    """One run: its time, its randomness and its trace."""
+    """The clock, random generator and trace of one run."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -25,7 +25,7 @@ class World:
         self.recent: list[str] = []
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
-        """Do ``action`` when ``seconds`` have passed."""
+        """Schedule ``action`` to run after ``seconds``."""
         self._scheduled += 1
         heapq.heappush(self._agenda, (self.now + seconds, self._scheduled, action))
 
@@ -55,9 +55,9 @@ class World:
             del self.recent[:200]
 
     def digest(self) -> str:
-        """A fingerprint of the whole trace so far."""
+        """Return a fingerprint of the whole trace so far."""
         return self._digest.hexdigest()
 
     def chance(self, probability: float) -> bool:
-        """True with the given probability."""
+        """Return True with the given probability."""
         return self.rng.random() < probability

@@ -14,7 +14,7 @@ from aiohttp import web
 PORT = 8443
 CERTIFICATE_FOLDER = "/certificate"
 USERS = range(1_000_680_000, 1_000_690_000)
-MIRROR = "docker.io/library/"  # another name of the same image
+MIRROR = "docker.io/library/"  # an alias for the same image
 _TOLERATION = {"key": "platform.example/added", "operator": "Exists"}
 _VARIABLE = {"name": "ADDED_BY", "value": "the platform"}
 _LIMITS = {"ephemeral-storage": "1Gi"}
@@ -78,7 +78,6 @@ async def _say_alive(_: web.Request) -> web.Response:
 
 
 def main() -> None:
-    """Serve until the pod ends."""
     app = web.Application(client_max_size=8 << 20)
     app.router.add_get("/healthz", _say_alive)
     for path in ("/rewrite", "/assign-users"):

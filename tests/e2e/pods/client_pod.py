@@ -20,7 +20,7 @@ _READ_BACK_SECONDS = 40.0
 
 
 class LoadResult(msgspec.Struct, frozen=True):
-    """The result of a load. ``is_read_back``: every key was readable at the end."""
+    """The result of a load. ``is_read_back`` is true if every key was readable at the end."""
 
     is_read_back: bool
     seconds: float
@@ -60,7 +60,7 @@ async def make_request(request: web.Request) -> web.Response:
 
 
 async def start_load(request: web.Request) -> web.Response:
-    """Start the only load."""
+    """Start a load. Only one can run at a time."""
     loads = request.app[_LOAD]
     if "current" in loads:
         return web.json_response({"error": "a load is running"}, status=409)
@@ -81,12 +81,11 @@ async def show_load(request: web.Request) -> web.Response:
 
 
 async def show_clock(_: web.Request) -> web.Response:
-    """Which monotonic clock this is."""
+    """Report the ID of this pod's monotonic clock."""
     return web.Response(text=_clock())
 
 
 async def mark_load(request: web.Request) -> web.Response:
-    """Record a marker."""
     request.app[_LOAD]["current"].marks_ns.append(time.monotonic_ns())
     return web.json_response({})
 
@@ -121,7 +120,7 @@ def _clock() -> str:
 
 
 def build_app() -> web.Application:
-    """The application of the client pod."""
+    """Create the client pod's web application."""
     app = web.Application()
     app[_LOAD] = {}
     app.router.add_get("/healthz", _healthz)

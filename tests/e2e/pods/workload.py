@@ -20,7 +20,7 @@ import aiohttp
 
 from tests.linearizability.history import Certainty, Operation, OpKind
 
-_LEDGER_SHARE = 10  # percent of the operations that write a key of their own, once
+_LEDGER_SHARE = 10  # percentage of operations that write a unique key once
 _CONTESTED = {OpKind.GET: 40, OpKind.PUT: 22, OpKind.APPEND: 23, OpKind.DELETE: 5}  # percent
 _BEHIND_MAX_SECONDS = 1.0  # the largest backlog to catch up on
 _UNCONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
@@ -29,10 +29,10 @@ _METHODS = {OpKind.GET: "GET", OpKind.PUT: "PUT", OpKind.APPEND: "POST", OpKind.
 
 @dataclass(frozen=True)
 class Settings:
-    """What to do, and how fast. All connections together make ``operations_per_second``."""
+    """The parameters of a load. ``operations_per_second`` is the total over all connections."""
 
     endpoint: str  # "http://demo.namespace.svc:7400"
-    prefix: str  # keeps the keys of different loads apart
+    prefix: str  # separates the keys of different loads
     connections: int = 8
     keys: int = 6
     operations_per_second: float = 200
@@ -47,7 +47,7 @@ class Settings:
 
 @dataclass
 class Workload:
-    """One load, from `run` to `finish`."""
+    """The state of a load between `run` and `finish`."""
 
     settings: Settings
     history: list[Operation] = field(default_factory=list)
@@ -130,7 +130,7 @@ class Workload:
                     await asyncio.sleep(self.settings.retry_pause_seconds)
 
     async def _pause(self, seconds: float) -> None:
-        """Wait, or until the load ends."""
+        """Sleep, but return early if the load ends."""
         if seconds > 0 and not self._stopping.is_set():
             try:
                 await asyncio.wait_for(self._stopping.wait(), seconds)
@@ -148,7 +148,7 @@ class Workload:
         breaks: list[Exception] = []
 
         def without_effect() -> Certainty:
-            """The last attempt had no effect, but an earlier one may have."""
+            """Classify the request: its last attempt had no effect, but an earlier one may have."""
             is_unsent = all(isinstance(error, _UNCONNECTED) for error in breaks)
             return Certainty.NOT_COMMITTED if is_unsent else Certainty.UNKNOWN
 
@@ -218,7 +218,7 @@ class Workload:
 
 
 def _session(timeout_seconds: float) -> aiohttp.ClientSession:
-    """One connection, kept alive."""
+    """Create a session with a single keep-alive connection."""
     session = aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=1, keepalive_timeout=60),
         timeout=aiohttp.ClientTimeout(total=timeout_seconds, sock_connect=2),

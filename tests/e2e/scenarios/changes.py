@@ -28,7 +28,7 @@ _PROVISIONER = "volume.kubernetes.io/storage-provisioner"
 
 
 def scale(suite: Suite) -> None:
-    """3 -> 5 -> 3 with `kubectl scale`; claims are kept by default."""
+    """Scale from 3 to 5 and back with `kubectl scale`. Claims are kept by default."""
     demo = suite.need_demo()
     with no_failed_request(suite, demo):
         for replicas in (5, 3):
@@ -115,7 +115,7 @@ def roll(suite: Suite) -> None:
 
 
 def roll_broken(suite: Suite) -> None:
-    """A missing image blocks the roll at one pod until the spec is corrected."""
+    """A missing image blocks the rolling update at one pod until the spec is corrected."""
     demo = suite.need_demo()
     pods, members = pod_uids(demo), member_ids(demo)
     with no_failed_request(suite, demo):
@@ -130,7 +130,7 @@ def roll_broken(suite: Suite) -> None:
 
 
 def grow_storage(suite: Suite) -> None:
-    """Larger volumes without a restart."""
+    """Volumes are expanded without a restart."""
     demo = suite.need_demo()
     pods = pod_uids(demo)
     with no_failed_request(suite, demo):

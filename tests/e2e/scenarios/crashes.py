@@ -110,7 +110,7 @@ def _return(_: Suite, demo: RaftCluster) -> None:
 
 
 def _bad_image(_: Suite, demo: RaftCluster) -> None:
-    """A pod that cannot start is held; the corrected spec replaces it."""
+    """A pod that cannot start blocks the update until a corrected spec replaces it."""
     before = {pod["metadata"]["uid"] for pod in demo.pods()}
     image = demo.object()["spec"]["image"]
     demo.patch_spec(image="raftkv:there-is-none", imagePullPolicy="Never")

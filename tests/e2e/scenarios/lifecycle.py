@@ -1,4 +1,4 @@
-"""Deleting and recreating clusters, also without the operator and from the plain manifest."""
+"""Delete and recreate clusters, including without the operator and from the plain manifest."""
 
 import time
 

@@ -114,7 +114,6 @@ def install_pod_monitor_crd(suite: Suite) -> None:
 
 
 def remove_pod_monitor_crd(suite: Suite) -> None:
-    """Remove the CRD."""
     suite.kubectl.delete("crd", _POD_MONITORS)
 
 
@@ -163,7 +162,7 @@ def _reach_from_agent(suite: Suite, ip: str) -> Callable[[int], str]:
 
 
 def _reach(suite: Suite, namespace: str, pod: str, ip: str) -> Callable[[int], str]:
-    """A connection from a pod to a port: "open", "refused" or "silent"."""
+    """Return a probe that connects from a pod to a port: "open", "refused" or "silent"."""
     script = (
         "import socket, sys\n"
         "try: socket.create_connection((sys.argv[1], int(sys.argv[2])), int(sys.argv[3]))\n"

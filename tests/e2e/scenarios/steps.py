@@ -1,7 +1,7 @@
 """Steps shared by the scenarios.
 
 A load uses at least 8 keep-alive connections and 200 requests per second, with one retry on a
-broken connection. No request may fail, no write may wait a second, and leader changes must be
+broken connection. No request may fail, writes may not pause for 1 s, and leader changes must be
 planned.
 """
 
@@ -26,8 +26,8 @@ def no_failed_request(
 ) -> Iterator[None]:
     """Run a load around the block, and raise E2EError if it violates its bounds.
 
-    ``is_gap_bound``: no write gap of a second before the first `mark_load`. ``is_term_bound``: the
-    term rises only for the operator's leadership transfers.
+    With ``is_gap_bound``, writes must not pause for a second before the first `mark_load`. With
+    ``is_term_bound``, only the operator's leadership transfers may raise the term.
     """
     term, reported = highest_term(demo), suite.operator.log_lines()
     suite.start_load(demo, is_patient=True)
@@ -131,13 +131,11 @@ def member_ids(demo: RaftCluster) -> dict[str, str]:
 
 
 def a_follower(demo: RaftCluster) -> str:
-    """Return a follower's pod."""
     leader = demo.leader()
     return next(name for name in member_ids(demo) if name != leader)
 
 
 def pod_uids(demo: RaftCluster) -> set[str]:
-    """Return the pods' UIDs."""
     return {pod["metadata"]["uid"] for pod in demo.pods()}
 
 
@@ -159,7 +157,7 @@ def wait_replaced(demo: RaftCluster, pod: str, old: str, *, seconds: float) -> N
 
 
 def wait_claims(demo: RaftCluster, expected: list[str]) -> None:
-    """Wait until these volume claims are left."""
+    """Wait until exactly these volume claims remain."""
 
     def require_claims() -> None:
         items = demo.kubectl.items("pvc", "-n", demo.namespace, "-l", demo.selector)
@@ -191,7 +189,7 @@ def wait_value(
 
 
 def machines_of(demo: RaftCluster) -> dict[str, str]:
-    """The machine of each pod."""
+    """Return the machine that each pod runs on."""
     return {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in demo.pods()}
 
 
