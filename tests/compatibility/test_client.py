@@ -8,12 +8,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aetcd
+import aiohttp
 import grpc
 import pytest
 from aetcd import rpc
 
 from raftkv.server.tls.certificates import write_ca
-from tests.process.cluster import Cluster, NodeProcess
+from tests.process.cluster import Cluster, NodeProcess, wait_until
 
 pytestmark = pytest.mark.process
 
@@ -114,3 +115,27 @@ async def test_client_works_before_and_after_users_are_enabled(
             await check_watches_and_leases(writer, reader)
             with pytest.raises(aetcd.ClientError, match="permission denied"):
                 await writer.put(b"other", b"1")
+
+
+@pytest.mark.long
+async def test_first_call_succeeds_after_the_leader_has_stopped(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster, aiohttp.ClientSession() as session:
+        leader = await cluster.wait_leader()
+        first, second = (node for node in cluster.nodes if node is not leader)
+        status = await cluster.status(second)
+        assert status is not None
+        series = f'etcd_network_peer_received_bytes_total{{From="{status["member_id"].lstrip("0")}"'
+        seen: set[str] = set()
+
+        async def has_probed() -> bool | None:
+            """Followers exchange nothing but probes, so their traffic shows each round."""
+            async with session.get(f"{first.url}/metrics") as response:
+                lines = (await response.text()).splitlines()
+            seen.update(line for line in lines if line.startswith(series))
+            return len(seen) > 4 or None
+
+        await wait_until("the followers have probed the members", has_probed, 30.0)
+        leader.kill()
+        await cluster.wait_leader()
+        async with connect(first) as writer, connect(second) as reader:
+            await check_keys_and_transactions(writer, reader)

@@ -212,6 +212,47 @@ def test_etcd_api_can_be_enabled_once_all_members_report_support() -> None:
     assert not reports.can_enable_etcd(leader, members.now)
 
 
+def can_enable_without_slow(members: Members) -> bool:
+    """Silence SLOW, and return whether a second of requests lets the leader enable etcd's API."""
+    leader, reports = members.rafts[LEADER], members.reports[LEADER]
+    members.silent = SLOW
+    members.now += 60
+    reports.request_etcd(leader, members.now)
+    assert not reports.can_enable_etcd(leader, members.now), "it gets time to respond"
+    members.now += 1
+    reports.probe(leader, members.now)
+    reports.request_etcd(leader, members.now)
+    return reports.can_enable_etcd(leader, members.now)
+
+
+def test_member_that_is_down_counts_with_its_last_response_to_a_probe() -> None:
+    members = Members()
+    leader, reports = members.rafts[LEADER], members.reports[LEADER]
+    assert not can_enable_without_slow(members), "it has never responded"
+    members.silent = 0
+    members.now += 60
+    reports.probe(leader, members.now)
+    assert not reports.can_enable_etcd(leader, members.now), "probes alone enable nothing"
+    assert can_enable_without_slow(members)
+
+
+def test_member_that_was_rolled_back_before_it_went_down_does_not_count() -> None:
+    members = Members()
+    leader, reports = members.rafts[LEADER], members.reports[LEADER]
+    reports.probe(leader, members.now)
+    older = Report("follower", 4, 50, 49, 48, 47, 7)  # the first release echoes no poll ID
+    reports.received(SLOW, older, leader, STORE, members.now)
+    assert not can_enable_without_slow(members)
+
+
+def test_members_are_probed_once_a_second() -> None:
+    members = Members()
+    for tick in range(100):
+        members.reports[FOLLOWER].probe(members.rafts[FOLLOWER], members.now + tick / 50)
+    asked = [peer for sender, peer, _ in members.sent if sender == FOLLOWER]
+    assert asked == [LEADER, SLOW] * 2
+
+
 def test_reported_etcd_support_expires() -> None:
     members = Members()
     leader = members.rafts[LEADER]

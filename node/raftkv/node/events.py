@@ -341,6 +341,7 @@ class Tick(msgspec.Struct, frozen=True):
 
     #: Whether this node has watchers, which need each change without delay.
     is_watched: bool = False
+    probes_members: bool = False  # learn which members support etcd's API (`Reports.probe`)
 
 
 class FrameReceived(msgspec.Struct, frozen=True):

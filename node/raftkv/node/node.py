@@ -342,6 +342,8 @@ class Node:
         core.raft.tick()
         self.reads.tick()
         self.writes.tick(self._now, is_draining=self.hand_over.is_draining)
+        if tick.probes_members and not core.store.etcd_enabled:
+            self.reports.probe(core.raft, self._now)
         self.writes.upkeep.can_enable_etcd = self.reports.can_enable_etcd(core.raft, self._now)
         self.admin.tick(core.raft)
         self.hash_check.tick(core.store, core.raft.leader_id, core.raft.id)

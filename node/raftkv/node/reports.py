@@ -2,12 +2,16 @@
 
 Only a leader knows its followers' progress, and no node knows which role another believes it has.
 So while clients are polling `/v1/cluster`, a node polls all members, and each responds with a
-`Report`. Otherwise nothing is sent.
+`Report`.
 
 Reports also gate new commands, which a node of an older version could not apply. The first client
 of etcd's API makes the leader poll the members, and once all have reported support, it proposes
 `EnableEtcd`. A node proposes clients' etcd commands only after applying that entry. From then on
 every leader has it in its log, so no further polling is needed, whichever members are down.
+
+A member may already be down when the first client arrives. So until the API is enabled, every node
+also probes the others in the background, and a silent member counts with its last response. Probes
+write nothing, so a cluster that no etcd client has used can still be rolled back.
 """
 
 from collections import deque
@@ -29,6 +33,12 @@ POLL_SECONDS_MIN: Final = 0.2
 _STALE_SECONDS: Final = 3.0
 # Reports received within this interval are treated as simultaneous.
 _TOGETHER_SECONDS: Final = 1.0
+# The interval between probes of a member, before and after its first response.
+_FIRST_PROBE_SECONDS: Final = 0.2
+_PROBE_SECONDS: Final = 1.0
+_PROBE_ID: Final = -1  # the `poll_id` of a probe
+# How long members get to respond to a poll, before their responses to probes count instead.
+_SILENT_SECONDS: Final = 0.5
 # How many changes of role, term or leader are kept: enough for several elections.
 ROLE_CHANGES_MAX: Final = 32
 
@@ -75,6 +85,9 @@ class Reports:
         self._change_count = 0
         self._etcd_requested_at = float("-inf")
         self._etcd_poll_id = 0  # the first poll since etcd's API was requested
+        self._etcd_first_requested_at = float("-inf")
+        self._probed_at: dict[NodeId, float] = {}
+        self._supports_etcd: dict[NodeId, bool] = {}
 
     # ---- reports ----------------------------------------------------------------------------
 
@@ -113,6 +126,11 @@ class Reports:
             elif raft.role.kind is Role.LEADER:
                 self.request_etcd(raft, now)
         elif any(member.id == sender for member in raft.conf_state.members):
+            if message.poll_id == _PROBE_ID:
+                self._supports_etcd[sender] = True
+                return
+            if not message.poll_id:  # an older version, possibly after a rollback
+                self._supports_etcd[sender] = False
             self._received[sender] = (now, message)
             self._received[raft.id] = (now, own_report(raft, store))
             self._outstanding.pop(sender, None)
@@ -165,23 +183,34 @@ class Reports:
 
     # ---- etcd's API -------------------------------------------------------------------------
 
+    def probe(self, raft: RawNode, now: float) -> None:
+        """Ask the members that are due whether they support etcd's API."""
+        for member in raft.conf_state.members:
+            pause = _PROBE_SECONDS if member.id in self._supports_etcd else _FIRST_PROBE_SECONDS
+            if member.id != raft.id and now - self._probed_at.get(member.id, -pause) >= pause:
+                self._probed_at[member.id] = now
+                self._send(member.id, ReportRequest(poll_id=_PROBE_ID))
+
     def request_etcd(self, raft: RawNode, now: float) -> None:
         """Ask the leader to enable etcd's API. The caller repeats this until it is enabled."""
         if raft.role.kind is Role.LEADER:
             if now - self._etcd_requested_at > _STALE_SECONDS:
                 self._etcd_poll_id = self._poll_id + 1
+                self._etcd_first_requested_at = now
             self._etcd_requested_at = now
             self.poll(raft, now)
         elif raft.leader_id is not None:
             self._send(raft.leader_id, ReportRequest(wants_etcd=True))
 
     def can_enable_etcd(self, raft: RawNode, now: float) -> bool:
-        """Return whether etcd's API was requested, and all members have since reported support."""
+        """Return whether etcd's API was requested, and all members have reported support."""
         if now - self._etcd_requested_at > _STALE_SECONDS:
             return False
         others = {member.id for member in raft.conf_state.members} - {raft.id}
+        has_waited = now - self._etcd_first_requested_at >= _SILENT_SECONDS
         return all(
-            member in self._received and self._received[member][1].poll_id >= self._etcd_poll_id
+            (member in self._received and self._received[member][1].poll_id >= self._etcd_poll_id)
+            or (has_waited and self._supports_etcd.get(member, False))
             for member in others
         )
 

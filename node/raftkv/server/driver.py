@@ -422,7 +422,7 @@ class Driver:
         # After a stall, the heartbeats waiting in the sockets must be handled before a tick that
         # could start an election. libuv may run timers before polling sockets, and asyncio runs
         # queued callbacks first. With either loop, a nested call_soon runs after a full poll.
-        tick = Tick(is_watched=self.is_watched())
+        tick = Tick(is_watched=self.is_watched(), probes_members=True)
         self._loop.call_soon(self._loop.call_soon, self.post, tick)
 
 

@@ -4,6 +4,7 @@ Most are aliases of the node's own metrics, and the rest are computed at scrape 
 counters. docs/monitoring.md lists where their meaning differs from etcd's.
 """
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -43,6 +44,10 @@ _CODES: Final = (
 )  # fmt: skip
 _RPC_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
 _RTT_SECONDS: Final = tuple(0.0001 * 2**power for power in range(16))  # etcd's buckets
+_WHOLE_SAMPLE: Final = re.compile(rb"^((?:etcd|grpc)_.* [0-9]+)\.0$", re.MULTILINE)
+
+#: Returns the path and the client's API version of each open call.
+OpenCalls = Callable[[], Iterable[tuple[str, str]]]
 
 
 @dataclass(slots=True)
@@ -58,12 +63,12 @@ class EtcdMetrics:
     """Collects etcd's metrics from data that the gRPC servers and the peer transport provide."""
 
     def __init__(self) -> None:
-        #: Finished gRPC calls, by path and status code.
-        self.handled: Counter[tuple[str, int]] = Counter()
+        #: Finished gRPC calls, by path, status code and the client's API version.
+        self.handled: Counter[tuple[str, int, str]] = Counter()
         self.client_traffic = Traffic()
         self.peer_traffic: Callable[[], Mapping[NodeId, Traffic]] = dict
         self._types: dict[str, str] = {}
-        self._open_calls: list[Callable[[], Iterable[str]]] = []
+        self._open_calls: list[OpenCalls] = []
         self._rtt = Histogram(
             "etcd_network_peer_round_trip_time_seconds",
             "Round-trip time to a peer, sampled at each scrape (leader only)",
@@ -72,13 +77,13 @@ class EtcdMetrics:
             registry=CollectorRegistry(),
         )
 
-    def add_server(self, types: Mapping[str, str], open_calls: Callable[[], Iterable[str]]) -> None:
-        """Register a gRPC server: the `grpc_type` of each path, and the paths of its open calls."""
+    def add_server(self, types: Mapping[str, str], open_calls: OpenCalls) -> None:
+        """Register a gRPC server: the `grpc_type` of each path, and its open calls."""
         self._types |= types
         self._open_calls.append(open_calls)
         for path in types:
             # Dashboards subtract handled from started calls, which needs both series.
-            self.handled.setdefault((path, 0), 0)
+            self.handled.setdefault((path, 0, "unknown"), 0)
 
     def sample(self, members: Iterable[MemberStatus]) -> None:
         """Record the latest round-trip time to each of ``members``."""
@@ -113,13 +118,29 @@ class EtcdMetrics:
 
     def _calls(self) -> Iterator[Metric]:
         # Started calls are computed as finished plus open, so starting a call needs no counter.
-        started = Counter(path for open_calls in self._open_calls for path in open_calls())
+        calls = Counter(call for open_calls in self._open_calls for call in open_calls())
+        handled: Counter[tuple[str, int]] = Counter()
+        for (path, code, version), count in self.handled.items():
+            handled[path, code] += count
+            calls[path, version] += count
+        started: Counter[str] = Counter()
+        requests: Counter[tuple[str, str]] = Counter()
+        for (path, version), count in calls.items():
+            started[path] += count
+            requests[version, "unary" if self._types[path] == "unary" else "stream"] += count
+        family = CounterMetricFamily(
+            "etcd_server_client_requests",
+            "Started gRPC calls, by client version",
+            labels=("client_api_version", "type"),
+        )
+        for labels, count in requests.items():
+            family.add_metric(labels, count)
+        yield family
         family = CounterMetricFamily(
             "grpc_server_handled", "Finished gRPC calls", labels=(*_RPC_LABELS, "grpc_code")
         )
-        for (path, code), count in self.handled.items():
+        for (path, code), count in handled.items():
             family.add_metric([*self._labels(path), _CODES[code]], count)
-            started[path] += count
         yield family
         family = CounterMetricFamily(
             "grpc_server_started", "Started gRPC calls", labels=_RPC_LABELS
@@ -142,6 +163,11 @@ class EtcdMetrics:
             for peer, traffic in peers.items():
                 family.add_metric([f"{peer:x}"], getattr(traffic, field))
             yield family
+
+
+def with_integers(text: bytes) -> bytes:
+    """Write the whole values of etcd's metrics as "1" instead of "1.0", as etcd does."""
+    return _WHOLE_SAMPLE.sub(rb"\1", text)
 
 
 def _renamed(family: Metric, name: str) -> Metric:

@@ -35,7 +35,7 @@ from raftkv.node.events import RoleChanged
 from raftkv.node.status import ClusterStatus, State, Status
 from raftkv.raft import Positions
 from raftkv.raft.messages import NodeId
-from raftkv.server.etcd_metrics import EtcdMetrics
+from raftkv.server.etcd_metrics import EtcdMetrics, with_integers
 
 # The buckets range from a cached write to a disk so slow that the leader steps down.
 _DISK_SECONDS: Final = (
@@ -247,7 +247,7 @@ class Metrics:
                 contact = self._peer_last_contact_seconds.labels(member.name)
                 contact.set(member.last_contact_seconds)
         self.etcd.sample(member for member in cluster.members if member.id != status.member_id)
-        return generate_latest(self)
+        return with_integers(generate_latest(self))
 
     def collect(self) -> list[Metric]:
         """Return the node's own metrics, followed by etcd's."""

@@ -159,3 +159,10 @@ async def test_negative_id_needs_every_member_upgraded(client, monkeypatch):
     with pytest.raises(RpcError) as refused:
         await grant(client, 60, -1)
     assert (refused.value.code, len(client.driver.commands)) == (14, 1)
+
+
+async def test_leases_are_listed_in_order_of_expiry(client):
+    for number, ttl in ((1, 300), (2, 100), (3, 200)):
+        await grant(client, ttl, number)
+    listed = await client.call("Lease/LeaseLeases", LeaseLeasesRequest())
+    assert [lease.ID for lease in listed.leases] == [2, 3, 1]

@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftkv.server.api.plain_clients import PlainClients
 from raftkv.server.api.settings import ApiSettings, TlsStatus
 from raftkv.server.etcd import rpc_pb2 as rpc
+from raftkv.server.etcd.rpc_pb2 import RangeRequest
 from raftkv.server.etcd_metrics import ALIASES
 from raftkv.server.metrics import Metrics
 from raftkv.server.tls.certificates import write_ca
@@ -58,6 +59,16 @@ def scrape(client):
 
 def test_every_alias_has_a_source():
     assert ALIASES.keys() <= {family.name for family in Metrics().registry.collect()}
+
+
+async def test_requests_are_counted_by_client_version_and_written_as_integers(client):
+    for version in ("3.7", "3.7", "anything else"):
+        await client.call("KV/Range", RangeRequest(key=b"k"), **{"client-api-version": version})
+    lines = scrape(client).splitlines()
+    assert 'etcd_server_client_requests_total{client_api_version="3.7",type="unary"} 2' in lines
+    assert 'etcd_server_client_requests_total{client_api_version="unknown",type="unary"} 1' in lines
+    assert "etcd_server_has_leader 1" in lines
+    assert "raftkv_has_leader 1.0" in lines
 
 
 async def test_calls_are_counted_by_method_and_code(client):

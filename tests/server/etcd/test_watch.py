@@ -340,3 +340,15 @@ async def test_watch_waits_at_a_starting_node(client, monkeypatch):
     assert (await watching.next()).header.revision == 2
     driver.apply_put(b"k")
     assert len(await watching.events(1)) == 1
+
+
+async def test_historical_events_carry_the_current_revision(client, monkeypatch):
+    monkeypatch.setattr(module, "_RECORDS_MAX", 2)
+    for _ in range(5):
+        last = await client.put(b"k")
+    watching = Watching(client)
+    await watching.create(key=b"k", start_revision=1)
+    first = await watching.next()
+    assert first.events[-1].kv.mod_revision < first.header.revision == last.header.revision
+    revisions = [event[3] for event in await watching.events(5 - len(first.events))]
+    assert revisions == list(range(first.events[-1].kv.mod_revision + 1, last.header.revision + 1))

@@ -118,7 +118,7 @@ class Leases:
         self, caller: Caller, _request: LeaseLeasesRequest
     ) -> LeaseLeasesResponse:
         caller.must_be_allowed(ReadLease(()))
-        listed: list[LeaseStatus] = []
+        listed: list[tuple[int, int]] = []
         after: int | None = 0
         revision = 0
         while after is not None:
@@ -126,9 +126,11 @@ class Leases:
             found = (await self._service.read(query, LINEARIZABLE, LeasesFound, caller)).found
             for each in () if has_every_prefix(caller.grants(), ReadLease) else found.leases:
                 await self._service.must_be_allowed_lease(caller.fork(), each.lease, ReadLease)
-            listed += [LeaseStatus(ID=lease_to_wire(each.lease)) for each in found.leases]
+            listed += [(each.remaining_ms, lease_to_wire(each.lease)) for each in found.leases]
             after, revision = found.next_after, found.revision
-        return LeaseLeasesResponse(header=self._etcd.header(revision), leases=listed)
+        # As in etcd, the lease that expires first is listed first.
+        leases = [LeaseStatus(ID=lease) for _, lease in sorted(listed)]
+        return LeaseLeasesResponse(header=self._etcd.header(revision), leases=leases)
 
 
 class _KeepAlives:

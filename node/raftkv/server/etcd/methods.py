@@ -209,16 +209,16 @@ def create_grpc_server(
         method = call.headers.method
         if method is not None:
             method.audit(call, code)
-            handled[call.headers.path, code] += 1
+            handled[call.headers.path, code, call.headers.api_version] += 1
         if method is None or not method.is_stream:
             path = "(none)" if method is None else call.headers.path
             metrics.observe_request(path, "gRPC", HTTP_STATUS.get(code, 400), call.seconds)
 
-    def open_calls() -> Iterator[str]:
+    def open_calls() -> Iterator[tuple[str, str]]:
         for connection in server.connections:
-            yield from (
-                call.headers.path for call in connection.open_calls() if call.headers.method
-            )
+            for call in connection.open_calls():
+                if call.headers.method:
+                    yield call.headers.path, call.headers.api_version
 
     handled, traffic = metrics.etcd.handled, metrics.etcd.client_traffic
     methods = all_methods(listener, service, callers, audit)

@@ -377,9 +377,10 @@ class Watches:
             async with self._catching_up:
                 result = await self._read(watch.position, watch)
             if isinstance(result, Changes):
-                stream.send_events(
-                    watch, self._batch(self._as_compacted(result.changes), result.revision)
-                )
+                # As in etcd, the header shows the store's revision, not that of the last event.
+                header = self.etcd.header(result.store_revision)
+                changes = self._as_compacted(result.changes)
+                stream.send_events(watch, ChangeBatch(changes, result.revision, header))
             elif result.code is FailureCode.COMPACTED:
                 stream.cancel_compacted(watch, result.revision)
             else:
@@ -439,7 +440,7 @@ class Watches:
             if result.revision < result.store_revision:
                 self._has_changes.set()
             self._position = result.revision
-            batch = self._batch(result.changes, result.revision)
+            batch = ChangeBatch(result.changes, result.revision, self.etcd.header(result.revision))
             for watch in list(self._live):
                 if watch.stream.watches.get(watch.id) is not watch:
                     self._live.discard(watch)
@@ -460,9 +461,6 @@ class Watches:
         else:
             self._has_changes.set()
             await asyncio.sleep(_RETRY_SECONDS)
-
-    def _batch(self, changes: Sequence[KeyChange], revision: int) -> ChangeBatch:
-        return ChangeBatch(changes, revision, self.etcd.header(revision))
 
     def _check_streams(self) -> None:
         """End streams whose credentials were revoked, and send progress notifications."""

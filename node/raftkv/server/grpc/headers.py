@@ -5,6 +5,7 @@ equal bytes, apart from the timeout, so `HeaderCache` parses them only once. Som
 table anyway; their blocks are decoded every time.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -23,6 +24,7 @@ _CONNECTION_HEADERS: Final = frozenset(
 )
 # This header varies per call. It is ignored, because the client resets the stream at its deadline.
 _TIMEOUT: Final = b"grpc-timeout"
+_API_VERSION: Final = re.compile(r"3\.[0-9]{1,2}")
 
 Method = TypeVar("Method")
 
@@ -46,6 +48,7 @@ class RequestHeaders(NamedTuple, Generic[Method]):
     needs_leader: bool  # the call must fail if the cluster has no leader
     body_bytes: int | None  # content-length
     encoding: str = "identity"  # how the request messages are compressed
+    api_version: str = "unknown"  # of etcd's Go client; other values would be unbounded as labels
 
 
 class HeaderCache(Generic[Method]):
@@ -110,6 +113,7 @@ class HeaderCache(Generic[Method]):
         length = named.get("content-length")
         if length is not None and not (length.isascii() and length.isdigit() and len(length) < 19):
             raise MalformedError("content-length is not a number")
+        version = named.get("client-api-version", "")
         return RequestHeaders(
             path=named[":path"],
             method=self._methods.get(named[":path"]),
@@ -119,6 +123,7 @@ class HeaderCache(Generic[Method]):
             needs_leader=named.get("hasleader") == "true",
             body_bytes=None if length is None else int(length),
             encoding=named.get("grpc-encoding") or "identity",
+            api_version=version if _API_VERSION.fullmatch(version) else "unknown",
         )
 
 
