@@ -81,9 +81,11 @@ class EtcdMetrics:
         """Register a gRPC server: the `grpc_type` of each path, and its open calls."""
         self._types |= types
         self._open_calls.append(open_calls)
-        for path in types:
+        for path, kind in types.items():
             # Dashboards subtract handled from started calls, which needs both series.
-            self.handled.setdefault((path, 0, "unknown"), 0)
+            # Streams usually end with one of the other two codes.
+            for code in ("OK",) if kind == "unary" else ("OK", "Canceled", "Unavailable"):
+                self.handled.setdefault((path, _CODES.index(code), "unknown"), 0)
 
     def sample(self, members: Iterable[MemberStatus]) -> None:
         """Record the latest round-trip time to each of ``members``."""

@@ -82,6 +82,8 @@ async def test_calls_are_counted_by_method_and_code(client):
     assert total(text, "grpc_server_handled_total", **ranges, grpc_code="OK") == 1
     assert total(text, "grpc_server_handled_total", **ranges, grpc_code="OutOfRange") == 1
     assert total(text, "grpc_server_handling_seconds_bucket", **ranges, le="+Inf") == 2
+    for code in ("Canceled", "Unavailable"):
+        assert total(text, "grpc_server_handled_total", grpc_method="Watch", grpc_code=code) == 0
     for direction in ("received", "sent"):
         assert 5000 < total(text, f"etcd_network_client_grpc_{direction}_bytes_total") < 7000
 
