@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 93ed7b4aea4807abe6f9dd71a4c4b8dae796051cf9efb8c8a46a46be983d170f
+# Digest of the chart's sources: 7c1e92fa8983fece94b3652fb157406ffe40944fe32e5896787728b4fd6639cf
 ---
 apiVersion: v1
 kind: Namespace

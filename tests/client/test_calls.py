@@ -372,7 +372,7 @@ async def test_server_error_on_a_read_is_not_an_unknown_outcome(
 
     async with serving() as served, client_of(served) as client:
         monkeypatch.setattr(served.driver, "read", wrong_result)
-        with pytest.raises(RequestFailedError, match="the server failed"):
+        with pytest.raises(RequestFailedError, match="internal error"):
             await client.get(b"k")
 
 

@@ -1,6 +1,7 @@
 """The change feed, compared with the model for every start revision, range and page size."""
 
 from collections.abc import Sequence
+from itertools import groupby
 
 import pytest
 from hypothesis import given, settings
@@ -16,7 +17,17 @@ from raftkv.kv.changes import (
     last_change,
     read_changes,
 )
-from raftkv.kv.commands import Command, Compact, Delete, DeleteRange, GrantLease, Put, Sweep, Txn
+from raftkv.kv.commands import (
+    Command,
+    Compact,
+    Delete,
+    DeleteRange,
+    EtcdTxn,
+    GrantLease,
+    Put,
+    Sweep,
+    Txn,
+)
 from raftkv.kv.engine import Engine
 from raftkv.kv.outcomes import Item
 from raftkv.kv.store import RevisionCompacted, Store
@@ -26,7 +37,7 @@ from tests.kv.support import DETERMINISTIC, KEYS, commands, entry, open_engine
 ENGINES = ("memory", "lmdb")
 
 bounds = st.sampled_from((b"", *KEYS, b"a\x01", b"zz"))
-wishes = st.builds(
+queries = st.builds(
     ChangesAfter,
     revision=st.just(0),
     start=bounds,
@@ -46,7 +57,7 @@ def feed_of(engine: Engine, store_revision: int, requested: ChangesAfter) -> lis
         assert page.store_revision == store_revision
         if page.revision == store_revision:
             return pages
-        assert page.revision > requested.revision, "no piece brings the feed forward"
+        assert page.revision > requested.revision, "the feed makes no progress"
         requested = replace(requested, revision=page.revision)
 
 
@@ -63,11 +74,31 @@ def expected(states: Sequence[dict[bytes, Item]], requested: ChangesAfter) -> li
     return changes
 
 
+def net_effect(
+    changes: Sequence[KeyChange], states: Sequence[dict[bytes, Item]], txn_revisions: set[int]
+) -> list[KeyChange]:
+    """Merge the changes of each etcd transaction, which may write a key twice, by key."""
+    merged: list[KeyChange] = []
+    for revision, group in groupby(changes, lambda change: change.revision):
+        if revision not in txn_revisions:
+            merged += group
+            continue
+        by_key: dict[bytes, KeyChange] = {}
+        for change in group:
+            by_key[change.key] = replace(change, previous=by_key.get(change.key, change).previous)
+        merged += [by_key[key] for key in sorted(by_key) if differs(states, revision, key)]
+    return merged
+
+
 def check(engine: Engine, content: Sequence[Command], requested: ChangesAfter) -> None:
     store, model = Store(engine), Model()
     store.apply([entry(1, *content)])
+    txn_revisions = set()
     for command in content:
+        before = model.revision
         model.execute(command)
+        if isinstance(command, EtcdTxn) and model.revision > before:
+            txn_revisions.add(model.revision)
     for after in range(store.revision + 1):
         asked = replace(requested, revision=after)
         if after < store.compacted_revision:
@@ -77,7 +108,7 @@ def check(engine: Engine, content: Sequence[Command], requested: ChangesAfter) -
             continue
         pages = feed_of(engine, store.revision, asked)
         found = [change for page in pages for change in page.changes]
-        assert found == expected(model.states, asked)
+        assert net_effect(found, model.states, txn_revisions) == expected(model.states, asked)
         passed = after
         for page in pages:
             # No revision is split across two pages.
@@ -88,7 +119,9 @@ def check(engine: Engine, content: Sequence[Command], requested: ChangesAfter) -
         changed_at = [r for r in range(1, len(model.states)) if differs(model.states, r, key)]
         item = model.items.get(key)
         last = changed_at[-1] if changed_at else 0
-        if item is None and last <= store.compacted_revision:
+        if item is None and found_last.changed_at in txn_revisions:
+            assert found_last.changed_at >= last  # later if one transaction put and deleted it
+        elif item is None and last <= store.compacted_revision:
             assert found_last.changed_at in (0, last)  # 0 if already swept
         else:
             assert found_last.changed_at == last
@@ -102,7 +135,7 @@ def differs(states: Sequence[dict[bytes, Item]], revision: int, key: bytes) -> b
 @pytest.mark.parametrize("kind", ENGINES)
 def test_feed_is_complete_for_any_page_size(kind: str) -> None:
     @settings(DETERMINISTIC, max_examples=150 if kind == "memory" else 40)
-    @given(st.lists(commands, max_size=14), wishes)
+    @given(st.lists(commands, max_size=14), queries)
     def run(content: list[Command], requested: ChangesAfter) -> None:
         with open_engine(kind) as engine:
             check(engine, content, requested)
@@ -113,7 +146,7 @@ def test_feed_is_complete_for_any_page_size(kind: str) -> None:
 @pytest.mark.parametrize("kind", ENGINES)
 def test_feed_continues_from_the_compacted_revision(kind: str) -> None:
     @settings(DETERMINISTIC, max_examples=100 if kind == "memory" else 30)
-    @given(st.lists(commands, max_size=10), st.integers(0, 9), st.booleans(), wishes)
+    @given(st.lists(commands, max_size=10), st.integers(0, 9), st.booleans(), queries)
     def run(
         content: list[Command], compacted: int, is_swept: bool, requested: ChangesAfter
     ) -> None:

@@ -279,7 +279,7 @@ async def test_kernel_error_keeps_its_errno(file: Handle) -> None:
     ended: list[DiskError | None] = []
     assert sync.start(Fdatasync(file), ended.append)
     assert isinstance(sync, os_disk.LinuxKernelSync)
-    sync._ended((1 << 64) - errno.EIO)  # caio's encoding of a kernel error
+    sync._on_complete((1 << 64) - errno.EIO)  # caio's encoding of a kernel error
     sync.collect()
     (error,) = ended
     assert error is not None

@@ -130,10 +130,11 @@ def test_host_outside_the_ca_constraints_stops_the_start(
 
 
 @pytest.fixture
-def external(tmp_path: Path) -> Iterator[tuple[Authority, dict[str, Path]]]:
+def external(tmp_path: Path, clock: Clock) -> Iterator[tuple[Authority, dict[str, Path]]]:
     """A certificate for other names, from another CA."""
     other = Authority(tmp_path / "other")
     issued = other.issue("public", names="DNS:kv.example.com")
+    clock.now = time.time()  # not before the certificate becomes valid
     return other, {"tls_cert": issued.cert, "tls_key": issued.key}
 
 

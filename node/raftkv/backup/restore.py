@@ -393,6 +393,8 @@ def finish_pending(data: Path, settings: NodeSettings) -> None:
 
     Raises one of `RESTORE_ERRORS`, in which case the next start tries again.
     """
+    if not data.is_dir():
+        return
     request, new, backup = data / _REQUEST, data / _NEXT, data / _BACKUP
     if request.exists():
         if new.exists():

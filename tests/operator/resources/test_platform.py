@@ -132,7 +132,7 @@ def test_client_ca_and_common_names_reach_the_nodes(tmp_path):
     )
     text = access_config_map.build(subject, subject.tls, None)["data"]["access.json"]
     assert json.loads(text)["client_authorities"] == pem
-    assert parse_access(text.encode()).of_subjects["cn:kube-apiserver"][0].prefix == b"/registry/"
+    assert parse_access(text.encode()).by_subject["cn:kube-apiserver"][0].prefix == b"/registry/"
 
 
 async def test_invalid_client_ca_is_reported_and_kept_from_the_nodes(world):

@@ -41,7 +41,7 @@ def test_all_fields_are_parsed() -> None:
         "system:serviceaccount:shop:demo-node",
         needs_token=True,
         by_subject={checkout: (Grant(AccessRole.WRITE, "ä%2F/".encode()), Grant(AccessRole.READ))},
-        of_digests={bytes.fromhex(HASH): (Grant(AccessRole.ADMIN),)},
+        by_digest={bytes.fromhex(HASH): (Grant(AccessRole.ADMIN),)},
     )
 
 

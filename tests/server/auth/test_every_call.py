@@ -131,7 +131,7 @@ def node_tokens() -> Tokens:
     tokens = Tokens(None, lambda: accounts.NOW)
     digests = {hashlib.sha256(b"file-token").digest(): (Grant(AccessRole.READ, b"app/"),)}
     trusted = {"operator": "operator", "backups": "backup account"}
-    tokens.set_rules(AccessRules(Step.PLAIN, tokens=accounts.RULES, of_digests=digests, **trusted))
+    tokens.set_rules(AccessRules(Step.PLAIN, tokens=accounts.RULES, by_digest=digests, **trusted))
     return tokens
 
 

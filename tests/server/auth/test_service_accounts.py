@@ -289,7 +289,7 @@ def test_cache_is_bounded(tokens: Tokens, monkeypatch: pytest.MonkeyPatch) -> No
 def test_listed_token_may_resemble_a_jwt(clock: Clock) -> None:
     tokens = Tokens(None, clock)
     digest = hashlib.sha256(b"a.b.c").digest()
-    tokens.set_rules(rules(of_digests={digest: (Grant(AccessRole.READ),)}))
+    tokens.set_rules(rules(by_digest={digest: (Grant(AccessRole.READ),)}))
     assert authenticate(tokens, bearer("a.b.c"))() == (Grant(AccessRole.READ),)
 
 

@@ -292,7 +292,7 @@ def two_tokens() -> Tokens:
     grants = {b"all": Grant(AccessRole.ADMIN), b"some": Grant(AccessRole.WRITE, b"a/")}
     tokens = Tokens(None)
     digests = {hashlib.sha256(token).digest(): (grant,) for token, grant in grants.items()}
-    tokens.set_rules(AccessRules(needs_token=True, of_digests=digests))
+    tokens.set_rules(AccessRules(needs_token=True, by_digest=digests))
     return tokens
 
 

@@ -73,7 +73,7 @@ class AccessRules:
     #: Whether clients need a token even if users are not enabled.
     needs_token: bool = False
     by_subject: Mapping[str, tuple[Grant, ...]] = field(default_factory=dict)
-    of_digests: Mapping[bytes, tuple[Grant, ...]] = field(default_factory=dict)  # by SHA-256
+    by_digest: Mapping[bytes, tuple[Grant, ...]] = field(default_factory=dict)  # by SHA-256
     client_authorities: str | None = None  # PEM: CAs of optional client certificates
 
 
@@ -89,7 +89,7 @@ def parse_access(data: bytes) -> AccessRules:
     except (msgspec.DecodeError, ValueError) as error:
         raise ValueError(f"invalid access file: {error}") from None
     by_subject: dict[str, tuple[Grant, ...]] = {}
-    of_digests: dict[bytes, tuple[Grant, ...]] = {}
+    by_digest: dict[bytes, tuple[Grant, ...]] = {}
     for number, each in enumerate(file.grants or (), 1):
         try:
             grant = _grant(each)
@@ -99,7 +99,7 @@ def parse_access(data: bytes) -> AccessRules:
             by_subject[each.subject] = (*by_subject.get(each.subject, ()), grant)
         if each.sha256 is not None:
             digest = bytes.fromhex(each.sha256)
-            of_digests[digest] = (*of_digests.get(digest, ()), grant)
+            by_digest[digest] = (*by_digest.get(digest, ()), grant)
     tokens = file.tokens
     return AccessRules(
         Step(file.tls.step),
@@ -111,7 +111,7 @@ def parse_access(data: bytes) -> AccessRules:
         file.backups,
         file.grants is not None,
         by_subject,
-        of_digests,
+        by_digest,
         client_authorities=file.client_authorities or None,
     )
 

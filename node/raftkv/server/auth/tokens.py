@@ -142,7 +142,7 @@ class Tokens:
             digest: rules.by_subject.get(holder.subject, ())
             for digest, holder in self._holders.items()
         }
-        for listed in (rules.of_digests, self._file_grants):
+        for listed in (rules.by_digest, self._file_grants):
             for digest, grants in listed.items():
                 self._grants[digest] = (*self._grants.get(digest, ()), *grants)
 
