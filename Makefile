@@ -70,6 +70,8 @@ test-lowest: $(VENV)-lowest/.installed ## test with the oldest supported version
 	$(VENV)-lowest/bin/python $(PYTEST) -m "$(DEFAULT_TESTS)" \
 	  --deselect tests/server/http/test_reference.py::test_the_page_is_current \
 	  tests/backup tests/cli tests/client tests/examples tests/kv tests/operator tests/server tests/storage
+	$(VENV)-lowest/bin/python $(PYTEST) -m long \
+	  tests/cli tests/client tests/kv tests/operator/test_process.py tests/server
 
 e2e: $(DEV) ## test on a real Kubernetes: the one in KUBECONFIG, or a new kind cluster
 	$(BIN)/python -m tests.e2e --report build/e2e.md

@@ -57,6 +57,7 @@ def test_ambiguous_size_is_rejected(text: str) -> None:
         parse_bytes(text)
 
 
+@pytest.mark.long
 @given(st.from_regex(re.compile(TIME_PATTERN), fullmatch=True))
 def test_every_match_of_the_pattern_parses(text: str) -> None:
     assert parse_seconds(text) >= 0

@@ -75,6 +75,7 @@ moments = st.integers(0, END_MS)
 runs = st.lists(moments, min_size=3, max_size=8, unique=True).map(sorted)
 
 
+@pytest.mark.long
 @given(
     changed_at=st.lists(moments, min_size=20, max_size=40, unique=True),
     backed_up_at=st.lists(moments, max_size=3).map(lambda others: [100, *others]),

@@ -11,6 +11,7 @@ from raftkv.client import ssl_context
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "system",
     [

@@ -10,6 +10,7 @@ from benchmarks.tool import output_of
 from tests.simulation.__main__ import main
 
 
+@pytest.mark.long
 def test_simulation_speed_is_parsed_from_its_output() -> None:
     said = CliRunner().invoke(main, ["--seeds", "1", "--length", "short", "--jobs", "1"])
     assert said.exit_code == 0, said.output

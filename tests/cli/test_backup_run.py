@@ -136,6 +136,7 @@ class Killed(BaseException):
 STEPS = ("put_backup", "open", "put_manifest", "remove_unverified", "prune")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", STEPS)
 def test_a_job_that_is_killed_leaves_the_last_good_backup(
     tmp_path: Path, node: ContractServer, monkeypatch: pytest.MonkeyPatch, step: str
@@ -264,6 +265,7 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         s3.stop()
 
 
+@pytest.mark.long
 def test_a_bucket(bucket: str, tmp_path: Path, node: ContractServer, backup: bytes) -> None:
     first = run(bucket)
     second = run(bucket, "--keep", "1")
@@ -308,6 +310,7 @@ def refusing(status: int, code: str, message: str) -> Iterator[tuple[str, list[s
         server.server_close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("status", "code", "message"),
     [
@@ -372,6 +375,7 @@ def test_google_is_configured_from_the_environment(
     assert requests[0].startswith("GET /backups?list-type=2&prefix=raftkv%2F HTTP/1.1")
 
 
+@pytest.mark.long
 def test_retention_deletes_the_segments_that_only_old_backups_need(
     bucket: str, tmp_path: Path
 ) -> None:
@@ -483,6 +487,7 @@ def test_what_backup_wrote_to_a_directory_is_listed_and_restored(tmp_path: Path)
     assert f"from {file}" in restore(tmp_path, tmp_path / "new").stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("offset", [10, 70_000, -1])
 def test_a_damaged_backup_is_named_with_the_previous_one(tmp_path: Path, offset: int) -> None:
     run(tmp_path / "store")
@@ -562,6 +567,7 @@ def test_a_foreign_object_with_an_odd_name_is_ignored(bucket: str, tmp_path: Pat
     assert restore(bucket, tmp_path / "new").exit_code == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("quirk", ["no conditional PUT", "no bulk delete", "checksum required"])
 def test_stores_that_differ_from_plain_s3(
     bucket: str, monkeypatch: pytest.MonkeyPatch, quirk: str

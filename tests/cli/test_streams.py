@@ -28,6 +28,7 @@ def outcome(done: subprocess.CompletedProcess[bytes]) -> tuple[int, list[str]]:
     return done.returncode, done.stderr.decode().splitlines()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encoding", ["cp1252", "ascii", "utf-16"])
 def test_json_is_utf_8_whatever_the_locale(driver: FakeDriver, encoding: str) -> None:
     value = "ü\U0001f600"
@@ -44,6 +45,7 @@ def test_unencodable_characters_are_escaped(driver: FakeDriver) -> None:
     assert (got.returncode, got.stdout) == (0, b"\xfc\\U0001f600\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["get k", "get k -o json", "ls -o table", "status", "--help"])
 def test_full_disk_is_a_one_line_error(driver: FakeDriver, command: str) -> None:
     driver.apply(encode_command(Put(b"k", b"v")))
@@ -56,6 +58,7 @@ def test_successful_write_is_reported_despite_an_output_error(driver: FakeDriver
     assert list(driver.items) == [b"k"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "command",
     [

@@ -47,6 +47,7 @@ def run(program: str, installed: Path) -> str:
     return subprocess.run(command, check=True, timeout=60, capture_output=True, text=True).stdout
 
 
+@pytest.mark.long
 def test_shares_no_file_with_raftkv(installed: Path) -> None:
     """Uninstalling a distribution removes its files, even those another one also owns."""
     ours = {path.relative_to(installed) for path in installed.rglob("*") if path.is_file()}

@@ -14,6 +14,7 @@ GUIDE = (Path(__file__).parents[2] / "docs" / "client.md").read_text()
 SAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_samples_run(raftkv_client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
@@ -30,6 +31,7 @@ def test_samples_run(raftkv_client, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert (tmp_path / "store.backup").stat().st_size > 1000
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.parametrize("name", ["test_counter", "test_failover"])
 def test_sample_tests_pass(name: str, raftkv_cluster, raftkv_client) -> None:

@@ -357,6 +357,7 @@ def test_client_works_after_a_fork(server: ContractServer) -> None:
     assert "forked" in error
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "waiting",
     [

@@ -157,6 +157,7 @@ class EnginesMachine(RuleBasedStateMachine):
         self.directory.cleanup()
 
 
+@pytest.mark.long
 def test_engines_are_equal() -> None:
     run_state_machine_as_test(
         EnginesMachine,

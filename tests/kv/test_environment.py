@@ -287,6 +287,7 @@ def do_close_clean(factory: LmdbEngineFactory) -> None:
 PREPARATIONS: Final[dict[str, bool | None]] = {"new": None, "killed": False, "clean": True}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("prepared", PREPARATIONS)
 @pytest.mark.parametrize("action", [do_open, do_rebuild, do_install, do_close_clean])
 @pytest.mark.parametrize("end", ["kill", "power", "power, old name"])
@@ -446,6 +447,7 @@ def test_path_that_is_not_a_directory_raises_engine_error(tmp_path: Path) -> Non
 # ---- killing a real process -----------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_sigkill_during_transactions_keeps_index_and_data_consistent(
     tmp_path: Path,

@@ -211,6 +211,7 @@ def test_a_backup_and_its_archive_restore_any_revision(
         assert restored.logical_bytes == counted_bytes(backup_engine)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
 def test_many_changes_of_one_revision_are_replayed(kind: str) -> None:
     with open_engine(kind) as engine, open_engine(kind) as backup_engine:

@@ -16,6 +16,7 @@ from tests.kv.support import DETERMINISTIC, dump, entry, open_engine, run
 ENGINES = ["memory", "lmdb"]
 
 
+@pytest.mark.long
 @settings(DETERMINISTIC, max_examples=300)
 @given(logs, st.lists(st.integers(1, 4), max_size=6))
 def test_store_in_memory_matches_the_model(

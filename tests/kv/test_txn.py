@@ -198,6 +198,7 @@ def test_transaction_key_limit_is_enforced() -> None:
     assert isinstance(one(store, txn(DeleteRange(b"0", b"2", 9), keys_max=2)), TxnDone)
 
 
+@pytest.mark.long
 def test_transaction_can_use_every_sub_revision_but_no_more() -> None:
     store = Store(MemoryEngine())
     run(store, *(Put(b"%05d" % n, b"") for n in range(65_500)))

@@ -56,6 +56,7 @@ def test_rejects_a_lost_append(random: Random, operations: int) -> None:
     assert find_violation([*history, lost, read]) is not None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("unknown_share", "steps_max"), [(0.0, 100_000), (0.02, 1_200_000)])
 def test_checks_20_000_operations_in_few_steps(
     unknown_share: float, steps_max: int, monkeypatch: pytest.MonkeyPatch
@@ -75,6 +76,7 @@ def test_checks_20_000_operations_in_few_steps(
     assert 20_000 < steps < steps_max
 
 
+@pytest.mark.long
 def test_finds_one_stale_read_in_20_000_operations() -> None:
     history = make_history(Random(8), Shape(8, 5, 20_000, 0.01))
     reads = [

@@ -197,6 +197,7 @@ def test_promtool_accepts_the_rules() -> None:
     assert f"{len(ALERTS)} rules found" in done.stdout
 
 
+@pytest.mark.long
 def test_every_alert_fires_when_its_condition_has_held_for_its_duration(tmp_path: Path) -> None:
     assert set(FIRING) == {alert.name for alert in ALERTS}
     cases = []

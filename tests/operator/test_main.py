@@ -144,6 +144,7 @@ def run_operator(**environment: str) -> "subprocess.CompletedProcess[str]":
     )
 
 
+@pytest.mark.long
 def test_missing_kubeconfig_is_reported_without_a_traceback() -> None:
     result = run_operator(KUBECONFIG="/nonexistent/config")
     assert result.returncode == 1

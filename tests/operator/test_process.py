@@ -115,6 +115,7 @@ async def _require_login(
     return await handler(request)
 
 
+@pytest.mark.long
 async def test_real_process_killed_again_and_again_forms_one_cluster(
     tmp_path: Path,
 ) -> None:

@@ -229,6 +229,7 @@ def token(subject: str, audience: str = AUDIENCE, seconds: float = 600) -> str:
     return jwt.encode(claims, KEY, "RS256", headers={"kid": "one"})
 
 
+@pytest.mark.long
 async def test_service_account_tokens_work_on_both_ports(tmp_path: Path) -> None:
     access, admin_port = AccessFile(tmp_path), free_port()
     said = {

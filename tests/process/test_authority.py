@@ -29,6 +29,7 @@ def curl(*arguments: str) -> str:
     return ended.stdout + ended.stderr
 
 
+@pytest.mark.long
 async def test_one_port_serves_http_and_https_with_matching_member_urls(tmp_path: Path) -> None:
     certs = make_authority(tmp_path / "certs")
     trusted = ("--cacert", str(certs / "ca.crt"))
@@ -49,6 +50,7 @@ async def test_one_port_serves_http_and_https_with_matching_member_urls(tmp_path
             assert f"location: {scheme}://{port}/v1/kv/a" in moved.lower()
 
 
+@pytest.mark.long
 async def test_peers_without_a_certificate_are_rejected(tmp_path: Path) -> None:
     certs = make_authority(tmp_path / "certs")
     foreign = make_authority(tmp_path / "foreign")
@@ -104,6 +106,7 @@ async def test_own_server_certificate_disables_plain_http(tmp_path: Path) -> Non
             assert response.status == 400
 
 
+@pytest.mark.long
 def test_ca_for_other_hosts_fails_startup_with_a_short_error(tmp_path: Path) -> None:
     certs = make_authority(tmp_path / "certs", "n1.example")
     ended = subprocess.run(

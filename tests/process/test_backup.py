@@ -33,6 +33,7 @@ def restore_from_a_pipe(file: Path, data: Path, *addresses: str) -> None:
     assert list(data.parent.iterdir()) == [data], "the copy of the backup is gone"
 
 
+@pytest.mark.long
 async def test_a_backup_becomes_a_new_cluster(tmp_path: Path) -> None:
     file, data = tmp_path / "store.backup", tmp_path / "restored"
     async with Cluster(tmp_path) as cluster, aiohttp.ClientSession() as session:
@@ -74,6 +75,7 @@ async def test_a_backup_becomes_a_new_cluster(tmp_path: Path) -> None:
         node.kill()
 
 
+@pytest.mark.long
 async def test_a_damaged_backup_is_not_restored(tmp_path: Path) -> None:
     file, data = tmp_path / "store.backup", tmp_path / "restored"
     async with Cluster(tmp_path, 1) as cluster:

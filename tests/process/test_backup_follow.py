@@ -191,6 +191,7 @@ async def test_a_cluster_that_fails_is_waited_for(tmp_path: Path) -> None:
         assert restored_state(tmp_path / "newest") == await state_at(client, 0)
 
 
+@pytest.mark.long
 async def test_compacted_changes_leave_a_gap_and_cause_a_new_backup(tmp_path: Path) -> None:
     archive, report = tmp_path / "archive", tmp_path / "report"
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
@@ -221,6 +222,7 @@ async def test_compacted_changes_leave_a_gap_and_cause_a_new_backup(tmp_path: Pa
     assert not (tmp_path / "no").exists()
 
 
+@pytest.mark.long
 async def test_a_running_node_is_restored_to_a_point_in_time(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:

@@ -57,18 +57,21 @@ def occupied_port() -> Iterator[int]:
         yield holder.getsockname()[1]
 
 
+@pytest.mark.long
 def test_unknown_flag(tmp_path: Path) -> None:
     output = refusal([*node_arguments(tmp_path / "data"), "--adress", "127.0.0.1:7400"])
     assert output.startswith("Error: No such option '--adress'")
     assert contents(tmp_path) == {}
 
 
+@pytest.mark.long
 def test_peers_without_this_node(tmp_path: Path) -> None:
     output = refusal([*node_arguments(tmp_path / "data"), "--peers", "n2=127.0.0.1:7401"])
     assert output.startswith("Error: --peers lists n2, but this node's --id is n1")
     assert contents(tmp_path) == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flag", ["--addr", "--peer-addr"])
 def test_occupied_port(tmp_path: Path, occupied_port: int, flag: str) -> None:
     taken = f"127.0.0.1:{occupied_port}"
@@ -85,6 +88,7 @@ def test_data_is_a_file(tmp_path: Path) -> None:
     assert contents(tmp_path) == {"data": b"mine"}
 
 
+@pytest.mark.long
 def test_data_is_a_dangling_path(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.symlink_to(data)
@@ -92,6 +96,7 @@ def test_data_is_a_dangling_path(tmp_path: Path) -> None:
     assert data.is_symlink()
 
 
+@pytest.mark.long
 def test_unreadable_data_directory(tmp_path: Path) -> None:
     is_privileged = os.geteuid() == 0
     if is_privileged and shutil.which("setpriv") is None:
@@ -105,6 +110,7 @@ def test_unreadable_data_directory(tmp_path: Path) -> None:
     assert contents(data) == {}
 
 
+@pytest.mark.long
 def test_foreign_data_directory(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
@@ -114,6 +120,7 @@ def test_foreign_data_directory(tmp_path: Path) -> None:
     assert contents(data) == {"photos.db": b"irreplaceable"}
 
 
+@pytest.mark.long
 async def test_second_process_on_the_same_directory(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
@@ -122,6 +129,7 @@ async def test_second_process_on_the_same_directory(tmp_path: Path) -> None:
         assert await put(node, "still", b"served") == 201
 
 
+@pytest.mark.long
 async def test_damaged_log(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes

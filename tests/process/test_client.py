@@ -222,6 +222,7 @@ async def test_the_command_line_against_three_nodes(tmp_path: Path) -> None:
         assert await run("ls", "raftkv-bench/", "--count") == b"0\n"
 
 
+@pytest.mark.long
 async def test_membership_changes_through_the_command_line(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.wait_leader()

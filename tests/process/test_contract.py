@@ -85,6 +85,7 @@ async def three_nodes(directory: Path) -> AsyncIterator[Nodes]:
         yield Nodes(leader.url, follower.url, session)
 
 
+@pytest.mark.long
 async def test_every_row_is_served_by_leader_and_follower(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as nodes:
         for number, at in enumerate(nodes.both):

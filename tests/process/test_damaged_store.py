@@ -64,6 +64,7 @@ async def starts(cluster: Cluster, node: NodeProcess) -> int:
     raise AssertionError(f"it ends again and again: {node.log_tail()}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "kind",
     ["garbage", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("zeros", "all zeros"))],

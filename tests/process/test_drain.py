@@ -14,6 +14,7 @@ from tests.process.ports import free_port
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.long
 async def test_drain_of_the_leader(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "1.5")) as cluster:
         leader = await cluster.wait_leader()
@@ -53,6 +54,7 @@ async def test_drain_of_the_leader(tmp_path: Path) -> None:
                 assert await response.read() == b"2"
 
 
+@pytest.mark.long
 async def test_drain_finishes_although_clients_reconnect(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "1")) as cluster:
         leader = await cluster.wait_leader()
@@ -102,6 +104,7 @@ async def test_node_that_was_never_ready_exits_immediately(tmp_path: Path) -> No
         assert monotonic() - signalled_at < 2
 
 
+@pytest.mark.long
 async def test_requests_pending_at_the_end_get_a_response(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "0")) as cluster:
         node, *others = cluster.nodes

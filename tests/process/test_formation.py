@@ -33,6 +33,7 @@ async def test_wiped_node_does_not_bootstrap_a_second_cluster(tmp_path: Path) ->
         assert founder.log.read_text().count("which does not list this node") == 1
 
 
+@pytest.mark.long
 async def test_peer_list_without_names_or_the_node_itself(tmp_path: Path) -> None:
     async with Cluster(tmp_path, count=3) as cluster:
         for node in cluster.nodes:

@@ -151,6 +151,7 @@ async def test_idle_tls_clients_do_not_cause_an_oom_kill(tmp_path: Path) -> None
             assert await cluster.status(node) is not None
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="macOS knows no number for unlimited")
 async def test_a_node_raises_its_soft_limit_of_open_files(tmp_path: Path) -> None:
     async with limited_cluster(tmp_path, "-S -n 100", count=1) as cluster:

@@ -104,6 +104,7 @@ async def check_restored(node: NodeProcess, member_id: object) -> None:
     )
 
 
+@pytest.mark.long
 async def test_a_node_that_receives_a_backup_creates_a_cluster(
     content: bytes, empty: NodeProcess
 ) -> None:
@@ -126,6 +127,7 @@ async def test_a_node_that_receives_a_backup_creates_a_cluster(
     await check_restored(empty, member_id)
 
 
+@pytest.mark.long
 async def test_restore_run_uploads_a_backup(
     backup: Path, empty: NodeProcess, tmp_path: Path
 ) -> None:
@@ -143,6 +145,7 @@ async def test_restore_run_uploads_a_backup(
     await check_restored(empty, member_id)
 
 
+@pytest.mark.long
 async def test_restore_run_authenticates(backup: Path, tmp_path: Path) -> None:
     """As on Kubernetes: the admin port requires TLS and a token."""
     access, admin_port = AccessFile(tmp_path), free_port()
@@ -173,6 +176,7 @@ async def test_restore_run_authenticates(backup: Path, tmp_path: Path) -> None:
         node.kill()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "left",
     ["a partial upload", "a backup without a request", "a request", "half of the new cluster"],

@@ -21,6 +21,7 @@ KEYS = [
 ]
 
 
+@pytest.mark.long
 async def test_all_256_bytes_through_curl(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         for place, key in enumerate(KEYS):

@@ -85,6 +85,7 @@ def pasted(line: str) -> bytes:
     return subprocess.run(arguments, capture_output=True, check=True).stdout
 
 
+@pytest.mark.long
 async def test_printed_commands_work_when_pasted(local: Local) -> None:
     local.start("--port", str(ports_of(3)))
     await local.wait_for("Ctrl-C stops everything")
@@ -123,6 +124,7 @@ async def test_data_directory_is_reused(local: Local) -> None:
         assert f"holds a cluster started with --nodes 1 --port {port};" in line
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("offset", [0, 11, 20])
 def test_occupied_port_gives_a_short_error(local: Local, offset: int) -> None:
     first = ports_of(3)
@@ -211,6 +213,7 @@ async def test_exits_when_all_nodes_have_exited(local: Local) -> None:
     assert "all nodes have exited" in local.text()
 
 
+@pytest.mark.long
 async def test_no_node_is_left_behind_when_it_is_killed(local: Local) -> None:
     data = local.directory / "data"
     local.start("--port", str(ports_of(3)), "--data", str(data))

@@ -27,6 +27,7 @@ async def members_by_id(session: aiohttp.ClientSession, node: NodeProcess) -> di
     return {member["id"]: member for member in cluster["members"]}
 
 
+@pytest.mark.long
 async def test_a_member_that_lost_its_disk_is_replaced_in_one_step(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, aiohttp.ClientSession() as session:
         leader = await cluster.wait_leader()
@@ -64,6 +65,7 @@ async def test_a_member_that_lost_its_disk_is_replaced_in_one_step(tmp_path: Pat
     check_history(load.history, tmp_path)
 
 
+@pytest.mark.long
 async def test_a_removed_member_comes_back_with_its_disk(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, aiohttp.ClientSession() as session:
         leader = await cluster.wait_leader()

@@ -54,6 +54,7 @@ async def cluster_id(cluster: Cluster) -> str:
     return str(status["cluster_id"])
 
 
+@pytest.mark.long
 async def test_a_copy_of_a_members_directory_becomes_a_new_cluster(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         old_id = await cluster_id(cluster)
@@ -88,6 +89,7 @@ def new_cluster(node: NodeProcess) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.long
 async def test_new_cluster_refuses_a_member_of_a_live_cluster(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         refused = await asyncio.to_thread(new_cluster, cluster.nodes[0])
@@ -95,6 +97,7 @@ async def test_new_cluster_refuses_a_member_of_a_live_cluster(tmp_path: Path) ->
         assert "its cluster is alive" in refused.stderr
 
 
+@pytest.mark.long
 async def test_new_cluster_takes_effect_at_the_next_start(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         old_id = await cluster_id(cluster)

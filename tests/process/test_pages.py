@@ -388,6 +388,7 @@ AWKWARD: Final = {
 }
 
 
+@pytest.mark.long
 async def test_migration_commands_preserve_every_byte(shell: Shell) -> None:
     await until_n1_leads(shell.port)
     page = (ROOT / "docs" / "comparison.md").read_text()

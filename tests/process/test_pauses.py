@@ -20,6 +20,7 @@ pytestmark = pytest.mark.process
 PAUSES = (1, pytest.param(4, marks=pytest.mark.long))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pauses", PAUSES)
 async def test_paused_leader_serves_no_stale_read(tmp_path: Path, pauses: int) -> None:
     async with Cluster(tmp_path) as cluster:

@@ -14,6 +14,7 @@ QUOTA_BYTES = 20_000_000
 VALUE = bytes(1_000_000)
 
 
+@pytest.mark.long
 async def test_overwrites_fit_the_quota_but_excess_live_data_is_rejected(
     tmp_path: Path,
 ) -> None:

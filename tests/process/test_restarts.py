@@ -22,6 +22,7 @@ DRAIN_SECONDS = 2.0
 EXIT_SECONDS_MAX = DRAIN_SECONDS + 8.0
 
 
+@pytest.mark.long
 async def test_killing_all_nodes_under_load_loses_nothing(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         async with Load(cluster.urls, pause_seconds=0.002) as load:

@@ -141,6 +141,7 @@ async def wait_metric(
     await wait_until(f"{name} of {node.name} is {least}", poll, seconds)
 
 
+@pytest.mark.long
 async def test_three_nodes_with_tls_and_tokens(tmp_path: Path, secrets: Secrets) -> None:
     tls = secrets.client_context()
     admin, writer, reader = (Caller(tls, token) for token in (ADMIN, WRITER, READER))
@@ -373,6 +374,7 @@ async def wait_ready(node: NodeProcess, caller: Caller) -> None:
     await wait_until(f"{node.name} ready", poll, 20)
 
 
+@pytest.mark.long
 async def test_member_with_another_clusters_certificates_is_rejected(
     tmp_path: Path, secrets: Secrets
 ) -> None:
@@ -404,6 +406,7 @@ async def test_member_with_another_clusters_certificates_is_rejected(
         assert await admin("GET", f"{victim.url}/v1/kv/a") == 200
 
 
+@pytest.mark.long
 async def test_a_broken_token_file_keeps_the_old_tokens(tmp_path: Path, secrets: Secrets) -> None:
     tls = secrets.client_context()
     writer, admin = Caller(tls, WRITER), Caller(tls, ADMIN)
@@ -430,6 +433,7 @@ async def test_a_broken_token_file_keeps_the_old_tokens(tmp_path: Path, secrets:
     assert "my-secret" not in log
 
 
+@pytest.mark.long
 def test_invalid_files_fail_startup_with_a_short_error(tmp_path: Path, secrets: Secrets) -> None:
     place = secrets.directory
     bad = place / "bad"
@@ -478,6 +482,7 @@ async def test_metrics_are_served_in_plain_text_on_their_own_port(
     shutil.rmtree(secrets.directory)
 
 
+@pytest.mark.long
 async def test_a_certificate_names_a_user_of_etcds_api(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "ca")
     server = ca.issue("server")

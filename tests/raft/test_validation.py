@@ -99,6 +99,7 @@ def empty() -> DemoCluster:
     return cluster
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [follower, leader, pre_candidate, empty])
 @settings(max_examples=150, deadline=None, derandomize=True, database=None)
 @given(messages=st.lists(MESSAGES, min_size=1, max_size=12))
@@ -122,6 +123,7 @@ def serve(raft: RawNode) -> None:
             raft.applied(ready.committed_entries[-1].index)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [follower, leader, pre_candidate, empty])
 @settings(max_examples=150, deadline=None, derandomize=True, database=None)
 @given(messages=st.lists(MESSAGES | SNAPSHOTS, min_size=1, max_size=12))

@@ -148,6 +148,7 @@ def test_the_probe_finds_an_open_listener(tmp_path: Path) -> None:
     assert set(holes(security, ("tls_ca",))) == {"no client certificate"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "names",
     [

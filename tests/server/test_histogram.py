@@ -1,6 +1,7 @@
 """The node's own histogram tells what prometheus_client's would."""
 
 import prometheus_client
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
@@ -19,6 +20,7 @@ def samples(registry: CollectorRegistry) -> dict[tuple[str, str | None], float]:
     }
 
 
+@pytest.mark.long
 @given(st.lists(st.sampled_from([*BOUNDS, 0.0, 0.25, 1.5, 1e9]) | st.floats(0, 100)))
 def test_a_histogram_tells_what_the_librarys_would(values: list[float]) -> None:
     theirs, ours = CollectorRegistry(), CollectorRegistry()

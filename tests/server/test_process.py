@@ -65,6 +65,7 @@ def said(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return told
 
 
+@pytest.mark.long
 def test_a_thread_waits_half_a_millisecond_for_the_interpreter(
     said: dict[str, Any],
 ) -> None:

@@ -1,5 +1,7 @@
 """The files of an older version, as the simulation writes them."""
 
+import pytest
+
 from raftkv.raft import ConfState
 from raftkv.raft.messages import EntryId, HardState, decode_conf_state, encode_conf_state
 from raftkv.storage.wal import SegmentStart, decode_record, encode_record
@@ -26,6 +28,7 @@ def test_non_default_fields_are_never_omitted() -> None:
     assert older == encode_conf_state(conf)
 
 
+@pytest.mark.long
 def test_nodes_are_upgraded_and_downgraded_between_versions() -> None:
     reached = run(5, SHORT).reached
     assert reached["rolled up"]

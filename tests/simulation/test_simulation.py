@@ -38,6 +38,7 @@ def test_short_seed_holds_every_invariant(seed: int) -> None:
     assert report.operations >= SHORT.operations
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", sample(range(20, 26), quick=(21,)))
 def test_duplicated_disk_violates_no_invariant(seed: int) -> None:
     report = run(seed, SHORT, copies=True)
@@ -101,6 +102,7 @@ def test_every_mutant_is_tested() -> None:
     assert {*FOUND_BY, *FOUND_IN_A_SCENARIO} == set(MUTANTS)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", sample(FOUND_BY, QUICK))
 def test_mutant_is_killed(name: str) -> None:
@@ -118,6 +120,7 @@ def test_mutant_is_killed_by_a_scenario(name: str, scenario: str) -> None:
         SCENARIOS[scenario](1)
 
 
+@pytest.mark.long
 def test_seed_replays_identically_under_any_hash_seed() -> None:
     program = "from tests.simulation.run import SHORT, run; print(run(7, SHORT).digest)"
     digests = {

@@ -84,6 +84,7 @@ def test_what_was_acknowledged_survives_a_crash_at_every_operation(
             promised.check(disk)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workload", WORKLOADS)
 @pytest.mark.parametrize("first_end", [kill, power_loss])
 @pytest.mark.parametrize(
@@ -116,6 +117,7 @@ def test_what_was_acknowledged_survives_a_crash_at_every_operation_of_recovery(
             promised.check(disk)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workload", WORKLOADS)
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("end", [kill, power_loss])
@@ -249,6 +251,7 @@ WRITES = st.lists(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.tuples(WRITES, st.integers(1, 60), st.booleans()), max_size=4), st.integers(0))
 def test_a_log_under_random_writes_and_crashes_equals_a_list(
@@ -376,6 +379,7 @@ class Model:
             self.disk.perform(ops)
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @example(
     # Segments without entries, and no snapshot that covers them.

@@ -103,6 +103,7 @@ def test_bytes_that_belong_to_no_frame_do_not_matter(sample: SampleLog, name: st
         assert state_of(open_on(disk)) == sample.state
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SEGMENTS)
 def test_every_shortened_segment_is_refused(sample: SampleLog, name: str) -> None:
     path = segment_path(name)

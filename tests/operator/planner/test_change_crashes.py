@@ -23,6 +23,7 @@ async def played(name: str) -> CrashingFailpoints:
     return _PLAYED[name]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCENARIOS)
 async def test_scenario_completes(name: str) -> None:
     assert (await played(name)).reached

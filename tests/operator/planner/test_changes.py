@@ -208,6 +208,7 @@ async def test_restart_of_a_small_cluster_warns_first(world: World) -> None:
     assert_settled(world, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("replicas", [1, 3, 5])
 async def test_woken_with_exactly_the_recorded_members_then_to_spec(
     world: World, replicas: int
@@ -247,6 +248,7 @@ async def test_claims_are_deleted_with_the_cluster_only_on_request(world: World)
     assert claims(world) == []
 
 
+@pytest.mark.long
 async def test_rejected_growth_blocks_nothing(world: World) -> None:
     operator = await formed(world)
     for ordinal in range(3):

@@ -167,6 +167,7 @@ async def test_tls_step_waits_for_every_member_and_names_it(world: World) -> Non
     assert_settled(world, 3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("turns_back_at", [1, 2, 3])
 async def test_tls_change_is_reverted_midway(world: World, turns_back_at: int) -> None:
     operator = await formed(world, **DISABLED)

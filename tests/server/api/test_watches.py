@@ -180,6 +180,7 @@ def check(sent: bytes, subscription: Subscription, driver: FakeDriver) -> None:
     assert b"".join(told) == expected(driver, subscription, start)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first_seed", range(0, 60, 20))
 async def test_no_change_is_missed_or_repeated(
     first_seed: int, monkeypatch: pytest.MonkeyPatch

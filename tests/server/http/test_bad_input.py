@@ -270,6 +270,7 @@ async def test_endless_tiny_chunks_end_at_the_body_deadline() -> None:
         dripping.cancel()
 
 
+@pytest.mark.long
 async def test_pipelined_requests_are_bounded_and_served_in_order(both_ways: str) -> None:
     driver = FakeDriver(gate=asyncio.Event())
     async with serving(driver) as served, served.connect() as raw:

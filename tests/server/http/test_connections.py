@@ -65,6 +65,7 @@ async def test_new_client_evicts_the_longest_idle_one(
         assert counted(served, "http_connections_refused") == 0
 
 
+@pytest.mark.long
 async def test_silent_client_does_not_block_others() -> None:
     async with full() as (served, _, _):
         for _ in range(5):

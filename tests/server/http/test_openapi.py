@@ -18,6 +18,7 @@ KINDS = {kind for kind in vars(problems).values() if isinstance(kind, Kind)}
 DOCUMENT: dict[str, Any] = json.loads(document(ROUTES))
 
 
+@pytest.mark.long
 def test_document_is_valid_openapi() -> None:
     pytest.importorskip("openapi_spec_validator").validate(DOCUMENT)
     assert DOCUMENT["openapi"] == "3.1.0"
@@ -54,6 +55,7 @@ def target_of(route: Route) -> str:
     return route.path.format(**segments)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_every_parameter_is_known_to_the_call(served: Served, route: Route) -> None:
     """Any parameter that is not listed is rejected as unknown."""

@@ -196,6 +196,7 @@ def test_every_route_has_a_test_case() -> None:
     assert [route for route in ROUTES if route.needs_token and route not in called] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", CALLS, ids=lambda call: f"{call.method} {call.target}")
 async def test_token_is_limited_to_its_grants(tokens: Tokens, call: Call) -> None:
     """A refused request does not reach the node, and its response names no key."""
@@ -214,6 +215,7 @@ async def test_token_is_limited_to_its_grants(tokens: Tokens, call: Call) -> Non
             assert "secret" not in text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", CALLS, ids=lambda call: f"{call.method} {call.target}")
 async def test_request_without_a_token_has_no_effect(tokens: Tokens, call: Call) -> None:
     async with guarded(tokens) as served:

@@ -91,6 +91,7 @@ async def test_frames_pass_between_peers_of_one_ca(peers: Peers) -> None:
     assert left.refused == right.refused == []
 
 
+@pytest.mark.long
 async def test_large_frames_pass_and_a_full_queue_drops(peers: Peers) -> None:
     left, right = await peers.start(1), await peers.start(2)
     await connect(left, right)
@@ -105,6 +106,7 @@ async def test_large_frames_pass_and_a_full_queue_drops(peers: Peers) -> None:
     assert all(each == frame for each in right.node.frames())
 
 
+@pytest.mark.long
 async def test_certificate_from_another_ca_is_rejected(
     peers: Peers, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -119,6 +121,7 @@ async def test_certificate_from_another_ca_is_rejected(
         await until("refused", lambda: RejectReason.TLS in right.refused)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("usage", "days"), [("serverAuth,clientAuth", -1), ("serverAuth", 1)], ids=["expired", "usage"]
 )
@@ -187,6 +190,7 @@ async def test_probe_works_over_tls(peers: Peers) -> None:
     assert reply.member_id == 2
 
 
+@pytest.mark.long
 async def test_links_outlive_the_replacement_of_all_certificates(peers: Peers) -> None:
     left, right = await peers.start(1), await peers.start(2)
     await connect(left, right)
@@ -207,6 +211,7 @@ async def test_links_outlive_the_replacement_of_all_certificates(peers: Peers) -
         await probe(str(right.address), 1, stranger(peers.authority))
 
 
+@pytest.mark.long
 async def test_ca_is_rotated_without_interruption(peers: Peers) -> None:
     """Trust both CAs, then present the new certificate, then trust only the new CA."""
     left, right = await peers.start(1), await peers.start(2)
@@ -239,6 +244,7 @@ async def test_stalled_handshake_times_out(peers: Peers, monkeypatch: pytest.Mon
     writer.close()
 
 
+@pytest.mark.long
 async def test_stalled_handshake_does_not_block_others(peers: Peers) -> None:
     left, right = await peers.start(1), await peers.start(2)
     silent = [
