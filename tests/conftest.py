@@ -1,7 +1,9 @@
 """Shared hooks: assertion rewriting, test order, and guards against empty or hung runs."""
 
 import faulthandler
+import gc
 import os
+from collections.abc import Generator
 
 import pytest
 
@@ -10,6 +12,17 @@ pytest.register_assert_rewrite("tests.kv.against_model", "tests.operator.scenari
 
 _STDERR = pytest.StashKey[int]()
 _TEARDOWN_SECONDS = 120
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep modules and test items, which live for the whole run, out of garbage collection."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(trylast=True)  # after deselection by markers

@@ -136,6 +136,7 @@ async def test_rejected_and_disconnected_requests_have_different_outcomes() -> N
     assert result.count("refused") == sum(n % 5 == 0 and n % 8 != 0 for n in range(1, 101))
 
 
+@pytest.mark.long
 async def test_hung_request_times_out_as_unknown() -> None:
     class Holding(Server):
         hold_every = 50

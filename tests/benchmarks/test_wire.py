@@ -89,6 +89,7 @@ def test_keys_of_etcds_tool_are_zigzag_varints() -> None:
     assert sequential_key(100).encode("latin-1") == b"\xc8\x01" + b"\0" * 14
 
 
+@pytest.mark.long
 def test_both_systems_get_equivalent_requests() -> None:
     for system in (RaftKV, Etcd):
         for workload in (PUT, GET, TRANSACTIONS):

@@ -558,6 +558,7 @@ def test_leftovers_are_removed_and_foreign_files_are_ignored(
     assert restore(store, tmp_path / "new").exit_code == 0
 
 
+@pytest.mark.long
 def test_a_foreign_object_with_an_odd_name_is_ignored(bucket: str, tmp_path: Path) -> None:
     run(bucket)
     s3 = boto3.client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL"], region_name="us-east-1")

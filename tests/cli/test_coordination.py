@@ -260,6 +260,7 @@ def lock(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("form", [(), ("run",)])
 def test_lock_runs_a_command_and_passes_its_exit_code_on(
     server: ContractServer, form: tuple[str, ...]

@@ -39,6 +39,7 @@ def test_json_is_utf_8_whatever_the_locale(driver: FakeDriver, encoding: str) ->
     assert json.loads(listed.stdout.decode("utf-8"))["items"][0]["value"] == value
 
 
+@pytest.mark.long
 def test_unencodable_characters_are_escaped(driver: FakeDriver) -> None:
     driver.apply(encode_command(Put(b"k", "ü\U0001f600".encode())))
     got = shell("raftkv get k -o table", PYTHONIOENCODING="latin-1")

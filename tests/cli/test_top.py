@@ -210,6 +210,7 @@ async def test_response_during_shutdown_is_ignored() -> None:
         await worker.wait()
 
 
+@pytest.mark.long
 async def test_app_shows_sorts_pauses_and_survives_errors() -> None:
     samples: asyncio.Queue[Sample | ClientError] = asyncio.Queue()
     samples.put_nowait(sample())

@@ -277,6 +277,7 @@ async def test_broken_pooled_connection_does_not_resend_a_write(method: str) -> 
         assert server.requests[1].startswith(method.encode())
 
 
+@pytest.mark.long
 async def test_retried_write_is_byte_identical() -> None:
     async with misbehaving(timeout_seconds=5) as (server, client):
         server.behave = lambda count: None if count < 3 else OK
@@ -299,6 +300,7 @@ async def test_outcome_stays_unknown_until_it_is_resolved() -> None:
             await client.put(b"k", b"v", create_only=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("second", "error"),
     [
@@ -338,6 +340,7 @@ async def test_retries_end_at_the_deadline() -> None:
         assert loop.time() - started_at < 2
 
 
+@pytest.mark.long
 async def test_read_is_retried_after_a_broken_connection() -> None:
     async with misbehaving(timeout_seconds=5) as (server, client):
         found = (

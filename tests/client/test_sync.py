@@ -294,6 +294,7 @@ def test_client_is_thread_safe(server: ContractServer, client: SyncClient) -> No
     assert loop_threads() == 1
 
 
+@pytest.mark.long
 def test_unreferenced_client_is_closed(server: ContractServer) -> None:
     lock = SyncClient([server.url]).lock("jobs")  # the lock keeps the client alive
     with lock:

@@ -193,6 +193,7 @@ COMMAND_LINES = st.one_of(
 ).map(" ".join)
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(st.lists(COMMAND_LINES, max_size=40))
 def test_no_command_breaks_anything_in_whatever_order(lines: list[str]) -> None:

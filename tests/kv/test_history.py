@@ -94,6 +94,7 @@ def test_sweep_scans_a_bounded_number_of_bytes() -> None:
 history_logs = st.lists(all_commands, max_size=30)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
 def test_swept_store_matches_the_model_and_has_no_obsolete_records(kind: str) -> None:
     @settings(DETERMINISTIC, max_examples=150 if kind == "memory" else 40)

@@ -81,6 +81,7 @@ def check(engine: Engine, content: Sequence[Command], requested: Range) -> None:
     assert [item for page in now for item in page.items] == expected(model.items, requested)[0]
 
 
+@pytest.mark.long
 @settings(DETERMINISTIC, max_examples=300)
 @given(st.lists(commands, max_size=12), ranges)
 def test_range_in_memory_matches_the_model(content: list[Command], requested: Range) -> None:

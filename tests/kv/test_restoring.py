@@ -178,6 +178,7 @@ def archived(store: Store, after: int) -> Segment:
     return Segment("c", after, store.revision, tuple(revisions))
 
 
+@pytest.mark.long
 @given(data=st.data(), log=st.lists(st.lists(all_commands, max_size=6), max_size=10))
 @DETERMINISTIC
 def test_a_backup_and_its_archive_restore_any_revision(

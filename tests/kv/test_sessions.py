@@ -185,6 +185,7 @@ class Life:
         return self.random.choice(requested)
 
 
+@pytest.mark.long
 def test_leases_locks_and_records_match_the_model() -> None:
     seen: Counter[str] = Counter()
     grants = 0

@@ -20,6 +20,7 @@ sizes = st.tuples(st.integers(1, 5), st.integers(1, 3), st.integers(0, 60))
 shares = st.sampled_from((0.0, 0.1, 0.4))
 
 
+@pytest.mark.long
 @given(randoms, sizes, shares, shares)
 @settings(max_examples=150, deadline=None)
 def test_accepts_histories_of_an_atomic_store(

@@ -214,6 +214,7 @@ def test_every_alert_fires_when_its_condition_has_held_for_its_duration(tmp_path
     run(tmp_path, cases)
 
 
+@pytest.mark.long
 def test_no_alert_fires_without_a_cause(tmp_path: Path) -> None:
     times = (30, 600, 1050)
     run(

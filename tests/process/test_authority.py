@@ -88,6 +88,7 @@ def metric(url: str, name: str) -> float:
     return next((float(line.split()[1]) for line in lines if line.startswith(name + " ")), 0.0)
 
 
+@pytest.mark.long
 async def test_own_server_certificate_disables_plain_http(tmp_path: Path) -> None:
     certs = make_authority(tmp_path / "certs")
     other = make_authority(tmp_path / "other")

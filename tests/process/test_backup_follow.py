@@ -284,6 +284,7 @@ async def test_huge_revisions_and_leases_are_archived(tmp_path: Path) -> None:
     assert ttls == [(int(lease.id, 16), 777_000)]
 
 
+@pytest.mark.long
 async def test_a_stalled_watch_ends_the_archiver_with_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -310,6 +311,7 @@ async def test_a_stalled_watch_ends_the_archiver_with_an_error(
     assert all(each.until_ms <= written_ms for each in repository.scan().segments)
 
 
+@pytest.mark.long
 async def test_a_change_of_users_causes_a_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -81,6 +81,7 @@ def test_occupied_port(tmp_path: Path, occupied_port: int, flag: str) -> None:
     assert contents(tmp_path) == {}
 
 
+@pytest.mark.long
 def test_data_is_a_file(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.write_bytes(b"mine")

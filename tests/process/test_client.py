@@ -99,6 +99,7 @@ async def test_every_increment_is_applied_once_while_leaders_die(tmp_path: Path)
                 assert await asyncio.gather(*calls) == [number // 4] * 4
 
 
+@pytest.mark.long
 async def test_client_api_against_three_nodes(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, Client(cluster.urls) as client:
         await transactions(client)

@@ -64,6 +64,7 @@ async def test_a_copy_of_a_member_neither_leads_nor_follows_nor_writes(
             copy.kill()
 
 
+@pytest.mark.long
 async def test_single_member_can_move_with_its_disk_and_add_a_member(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster, aiohttp.ClientSession() as session:
         (before,) = cluster.nodes

@@ -151,6 +151,7 @@ async def test_leadership_does_not_bounce_between_draining_nodes(tmp_path: Path)
         assert terms[-1] - terms[0] <= 2
 
 
+@pytest.mark.long
 async def test_second_signal_skips_the_drain(tmp_path: Path) -> None:
     async with Cluster(tmp_path, extra=("--drain-seconds", "30")) as cluster:
         node = cluster.nodes[0]

@@ -12,6 +12,7 @@ from tests.process.ports import free_port
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.long
 async def test_wiped_node_does_not_bootstrap_a_second_cluster(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         founder, *others = cluster.nodes

@@ -122,6 +122,7 @@ def files(directory: Path) -> dict[Path, tuple[int, bytes]]:
     }
 
 
+@pytest.mark.long
 async def test_restoring_a_data_directory_does_not_change_it(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
         source = cluster.nodes[0].data

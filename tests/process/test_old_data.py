@@ -17,6 +17,7 @@ def test_there_is_old_data() -> None:
     assert KEPT
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", KEPT, ids=lambda path: path.stem)
 async def test_a_data_directory_of_an_earlier_version_is_read(path: Path, tmp_path: Path) -> None:
     old = read_old(path)

@@ -10,6 +10,7 @@ from tests.process.cluster import Cluster
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.long
 async def test_ranges_through_leader_and_follower(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.wait_leader()

@@ -59,6 +59,7 @@ async def test_watches_are_complete_through_kills_pauses_and_drains(tmp_path: Pa
             assert task.result() == history
 
 
+@pytest.mark.long
 async def test_new_etcd_watch_omits_already_acknowledged_writes(
     tmp_path: Path,
 ) -> None:

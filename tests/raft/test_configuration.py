@@ -173,6 +173,7 @@ def draw_change(conf: ConfState, data: Any, index: int) -> ConfigChange | None:
 ALL_IDS = frozenset(range(200))
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None, derandomize=True, database=None)
 @given(data=st.data(), size=st.integers(1, 5))
 def test_majorities_of_adjacent_configurations_overlap(data: Any, size: int) -> None:

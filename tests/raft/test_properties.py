@@ -55,6 +55,7 @@ def test_random_schedules_are_safe_and_converge(first_seed: int) -> None:
         assert reached[common] > 2 * SEEDS_PER_TEST, f"too few {common}: {reached}"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [2, 9])
 def test_a_schedule_is_the_same_under_every_hash_seed(seed: int) -> None:
     digests = set()

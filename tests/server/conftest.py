@@ -1,3 +1,4 @@
+import re
 from collections.abc import Mapping
 
 import pytest
@@ -9,3 +10,11 @@ def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, LoopFactory]:
     return loops_for(item, "asyncio")
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Of the tests that run on both loops, keep only the production loop in `make test`."""
+    if getattr(getattr(item, "module", None), "BOTH_LOOPS", False) and re.search(
+        r"[\[-]asyncio[\]-]", item.name
+    ):
+        item.add_marker(pytest.mark.long)

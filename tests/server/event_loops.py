@@ -1,4 +1,4 @@
-"""The event loops that a node may run on, and the tests that run on which."""
+"""The event loops that a node may run on, and which of them a test uses."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -16,10 +16,7 @@ _LOOPS: Final[Mapping[str, LoopFactory]] = {
 
 
 def loops_for(item: pytest.Item, usual: str) -> Mapping[str, LoopFactory]:
-    """The ``usual`` one; for modules that say ``BOTH_LOOPS = True``, both.
-
-    Those are about sockets, where the loops differ.
-    """
+    """Return the ``usual`` loop, or both for socket tests, which set ``BOTH_LOOPS = True``."""
     module = item.getparent(pytest.Module)
     if module is not None and getattr(module.obj, "BOTH_LOOPS", False):
         return _LOOPS

@@ -183,6 +183,7 @@ def test_broken_files_at_startup_and_reload(tmp_path: Path, names: tuple[str, ..
         assert running.warnings() == healthy, name
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SETTINGS)
 @pytest.mark.parametrize("source", ["flag", "environment", "config"])
 @pytest.mark.parametrize("value", ["", "missing"])
@@ -211,6 +212,7 @@ def test_unusable_value_from_any_source_stops_the_start(
     assert exit_code(value) != 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("clients", ["Required", "Optional", "Disabled"])
 @pytest.mark.parametrize("step", range(4))
 def test_access_file_cannot_bypass_client_certificates(

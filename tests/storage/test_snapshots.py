@@ -161,6 +161,7 @@ def test_open_snapshot_stays_readable_after_removal(disk: SimDisk) -> None:
 # ---- damage --------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_every_flipped_byte_of_a_header_is_found() -> None:
     header = encode_header(meta_of(LAST), 3000)
     assert decode_header(header) == (meta_of(LAST), 3000)

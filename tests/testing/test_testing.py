@@ -41,6 +41,7 @@ async def test_async_fixture_and_context_manager(raftkv_async_client):
         assert await client.get("a") is None
 
 
+@pytest.mark.long
 def test_members_can_be_stopped_and_restarted(raftkv_cluster, raftkv_client):
     raftkv_client.put("a", "1")
     first = raftkv_cluster.leader()

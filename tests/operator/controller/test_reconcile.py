@@ -468,6 +468,7 @@ async def test_no_pod_starts_without_its_settings(world: World) -> None:
     healthy(world)
 
 
+@pytest.mark.long
 async def test_two_operators_do_not_enter_a_write_loop(world: World) -> None:
     """Each allows only itself on the admin port, so each sees the other's policy as drift."""
     world.apply_cluster()

@@ -71,6 +71,7 @@ async def test_spec_changes_while_the_operator_is_dead(name: str, step: int) -> 
     assert undrained > 0 or name != "down" or step > 1
 
 
+@pytest.mark.long
 async def test_every_crash_point_is_passed_by_some_scenario() -> None:
     """A new action without a scenario fails here."""
     passed: set[str] = set()

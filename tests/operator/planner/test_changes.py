@@ -322,6 +322,7 @@ async def test_webhook_mutations_are_not_drift(world: World) -> None:
     assert item["spec"]["template"]["spec"]["containers"][0]["image"] == "mirror/raftkv:2"
 
 
+@pytest.mark.long
 async def test_restart_does_not_wait_for_a_pod_that_cannot_be_created(world: World) -> None:
     operator = await formed(world)
     world.kubernetes.refused_pods = {"demo-3": "exceeded quota: small"}

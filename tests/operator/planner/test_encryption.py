@@ -145,6 +145,7 @@ async def test_running_cluster_whose_record_was_lost_is_adopted_before_anything_
 # ---- a running cluster ----------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_tls_step_waits_for_every_member_and_names_it(world: World) -> None:
     operator = await formed(world, **DISABLED)
     world.apply_cluster(**OPTIONAL)
@@ -184,6 +185,7 @@ async def test_tls_change_is_reverted_midway(world: World, turns_back_at: int) -
     assert encrypted(world)
 
 
+@pytest.mark.long
 async def test_tls_is_enabled_again_while_pods_restart_without_their_ca(world: World) -> None:
     operator = await formed(world, **OPTIONAL)
     before = uids(world)
@@ -210,6 +212,7 @@ async def test_old_image_in_a_running_cluster_keeps_serving(world: World) -> Non
     assert encrypted(world)
 
 
+@pytest.mark.long
 async def test_scaling_during_a_tls_change(world: World) -> None:
     operator = await formed(world, **DISABLED)
     world.apply_cluster(replicas=5, **OPTIONAL)

@@ -237,6 +237,7 @@ MALFORMED_CHUNKS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("chunks", MALFORMED_CHUNKS.values(), ids=MALFORMED_CHUNKS.keys())
 @pytest.mark.parametrize("is_split", [False, True])
 async def test_malformed_chunks_are_4xx_or_closed(

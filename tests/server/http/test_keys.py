@@ -158,6 +158,7 @@ async def test_read_parameters_reach_the_node(served: Served) -> None:
     assert served.driver.timeouts == [2.0]
 
 
+@pytest.mark.long
 async def test_all_256_bytes_are_distinct_keys(served: Served) -> None:
     for byte in range(256):
         key = bytes((byte,))

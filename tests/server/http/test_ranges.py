@@ -226,6 +226,7 @@ async def test_a_range_is_removed_at_one_revision(driver: FakeDriver) -> None:
         assert page.json()["count"] == COUNT
 
 
+@pytest.mark.long
 async def test_deleting_more_than_10000_keys_fails_without_effect(served: Served) -> None:
     puts = [encode_command(Put(b"%05d" % number, b"")) for number in range(10_001)]
     served.driver.apply(*puts)

@@ -426,6 +426,7 @@ async def until_cut(events: Events) -> list[Event]:
         return read
 
 
+@pytest.mark.long
 async def test_thousand_concurrent_changes_reach_many_kinds_of_watches(served: Served) -> None:
     queries = ["prefix=", "prefix=k/1", "key=k/10", "prefix=k/&prev=true", "key=none"]
     expected = {

@@ -79,6 +79,7 @@ async def trying(left: Host, right: Host) -> AsyncIterator[None]:
     assert right.node.frames() == []
 
 
+@pytest.mark.long
 async def test_frames_pass_between_peers_of_one_ca(peers: Peers) -> None:
     left, right = await peers.start(1), await peers.start(2)
     await connect(left, right)
@@ -155,6 +156,7 @@ async def test_missing_certificate_and_plain_text_are_rejected(peers: Peers) -> 
         await probe(str(plain.address), 1, stranger(peers.authority))
 
 
+@pytest.mark.long
 async def test_certificate_for_another_host_cannot_pose_as_a_member(peers: Peers) -> None:
     """With a shared CA, a client's certificate is valid but matches no member's host."""
     left = await peers.start(1, peers.authority.issue("web", names="DNS:web.example.org"))
@@ -164,6 +166,7 @@ async def test_certificate_for_another_host_cannot_pose_as_a_member(peers: Peers
         await until("refused", lambda: RejectReason.WRONG_CERTIFICATE in right.refused)
 
 
+@pytest.mark.long
 async def test_certificate_must_match_the_dialed_host(
     peers: Peers, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -175,6 +178,7 @@ async def test_certificate_must_match_the_dialed_host(
     assert "cannot reach n2" in caplog.text
 
 
+@pytest.mark.long
 async def test_a_host_name_is_checked_as_a_name(peers: Peers) -> None:
     names = "DNS:localhost"  # and no address
     left = await peers.start(1)
@@ -183,6 +187,7 @@ async def test_a_host_name_is_checked_as_a_name(peers: Peers) -> None:
     await until("up", lambda: left.node.links() == [PeerUp(2)])
 
 
+@pytest.mark.long
 async def test_probe_works_over_tls(peers: Peers) -> None:
     left, right = await peers.start(1), await peers.start(2)
     assert left.transport.tls is not None

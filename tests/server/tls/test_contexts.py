@@ -94,6 +94,7 @@ def test_mutual_authentication(listener: Listener) -> None:
     assert listener.failures == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_memory_files", [True, False])
 def test_the_nodes_own_certificate_needs_no_file(
     listener: Listener, monkeypatch: pytest.MonkeyPatch, has_memory_files: bool
@@ -105,6 +106,7 @@ def test_the_nodes_own_certificate_needs_no_file(
     assert name_of(shake(listener.tls.context, listener.client_context())[1]) == "own"
 
 
+@pytest.mark.long
 def test_only_certificates_from_the_ca_are_accepted(listener: Listener) -> None:
     foreign = Authority(listener.files.cert.parent / "foreign")
     nobody = ssl.create_default_context(cafile=str(listener.servers.cert))
@@ -305,6 +307,7 @@ def server_name(streams: Streams) -> str:
     return name_of(streams[1].get_extra_info("ssl_object"))
 
 
+@pytest.mark.long
 async def test_listener_reloads_certificate_and_ca_while_serving(
     listener: Listener,
 ) -> None:

@@ -200,6 +200,7 @@ async def test_internal_error_closes_only_that_connection(
     assert "internal error" in caplog.text
 
 
+@pytest.mark.long
 async def test_ten_thousand_pipelined_reads(served: Served) -> None:
     served.driver.apply_put(b"a")
 

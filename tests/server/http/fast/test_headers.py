@@ -127,6 +127,7 @@ head = st.builds(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(head)
 @example(b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 3\r\n\r\n")
