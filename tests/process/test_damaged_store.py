@@ -65,10 +65,7 @@ async def starts(cluster: Cluster, node: NodeProcess) -> int:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "kind",
-    ["garbage", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("zeros", "all zeros"))],
-)
+@pytest.mark.parametrize("kind", ["garbage", "zeros", "all zeros"])
 async def test_store_corrupted_while_stopped_is_rebuilt(tmp_path: Path, kind: str) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes

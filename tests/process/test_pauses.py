@@ -17,7 +17,7 @@ from tests.process.test_leader_kills import wait_for_failover, wait_for_traffic
 pytestmark = pytest.mark.process
 
 # Pause counts for `make test` and `make test-long`.
-PAUSES = (1, pytest.param(4, marks=pytest.mark.long))
+PAUSES = (1, 4)
 
 
 @pytest.mark.long

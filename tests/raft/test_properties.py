@@ -32,7 +32,6 @@ RARE = (
 )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "first_seed",
     [0, *(pytest.param(first, marks=pytest.mark.long) for first in (60, 120))],

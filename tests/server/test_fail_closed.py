@@ -149,13 +149,7 @@ def test_the_probe_finds_an_open_listener(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "names",
-    [
-        pytest.param(names, id="+".join(names), marks=[pytest.mark.long] * (len(names) > 3))
-        for names in COMBINATIONS
-    ],
-)
+@pytest.mark.parametrize("names", COMBINATIONS, ids="+".join)
 def test_broken_files_at_startup_and_reload(tmp_path: Path, names: tuple[str, ...]) -> None:
     files = Files(tmp_path, names)
     running = files.start()

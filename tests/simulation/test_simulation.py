@@ -39,7 +39,7 @@ def test_short_seed_holds_every_invariant(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", sample(range(20, 26), quick=(21,)))
+@pytest.mark.parametrize("seed", range(20, 26))
 def test_duplicated_disk_violates_no_invariant(seed: int) -> None:
     report = run(seed, SHORT, copies=True)
     assert report.crashes >= SHORT.crashes
@@ -84,8 +84,6 @@ FOUND_BY = {
     "watch_resumes_one_late": 1,
 }
 
-# Mutants that are killed early in their seed. `make test-long` runs the others.
-QUICK = {name for name, seed in FOUND_BY.items() if seed == 1}
 
 # Mutants that short random seeds rarely kill.
 FOUND_IN_A_SCENARIO = {
@@ -104,7 +102,7 @@ def test_every_mutant_is_tested() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", sample(FOUND_BY, QUICK))
+@pytest.mark.parametrize("name", FOUND_BY)
 def test_mutant_is_killed(name: str) -> None:
     seed = FOUND_BY[name]
     assert hunt(MUTANTS[name], 1, seed, SHORT) is not None, (

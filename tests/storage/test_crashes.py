@@ -91,9 +91,9 @@ def test_what_was_acknowledged_survives_a_crash_at_every_operation(
     ("second_end", "step"),
     [
         (power_loss, 9),
-        pytest.param(power_loss, 1, marks=pytest.mark.long),
+        (power_loss, 1),
         # A kill finds little that a second power loss does not.
-        pytest.param(kill, 4, marks=pytest.mark.long),
+        (kill, 4),
     ],
 )
 def test_what_was_acknowledged_survives_a_crash_at_every_operation_of_recovery(

@@ -10,7 +10,6 @@ from tests.operator.scenarios import TEN_MINUTES, assert_settled, formed
 from tests.operator.world import CrashError, Operator, World, new_world
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))]
 )
