@@ -27,6 +27,8 @@ class Metric(msgspec.Struct, frozen=True):
     unit: str
     better: Better
     digits: int = 0
+    #: Metrics with the same ``what`` and different columns share a line of the table.
+    column: str = ""
 
 
 class Sample(msgspec.Struct, frozen=True):
