@@ -126,12 +126,15 @@ class Simulation:
         return self.state(Store(engine))
 
     def states_at(self, at_ms: int) -> list[list[object]]:
-        """Return the true state each time that the clock showed ``at_ms``, or jumped over it."""
+        """Return the true state each time that the clock showed ``at_ms``, or jumped over it.
+
+        A write happens during its tick's first millisecond, so at its start both states are true.
+        """
         following = [*self.clock[1:], self.clock[-1] + TICK_MS]
         return [
             state
             for state, start, end in zip(self.states, self.clock, following, strict=True)
-            if start <= at_ms < max(end, start + TICK_MS)
+            if start <= at_ms <= max(end, start + TICK_MS)
         ]
 
 
@@ -167,3 +170,50 @@ def test_the_simulation_catches_an_archiver_that_ignores_delays(
     monkeypatch.setattr(recorder_module, "LAG_MS", 10**9)
     with pytest.raises(AssertionError):
         check(tmp_path, 0)
+
+
+def at(ms: int) -> Instant:
+    return Instant(ms, START_MS + ms)
+
+
+def dates(recorder: Recorder) -> list[tuple[list[int], int]]:
+    """Return the times of each segment's changes, and of its end."""
+    return [
+        ([each.at_ms - START_MS for each in cut.revisions], cut.until_ms - START_MS)
+        for cut in recorder.ready
+    ]
+
+
+@pytest.mark.parametrize("seen_ms", [100, 400])
+def test_a_segment_does_not_end_before_its_last_change(seen_ms: int) -> None:
+    """The change arrives in the millisecond of the final probe, or while it is in flight."""
+    recorder = Recorder(0, at(0))
+    recorder.add_probe(Probe(0, at(0)), at(1))
+    recorder.add(1, [(b"k", b"")], [0], at(seen_ms))
+    recorder.add_probe(Probe(1, at(100)), at(seen_ms))
+    recorder.flush(at(seen_ms), is_final=True)
+    assert dates(recorder) == [([seen_ms + 1], seen_ms + 1)]
+
+
+def test_segments_of_one_millisecond_stay_in_order() -> None:
+    recorder, now = Recorder(0, at(0)), at(100)
+    recorder.add_probe(Probe(0, at(0)), at(1))
+    recorder.add(1, [(b"k", b"")], [0], now)
+    recorder.add(2, [(b"k", b"")], [0], now)
+    for revision in (1, 2):
+        recorder.add_probe(Probe(revision, now), now)
+        recorder.flush(now)
+    recorder.add_probe(Probe(2, now), now)
+    recorder.flush(now, is_final=True)
+    assert dates(recorder) == [([101], 101), ([102], 102), ([], 102)]
+
+
+def test_a_segment_ends_by_the_new_clock_after_a_step() -> None:
+    recorder, wrong = (
+        Recorder(0, Instant(0, START_MS + 7_200_000)),
+        Instant(9, START_MS + 7_200_009),
+    )
+    recorder.add_probe(Probe(0, wrong), wrong)
+    recorder.add(1, [(b"k", b"")], [0], wrong)
+    recorder.add_probe(Probe(1, at(100)), at(100))
+    assert dates(recorder) == [([], 7_200_009), ([101], 101)]

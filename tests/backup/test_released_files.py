@@ -8,9 +8,16 @@ import pytest
 from raftkv.backup.repository import Repository
 from raftkv.backup.times import format_time
 from raftkv.client import Client
-from tests.process.cluster import COMMAND, Cluster
+from tests.process.cluster import Cluster
 from tests.process.released import check_out
-from tests.process.test_backup_follow import archiver, restore, restored_state, state_at
+from tests.process.test_backup_follow import (
+    PATIENT,
+    archiver,
+    restore,
+    restored_state,
+    state_at,
+    wait_archived,
+)
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -40,10 +47,12 @@ async def test_an_archive_that_this_version_continues(tmp_path: Path) -> None:
     cluster, states = Cluster(tmp_path, 1), {}
     cluster.nodes[0].command = released
     async with cluster, Client(cluster.urls) as client:
-        for command in (released, COMMAND):
+        for command in (released, PATIENT):
             with archiver(cluster.urls[0], folder, raftkv=command):
                 for key in (b"a", b"b"):
-                    await client.put(key, b"%d" % len(states), ttl_seconds=600)
+                    last = await client.put(key, b"%d" % len(states), ttl_seconds=600)
+                if command is released:  # it may miss an early SIGTERM, or the last changes
+                    await wait_archived(folder, last.revision)
             listed = Repository(str(folder)).scan().segments
             states[max(each.until_ms for each in listed)] = await state_at(client, 0)
     for at_ms, expected in states.items():

@@ -149,6 +149,15 @@ def test_a_backup_of_the_same_second_may_be_too_new() -> None:
     assert [world.restore(at) for at in (150, 300, 450, 700)] == [0, 1, 2, 3]
 
 
+def test_a_backup_after_a_gap_does_not_replace_archived_times_of_the_same_second() -> None:
+    world = World([5200, 5500, 5600, 5950])
+    world.back_up(1000)
+    world.follow(0, 1500, [5300])
+    world.back_up(5800)
+    world.follow(3, 5850, [7000])
+    assert [world.restore(at) for at in (5100, 5200, 5300, 5900, 7000)] == [0, 1, 1, 3, 4]
+
+
 def test_each_time_is_listed_once() -> None:
     world = World([2500, 6500, 12_500])
     world.back_up(1000)

@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from io import BytesIO
@@ -15,7 +16,7 @@ import aiohttp
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.backup.archiver import Archiver
+from raftkv.backup.archiver import Archiver, read_timeline
 from raftkv.backup.errors import BackupError
 from raftkv.backup.recorder import LAG_MS
 from raftkv.backup.repository import Repository
@@ -35,11 +36,19 @@ pytestmark = pytest.mark.process
 NEW_NODE = ("--id", "r1", "--peer-url", "127.0.0.1:1", "--client-url", "http://127.0.0.1:2")
 KEYS = (b"a", b"a/b", b"\xff\x00", b"\x80/c", "ü".encode(), b" ")
 State = dict[bytes, tuple[bytes, int, int, int]]
+# On a loaded machine, an archiver with the normal bounds would rightly report gaps.
+PATIENT = (
+    sys.executable,
+    "-c",
+    "from raftkv.__main__ import main; from raftkv.backup import archiver, recorder;"
+    "recorder.LAG_MS = 60_000; archiver._FINAL_WAIT_SECONDS = archiver._PROBE_TIMEOUT_SECONDS = 30;"
+    "main()",
+)
 
 
 @contextmanager
 def archiver(
-    url: str, archive: Path, *arguments: str, raftkv: tuple[str, ...] = COMMAND
+    url: str, archive: Path, *arguments: str, raftkv: tuple[str, ...] = PATIENT
 ) -> Iterator[subprocess.Popen[str]]:
     """Run `raftkv backup follow` until it is ready, and stop it with SIGTERM after the block."""
     command = [*raftkv, "backup", "follow", "--to", str(archive), "--endpoint", url, *arguments]
@@ -102,6 +111,13 @@ def source_revision(archive: Path, before: str | None = None) -> int:
         list(source.segments)
     assert source.revision is not None
     return source.revision
+
+
+async def wait_archived(archive: Path, revision: int) -> None:
+    async def is_archived() -> bool | None:
+        return source_revision(archive) >= revision or None
+
+    await wait_until(f"revision {revision} is archived", is_archived, 60)
 
 
 def restored_state(data: Path) -> State:
@@ -173,20 +189,16 @@ async def test_any_listed_time_can_be_restored(tmp_path: Path) -> None:
 async def test_a_cluster_that_fails_is_waited_for(tmp_path: Path) -> None:
     """Changes that were already received are uploaded during the outage."""
     archive = tmp_path / "archive"
-
-    async def archived(revision: int) -> bool | None:
-        return source_revision(archive) >= revision or None
-
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
         (node,) = cluster.nodes
         with archiver(cluster.urls[0], archive):
             last = [await client.put(b"k", b"%d" % number) for number in range(100)][-50]
             node.kill()
-            await wait_until("the rest is written", lambda: archived(last.revision), 60)
+            await wait_archived(archive, last.revision)
             node.start()
             await cluster.wait_ready()
             after = await client.put(b"k", b"after")
-            await wait_until("archiving resumes", lambda: archived(after.revision), 60)
+            await wait_archived(archive, after.revision)
         assert restore(archive, tmp_path / "newest").exit_code == 0
         assert restored_state(tmp_path / "newest") == await state_at(client, 0)
 
@@ -226,12 +238,13 @@ async def test_compacted_changes_leave_a_gap_and_cause_a_new_backup(tmp_path: Pa
 async def test_a_running_node_is_restored_to_a_point_in_time(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
-        with archiver(cluster.urls[0], archive):
-            for number in range(100):
-                await client.put(b"k", b"%d" % number)
+        for first in (0, 50):
+            with archiver(cluster.urls[0], archive):
+                for number in range(first, first + 50):
+                    await client.put(b"k", b"%d" % number)
     times = seen_at(archive)
-    # Some are seen in the same millisecond.
-    target = next(each for each in range(50, 100) if times[each] < times[each + 1])
+    # All changes of one run may be seen in the same millisecond.
+    target = next(each for each in range(75, 49, -1) if times[each] < times[each + 1])
     before = format_time(times[target][0])
     empty = Cluster(tmp_path, 0)
     node = empty.new_node("r1", (free_port(), free_port()), ())
@@ -270,11 +283,7 @@ async def test_huge_revisions_and_leases_are_archived(tmp_path: Path) -> None:
             await client.put(b"large", value)
             lease = await client.grant_lease(777)
             last = await client.put(b"leased", b"", lease=lease.id)
-
-            async def archived() -> bool | None:
-                return source_revision(archive) >= last.revision or None
-
-            await wait_until("everything is archived", archived, 60)
+            await wait_archived(archive, last.revision)
     assert restore(archive, tmp_path / "new").exit_code == 0
     state = restored_state(tmp_path / "new")
     assert {key: item[0] for key, item in state.items()} == {b"large": value, b"leased": b""}
@@ -344,12 +353,19 @@ async def test_a_change_of_users_causes_a_backup(
 async def test_a_time_at_which_the_archiver_was_paused_is_not_restored(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     async with Cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
-        with archiver(cluster.urls[0], archive) as process:
+        cluster_id = str((await client.status())["cluster_id"])
+        with archiver(cluster.urls[0], archive, raftkv=COMMAND) as process:
             process.send_signal(signal.SIGSTOP)
             await asyncio.to_thread(os.waitpid, process.pid, os.WUNTRACED)
             written = await client.put(b"k", b"")
             during = format_time(now_ms() + 1)
             await asyncio.sleep(1.5 * LAG_MS / 1000)  # the pause itself
             process.send_signal(signal.SIGCONT)
+
+            async def is_current() -> bool | None:
+                timeline = read_timeline(Repository(str(archive)), cluster_id)
+                return (timeline is not None and timeline.extent[1] > parse_time(during)) or None
+
+            await wait_until("the archive is complete again", is_current, 60)
     assert "has a gap" in restore(archive, tmp_path / "new", "--before", during).stderr
     assert source_revision(archive) == written.revision

@@ -9,12 +9,17 @@ Probes also bound the time of each change. The lower bound is the send time of t
 did not include it; the upper bound is when it first appeared in the watch or in a probe's response.
 If the bounds are within `LAG_MS`, the upper one is recorded. Otherwise the segment is marked
 *late*, as is any segment during which the wall clock is stepped.
+
+A probe may include changes that are dated after it was sent. The segment then ends at the time of
+its last change, so that a restore to that time is possible, and an earlier one leaves it out.
 """
 
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from raftkv.kv.archive import Revision
 
@@ -71,7 +76,8 @@ class Recorder:
         self._last_cut: Probe | None = None
         self._late_until: int | None = None  # segments are late until one includes this revision
         self._offset_ms = now.offset_ms
-        self._at_ms = 0
+        self._at_ms = 0  # the time of the last change
+        self._until_ms = 0  # where the last segment ended
 
     def add(
         self,
@@ -131,7 +137,9 @@ class Recorder:
     def _check_clock(self, now: Instant) -> None:
         if abs(now.offset_ms - self._offset_ms) > _CLOCK_STEP_MS:
             self._start_late(self.position)
-            self._offset_ms, self._at_ms, self._proof = now.offset_ms, 0, None
+            self._offset_ms, self._proof = now.offset_ms, None
+            self._at_ms = self._until_ms = 0
+            self._revisions = [replace(each, at_ms=now.wall_ms + 1) for each in self._revisions]
             self._probes.clear()
 
     def _start_late(self, until: int) -> None:
@@ -154,7 +162,11 @@ class Recorder:
 
     def _cut(self, last: int, until_ms: int, *, is_partial: bool) -> None:
         count = bisect_right(self._revisions, last, key=lambda each: each.number)
-        revisions = tuple(self._revisions[:count])
+        revisions = tuple(
+            each if each.at_ms > self._until_ms else replace(each, at_ms=self._until_ms + 1)
+            for each in self._revisions[:count]
+        )
+        self._until_ms = until_ms = max(until_ms, revisions[-1].at_ms if count else self._until_ms)
         del self._revisions[:count]
         self._size_bytes = sum(map(_size, self._revisions))
         is_late = self._late_until is not None

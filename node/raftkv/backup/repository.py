@@ -76,7 +76,7 @@ class SegmentInfo(msgspec.Struct, frozen=True):
     path: str
     after: int
     last: int
-    until_ms: int  # no revision beyond ``last`` was acknowledged before this time
+    until_ms: int  # its changes are dated up to this time, and later ones after it
     is_late: bool = False  # the changes were not seen live, so their times are unknown
     is_partial: bool = False  # completeness is unproven: ``until_ms`` is its last change's time
 

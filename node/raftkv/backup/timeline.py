@@ -97,7 +97,8 @@ class Timeline:
             if chain.orphans:
                 raise self._unknown("the newest state", self.extent[1], "has a gap")
             return self._plan(chain.revision, chain.segments, (), self.extent[1])
-        for chain in reversed(self._chains):
+        # Oldest first: a later backup's time is rounded down, so it may hold later changes.
+        for chain in self._chains:
             if (plan := self._plan_within(chain, before_ms)) is not None:
                 return plan
         earlier = [each for each in self.backups if each.taken_ms <= before_ms]
