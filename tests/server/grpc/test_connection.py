@@ -58,10 +58,10 @@ async def test_response_respects_flow_control():
 
 async def test_unread_responses_cost_no_cpu(monkeypatch):
     frames_sent = []
-    original = GrpcConnection._send_frame
+    original = GrpcConnection._send_burst
     monkeypatch.setattr(
         GrpcConnection,
-        "_send_frame",
+        "_send_burst",
         lambda self, call: frames_sent.append(1) or original(self, call),
     )
     client = Client(Server())
@@ -414,3 +414,41 @@ async def test_ping_is_acknowledged_immediately_while_a_response_is_blocked(clie
     client.exchange()
     await until(lambda: client.exchange() or client.acked)
     assert client.acked == [b"12345678"]
+
+
+def held_call(client):
+    stream = client.call(HOLD, message(b""))
+    return stream, client.server.connection._calls[stream]
+
+
+@pytest.mark.parametrize("sizes", [[], [0], [5], [0, 3, 0], [16384, 1, 16379], [300_000, 70_000]])
+async def test_chunks_form_one_message(client, sizes):
+    stream, call = held_call(client)
+    chunks = [bytes([number]) * size for number, size in enumerate(sizes)]
+    expected = b"".join(chunks)
+    call.respond_chunks(chunks)
+    assert chunks == []
+    client.exchange()
+    client.exchange()
+    assert client.messages(stream) == [expected]
+    assert client.status(stream) == (0, "")
+
+
+async def test_large_response_is_written_in_bounded_turns_and_shares_the_connection(client):
+    client.h2.update_settings({4: 1 << 30})
+    client.h2.increment_flow_control_window(1 << 30)
+    (large, call), (small, other) = held_call(client), held_call(client)
+    server = client.server
+    call.respond_chunks([bytes(1 << 20) for _ in range(4)])
+    other.respond(b"small")
+    turns = 0
+    while large not in client.ended:
+        server.connection._flush()
+        written = server.transport.take()
+        assert 0 < len(written) < 1 << 20
+        client._take(written)
+        turns += 1
+        assert turns < 2 or small in client.ended
+        # Only the chunks that are not yet sent are still referenced.
+        assert len(call.unsent) <= 5 - len(client.data[large]) // (1 << 20)
+    assert client.messages(large) == [bytes(4 << 20)]

@@ -7,18 +7,20 @@ per message. The gateway only translates: each request becomes a `Call` of the g
 
 import asyncio
 import json
+import struct
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
 from aiohttp import WSMsgType, web
-from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from typing_extensions import override
 
+from raftkv.server.api.problems import UNKNOWN, Refused
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.json_requests import parse_requests
+from raftkv.server.etcd.json_responses import JsonEncoder
 from raftkv.server.etcd.maintenance import API_VERSION
 from raftkv.server.etcd.methods import RPCS, Rpc, Style
 from raftkv.server.grpc.call import Call, Code, Method
@@ -38,12 +40,17 @@ _PATHS: Final = {
 # Larger messages are converted in a thread, so that the event loop keeps running.
 _INLINE_BYTES_MAX: Final = 64 << 10
 _MESSAGES_PER_TURN: Final = 256
+# A response with more JSON than this is sent in pieces.
+_PIECE_BYTES: Final = 256 << 10
+
+#: Some JSON, and whether it completes a response.
+_Piece = tuple[bytes, bool]
 
 
 class _JsonCall(Call):
     """A call whose responses are queued for the gateway."""
 
-    __slots__ = ("_request", "_responses", "_resumed", "method", "rpc", "status")
+    __slots__ = ("_encoder", "_request", "_responses", "_resumed", "method", "rpc", "status")
 
     def __init__(self, path: str, method: Method, request: Request) -> None:
         needs_leader = request.headers.get("Grpc-Metadata-Hasleader") == "true"
@@ -54,7 +61,9 @@ class _JsonCall(Call):
         self.method = method
         self.status: tuple[int, str] = (Code.OK, "")
         self._request = request
-        self._responses: asyncio.Queue[bytes | None] = asyncio.Queue()  # None marks the end
+        # The size of each message, followed by its parts. None marks the end.
+        self._responses: asyncio.Queue[int | bytes | None] = asyncio.Queue()
+        self._encoder = JsonEncoder(self._next_part)
         self._resumed = asyncio.Event()
         request.is_audited = True
         if needs_leader and method.require_leader is not None:
@@ -78,9 +87,19 @@ class _JsonCall(Call):
 
     @override
     def send(self, message: bytes) -> None:
+        self.start_message(len(message))
+        self.send_part(message)
+
+    @override
+    def start_message(self, size: int) -> None:
         if not self.is_over:
-            self._responses.put_nowait(message)
-            self.unsent_bytes += len(message)
+            self._responses.put_nowait(size)
+
+    @override
+    def send_part(self, part: bytes) -> None:
+        if part and not self.is_over:
+            self._responses.put_nowait(part)
+            self.unsent_bytes += len(part)
 
     @override
     def end(self, code: int = Code.OK, text: str = "") -> None:
@@ -127,13 +146,26 @@ class _JsonCall(Call):
         if is_last and self.on_half_close is not None:
             self.on_half_close()
 
-    async def next_response(self) -> bytes | None:
-        """Return the next response as JSON, or None once the call has ended."""
-        message = await self._responses.get()
-        if message is None:
-            return None
-        self.sent(len(message))
-        return await _convert(_to_json, message, self.rpc.response_type)
+    async def pieces(self) -> AsyncIterator[_Piece]:
+        """Yield the JSON of the responses until the call ends."""
+        before, after = (b'{"result":', b"}\n") if _is_streamed(self.rpc) else (b"", b"")
+        while (size := await self._responses.get()) is not None:
+            assert isinstance(size, int), "a message is longer than announced"
+            held, held_bytes = [before], 0
+            async for text in self._encoder.encode(self.rpc.response_type, size):
+                if held_bytes >= _PIECE_BYTES:
+                    yield b"".join(held), False
+                    held, held_bytes = [], 0
+                held.append(text)
+                held_bytes += len(text)
+            yield b"".join([*held, after]), True
+
+    async def _next_part(self) -> bytes:
+        part = await self._responses.get()
+        if not isinstance(part, bytes):
+            raise Refused(UNKNOWN, "the call ended in the middle of a response")
+        self.sent(len(part))
+        return part
 
 
 class Gateway:
@@ -171,12 +203,15 @@ class Gateway:
         else:
             call.deliver(messages[0])
         # The HTTP status depends on whether the call fails before its first response.
-        first = await call.next_response()
+        pieces = call.pieces()
+        first = await anext(pieces, None)
         if first is None:
             return _error_response(*call.status, is_stream=_is_streamed(call.rpc))
-        if not _is_streamed(call.rpc):
-            return Response(200, {"Content-Type": JSON}, first)
-        return Response(200, {"Content-Type": JSON}, stream=_lines(call, first))
+        text, is_complete = first
+        if is_complete and not _is_streamed(call.rpc):
+            await anext(pieces, None)
+            return Response(200, {"Content-Type": JSON}, text)
+        return Response(200, {"Content-Type": JSON}, stream=_body(call, text, pieces))
 
     def end_streams(self) -> None:
         """End the long-lived streams, so that clients resume them on another node."""
@@ -210,22 +245,52 @@ class Gateway:
         await socket.prepare(handshake)
         call = self._open(path, request)
         call.run(_receive(socket, call))
-        with suppress(ConnectionError):
-            async for line in _lines(call, await call.next_response()):
-                await socket.send_str(line.decode().rstrip("\n"))
+        with suppress(ConnectionError, Refused):
+            is_first = True
+            async for text, is_last in call.pieces():
+                if is_first and is_last:
+                    await socket.send_frame(text.rstrip(b"\n"), WSMsgType.TEXT)
+                else:
+                    await _send_fragment(handshake, text, is_first=is_first, is_last=is_last)
+                is_first = is_last
+            if call.status[0] != Code.OK:
+                await socket.send_frame(_failure(call).rstrip(b"\n"), WSMsgType.TEXT)
         call.cancelled()
         await socket.close()
         return socket
 
 
-async def _lines(call: _JsonCall, response: bytes | None) -> AsyncIterator[bytes]:
-    """Yield ``response``, the later responses of ``call``, and its error if it fails."""
-    is_streamed = _is_streamed(call.rpc)
-    while response is not None:
-        yield b'{"result":%b}\n' % response if is_streamed else response
-        response = await call.next_response()
+async def _body(
+    call: _JsonCall, first: bytes, pieces: AsyncIterator[_Piece]
+) -> AsyncIterator[bytes]:
+    """Yield ``first``, the later pieces of ``call``, and its error if it fails."""
+    yield first
+    async for text, _ in pieces:
+        yield text
     if call.status[0] != Code.OK:
-        yield _error_response(*call.status, is_stream=is_streamed).body
+        yield _failure(call)
+
+
+def _failure(call: _JsonCall) -> bytes:
+    return _error_response(*call.status, is_stream=_is_streamed(call.rpc)).body
+
+
+async def _send_fragment(
+    handshake: web.BaseRequest, text: bytes, *, is_first: bool, is_last: bool
+) -> None:
+    """Send part of a WebSocket message (RFC 6455, section 5.4), which aiohttp cannot do."""
+    transport, text = handshake.transport, text.rstrip(b"\n")
+    if transport is None or transport.is_closing():
+        raise ConnectionResetError
+    flags, size = (0x80 if is_last else 0) | (WSMsgType.TEXT if is_first else 0), len(text)
+    if size < 126:
+        header = struct.pack(">BB", flags, size)
+    elif size < 1 << 16:
+        header = struct.pack(">BBH", flags, 126, size)
+    else:
+        header = struct.pack(">BBQ", flags, 127, size)
+    transport.write(header + text)
+    await handshake.writer.drain()
 
 
 async def _receive(socket: web.WebSocketResponse, call: _JsonCall) -> None:
@@ -267,10 +332,6 @@ async def _convert(
     if len(data) <= _INLINE_BYTES_MAX:
         return function(data, kind)
     return await asyncio.to_thread(function, data, kind)
-
-
-def _to_json(message: bytes, kind: type[Message]) -> bytes:
-    return _dumps(MessageToDict(kind.FromString(message), preserving_proto_field_name=True))
 
 
 def _dumps(value: object) -> bytes:

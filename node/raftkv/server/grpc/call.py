@@ -107,6 +107,14 @@ class Call(ABC):
         """Send one response message."""
 
     @abstractmethod
+    def start_message(self, size: int) -> None:
+        """Start a response message of ``size`` bytes, which `send_part` must supply next."""
+
+    @abstractmethod
+    def send_part(self, part: bytes) -> None:
+        """Send the next bytes of the message. A producer calls `drain` between parts."""
+
+    @abstractmethod
     def end(self, code: int = Code.OK, text: str = "") -> None:
         """Send the status. Later messages are dropped."""
 
@@ -118,6 +126,29 @@ class Call(ABC):
         """Send the only response and the status OK."""
         self.send(message)
         self.end()
+
+    def send_chunks(self, chunks: list[bytes]) -> None:
+        """Send the concatenation of ``chunks`` as one message, without joining them.
+
+        The list is emptied, so that each chunk is freed as soon as it has been sent.
+        """
+        self.start_message(sum(map(len, chunks)))
+        for chunk in chunks:
+            self.send_part(chunk)
+        chunks.clear()
+
+    def respond_chunks(self, chunks: list[bytes]) -> None:
+        """Like `respond`, for a message that is given as in `send_chunks`."""
+        if len(chunks) == 1:
+            self.respond(chunks.pop())
+        else:
+            self.send_chunks(chunks)
+            self.end()
+
+    def send_each(self, messages: list[bytes]) -> None:
+        """Send several small response messages."""
+        for message in messages:
+            self.send(message)
 
     def pause(self) -> None:
         """Make the client stop sending. Messages that are already in flight still arrive."""

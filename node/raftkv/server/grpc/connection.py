@@ -54,7 +54,9 @@ _CONTINUATIONS_MAX: Final = 16
 # Closed streams to remember, because frames for them may still be in flight.
 _REMEMBERED_MAX: Final = 100
 # The limit per write, because the transport signals backpressure only after accepting the data.
-_WRITTEN_BYTES_MAX: Final = 1 << 20
+_WRITTEN_BYTES_MAX: Final = 512 << 10
+# How much one call sends before the next waiting call gets its turn.
+_BURST_BYTES_MAX: Final = 128 << 10
 # The delay before a PING is acknowledged, far below the keepalive timeouts of clients.
 _PONG_SECONDS: Final = 0.1
 
@@ -100,7 +102,7 @@ class GrpcConnection(asyncio.Protocol):
         self._frame_bytes_max = FRAME_BYTES_MAX
         self._receive_window = _WINDOW
         self._waiting: dict[GrpcCall, None] = {}  # calls with unsent data, in sending order
-        self._out: list[bytes] = []  # written at the end of this turn
+        self._out: list[bytes | memoryview] = []  # written at the end of this turn
         self._out_bytes = 0
         self._is_flush_due = False
         self._pongs: list[bytes] = []
@@ -602,6 +604,7 @@ class GrpcConnection(asyncio.Protocol):
             or size > call.send_window
             or size > self._frame_bytes_max
             or self._is_blocked
+            or self._out_bytes >= _WRITTEN_BYTES_MAX
         ):
             return False
         self._send_window -= size
@@ -614,7 +617,7 @@ class GrpcConnection(asyncio.Protocol):
         self._send_waiting()
 
     def _send_waiting(self) -> None:
-        """Send what the windows allow, round-robin by frame so that no call starves.
+        """Send what the windows allow, round-robin so that no call starves.
 
         A call whose own window is closed leaves the rotation until it reopens, so unread responses
         cost no CPU time.
@@ -629,23 +632,30 @@ class GrpcConnection(asyncio.Protocol):
             call = next(iter(waiting))
             del waiting[call]
             if call.send_window > 0:
-                self._send_frame(call)
+                self._send_burst(call)
                 if call.unsent:
                     waiting[call] = None
 
-    def _send_frame(self, call: GrpcCall) -> None:
-        """Send one DATA frame, followed by the trailers if it was the last."""
+    def _send_burst(self, call: GrpcCall) -> None:
+        """Send some DATA frames, followed by the trailers if they were the last."""
         kind, flags, data = call.unsent[0]
-        size = min(len(data), call.send_window, self._send_window, self._frame_bytes_max)
+        size = min(len(data), call.send_window, self._send_window, _BURST_BYTES_MAX)
         call.send_window -= size
         self._send_window -= size
         call.sent(size)
-        if size < len(data):
+        is_partial = size < len(data)
+        # The payloads of full frames are views, which are copied only once, by `_flush`.
+        step = self._frame_bytes_max
+        last = (size - 1) // step * step
+        header = FRAME.pack(step >> 16, step & 0xFFFF, kind, 0, call.stream)
+        for start in range(0, last, step):
+            self._out += header, data[start : start + step]
+            self._out_bytes += FRAME.size + step
+        self.write(frame(kind, 0 if is_partial else flags, call.stream, data[last:size]))
+        if is_partial:
             call.unsent[0] = kind, flags, data[size:]
-            self.write(frame(kind, 0, call.stream, data[:size]))
             return
         call.unsent.popleft()
-        self.write(frame(kind, flags, call.stream, data))
         if call.unsent and call.unsent[0][0] is FrameType.HEADERS:
             kind, flags, data = call.unsent.popleft()
             self.write(frame(kind, flags, call.stream, data))

@@ -27,6 +27,7 @@ from raftkv.server.grpc.headers import RequestHeaders, literal
 
 _PREFIX: Final = struct.Struct(">BL")  # compression flag and length of a message
 _PREFIX_BYTES: Final = 5
+_COPIED_BYTES_MAX: Final = 64 << 10  # a larger message is not copied to prepend its prefix
 
 _STATUS_200: Final = b"\x88"  # from HPACK's static table
 _HEADERS: Final = _STATUS_200 + literal(b"content-type", b"application/grpc")
@@ -175,18 +176,33 @@ class GrpcCall(Call):
 
     @override
     def send(self, message: bytes) -> None:
-        if self.is_over:
+        if len(message) <= _COPIED_BYTES_MAX:
+            self.send_part(_PREFIX.pack(0, len(message)) + message)
+        else:
+            self.start_message(len(message))
+            self.send_part(message)
+
+    @override
+    def send_each(self, messages: list[bytes]) -> None:
+        self.send_part(b"".join([_PREFIX.pack(0, len(each)) + each for each in messages]))
+
+    @override
+    def start_message(self, size: int) -> None:
+        self.send_part(_PREFIX.pack(0, size))
+
+    @override
+    def send_part(self, part: bytes) -> None:
+        if self.is_over or not part:
             return
-        connection, size = self.connection, len(message)
+        connection = self.connection
         if not self._headers_sent:
             self._headers_sent = True
             connection.write(frame(FrameType.HEADERS, END_HEADERS, self.stream, _HEADERS))
-        data = _PREFIX.pack(0, size) + message
-        if not self.unsent and connection.try_reserve_window(self, len(data)):
-            connection.write(frame(FrameType.DATA, 0, self.stream, data))
+        if not self.unsent and connection.try_reserve_window(self, len(part)):
+            connection.write(frame(FrameType.DATA, 0, self.stream, part))
             return
-        self.unsent.append((FrameType.DATA, 0, memoryview(data)))
-        self.unsent_bytes += len(data)
+        self.unsent.append((FrameType.DATA, 0, memoryview(part)))
+        self.unsent_bytes += len(part)
         connection.send_later(self)
 
     @override
