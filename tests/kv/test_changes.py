@@ -157,6 +157,54 @@ def test_feed_continues_from_the_compacted_revision(kind: str) -> None:
     run()
 
 
+@pytest.mark.parametrize("kind", ENGINES)
+def test_split_pages_add_up_to_whole_revisions(kind: str) -> None:
+    @settings(DETERMINISTIC, max_examples=100 if kind == "memory" else 30)
+    @given(st.lists(commands, max_size=14), queries, st.sets(bounds), st.sets(bounds))
+    def run(content, requested, unwanted, with_previous) -> None:
+        with open_engine(kind) as engine:
+            store = Store(engine)
+            store.apply([entry(1, *content, *(Put(key, b"") for key in KEYS))])
+            store.apply([entry(2, DeleteRange(b"", None, 50))])
+            asked = replace(requested, revision=store.compacted_revision)
+            whole = replace(asked, records_max=999, bytes_max=1 << 30, with_previous=True)
+            wanted = [
+                change if change.key in with_previous else replace(change, previous=None)
+                for change in read_changes(engine, store.revision, whole).changes
+                if change.key not in unwanted
+            ]
+            asked = replace(
+                asked,
+                may_split=True,
+                is_wanted=lambda key: key not in unwanted,
+                with_previous=with_previous.__contains__,
+            )
+            found = []
+            while asked.revision < store.revision:
+                page = read_changes(engine, store.revision, asked)
+                assert len(page.changes) <= asked.records_max
+                found += page.changes
+                complete = [change for change in wanted if change.revision <= page.revision]
+                assert found[: len(complete)] == complete
+                assert page.resume is not None or found == complete
+                asked = replace(asked, revision=page.revision, resume=page.resume)
+            assert found == wanted
+
+    run()
+
+
+def test_part_of_a_revision_is_read_again_by_its_positions() -> None:
+    with open_engine("memory") as engine:
+        store = Store(engine)
+        store.apply([entry(1, *(Put(b"%d" % n, b"v") for n in range(9)))])
+        store.apply([entry(2, DeleteRange(b"", None, 50), Put(b"x", b""))])
+        page = read_changes(engine, store.revision, ChangesAfter(9))
+        again = ChangesAfter(9, resume=page.positions[3], last=page.positions[5])
+        assert read_changes(engine, store.revision, again).changes == page.changes[3:6]
+        # Records beyond the store's revision belong to a command that is still being applied.
+        assert read_changes(engine, 10, ChangesAfter(9)).changes == page.changes[:-1]
+
+
 def test_revision_is_never_split() -> None:
     with open_engine("memory") as engine:
         store = Store(engine)

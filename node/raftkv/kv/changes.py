@@ -1,12 +1,13 @@
 """The change feed behind watches: the changes after a revision, in order.
 
 REV stores every change under its revision, so a page of the feed is one bounded scan in its own
-transaction. Pages contain whole revisions only, so that changes made together are delivered
-together. A page may therefore exceed its bounds by one revision, which has at most 10,000 changes.
+transaction. A revision can have any number of changes, so a server lets pages end inside one. The
+*position* of a change is its key in REV.
 
 Revisions consumed by leases and locks change no key, and are skipped.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -24,24 +25,32 @@ from raftkv.kv.records import (
     revision_of,
 )
 
-_REV_KEY_END: Final = b"\xff" * 10
+# A record that is only scanned costs this fraction of one that is returned.
+_SCANS_PER_CHANGE: Final = 4
 
 
 class ChangesAfter(msgspec.Struct, frozen=True):
     """A query for the changes after ``revision`` to keys in [``start``, ``end``).
 
     An ``end`` of None is unbounded. The resulting `Changes` may stop before the latest revision; to
-    continue, query again from its ``revision``.
+    continue, query again with its ``revision`` and ``resume``.
     """
 
     revision: int
     start: bytes = b""
     end: bytes | None = None
-    records_max: int = 500  # records to scan, whether or not they are in the range
-    bytes_max: int = 1 << 20  # counts all scanned records and previous values
-    with_previous: bool = False
+    # The size of a page. Previous values count as records, and skipped records count for less.
+    records_max: int = 500
+    bytes_max: int = 1 << 20
+    with_previous: bool | Callable[[bytes], bool] = False  # for all keys, or for some
     # Also accept the changes at the compacted revision itself, if they still exist.
     may_start_compacted: bool = False
+    is_wanted: Callable[[bytes], bool] = bool  # selects keys within the range; by default all
+    # Whether the page may end inside a revision. Otherwise it exceeds its size to complete one.
+    may_split: bool = False
+    # The position to start at, in the next revision. The page then ends with that revision.
+    resume: bytes | None = None
+    last: bytes | None = None  # ignore the changes after this position
 
 
 class KeyChange(msgspec.Struct, frozen=True, gc=False):
@@ -52,11 +61,13 @@ class KeyChange(msgspec.Struct, frozen=True, gc=False):
 
 
 class Changes(msgspec.Struct, frozen=True):
-    """All changes in the range after the queried revision, up to ``revision``."""
+    """The requested changes up to ``revision``, and those of the next one before ``resume``."""
 
     changes: tuple[KeyChange, ...]  # in the order they were made
     revision: int
     store_revision: int  # more changes may follow if this is greater than ``revision``
+    resume: bytes | None = None  # set if the page ends inside a revision
+    positions: tuple[bytes, ...] = ()  # of each change
 
 
 class LastChange(msgspec.Struct, frozen=True):
@@ -83,27 +94,42 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
     Raise `RevisionCompacted` if some of them have been compacted.
     """
     found: list[KeyChange] = []
-    records_left, bytes_left = query.records_max, query.bytes_max
-    revision = query.revision
+    positions: list[bytes] = []
+    records_left = query.records_max * _SCANS_PER_CHANGE
+    bytes_left = query.bytes_max * _SCANS_PER_CHANGE
+    start, end = query.start, query.end
+    is_wanted, with_previous = query.is_wanted, query.with_previous
+    revision = store_revision if query.resume is None else query.revision + 1
+    scanned, stop = query.resume or rev_key(query.revision + 1, 0), rev_key(revision + 1, 0)
+    if query.last is not None:
+        stop = min(stop, query.last + b"\0")
+    resume = None
     with engine.read() as reader:
         if query.may_start_compacted:
-            check_changes_available(reader, revision)
+            check_changes_available(reader, query.revision)
         else:
-            check_not_compacted(reader, revision)
-        for at, record in reader.scan(Table.REV, rev_key(revision + 1, 0), _REV_KEY_END):
-            if revision_of(at) != revision:
-                if records_left <= 0 or bytes_left <= 0:
-                    return Changes(tuple(found), revision_of(at) - 1, store_revision)
-                revision = revision_of(at)
-            records_left -= 1
-            bytes_left -= len(record)
-            key = decode_key(record)
-            if key < query.start or (query.end is not None and key >= query.end):
+            check_not_compacted(reader, query.revision)
+        for at, record in reader.scan(Table.REV, scanned, stop):
+            if records_left <= 0 or bytes_left <= 0:
+                is_inside = revision_of(at) == revision_of(scanned)
+                if query.may_split or not is_inside:
+                    revision, resume = revision_of(at) - 1, at if is_inside else None
+                    break
+            scanned, key = at, decode_key(record)
+            if key < start or (end is not None and key >= end) or not is_wanted(key):
+                records_left -= 1
+                bytes_left -= len(record)
                 continue
-            before = _previous(reader, key, at) if query.with_previous else None
-            bytes_left -= 0 if before is None else len(before.value)
-            found.append(KeyChange(key, revision, decode_item(at, record), before))
-    return Changes(tuple(found), store_revision, store_revision)
+            records_left -= _SCANS_PER_CHANGE
+            bytes_left -= _SCANS_PER_CHANGE * len(record)
+            before = None
+            if with_previous is True or (with_previous and with_previous(key)):
+                before = _previous(reader, key, at)
+                records_left -= _SCANS_PER_CHANGE
+                bytes_left -= 0 if before is None else _SCANS_PER_CHANGE * len(before.value)
+            found.append(KeyChange(key, revision_of(at), decode_item(at, record), before))
+            positions.append(at)
+    return Changes(tuple(found), revision, store_revision, resume, tuple(positions))
 
 
 def _previous(reader: EngineReader, key: bytes, at: bytes) -> Item | None:
