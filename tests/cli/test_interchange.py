@@ -90,7 +90,11 @@ def test_leased_keys_do_not_become_permanent(driver):
 
 @pytest.mark.parametrize(
     ("last_line", "named"),
-    [("broken", "line 301"), ("k" * 512 + "=1", "511"), ("big=" + "x" * (1 << 20) + "x", "'big'")],
+    [
+        ("broken", "line 301"),
+        ("k" * 8193 + "=1", "8192"),
+        ("big=" + "x" * (1 << 20) + "x", "'big'"),
+    ],
     ids=["syntax", "long key", "value above the cluster's limit"],
 )
 def test_invalid_last_entry_changes_nothing(driver, last_line, named):

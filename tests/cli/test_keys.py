@@ -16,6 +16,7 @@ from raftkv.cli.printing import printable
 from raftkv.client import Client, Page, UnreachableError
 from raftkv.client.transport import Transport
 from raftkv.kv.commands import Append, Condition, Delete, Once, Put, encode_command
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from tests.addresses import REFUSED
@@ -343,11 +344,11 @@ def test_wrong_usage_exits_with_2(arguments: tuple[str, ...], named: str) -> Non
 
 
 def test_invalid_key_is_a_one_line_error(driver: FakeDriver) -> None:
-    failed = raftkv("get", "x" * 512)
+    failed = raftkv("get", "x" * (KEY_BYTES_MAX + 1))
     assert failed.exit_code == 1
     (line,) = failed.stderr.splitlines()
-    assert "512" in line
-    assert "511" in line
+    assert str(KEY_BYTES_MAX + 1) in line
+    assert str(KEY_BYTES_MAX) in line
     assert raftkv("get", "").exit_code == 1
 
 

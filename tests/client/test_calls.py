@@ -19,6 +19,7 @@ from raftkv.client.errors import (
     UnreachableError,
 )
 from raftkv.client.wire import key_path, parse_endpoint
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.http.parameters import key_of_base64url, key_of_path
@@ -79,7 +80,7 @@ async def test_status_and_cluster() -> None:
         assert (await client.cluster())["fault_tolerance"] == 0
 
 
-@given(st.binary(min_size=1, max_size=511))
+@given(st.binary(min_size=1, max_size=KEY_BYTES_MAX))
 def test_key_path_round_trips(key: bytes) -> None:
     path = key_path(key)
     if path.startswith("/v1/kv/"):
@@ -184,8 +185,8 @@ async def test_rejection_is_not_retried() -> None:
         with pytest.raises(RequestFailedError) as caught:
             await client.put(b"k", b"x" * ((1 << 20) + 1))
         assert (caught.value.status, caught.value.code) == (413, "too_large")
-        with pytest.raises(RequestFailedError, match="1 to 511 bytes"):
-            await client.get(b"x" * 512)
+        with pytest.raises(RequestFailedError, match=f"1 to {KEY_BYTES_MAX} bytes"):
+            await client.get(b"x" * (KEY_BYTES_MAX + 1))
         assert not served.driver.commands
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.kv.engine import KEY_BYTES_MAX
 from tests.process.cluster import Cluster
 
 pytestmark = [
@@ -17,7 +18,7 @@ pytestmark = [
 KEYS = [
     *(bytes([value]) for value in range(256)),
     bytes(range(256)),
-    *(b"..", b"a/../b", b"a//b", b"//", b"%FF", b"%25FF", b"a+b", b"a b", b"k" * 511),
+    *(b"..", b"a/../b", b"a//b", b"//", b"%FF", b"%25FF", b"a+b", b"a b", b"k" * KEY_BYTES_MAX),
 ]
 
 

@@ -352,8 +352,7 @@ def del_command(
 ) -> None:
     """Delete KEY; exit with 3 if it does not exist.
 
-    --prefix and --all delete atomically and do not ask for confirmation. If more than 10,000 keys
-    match, nothing is deleted.
+    --prefix and --all delete atomically and do not ask for confirmation.
     """
     key, prefix = key_or_prefix(key, prefix)
     if (key is not None) + bool(prefix) + all_keys != 1:

@@ -107,7 +107,7 @@ class KeyCalls(Caller):
         """Return the item stored under ``key``, or None.
 
         Args:
-            key: 1 to 511 bytes.
+            key: 1 to 8,192 bytes.
             consistency: "linearizable" sees every acknowledged write; "bounded" may be up to
                 ``max_stale_seconds`` behind; "local" reads the node's current state.
             max_stale_seconds: the bound for "bounded"; defaults to the node's setting.
@@ -152,7 +152,7 @@ class KeyCalls(Caller):
         """Store ``value`` under ``key``.
 
         Args:
-            key: 1 to 511 bytes; text is encoded as UTF-8.
+            key: 1 to 8,192 bytes; text is encoded as UTF-8.
             value: up to 1 MiB by default (the nodes' ``--max-value-bytes``).
             if_match: write only if the key has this mod revision, or exists at all ("*").
             create_only: write only if the key does not exist.

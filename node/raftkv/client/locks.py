@@ -183,7 +183,7 @@ class LockCalls(Caller):
         """Return a lock that is held for the duration of a ``with`` block.
 
         Args:
-            name: 1 to 511 bytes. Locks and keys have separate namespaces.
+            name: 1 to 8,192 bytes. Locks and keys have separate namespaces.
             ttl_seconds: how long the lock outlives this process after a crash.
             wait_seconds: raise `LockHeldError` after this time. By default, wait indefinitely.
                 Waiting continues through an outage.

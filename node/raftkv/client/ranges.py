@@ -186,8 +186,7 @@ class RangeCalls(Caller):
     ) -> Deleted:
         """Atomically delete all keys in a range.
 
-        Raises `RequestFailedError` ("too_many_keys") if more than 10,000 keys match. An unbounded
-        range without a prefix requires ``all_keys``.
+        An unbounded range without a prefix requires ``all_keys``.
         """
         query = _range_query(prefix, start, end)
         if all_keys:

@@ -11,6 +11,7 @@ from ijson.common import JSONError
 
 from raftkv.client.wire import bytes_fields
 from raftkv.interchange.records import (
+    KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
     Format,
     FormatError,
@@ -21,7 +22,7 @@ from raftkv.interchange.records import (
 _FORMAT_NAME: Final = "raftkv-export"
 _VERSION: Final = 1
 # JSON needs six bytes to escape a control character.
-_LINE_BYTES_MAX: Final = 6 * VALUE_BYTES_MAX + 8192
+_LINE_BYTES_MAX: Final = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 8192
 
 
 class _Line(msgspec.Struct):

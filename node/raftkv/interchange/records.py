@@ -3,7 +3,7 @@
 from enum import StrEnum
 from typing import Final, NamedTuple, Protocol
 
-KEY_BYTES_MAX: Final = 511
+KEY_BYTES_MAX: Final = 8192
 #: The highest limit that a node can be configured with.
 VALUE_BYTES_MAX: Final = 16 << 20
 

@@ -202,7 +202,8 @@ def _batches(operations: Iterable[Op]) -> Iterator[list[Op]]:
     batch: list[Op] = []
     batch_bytes = 0
     for operation in operations:
-        size_bytes = len(msgspec.json.encode(operation.fields))
+        # A comparison may repeat the key.
+        size_bytes = len(msgspec.json.encode((operation.fields, operation.fields["key"])))
         if batch and (len(batch) == OPS_MAX or batch_bytes + size_bytes > _TXN_BYTES_MAX):
             yield batch
             batch, batch_bytes = [], 0

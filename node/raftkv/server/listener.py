@@ -82,7 +82,7 @@ class ApiServer(HttpServer):
             self._gateway = Gateway(
                 self._grpc_server().methods,
                 must_be_local=self.api.must_be_local,
-                request_bytes_max=self.settings.etcd_request_bytes_max,
+                settings=self.settings,
             )
         return self._gateway
 

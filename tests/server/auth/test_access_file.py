@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.access_file import AccessRules, Step, TokenRules, parse_access
 from raftkv.server.tls.contexts import TlsMode
@@ -71,7 +72,14 @@ def test_members_one_step_apart_can_communicate() -> None:
         ({"grants": [{"role": "owner", "subject": "a"}]}, "role"),
         ({"grants": [{"role": "read", "sha256": "a-token"}]}, "sha256"),
         ({"grants": [{"role": "admin", "subject": "a", "prefix": "b"}]}, "admin"),
-        ({"grants": [{"role": "read", "subject": "a", "prefix": "ä" * 256}]}, "511"),
+        (
+            {
+                "grants": [
+                    {"role": "read", "subject": "a", "prefix": "ä" * (KEY_BYTES_MAX // 2 + 1)}
+                ]
+            },
+            str(KEY_BYTES_MAX),
+        ),
         ({"tokens": {"issuer": "i", "audience": "a"}}, "jwks"),
     ],
 )

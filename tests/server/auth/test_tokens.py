@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.api.problems import Refused
 from raftkv.server.auth.access import AccessRole, Grant
 from raftkv.server.auth.tokens import FILE_BYTES_MAX, TokenFileError, Tokens, parse_tokens
@@ -53,7 +54,9 @@ def test_token_file_is_parsed() -> None:
         (f"{HASH} read a%2", "percent-encoded"),
         (f"{HASH} read a%zz", "percent-encoded"),
         (f"{HASH} read ä", "percent-encoded"),
-        (f"{HASH} read {'a' * 512}", "511"),
+        pytest.param(
+            f"{HASH} read {'a' * (KEY_BYTES_MAX + 1)}", str(KEY_BYTES_MAX), id="long prefix"
+        ),
     ],
 )
 def test_invalid_line_is_named_but_not_quoted(line: str, expected: str) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError
 from tests.server.http.harness import until
@@ -110,11 +111,21 @@ async def test_callers_without_a_lease_each_get_their_own(client):
 @pytest.mark.parametrize(
     ("service", "method", "asked", "text"),
     [
-        ("lock", "Lock", rpc.LockRequest(name=b"x" * 510, lease=1), "511"),
+        (
+            "lock",
+            "Lock",
+            rpc.LockRequest(name=b"x" * (KEY_BYTES_MAX - 1), lease=1),
+            str(KEY_BYTES_MAX),
+        ),
         ("election", "Campaign", rpc.CampaignRequest(name=b"e", value=bytes(1600_000)), "large"),
         ("lock", "Unlock", rpc.UnlockRequest(), "key is not provided"),
-        ("lock", "Unlock", rpc.UnlockRequest(key=b"x" * 512), "511"),
-        ("election", "Leader", rpc.LeaderRequest(name=b"x" * 512), "511"),
+        ("lock", "Unlock", rpc.UnlockRequest(key=b"x" * (KEY_BYTES_MAX + 2)), str(KEY_BYTES_MAX)),
+        (
+            "election",
+            "Leader",
+            rpc.LeaderRequest(name=b"x" * (KEY_BYTES_MAX + 2)),
+            str(KEY_BYTES_MAX),
+        ),
         ("election", "Proclaim", rpc.ProclaimRequest(), '"leader" field must be provided'),
         ("election", "Resign", rpc.ResignRequest(leader={"rev": 2}), "key is not provided"),
     ],

@@ -1,11 +1,15 @@
 """The JSON gateway, which Patroni and APISIX use."""
 
+import asyncio
 import base64
 import json
 
 import aiohttp
 import pytest
 
+from raftkv.kv.commands import Put, encode_command
+from raftkv.server.etcd.json_requests import parse_requests
+from raftkv.server.etcd.rpc_pb2 import PutRequest, WatchRequest
 from raftkv.server.http.calls import Listener
 from tests.server.etcd.test_keys import two_tokens
 from tests.server.http.fake_driver import FakeDriver, store_at
@@ -233,3 +237,68 @@ async def test_named_health_checks_and_exclusions():
         assert (await served.ask("GET", "/health")).json()["reason"] == "ALARM NOSPACE"
         assert await status("/health?exclude=NOSPACE") == 503
         assert await status("/health?exclude=NOSPACE&serializable=true") == 200
+
+
+async def test_large_range_is_streamed_over_http_and_websocket():
+    async with serving() as served, aiohttp.ClientSession() as session:
+        values = {b"k%d" % number: bytes([number]) * 100_000 for number in range(12)}
+        for key, value in values.items():
+            served.driver.apply(encode_command(Put(key, value)))
+        url, body = f"http://127.0.0.1:{served.port}/v3/kv/range", {"key": "aw", "range_end": "bA"}
+        async with session.post(url, json=body) as response:
+            assert response.headers["Transfer-Encoding"] == "chunked"
+            found = await response.json()
+        assert found["count"] == "12"
+        assert {kv["key"]: kv["value"] for kv in found["kvs"]} == {
+            b64(key): b64(value) for key, value in values.items()
+        }
+        async with session.ws_connect(url) as socket:
+            await socket.send_json(body)
+            assert await socket.receive_json() == found
+
+
+async def test_too_many_operations_are_refused_before_the_rest_is_parsed():
+    async with serving() as served:
+        body = b'{"success":[' + b'{"request_put":{"key":"YQ=="}},' * 129 + b"not JSON"
+        refused = (await served.ask("POST", "/v3/kv/txn", body=body)).json()
+        assert refused["message"] == "etcdserver: too many operations in txn request"
+        assert refused["code"] == 3
+        ranges = [{"request_range": {"key": "YQ=="}}] * 128
+        assert (await post(served, "kv/txn", {"success": ranges})).status == 200
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b'{"unknown":[%b0]}' % (b"0," * 5000),
+        b'{"unknown":[%b0]}' % (b"[[{}]]," * 2000),
+        b'{%b"x":0}' % b"".join(b'"%d":0,' % number for number in range(5000)),
+        b'{"create_request":{"filters":[%b0]}}' % (b"0," * 5000),
+        b"{}" * 5000,
+    ],
+    ids=len,
+)
+async def test_large_body_is_parsed_over_many_turns(body):
+    task = asyncio.create_task(parse_requests(body, WatchRequest, is_stream=True, txn_ops_max=1))
+    turns = 0
+    while not task.done():
+        turns += 1
+        await asyncio.sleep(0)
+    assert task.result()
+    assert turns >= 10
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        *(b'{"x":%b}' % each for each in (b"", b"[1,]", b"[1 2]", b"{1:2}", b"[}", b"nul", b"01")),
+        *(b'{"key":"aw",}', b'{"key" "aw"}', b'{"key":"aw"', b'{"key":no}'),
+        b'{"x":1e99999999999999999999}',
+        b'{"x":%b}' % (b"[" * 101 + b"]" * 101),
+        b'{"x":{"a":1,"a":2}}',
+    ],
+    ids=lambda body: body[:20].decode(),
+)  # fmt: skip
+async def test_syntax_errors_are_rejected_anywhere(body):
+    with pytest.raises(ValueError, match=r"Expecting|range|deeply|duplicate"):
+        await parse_requests(body, PutRequest, is_stream=False, txn_ops_max=1)

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from raftkv.kv.commands import EtcdTxn, Put
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.settings import ApiSettings
@@ -91,7 +92,11 @@ async def test_put_with_prev_kv_and_ignore_options(client):
         (PutRequest(key=b"k", lease=7), 5, "requested lease not found"),
         (PutRequest(key=b"k", lease=7, prev_kv=True), 5, "requested lease not found"),
         (PutRequest(key=b"k", value=bytes((3 << 19) + 1)), 3, "request is too large"),
-        (PutRequest(key=b"k" * 512), 3, "key is longer than 511 bytes"),
+        (
+            PutRequest(key=b"k" * (KEY_BYTES_MAX + 1)),
+            3,
+            f"key is longer than {KEY_BYTES_MAX} bytes",
+        ),
         (RangeRequest(), 3, "key is not provided"),
         (RangeRequest(key=b"k", revision=9), 11, "mvcc: required revision is a future revision"),
         (

@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.kv.commands import Comparison, EtcdBranch, EtcdCompare, EtcdPut, Target
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Branched, Written
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
@@ -110,7 +111,7 @@ def test_compares() -> None:
     )
 
 
-@pytest.mark.parametrize("size", [1, 127, 128, 300, 511])
+@pytest.mark.parametrize("size", [1, 127, 128, 300, KEY_BYTES_MAX])
 def test_fast_path_for_a_single_key_range(size) -> None:
     request = RangeRequest(key=b"k" * size)
     asked = parse_range(request.SerializeToString())

@@ -90,7 +90,8 @@ class Server:
 
     def feed(self, data: bytes) -> bytes:
         self.connection.data_received(data)
-        self.connection._process_input()
+        while self.connection._is_input_due:
+            self.connection._process_input()
         return self.flush()
 
     def flush(self) -> bytes:

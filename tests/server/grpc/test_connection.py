@@ -452,3 +452,75 @@ async def test_large_response_is_written_in_bounded_turns_and_shares_the_connect
         # Only the chunks that are not yet sent are still referenced.
         assert len(call.unsent) <= 5 - len(client.data[large]) // (1 << 20)
     assert client.messages(large) == [bytes(4 << 20)]
+
+
+class Counted:
+    """A handler that takes a millisecond on the connection's clock."""
+
+    def __init__(self, monkeypatch):
+        self.messages = []
+        monkeypatch.setattr(connection, "perf_counter", lambda: len(self.messages) / 1000)
+
+    def __call__(self, call, data):
+        call.on_half_close = call.end
+        self.messages.append(data)
+
+    def per_turn(self, client):
+        """Deliver all output of the client at once, and return the messages of each turn."""
+        server, counts = client.server.connection, []
+        server.data_received(client.h2.data_to_send())
+        while server._is_input_due:
+            before = len(self.messages)
+            server._process_input()
+            counts.append(len(self.messages) - before)
+        client.exchange()
+        return counts
+
+
+async def test_many_calls_in_one_read_take_several_turns(monkeypatch):
+    handler = Counted(monkeypatch)
+    client = Client(Server({ECHO: Method(handler)}))
+    for stream in range(1, 200, 2):
+        client.h2.send_headers(stream, headers(ECHO))
+        client.h2.send_data(stream, message(b"%d" % stream), end_stream=True)
+    assert max(handler.per_turn(client)) <= 5
+    assert handler.messages == [b"%d" % stream for stream in range(1, 200, 2)]
+
+
+@pytest.mark.parametrize(("size", "count", "most"), [(10, 1000, 70), (MESSAGE_BYTES_MAX, 7, 5)])
+async def test_many_messages_in_one_frame_take_several_turns(monkeypatch, size, count, most):
+    handler = Counted(monkeypatch)
+    client = Client(Server({EACH: Method(handler, is_stream=True)}))
+    one = message(bytes(size)) if size < 100 else b"\1" + message(gzip.compress(bytes(size)))[1:]
+    client.h2.send_headers(1, headers(EACH, **{"grpc-encoding": "gzip"}))
+    client.h2.send_data(1, one * count, end_stream=True)
+    assert max(handler.per_turn(client)) <= most
+    assert handler.messages == [bytes(size)] * count
+    assert client.status(1) == (0, "")
+
+
+async def test_reading_pauses_while_input_is_backed_up(client):
+    server, unknown_frame = client.server, b"\0\x40\0\xff\0\0\0\0\0" + bytes(16384)
+    server.connection.data_received(unknown_frame * 20)
+    assert not server.transport.is_reading
+    server.feed(b"")
+    assert server.transport.is_reading
+
+
+async def test_requests_are_read_during_a_large_response(client):
+    _, call = held_call(client)
+    call.respond(bytes(1 << 20))
+    client.server.connection.pause_writing()
+    assert client.server.transport.is_reading
+    client.call(ECHO, message(b""))
+    assert not client.server.transport.is_reading
+
+
+async def test_a_lost_connection_cancels_its_calls_over_several_turns(client, monkeypatch):
+    monkeypatch.setattr(connection, "_CANCELS_PER_TURN", 10)
+    calls = [held_call(client)[1] for _ in range(25)]
+    client.server.connection.connection_lost(None)
+    assert sum(call.is_over for call in calls) == 10
+    calls[-1].respond(b"late")
+    await until(lambda: all(call.is_over for call in calls))
+    assert client.server.flush() == b""

@@ -155,6 +155,17 @@ async def test_blocked_log_does_not_block_requests(
     assert len(lost) in (50, 51)
 
 
+def test_waiting_lines_are_bounded_by_size(blocked: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "CHARACTERS_WAITING_MAX", 50_000)
+    monkeypatch.setattr(module, "CLOSE_SECONDS_MAX", 0.05)
+    lost: list[int] = []
+    audit = Audit("n1", has_writes=True, count_lost=lambda: lost.append(1), file=blocked)
+    for _ in range(20):
+        audit.record(None, None, module.AuditEvent("PUT", "/v1/kv/{key}", b"k" * 8192, 403, None))
+    assert len(lost) in (13, 14)
+    audit.close()
+
+
 async def test_etcd_users_streams_and_locks_are_logged() -> None:
     log = MemoryLog(has_writes=True)
     guest, writer = token_of("user without roles"), token_of("writer")

@@ -158,8 +158,8 @@ MALFORMED_HEADS = {
     "raw non-ASCII": b"GET /v1/kv/\xff HTTP/1.1\r\n" + HOST + b"\r\n",
     "raw UTF-8": b"GET /v1/kv/\xc3\xa9 HTTP/1.1\r\n" + HOST + b"\r\n",
     "fragment": b"GET /v1/kv/a#b HTTP/1.1\r\n" + HOST + b"\r\n",
-    "long target": b"GET /v1/kv/" + b"a" * 20_000 + b" HTTP/1.1\r\n" + HOST + b"\r\n",
-    "long header": b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"X: " + b"a" * 20_000 + b"\r\n\r\n",
+    "long target": b"GET /v1/kv/" + b"a" * 140_000 + b" HTTP/1.1\r\n" + HOST + b"\r\n",
+    "long header": b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"X: " + b"a" * 140_000 + b"\r\n\r\n",
     "many headers": b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"X: a\r\n" * 1000 + b"\r\n",
     "TLS hello": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"\x00" * 100,
     "random": bytes(range(256)),
@@ -190,18 +190,18 @@ async def test_malformed_headers_are_4xx_or_closed(
 @pytest.mark.parametrize(
     ("head", "status", "cause"),
     [
-        ("long target", 414, "target is longer than the limit of 8190 bytes"),
-        ("long header", 431, "header is longer than the limit of 8192 bytes"),
+        ("long target", 414, "target is longer than the limit of 131072 bytes"),
+        ("long header", 431, "header is longer than the limit of 32768 bytes"),
         ("many headers", 431, "more than 128 headers"),
     ],
 )
-@pytest.mark.parametrize("size", [1, 100])
+@pytest.mark.parametrize("size", [1, 15])
 async def test_oversized_header_error_names_the_limit(
     served: Served, head: str, status: int, cause: str, size: int
 ) -> None:
     """Also while the client is still sending."""
     sent = MALFORMED_HEADS[head]
-    filler = b"a" * 20_000 if b"a" * 20_000 in sent else b"X: a\r\n" * 1000
+    filler = b"a" * 140_000 if b"a" * 140_000 in sent else b"X: a\r\n" * 1000
     async with served.connect() as raw:
         raw.send(sent.replace(filler, filler * size))
         answer = await raw.answer()
@@ -212,15 +212,15 @@ async def test_oversized_header_error_names_the_limit(
 
 @pytest.mark.parametrize("header", ["/v1/kv/a", "Bearer x"])
 async def test_long_header_is_not_mistaken_for_the_target(served: Served, header: str) -> None:
-    answer = await served.ask("GET", "/v1/kv/a", headers={"X": header + "a" * 9000})
+    answer = await served.ask("GET", "/v1/kv/a", headers={"X": header + "a" * 33_000})
     assert (answer.status, answer.code()) == (431, "head_too_large")
 
 
 async def test_headers_at_the_limits_are_served(served: Served) -> None:
-    target = "/v1/kv/a?" + "&" * (8190 - len("/v1/kv/a?"))
+    target = "/v1/kv/a?" + "&" * (131072 - len("/v1/kv/a?"))
     assert (await served.ask("GET", target)).code() == "bad_parameter"
     assert (await served.ask("GET", target + "&")).status == 414
-    for size, status in ((8150, 404), (8193, 431)):
+    for size, status in ((32_700, 404), (32_769, 431)):
         assert (await served.ask("GET", "/v1/kv/a", headers={"X": "a" * size})).status == status
 
 

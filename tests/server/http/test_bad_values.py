@@ -11,6 +11,7 @@ from urllib.parse import quote_from_bytes
 import pytest
 
 from raftkv.kv.commands import Compact, encode_command
+from raftkv.kv.engine import KEY_BYTES_MAX
 from tests.server.http.fake_driver import LEADER_ID
 from tests.server.http.harness import Served
 
@@ -46,10 +47,10 @@ async def test_any_bytes_are_stored_and_never_echoed_in_a_header(
     [
         ("/v1/kv/", 400),
         ("/v1/kv/k", 201),
-        ("/v1/kv/" + "k" * 511, 201),
-        ("/v1/kv/" + "k" * 512, 400),
-        ("/v1/kv/" + "%6B" * 511, 201),
-        ("/v1/kv/" + "%6B" * 512, 400),
+        ("/v1/kv/" + "k" * KEY_BYTES_MAX, 201),
+        ("/v1/kv/" + "k" * (KEY_BYTES_MAX + 1), 400),
+        ("/v1/kv/" + "%6B" * KEY_BYTES_MAX, 201),
+        ("/v1/kv/" + "%6B" * (KEY_BYTES_MAX + 1), 400),
         ("/v1/kv/..", 201),
         ("/v1/kv/%2e%2e", 201),
         ("/v1/kv/%00", 201),
@@ -99,8 +100,8 @@ async def test_values_round_trip(served: Served, value: bytes) -> None:
     "query",
     [
         "start=b&end=a", "limit=0", "limit=-1", "limit=9223372036854775808", "limit=10001",
-        "limit=1e3", "limit=", "order=up", "keys_only=1", "prefix=" + "p" * 512,
-        "cursor=x", "cursor=" + "A" * 5000, "delimiter=" + "d" * 512, "revision=0",
+        "limit=1e3", "limit=", "order=up", "keys_only=1", "prefix=" + "p" * (KEY_BYTES_MAX + 1),
+        "cursor=x", "cursor=" + "A" * 5000, "delimiter=" + "d" * (KEY_BYTES_MAX + 1), "revision=0",
         "limit=1&limit=2",
     ],
 )  # fmt: skip

@@ -13,6 +13,7 @@ from raftkv.kv.commands import (
     RevokeLease,
     Txn,
 )
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import (
     ConditionFailed,
     IdempotencyMismatch,
@@ -80,7 +81,7 @@ def test_a_fence_is_split_at_its_last_colon(text: str, fence: tuple[bytes, int])
 @pytest.mark.parametrize(
     "text",
     ["", ":7", "a", "a:", "a:0", "a:-1", "a:7 ", "a:7x", "a:07", "%:7", "%2:7", "a b:7", "\xe9:7",
-     "a:9223372036854775808", "a:" + "9" * 5000, "a" * 512 + ":7"],
+     "a:9223372036854775808", "a:" + "9" * 5000, "a" * (KEY_BYTES_MAX + 1) + ":7"],
 )  # fmt: skip
 def test_invalid_fence_is_400(text: str) -> None:
     with pytest.raises(Refused) as caught:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.kv.commands import AcquireLock, KeepLockAlive, Once, ReleaseLock
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import LockBusy, LockHeld, LockLost, LockQueued, LockReleased, Replayed
 from raftkv.node.events import GetLock, ListLocks, LockFound, LockInfo, LocksFound
 from raftkv.node.status import State
@@ -163,7 +164,7 @@ async def test_a_bare_number_is_seconds(served: Served) -> None:
     assert served.driver.lock_waits == [(b"a", 2.0)]
 
 
-@pytest.mark.parametrize("name", ["", "n" * 512, "%"])
+@pytest.mark.parametrize("name", ["", "n" * (KEY_BYTES_MAX + 1), "%"])
 async def test_invalid_name_is_400(served: Served, name: str) -> None:
     for method, target in (("POST", f"/v1/locks/{name}"), ("GET", f"/v1/locks/{name}")):
         answer = await served.ask(method, target, body=ask())

@@ -1,5 +1,6 @@
 """Ranges over HTTP: parameters, pages of one revision, lines."""
 
+import asyncio
 import json
 
 import aiohttp
@@ -8,11 +9,14 @@ from multidict import CIMultiDict
 from typing_extensions import override
 
 from raftkv.kv.commands import DeleteRange, Put, encode_command
+from raftkv.kv.engine import KEY_BYTES_MAX
+from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Range
 from raftkv.node.events import Consistency, Found, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.problems import Refused
 from raftkv.server.http import ranges
+from raftkv.server.http.bodies import item_body
 from raftkv.server.http.ranges import parse_delete, parse_range
 from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import Served, serving
@@ -63,7 +67,7 @@ def test_bounds(query: str, start: bytes, end: bytes | None) -> None:
         ("limit=9223372036854775808", "limit"),
         ("limit=1e2", "limit"),
         ("start=b&end=a", "start"),
-        ("prefix=" + "a" * 512, "prefix"),
+        ("prefix=" + "a" * (KEY_BYTES_MAX + 1), "prefix"),
         ("order=up", "order"),
         ("order=%FF", "order"),
         ("keys_only=1", "keys_only"),
@@ -254,3 +258,23 @@ async def test_prefixes_count_towards_the_size_of_a_page(
     monkeypatch.setattr(ranges, "PAGE_BYTES_MAX", 1000)
     page = (await served.ask("GET", "/v1/kv?delimiter=/&limit=2000")).json()
     assert page["next_cursor"] is not None
+
+
+async def test_large_page_is_encoded_over_several_turns(
+    driver: FakeDriver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unreleased: list[int] = []
+    per_turn: list[int] = []
+
+    def counted(item: Item) -> object:
+        if not unreleased:
+            asyncio.get_running_loop().call_soon(unreleased.clear)
+        unreleased.append(1)
+        per_turn.append(len(unreleased))
+        return item_body(item)
+
+    monkeypatch.setattr("raftkv.server.http.ranges.item_body", counted)
+    async with serving(driver) as served:
+        page = (await served.ask("GET", "/v1/kv?limit=10000")).json()
+    assert len(page["items"]) == len(per_turn) == COUNT
+    assert max(per_turn) <= 500 < COUNT

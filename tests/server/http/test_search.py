@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import threading
 from fnmatch import fnmatchcase
 from hashlib import sha256
 from urllib.parse import urlencode
@@ -11,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.kv.commands import Put, encode_command
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.api import search
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.search import Search
@@ -102,7 +104,13 @@ async def test_search_is_limited_to_the_granted_prefix(tmp_path):
 
 @pytest.mark.parametrize(
     "query",
-    ["match=", "match=" + "x" * 512, "match=%ff", "match=a&delimiter=/", "match_values=true"],
+    [
+        "match=",
+        "match=" + "x" * (KEY_BYTES_MAX + 1),
+        "match=%ff",
+        "match=a&delimiter=/",
+        "match_values=true",
+    ],
     ids=lambda query: query[:20],
 )
 async def test_invalid_search_is_rejected(query):
@@ -110,3 +118,20 @@ async def test_invalid_search_is_rejected(query):
         response = await served.ask("GET", f"/v1/kv?{query}")
         assert response.code() == "bad_parameter"
         assert "match" in response.json()["detail"]
+
+
+@pytest.mark.parametrize(
+    ("glob", "text"),
+    [("*" + "a?" * 200 + "*", "b" * 999 + "ab" * 200), ("[a-\uffff]", "\u4e00")],
+    ids=len,
+)
+async def test_expensive_glob_is_not_compiled_on_the_event_loop(monkeypatch, glob, text):
+    threads, compile_glob = [], Search._compile
+    monkeypatch.setattr(
+        Search, "_compile", lambda self: threads.append(threading.get_ident()) or compile_glob(self)
+    )
+    matcher = Search(glob, in_values=False, ignore_case=True)
+    assert await matcher.matches(text.encode(), math.inf)
+    assert not await matcher.matches(b"0", math.inf)
+    assert len(threads) == 1
+    assert threading.get_ident() not in threads

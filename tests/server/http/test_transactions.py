@@ -17,6 +17,7 @@ from raftkv.kv.commands import (
     Target,
     Txn,
 )
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import (
     CounterOverflow,
     Deleted,
@@ -132,7 +133,7 @@ NUL_KEY = b'{"success":[{"op":"get","key":"'
         ({"success": [PUT, PUT | {"flags": 1}]}, "success[1]"),
         ({"success": [PUT | {"key": 7}]}, "success[0].key"),
         ({"success": [PUT | {"key": ""}]}, "success[0].key"),
-        ({"success": [PUT | {"key": "k" * 512}]}, "success[0].key"),
+        ({"success": [PUT | {"key": "k" * (KEY_BYTES_MAX + 1)}]}, "success[0].key"),
         ({"success": [PUT | {"key": "a", "key_encoding": "base64"}]}, "success[0].key"),
         ({"success": [PUT | {"key": "/x==", "key_encoding": "base64"}]}, "success[0].key"),
         ({"success": [PUT | {"key": "_w==", "key_encoding": "base64"}]}, "success[0].key"),
@@ -150,7 +151,7 @@ NUL_KEY = b'{"success":[{"op":"get","key":"'
         ({"success": [{"op": "delete_range"}]}, "success[0]"),
         ({"success": [{"op": "delete_range", "start": "a"}]}, "success[0]"),
         ({"success": [{"op": "delete_range", "start": "b", "end": "a"}]}, "success[0]"),
-        ({"success": [{"op": "delete_range", "prefix": "p" * 512}]}, "success[0]"),
+        ({"success": [{"op": "delete_range", "prefix": "p" * (KEY_BYTES_MAX + 1)}]}, "success[0]"),
         ({"compare": [COMPARE | {"op": "=="}]}, "compare[0].op"),
         ({"compare": [COMPARE | {"target": "lock"}]}, "compare[0].target"),
         ({"compare": [COMPARE | {"value": "0"}]}, "compare[0].value"),
@@ -320,3 +321,18 @@ async def test_empty_transaction_is_valid() -> None:
 def test_a_byte_order_mark_before_a_body_is_ignored() -> None:
     body = json.dumps({"success": [PUT]}).encode()
     assert parse_txn(b"\xef\xbb\xbf" + body, LIMIT) == parse_txn(body, LIMIT)
+
+
+def test_huge_list_is_refused_without_decoding_it() -> None:
+    body = b'{"success":[' + b'{"op":"get","key":"\\\\"},' * 50_000 + b"not JSON"
+    with pytest.raises(Refused, match="more than 128 entries"):
+        parse_txn(body, 1 << 20)
+
+
+def test_largest_lists_and_quotes_in_values_are_accepted() -> None:
+    names = ("prefix", "start", "end")
+    ranged = {"op": "delete_range", "all": True} | dict.fromkeys(names, '"' * 100)
+    ranged |= {f"{name}_encoding": "utf-8" for name in names}
+    compare = {"key": "k", "target": "value", "op": "=", "value": '"' * 1000}
+    parsed = parse(compare=[compare] * 128, success=[ranged] * 128, failure=[ranged] * 128)
+    assert len(parsed.failure) == 128

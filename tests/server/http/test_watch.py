@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv.kv.commands import Command, Compact, Delete, DeleteRange, Put, Txn, encode_command
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
 from raftkv.server.api import watches
@@ -240,7 +241,7 @@ async def test_events_of_one_revision_come_together_and_the_last_has_the_id(
         ("", {}, 400, "bad_parameter"),
         ("key=a&prefix=a", {}, 400, "bad_parameter"),
         ("key=", {}, 400, "bad_key"),
-        ("key=" + "k" * 512, {}, 400, "bad_key"),
+        ("key=" + "k" * (KEY_BYTES_MAX + 1), {}, 400, "bad_key"),
         ("prefix=a&from=-1", {}, 400, "bad_parameter"),
         ("prefix=a&from=9223372036854775808", {}, 400, "bad_parameter"),
         ("prefix=a&from=1e3", {}, 400, "bad_parameter"),

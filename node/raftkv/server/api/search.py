@@ -18,9 +18,12 @@ _SCAN_BYTES_MAX: Final = 4 << 20
 _SLICE_SECONDS: Final = 0.002
 # One regex call tries this many start positions, so its time does not depend on the value's size.
 _WINDOW: Final = 512
+_COMPARISONS_MAX: Final = 1 << 18  # characters per regex call, which narrows a long glob's window
+# Longer globs are compiled in a thread. So are those that may have a wide character range.
+_INLINE_CHARACTERS_MAX: Final = 100
 
 # A character class, or any other single character.
-_TOKEN: Final = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)
+_TOKEN: Final = re.compile(r"\[!?+\]?+[^\]]*+\]|.", re.DOTALL)
 
 
 class _Segment(NamedTuple):
@@ -37,16 +40,21 @@ class Search:
         self.in_values = in_values
         #: Every matching key starts with this, which narrows the range to scan and to authorize.
         self.prefix = b"" if in_values or ignore_case else re.split(r"[*?\[]", glob)[0].encode()
+        self._glob = glob
+        self._flags = re.IGNORECASE if ignore_case else 0
+        is_simple = len(glob) <= _INLINE_CHARACTERS_MAX and (glob.isascii() or "[" not in glob)
+        self._segments = self._compile() if is_simple else []
+        self._yield_at = 0.0
+
+    def _compile(self) -> list[_Segment]:
         groups: list[list[str]] = [[]]
-        for token in _TOKEN.findall(glob):
-            if token == "*":  # noqa: S105 - not a password
+        for token in _TOKEN.finditer(self._glob):
+            if token[0] == "*":
                 groups.append([])
             else:
                 # translate() ends with a two-character anchor.
-                groups[-1].append(fnmatch.translate(token)[:-2])
-        flags = re.IGNORECASE if ignore_case else 0
-        self._segments = [_Segment(re.compile("".join(each), flags), len(each)) for each in groups]
-        self._yield_at = 0.0
+                groups[-1].append(fnmatch.translate(token[0])[:-2])
+        return [_Segment(re.compile("".join(each), self._flags), len(each)) for each in groups]
 
     async def find(
         self, service: Service, first: Range, chunk: Page, limit: int, deadline: float
@@ -75,6 +83,8 @@ class Search:
 
     async def matches(self, data: bytes, deadline: float) -> bool:
         """Match without backtracking: each inner segment takes its leftmost occurrence."""
+        if not self._segments:
+            self._segments = await asyncio.to_thread(self._compile)
         if time.monotonic() > self._yield_at:
             await self._yield(deadline)
         text = data.decode(errors="surrogateescape")
@@ -85,8 +95,9 @@ class Search:
         if position > end or not (first.regex.match(text) and last.regex.match(text, end)):
             return False
         for regex, length in self._segments[1:-1]:
-            while not (hit := regex.search(text, position, min(end, position + _WINDOW + length))):
-                position += _WINDOW
+            window = min(_WINDOW, _COMPARISONS_MAX // (length + 1))
+            while not (hit := regex.search(text, position, min(end, position + window + length))):
+                position += window
                 if position + length >= end:
                     return False
                 if time.monotonic() > self._yield_at:

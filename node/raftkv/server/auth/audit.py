@@ -24,6 +24,7 @@ AUDIT_LEVELS: Final = ("changes", "writes")
 CLIENT_LEFT: Final = 499
 
 LINES_WAITING_MAX: Final = 10_000
+CHARACTERS_WAITING_MAX: Final = 8 << 20  # lines with long keys reach this limit first
 CLOSE_SECONDS_MAX: Final = 1.0
 
 # JSON escapes only ASCII controls. Others, and bidirectional controls, could disguise a line.
@@ -63,6 +64,7 @@ class Audit:
         self._node = node
         self._count_lost = count_lost
         self._lines: queue.Queue[str | None] = queue.Queue(LINES_WAITING_MAX)
+        self._queued = self._dequeued = 0  # in characters; each is written by one thread
         self._file = file or sys.stderr
         # A daemon, so that a blocked standard error cannot keep the process from exiting.
         self._thread = threading.Thread(target=self._write, name="audit", daemon=True)
@@ -83,10 +85,12 @@ class Audit:
             **event._asdict(),
             "key": None if event.key is None else event.key.decode("utf-8", "backslashreplace"),
         }
-        try:
-            self._lines.put_nowait(_UNSAFE.sub(_escape, msgspec.json.encode(line).decode()))
-        except queue.Full:
+        text = _UNSAFE.sub(_escape, msgspec.json.encode(line).decode())
+        if self._lines.full() or self._queued - self._dequeued > CHARACTERS_WAITING_MAX:
             self._count_lost()
+        else:
+            self._queued += len(text)
+            self._lines.put_nowait(text)
 
     def close(self) -> None:
         """Flush the queue, waiting at most `CLOSE_SECONDS_MAX`."""
@@ -98,6 +102,7 @@ class Audit:
 
     def _write(self) -> None:
         while (line := self._lines.get()) is not None:
+            self._dequeued += len(line)
             try:
                 self._file.write(line + "\n")
                 self._file.flush()

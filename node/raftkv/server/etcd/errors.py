@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import EtcdReason
 from raftkv.raft.errors import RefusalReason
 from raftkv.server.api import problems
@@ -29,7 +30,9 @@ class EtcdError(Exception):
 
 
 EMPTY_KEY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
-LONG_KEY: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: key is longer than 511 bytes")
+LONG_KEY: Final = RpcStatus(
+    Code.INVALID_ARGUMENT, f"etcdserver: key is longer than {KEY_BYTES_MAX} bytes"
+)
 KEY_NOT_FOUND: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: key not found")
 VALUE_PROVIDED: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: value is provided")
 LEASE_PROVIDED: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: lease is provided")

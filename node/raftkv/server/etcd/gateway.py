@@ -8,16 +8,16 @@ per message. The gateway only translates: each request becomes a `Call` of the g
 import asyncio
 import json
 import struct
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from aiohttp import WSMsgType, web
-from google.protobuf.message import Message
 from typing_extensions import override
 
 from raftkv.server.api.problems import UNKNOWN, Refused
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.json_requests import parse_requests
 from raftkv.server.etcd.json_responses import JsonEncoder
@@ -28,8 +28,6 @@ from raftkv.server.grpc.headers import RequestHeaders
 from raftkv.server.http.calls import JSON, Request, Response
 from raftkv.server.http.routes import check_headers
 
-Result = TypeVar("Result")
-
 #: gRPC paths by JSON path.
 _PATHS: Final = {
     f"/{version}/{json_path}": path
@@ -37,9 +35,7 @@ _PATHS: Final = {
     for path, rpc in RPCS.items()
     for json_path in rpc.json_paths.split()
 }
-# Larger messages are converted in a thread, so that the event loop keeps running.
-_INLINE_BYTES_MAX: Final = 64 << 10
-_MESSAGES_PER_TURN: Final = 256
+_MESSAGES_PER_TURN: Final = 64
 # A response with more JSON than this is sent in pieces.
 _PIECE_BYTES: Final = 256 << 10
 
@@ -172,11 +168,12 @@ class Gateway:
     """The JSON gateway of one listener."""
 
     def __init__(
-        self, methods: Mapping[str, Method], *, must_be_local: bool, request_bytes_max: int
+        self, methods: Mapping[str, Method], *, must_be_local: bool, settings: ApiSettings
     ) -> None:
         self._methods = methods
         self._must_be_local = must_be_local
-        self._body_bytes_max = request_bytes_max * 4 // 3  # base64
+        self._body_bytes_max = settings.etcd_request_bytes_max * 4 // 3  # base64
+        self._txn_ops_max = settings.txn_ops_max
         self._streams: set[_JsonCall] = set()
 
     async def respond(self, request: Request) -> Response:
@@ -194,7 +191,7 @@ class Gateway:
         if request.method != "POST":
             return _error_response(Code.UNIMPLEMENTED, "Method Not Allowed")
         try:
-            messages = await _parse(await request.read_body(self._body_bytes_max), RPCS[path])
+            messages = await self._parse(await request.read_body(self._body_bytes_max), RPCS[path])
         except ValueError as error:
             return _error_response(Code.INVALID_ARGUMENT, str(error))
         call = self._open(path, request)
@@ -244,7 +241,7 @@ class Gateway:
             return web.Response(status=400, text="invalid WebSocket handshake\n")
         await socket.prepare(handshake)
         call = self._open(path, request)
-        call.run(_receive(socket, call))
+        call.run(self._receive(socket, call))
         with suppress(ConnectionError, Refused):
             is_first = True
             async for text, is_last in call.pieces():
@@ -258,6 +255,28 @@ class Gateway:
         call.cancelled()
         await socket.close()
         return socket
+
+    async def _receive(self, socket: web.WebSocketResponse, call: _JsonCall) -> None:
+        """Pass requests to ``call`` until the client closes the WebSocket."""
+        while (received := await socket.receive()).type in (WSMsgType.TEXT, WSMsgType.BINARY):
+            if call.is_half_closed:
+                continue
+            data = received.data if received.type is WSMsgType.BINARY else received.data.encode()
+            try:
+                messages = await self._parse(data, call.rpc)
+            except ValueError as error:
+                call.end(Code.INVALID_ARGUMENT, str(error))
+                return
+            await call.deliver_all(messages, is_last=not call.method.is_stream)
+        call.cancelled()
+
+    async def _parse(self, body: bytes, rpc: Rpc) -> list[bytes]:
+        return await parse_requests(
+            body.strip() or b"{}",
+            rpc.request_type,
+            is_stream=rpc.style is Style.STREAM,
+            txn_ops_max=self._txn_ops_max,
+        )
 
 
 async def _body(
@@ -293,21 +312,6 @@ async def _send_fragment(
     await handshake.writer.drain()
 
 
-async def _receive(socket: web.WebSocketResponse, call: _JsonCall) -> None:
-    """Pass requests to ``call`` until the client closes the WebSocket."""
-    while (received := await socket.receive()).type in (WSMsgType.TEXT, WSMsgType.BINARY):
-        if call.is_half_closed:
-            continue
-        data = received.data if received.type is WSMsgType.BINARY else received.data.encode()
-        try:
-            messages = await _parse(data, call.rpc)
-        except ValueError as error:
-            call.end(Code.INVALID_ARGUMENT, str(error))
-            return
-        await call.deliver_all(messages, is_last=not call.method.is_stream)
-    call.cancelled()
-
-
 def _is_streamed(rpc: Rpc) -> bool:
     return rpc.style in (Style.STREAM, Style.CHUNKED)
 
@@ -317,21 +321,6 @@ def _credentials(request: Request) -> tuple[str, ...]:
     scheme, _, token = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
     offered = [f"Bearer {token.strip()}"] if scheme == "Bearer" and token else []
     return (*request.headers.getall("Authorization", []), *offered)
-
-
-async def _parse(body: bytes, rpc: Rpc) -> list[bytes]:
-    messages = await _convert(parse_requests, body.strip() or b"{}", rpc.request_type)
-    if len(messages) > 1 and rpc.style is not Style.STREAM:
-        raise ValueError("the body must be a single JSON object")
-    return messages
-
-
-async def _convert(
-    function: Callable[[bytes, type[Message]], Result], data: bytes, kind: type[Message]
-) -> Result:
-    if len(data) <= _INLINE_BYTES_MAX:
-        return function(data, kind)
-    return await asyncio.to_thread(function, data, kind)
 
 
 def _dumps(value: object) -> bytes:

@@ -3,86 +3,169 @@
 `google.protobuf.json_format` is too lenient for input that gets stored: it skips the invalid
 characters in base64, and either rejects unknown fields or also drops misspelled enum values. Like
 etcd, this parser ignores unknown fields. It rejects every malformed value of a known field.
+
+The parser follows the schema and lets the event loop run as it goes. `json.loads` cannot be
+interrupted, and needs over 100 ms for a body that consists of small values.
 """
 
+import asyncio
 import base64
 import json
 import re
+from collections.abc import AsyncIterator
 from decimal import Decimal
-from typing import Any, Final, cast
+from functools import cache
+from typing import Final, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
+
+from raftkv.server.etcd.errors import TOO_MANY_OPS
+from raftkv.server.etcd.rpc_pb2 import TxnRequest
 
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?")
 _URL_SAFE: Final = str.maketrans("-_", "+/", "\r\n")
 _DEPTH_MAX: Final = 100  # protobuf's limit for nested messages
 _MESSAGES_MAX: Final = 100_000
+_VALUES_PER_TURN: Final = 500
 _RANGES: Final = {
     FieldDescriptor.TYPE_INT64: range(-(1 << 63), 1 << 63),
     FieldDescriptor.TYPE_UINT64: range(1 << 64),
     FieldDescriptor.TYPE_ENUM: range(-(1 << 31), 1 << 31),
 }
 
-
-def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    members = dict(pairs)
-    if len(members) < len(pairs):
-        raise ValueError("duplicate field in a JSON object")
-    return members
-
-
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=_without_duplicates, parse_float=Decimal)
+_DECODER: Final = json.JSONDecoder(parse_float=Decimal)
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
 
 
-def parse_requests(body: bytes, kind: type[Message]) -> list[bytes]:
+async def parse_requests(
+    body: bytes, kind: type[Message], *, is_stream: bool, txn_ops_max: int
+) -> list[bytes]:
     """Encode each JSON object in ``body`` as a message. Raise ValueError if one is malformed."""
-    text = body.decode().strip(" \t\r\n")
+    parser = _Parser(body.decode(), txn_ops_max)
     messages: list[bytes] = []
-    descriptor = cast("Descriptor", kind.DESCRIPTOR)
-    position = 0
-    while position < len(text):
+    while parser.peek():
+        if messages and not is_stream:
+            raise ValueError("the body must be a single JSON object")
         if len(messages) >= _MESSAGES_MAX:
             raise ValueError(f"the body has more than {_MESSAGES_MAX} requests")
-        try:
-            value, position = _DECODER.raw_decode(text, position)
-        except (RecursionError, ArithmeticError):
-            raise ValueError("the JSON is nested too deeply, or a number is out of range") from None
-        messages.append(kind(**_fields(value, descriptor, "the request", 0)).SerializeToString())
-        position = _SPACE.match(text, position).end()  # type: ignore[union-attr]  # always matches
+        await parser.count_value()
+        message = kind()
+        await parser.read_message(message, "the request", 0)
+        messages.append(message.SerializeToString())
     return messages
 
 
-def _fields(value: object, message: Descriptor, name: str, depth: int) -> dict[str, Any]:
-    if not isinstance(value, dict):
-        raise ValueError(f"{name} must be a JSON object")  # noqa: TRY004 bad input, not a bug
-    if depth >= _DEPTH_MAX:
-        raise ValueError("the request is nested too deeply")
-    fields: dict[str, Any] = {}
-    taken: set[str] = set()
-    for field in message.fields:
-        # Both spellings are valid: range_end and rangeEnd.
-        for spelling in {field.name, field.json_name}:
-            given = value.get(spelling)
-            if given is None:
+class _Parser:
+    """Reads JSON text into messages."""
+
+    def __init__(self, text: str, txn_ops_max: int) -> None:
+        self._text = text
+        self._txn_ops_max = txn_ops_max
+        self._position = 0
+        self._values = 0
+
+    def peek(self) -> str:
+        """Skip white space, and return the next character, or "" at the end."""
+        self._position = _SPACE.match(self._text, self._position).end()  # type: ignore[union-attr]
+        return self._text[self._position : self._position + 1]
+
+    async def count_value(self) -> None:
+        self._values += 1
+        if self._values % _VALUES_PER_TURN == 0:
+            await asyncio.sleep(0)
+
+    async def read_message(self, message: Message, name: str, depth: int) -> None:
+        if self.peek() != "{":
+            raise ValueError(f"{name} must be a JSON object")
+        message.SetInParent()
+        fields = _by_spelling(message.DESCRIPTOR)
+        taken: set[str] = set()
+        async for spelling in self._entries(depth):
+            field = fields.get(spelling)
+            if field is None or self.peek() == "n":  # null
+                await self._skip(depth + 1)
                 continue
             slot = (field.containing_oneof or field).name
             if slot in taken:
                 raise ValueError(f"{slot} is set more than once")
             taken.add(slot)
-            if not field.is_repeated:
-                fields[field.name] = _value(given, field, depth)
-            elif isinstance(given, list):
-                fields[field.name] = [_value(each, field, depth) for each in given]
+            if field.is_repeated:
+                await self._read_array(message, field, depth)
+            elif field.message_type is not None:
+                await self.read_message(getattr(message, field.name), field.name, depth + 1)
             else:
-                raise ValueError(f"{field.name} must be a JSON array")
-    return fields
+                setattr(message, field.name, _value(self._scalar(), field))
+
+    async def _read_array(self, message: Message, field: FieldDescriptor, depth: int) -> None:
+        if self.peek() != "[":
+            raise ValueError(f"{field.name} must be a JSON array")
+        values = getattr(message, field.name)
+        async for _ in self._entries(depth):
+            if isinstance(message, TxnRequest) and len(values) >= self._txn_ops_max:
+                raise ValueError(TOO_MANY_OPS.text)
+            if field.message_type is not None:
+                await self.read_message(values.add(), field.name, depth + 1)
+            else:
+                values.append(_value(self._scalar(), field))
+
+    async def _skip(self, depth: int) -> None:
+        if self.peek() in ("{", "["):
+            async for _ in self._entries(depth):
+                await self._skip(depth + 1)
+        else:
+            self._scalar()
+
+    async def _entries(self, depth: int) -> AsyncIterator[str]:
+        """Stop before each value of an object or array, and yield its name if it has one."""
+        if depth >= _DEPTH_MAX:
+            raise ValueError("the request is nested too deeply")
+        closer = "}" if self._take("{[") == "{" else "]"
+        if self.peek() == closer:
+            self._position += 1
+            return
+        name, names = "", set()
+        while True:
+            await self.count_value()
+            if closer == "}":
+                if self.peek() != '"':
+                    raise json.JSONDecodeError("Expecting a name", self._text, self._position)
+                name = cast("str", self._scalar())
+                if name in names:
+                    raise ValueError("duplicate field in a JSON object")
+                names.add(name)
+                self._take(":")
+            yield name
+            if self._take("," + closer) == closer:
+                return
+
+    def _take(self, expected: str) -> str:
+        """Consume and return the next character, which must be one of ``expected``."""
+        found = self.peek()
+        if not found or found not in expected:
+            either = " or ".join(map(repr, expected))
+            raise json.JSONDecodeError(f"Expecting {either}", self._text, self._position)
+        self._position += 1
+        return found
+
+    def _scalar(self) -> object:
+        """Read a string, number or literal. Return None at an object or array."""
+        if self.peek() in ("{", "["):
+            return None
+        try:
+            value, self._position = _DECODER.raw_decode(self._text, self._position)
+        except ArithmeticError:
+            raise ValueError("a number is out of range") from None
+        return value
 
 
-def _value(given: object, field: FieldDescriptor, depth: int) -> object:
-    if field.message_type is not None:
-        return _fields(given, field.message_type, field.name, depth + 1)
+@cache
+def _by_spelling(message: Descriptor) -> dict[str, FieldDescriptor]:
+    """Return the fields by name. Both spellings are valid: range_end and rangeEnd."""
+    return {name: field for field in message.fields for name in (field.name, field.json_name)}
+
+
+def _value(given: object, field: FieldDescriptor) -> object:
     if field.enum_type is not None and isinstance(given, str):
         names = field.enum_type.values_by_name
         if given not in names:

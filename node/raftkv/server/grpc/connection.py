@@ -1,6 +1,7 @@
 """One client's HTTP/2 connection: frame handling and flow control.
 
-All output from one turn of the event loop is sent in a single write.
+Input is processed for a bounded time per turn of the event loop, and all output from one turn is
+sent in a single write.
 
 A client can make the node hold only a bounded amount of streams, headers, partial messages and
 unread responses. A protocol violation resets the stream, or closes the connection if the two sides
@@ -57,6 +58,12 @@ _REMEMBERED_MAX: Final = 100
 _WRITTEN_BYTES_MAX: Final = 512 << 10
 # How much one call sends before the next waiting call gets its turn.
 _BURST_BYTES_MAX: Final = 128 << 10
+# How long a connection's input is processed in one turn, and how much more may be read meanwhile.
+_TURN_SECONDS: Final = 0.003
+_INPUT_BYTES_MAX: Final = 256 << 10
+# One frame of a stream can hold thousands of messages, so it is delivered in pieces of this size.
+_PIECE_BYTES: Final = 1024
+_CANCELS_PER_TURN: Final = 128
 # The delay before a PING is acknowledged, far below the keepalive timeouts of clients.
 _PONG_SECONDS: Final = 0.1
 
@@ -89,7 +96,11 @@ class GrpcConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
         self._header_cache = HeaderCache(methods)
-        self._input = b""  # received since the last turn
+        self._input = b""  # received, but not yet processed
+        self._is_input_due = False
+        self._turn_ends_at = 0.0
+        # The undelivered end of a DATA frame: call, bytes, whether they end the stream.
+        self._undelivered: tuple[GrpcCall, bytes, bool] | None = None
         self._buffer = b""  # an incomplete frame
         self._calls: dict[int, GrpcCall] = {}
         self._last_stream = 0
@@ -108,6 +119,7 @@ class GrpcConnection(asyncio.Protocol):
         self._pongs: list[bytes] = []
         self._sending_pongs: asyncio.TimerHandle | None = None
         self._is_blocked = False  # the transport's buffer is full
+        self._is_reading = True
         self._is_closing = False  # no new calls
         self._opened_at = self._idle_since = perf_counter()
         # Whether request data has arrived since the last `expire`, and when it last arrived.
@@ -224,44 +236,70 @@ class GrpcConnection(asyncio.Protocol):
         calls = list(self._calls.values())
         self._calls.clear()
         self._waiting.clear()
-        for call in calls:
+        self._is_blocked = True
+        self._undelivered = None
+        self._cancel(calls)
+
+    def _cancel(self, calls: list[GrpcCall]) -> None:
+        """Cancel the calls of a lost connection, some in each turn."""
+        if len(calls) > _CANCELS_PER_TURN:
+            self._loop.call_soon(self._cancel, calls[_CANCELS_PER_TURN:])
+        for call in calls[:_CANCELS_PER_TURN]:
             call.cancelled()
 
     @override
     def pause_writing(self) -> None:
         self._is_blocked = True
-        # Accept no more requests from a client that does not read the responses.
-        if self._transport is not None:
-            self._transport.pause_reading()
+        # Accept no more requests from a client that does not read the responses. A large response
+        # blocks again at once whenever it resumes, so it leaves room for one more read.
+        if not self._waiting:
+            self._set_reading(is_reading=False)
 
     @override
     def resume_writing(self) -> None:
         self._is_blocked = False
         if self._transport is not None and not self._transport.is_closing():
-            self._transport.resume_reading()
+            self._set_reading(is_reading=len(self._input) <= _INPUT_BYTES_MAX)
             self._send_waiting()
+
+    def _set_reading(self, *, is_reading: bool) -> None:
+        transport = self._transport
+        if is_reading != self._is_reading and transport is not None and not transport.is_closing():
+            self._is_reading = is_reading
+            (transport.resume_reading if is_reading else transport.pause_reading)()
 
     @override
     def data_received(self, data: bytes) -> None:
-        if self._input:
-            self._process_input()  # a second read within one turn
-        self._input = data
+        self._input += data
         self._traffic.received_bytes += len(data)
         if self.plain_client is not None:
             self.plain_client.seen_at = perf_counter()  # streams count too
-        self._turns.before(self._process_input)
+        if self._is_blocked or len(self._input) > _INPUT_BYTES_MAX:
+            self._set_reading(is_reading=False)
+        if not self._is_input_due:
+            self._is_input_due = True
+            self._turns.before(self._process_input)
 
     def _process_input(self) -> None:
+        self._is_input_due = False
         data, self._input = self._input, b""
-        if not data or self._transport is None or self._transport.is_closing():
+        if self._transport is None or self._transport.is_closing():
             return
+        self._turn_ends_at = perf_counter() + _TURN_SECONDS
         try:
+            if self._undelivered is not None:
+                self._deliver_pieces(*self._undelivered)
             self._process_frames(self._buffer + data if self._buffer else data)
         except Http2Error as error:
             self._fail(error)
         except Exception as error:  # noqa: BLE001 - a bug ends this connection, not the node
             _LOG.error("internal error in a gRPC connection", exc_info=error)
             self.abort()
+        if self._input or self._undelivered is not None:
+            self._is_input_due = True
+            self._turns.before(self._process_input)
+        if not (self._is_reading or self._is_blocked):
+            self._set_reading(is_reading=len(self._input) <= _INPUT_BYTES_MAX)
 
     # ---- frames -----------------------------------------------------------------------------
 
@@ -269,6 +307,10 @@ class GrpcConnection(asyncio.Protocol):
         position, size = 0, len(data)
         header_bytes, unpack = FRAME.size, FRAME.unpack_from
         while size - position >= header_bytes:
+            if self._undelivered is not None or (position and perf_counter() > self._turn_ends_at):
+                self._buffer, self._input = b"", data[position:]
+                self._has_progress = True
+                return
             high, low, kind, flags, stream = unpack(data, position)
             length = high << 16 | low
             if length > FRAME_BYTES_MAX:
@@ -315,7 +357,24 @@ class GrpcConnection(asyncio.Protocol):
             raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded", stream)
         if flags & PADDED:
             payload = _unpadded(payload)
-        self._deliver(call, payload, is_last=bool(flags & END_STREAM))
+        method = call.headers.method
+        if size > _PIECE_BYTES and method is not None and method.is_stream:
+            self._deliver_pieces(call, payload, bool(flags & END_STREAM))
+        else:
+            self._deliver(call, payload, is_last=bool(flags & END_STREAM))
+
+    def _deliver_pieces(self, call: GrpcCall, data: bytes, is_last: bool) -> None:
+        """Deliver ``data`` until the time is up, and keep the rest for the next turn."""
+        self._undelivered = None
+        try:
+            while data and call.stream in self._calls:
+                piece, data = data[:_PIECE_BYTES], data[_PIECE_BYTES:]
+                self._deliver(call, piece, is_last=is_last and not data)
+                if data and perf_counter() > self._turn_ends_at:
+                    self._undelivered = call, data, is_last
+                    return
+        except Http2Error as error:
+            self.reset(error.stream, error.code)
 
     def _deliver(self, call: GrpcCall, data: bytes, *, is_last: bool) -> None:
         try:

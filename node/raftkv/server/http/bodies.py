@@ -4,9 +4,11 @@ Request bodies are msgspec Structs that forbid unknown fields. They are defined 
 handlers, and `/openapi.json` is generated from them.
 """
 
+import asyncio
 import base64
 import codecs
 import json
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
@@ -20,6 +22,8 @@ from raftkv.server.http.parameters import HEX_ID
 
 # Enough for a list of several hundred members.
 JSON_BODY_BYTES_MAX: Final = 64 << 10
+# Encoding this many elements of an array takes about a millisecond.
+_ELEMENTS_PER_TURN: Final = 500
 
 Encoding = Literal["utf-8", "base64"]
 
@@ -44,6 +48,7 @@ Duration = (
 NO_LEASE: Final = "0"
 
 Body = TypeVar("Body", bound=msgspec.Struct)
+T = TypeVar("T")
 
 
 class ItemBody(msgspec.Struct):
@@ -79,6 +84,15 @@ def text_of(data: bytes) -> tuple[str, Encoding]:
         return data.decode(), "utf-8"
     except UnicodeDecodeError:
         return base64.b64encode(data).decode("ascii"), "base64"
+
+
+async def elements(values: Sequence[T], body_of: Callable[[T], object]) -> AsyncIterator[bytes]:
+    """Yield the JSON of an array's elements, some per turn. Commas must join the results."""
+    for start in range(0, len(values), _ELEMENTS_PER_TURN):
+        if start:
+            await asyncio.sleep(0)
+        bodies = [body_of(value) for value in values[start : start + _ELEMENTS_PER_TURN]]
+        yield msgspec.json.encode(bodies)[1:-1]
 
 
 def hex_id(number: NodeId) -> str:

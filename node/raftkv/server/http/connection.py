@@ -27,9 +27,10 @@ _LOG: Final = logging.getLogger(__name__)
 READ_BUFFER_BYTES: Final = 64 << 10
 
 # Limits on the request line and headers. The first two must differ, because aiohttp's error
-# identifies the exceeded limit only by its value.
-TARGET_BYTES_MAX: Final = 8190
-HEADER_BYTES_MAX: Final = 8192  # per header
+# identifies the exceeded limit only by its value. Percent-encoding makes a key up to 24 KiB long. A
+# target can hold four keys and a cursor, and a header holds at most one key.
+TARGET_BYTES_MAX: Final = 128 << 10
+HEADER_BYTES_MAX: Final = 32 << 10  # per header
 HEADERS_MAX: Final = 128
 
 # A connection is not evicted this soon after a response, or after connecting, because its next

@@ -34,7 +34,7 @@ _IF_MATCH: Final = istr("If-Match")
 _IF_NONE_MATCH: Final = istr("If-None-Match")
 
 _VISIBLE: Final = re.compile(r"[\x21-\x7e]{1,128}")
-_NAME: Final = re.compile(r"(?:[\x21-\x24\x26-\x7e]|%[0-9A-Fa-f]{2}){1,1533}")
+_NAME: Final = re.compile(r"(?:[\x21-\x24\x26-\x7e]|%[0-9A-Fa-f]{2})++")
 _TOKEN: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 
 Write = TypeVar("Write", bound=Fenceable | LockCommand)

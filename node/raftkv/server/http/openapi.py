@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 import raftkv
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.quantities import TIME_PATTERN
 from raftkv.server.api import problems
@@ -33,7 +34,7 @@ _DURATION: Final[Json] = {
 _FLAG: Final[Json] = {"type": "boolean", "default": False}
 _HEX: Final[Json] = {"type": "string", "pattern": f"^{HEX_ID}$"}
 _TEXT: Final[Json] = {"type": "string"}
-_ANY_KEY: Final[Json] = {"type": "string", "maxLength": 511}
+_ANY_KEY: Final[Json] = {"type": "string", "maxLength": KEY_BYTES_MAX}
 
 #: The schema and description of each query parameter.
 _QUERY: Final[dict[str, tuple[Json, str]]] = {
@@ -71,7 +72,7 @@ _QUERY: Final[dict[str, tuple[Json, str]]] = {
         "the maximum number of items in a page",
     ),
     "match": (
-        {"type": "string", "minLength": 1, "maxLength": 511},
+        {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
         "return only the keys that match this glob; a page may be empty and still have a cursor",
     ),
     "match_values": (_FLAG, "also return the keys whose value matches `match`"),
@@ -146,12 +147,12 @@ _PATH: Final[dict[str, tuple[Json, str]]] = {
     "file": ({"type": "string", "enum": sorted({*page_files()} - {PAGE})}, "the file name"),
     "id": (_HEX, "16 hex digits"),
     "key": (
-        {"type": "string", "minLength": 1, "maxLength": 511},
-        "1 to 511 bytes, percent-encoded; slashes need no encoding",
+        {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
+        f"1 to {KEY_BYTES_MAX:,} bytes, percent-encoded; slashes need no encoding",
     ),
     "name": (
-        {"type": "string", "minLength": 1, "maxLength": 511},
-        "1 to 511 bytes, percent-encoded",
+        {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
+        f"1 to {KEY_BYTES_MAX:,} bytes, percent-encoded",
     ),
 }
 

@@ -84,9 +84,10 @@ def key_of_base64url(text: str) -> bytes:
 
 def _checked(key: bytes) -> bytes:
     if not key:
-        raise Refused(BAD_KEY, "the key is empty; it must have 1 to 511 bytes")
+        raise Refused(BAD_KEY, f"the key is empty; it must have 1 to {KEY_BYTES_MAX} bytes")
     if len(key) > KEY_BYTES_MAX:
-        raise Refused(BAD_KEY, f"the key has {len(key)} bytes; it must have 1 to 511 bytes")
+        detail = f"the key has {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX} bytes"
+        raise Refused(BAD_KEY, detail)
     return key
 
 

@@ -17,6 +17,7 @@ import msgspec
 import raftkv.kv.ranges as kv
 from raftkv.kv.commands import DeleteRange
 from raftkv.kv.engine import KEY_BYTES_MAX
+from raftkv.kv.outcomes import Item
 from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_HEADER, BAD_PARAMETER, Kind, Refused, quoted
@@ -25,7 +26,7 @@ from raftkv.server.api.service import KEYS_REMOVED_MAX, HowToRead, Service, resu
 from raftkv.server.auth.access import ReadRange, WriteRange
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import prefers
-from raftkv.server.http.bodies import item_body, text_of
+from raftkv.server.http.bodies import elements, item_body, lease_text, text_of
 from raftkv.server.http.calls import (
     CLIENT,
     JSON,
@@ -34,7 +35,6 @@ from raftkv.server.http.calls import (
     Request,
     Response,
     Route,
-    encode,
     found_response,
     read_headers,
     redirect,
@@ -57,6 +57,8 @@ _READ_PARAMETERS: Final = (
 _DELETE_PARAMETERS: Final = ("prefix", "start", "end", "all", *take.WRITE_PARAMETERS)
 _BYTES: Final = frozenset({"prefix", "start", "end", "delimiter"})  # may hold arbitrary bytes
 _UNLIMITED: Final = 2**63 - 1
+
+_encode_lines: Final = msgspec.json.Encoder().encode_lines
 
 
 class Page(msgspec.Struct):
@@ -113,6 +115,13 @@ class RangeRead:
     match_limit: int = 0  # a search counts matches, while ``first.limit`` counts scanned keys
     keys_only: bool = False
 
+    def item_body(self, item: Item) -> object:
+        """Return ``item`` in the form of a `ListedItem`."""
+        if not self.keys_only:
+            return item_body(item)
+        numbers = item.create_revision, item.mod_revision, item.version
+        return ListedItem(*text_of(item.key), *numbers, lease_text(item.lease))
+
     def cursor(self, page: kv.Page) -> str | None:
         """Return the cursor that continues after ``page``, or None at the end of the range."""
         if page.resume is None:
@@ -136,7 +145,7 @@ async def read_range(service: Service, request: Request) -> Response:
     if parsed.search is not None:
         page = await parsed.search.find(service, first, page, parsed.match_limit, deadline)
         request.recheck()
-        return found_response(reading, _page_body(parsed, [page]))
+        return found_response(reading, await _page_body(parsed, [page]))
     pages, count, size = [page], page.count, _size_of(page)
     while page.resume is not None and (
         first.count_only or (count < first.limit and size < PAGE_BYTES_MAX)
@@ -146,7 +155,7 @@ async def read_range(service: Service, request: Request) -> Response:
         pages.append(page)
         count += page.count
         size += _size_of(page)
-    return found_response(reading, _page_body(parsed, pages))
+    return found_response(reading, await _page_body(parsed, pages))
 
 
 async def _lines(
@@ -250,29 +259,31 @@ def _cursor(text: str) -> _Cursor:
 def _at_cursor(first: kv.Range, cursor: _Cursor, checksum: int) -> kv.Range:
     is_inside = first.start <= cursor.place and (first.end is None or cursor.place <= first.end)
     is_same = cursor.checksum == checksum and first.revision in (0, cursor.revision)
-    if not (is_inside and is_same and 1 <= cursor.revision < 2**63 and len(cursor.place) <= 511):
+    is_valid = 1 <= cursor.revision < 2**63 and len(cursor.place) <= KEY_BYTES_MAX + 1
+    if not (is_inside and is_same and is_valid):
         detail = "cursor belongs to another range: repeat the parameters of the first page"
         raise Refused(BAD_PARAMETER, detail)
     return resumed(first, cursor.revision, cursor.place, first.limit)
 
 
-def _page_body(parsed: RangeRead, pages: list[kv.Page]) -> dict[str, object]:
+async def _page_body(parsed: RangeRead, pages: list[kv.Page]) -> dict[str, object]:
     """Combine chunks into the body of a `Page`."""
     revision = pages[0].revision
     if parsed.first.count_only:
         return {"revision": revision, "count": sum(page.count for page in pages)}
-    found = [each for page in pages for each in _bodies(parsed, page)]
+    items = [item for page in pages for item in page.items]
+    prefixes = [prefix for page in pages for prefix in page.prefixes]
     return {
         "revision": revision,
-        "items": [each for each in found if "key" in each],
-        "prefixes": [each for each in found if "key" not in each],
+        "items": [msgspec.Raw(text) async for text in elements(items, parsed.item_body)],
+        "prefixes": [msgspec.Raw(text) async for text in elements(prefixes, _prefix_body)],
         "next_cursor": parsed.cursor(pages[-1]),
     }
 
 
 def _page_lines(parsed: RangeRead, page: kv.Page) -> bytes:
     """Encode a chunk as NDJSON."""
-    return b"".join(encode(each) + b"\n" for each in _bodies(parsed, page))
+    return _encode_lines([*map(parsed.item_body, page.items), *map(_prefix_body, page.prefixes)])
 
 
 def _size_of(page: kv.Page) -> int:
@@ -282,17 +293,8 @@ def _size_of(page: kv.Page) -> int:
     )
 
 
-def _bodies(parsed: RangeRead, page: kv.Page) -> list[dict[str, object]]:
-    bodies: list[dict[str, object]] = []
-    for item in page.items:
-        body = msgspec.structs.asdict(item_body(item))
-        if parsed.keys_only:
-            del body["value"], body["value_encoding"]
-        bodies.append(body)
-    for prefix in page.prefixes:
-        text, encoding = text_of(prefix)
-        bodies.append({"prefix": text, "prefix_encoding": encoding})
-    return bodies
+def _prefix_body(prefix: bytes) -> Prefix:
+    return Prefix(*text_of(prefix))
 
 
 # ---- deleting -------------------------------------------------------------------------------
@@ -339,7 +341,7 @@ def parse_bounds(
     """Return the half-open interval that prefix, start and end describe."""
     for name in sorted(_BYTES & given.keys()):
         if len(given[name]) > KEY_BYTES_MAX:
-            raise Refused(kind, f"{name} is longer than the key limit of 511 bytes")
+            raise Refused(kind, f"{name} is longer than the key limit of {KEY_BYTES_MAX} bytes")
     start, end = given.get("start", b""), given.get("end") or None
     if end is not None and start > end:
         raise Refused(kind, "start is greater than end")

@@ -30,6 +30,7 @@ from raftkv.server.api.settings import TXN_OPS_DEFAULT
 from raftkv.server.auth.access import AnyRole, WriteLease, accesses_of
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
+    JSON_BODY_BYTES_MAX,
     NO_LEASE,
     Duration,
     Encoding,
@@ -55,6 +56,7 @@ from raftkv.server.http.guards import GUARDS, parse_guards
 from raftkv.server.http.ranges import check_open, parse_bounds
 
 BODY_BYTES_MAX: Final = 4 << 20
+_QUOTES_PER_ENTRY_MAX: Final = 32  # the names and values of `DeleteRangeOp`
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
@@ -195,6 +197,12 @@ _COMPARISONS: Final = {
 
 def parse_txn(body: bytes, value_bytes_max: int, ops_max: int = TXN_OPS_DEFAULT) -> Txn:
     """Parse a transaction. Errors name their location, such as success[3].key."""
+    if len(body) > JSON_BODY_BYTES_MAX:
+        # Decoding takes time per field, so first count the quotes that delimit strings.
+        quotes = body.count(b'"') - body.count(b'\\"')
+        if quotes > 3 * (ops_max + 1) * _QUOTES_PER_ENTRY_MAX:
+            detail = f"a list has more than {ops_max} entries (--max-txn-ops), or fields repeat"
+            raise Refused(BAD_BODY, detail)
     parsed = decode_body(body, TxnBody)
     for name in ("compare", "success", "failure"):
         if len(getattr(parsed, name)) > ops_max:

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import (
     ConditionFailed,
     Deleted,
@@ -171,7 +172,7 @@ KEYS = (
     "%2",
     "%zz",
     "",
-    "x" * 512,
+    "x" * (KEY_BYTES_MAX + 1),
     "a+b",
     "!$&'",
 )

@@ -13,6 +13,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from multidict import CIMultiDict
 
+from raftkv.server.http.connection import HEADER_BYTES_MAX, TARGET_BYTES_MAX
 from raftkv.server.http.fast.headers import (
     END,
     HEAD_BYTES_MAX,
@@ -45,8 +46,8 @@ def parse(data: bytes) -> Sequence[tuple[Any, Any]]:
             BaseProtocol(loop),
             loop,
             2**16,
-            max_line_size=8190,
-            max_field_size=8190,
+            max_line_size=TARGET_BYTES_MAX,
+            max_field_size=HEADER_BYTES_MAX,
             max_headers=128,
         ).feed_data(data)
     finally:

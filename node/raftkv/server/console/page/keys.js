@@ -189,14 +189,13 @@ class Keys {
     let [message, isSent] = [null, false];
     try {
       let [shown, total] = [null, await countKeys()];
-      while (total !== shown && total <= ENTRIES_MAX) {
+      while (total !== shown) {
         const text = `${shown === null ? "" : "The folder has changed. "}This deletes ${plural(total, "key")} under ${label(prefix)}, including subfolders, and cannot be undone.`;
         if (!(await confirmed("Delete this folder?", text, `Delete ${plural(total, "key")}`))) return;
         [shown, total] = [total, await countKeys()];
       }
-      isSent = total <= ENTRIES_MAX;
-      message = isSent ? `Deleted ${plural((await api.json(path, { method: "DELETE" })).deleted, "key")}.`
-        : `This folder has ${plural(total, "key")}; the limit is ${count(ENTRIES_MAX)}. Delete its subfolders first.`;
+      isSent = true;
+      message = `Deleted ${plural((await api.json(path, { method: "DELETE" })).deleted, "key")}.`;
     } catch (error) {
       message = `${isSent && error.outcome !== "not_committed" ? "It is unknown whether the folder was deleted" : "Not deleted"}: ${errorText(error)}.`;
     }

@@ -19,8 +19,8 @@ from raftkv.server.api.problems import Refused
 from raftkv.server.http.calls import Headers
 from raftkv.server.http.routes import check_headers
 
-#: Longer header blocks go to aiohttp, whose limit for a single line is about the same.
-HEAD_BYTES_MAX: Final = 8000
+#: Longer header blocks go to aiohttp, whose limit for a single header is about the same.
+HEAD_BYTES_MAX: Final = 32_000
 _HEADERS_MAX: Final = 100  # aiohttp: 128
 _BLOCKS_MAX: Final = 1024
 _BLOCK_BYTES_MAX: Final = 1024
