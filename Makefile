@@ -124,11 +124,11 @@ screenshots-dashboards: $(DEV) ## take the screenshots of the dashboards for doc
 
 ##@ Benchmarks
 
-bench: $(DEV) ## compare with etcd and write docs/benchmarks.md: 45 minutes
+bench: $(DEV) ## compare with etcd and write docs/benchmarks.md: about an hour
 	$(BIN)/python -m benchmarks
 
-bench-quick: $(DEV) ## measure the targets only, and write nothing: five minutes
-	$(BIN)/python -m benchmarks --quick --no-write
+bench-quick: $(DEV) ## measure the targets only, and write nothing: seven minutes
+	$(BIN)/python -m benchmarks --quick
 
 bench-reconcile: $(DEV) ## measure the operator's cost for 50 idle clusters: 20 minutes
 	$(BIN)/python -m tests.e2e.bench_reconcile

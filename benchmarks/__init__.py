@@ -2,7 +2,8 @@
 
 - `systems` starts three nodes of RaftKV or etcd behind one interface;
 - `workloads` defines the requests, which `wrk` and `open_loop` send;
-- `samples` collects the measurements, and `report` writes `docs/benchmarks.md`.
+- `parts` lists what can be measured, and `samples` collects the measurements;
+- `results` saves each part's results, from which `report` writes `docs/benchmarks.md`.
 
 Run them with `make bench`. To add a system, implement `systems.System`; to add a workload, add a
 row to `workloads.WORKLOADS`.

@@ -23,10 +23,9 @@ from raftkv.server.tls.certificates import read_ca, write_ca
 from tests.process.ports import free_port
 
 PART: Final = "Requests to a Kubernetes API server"
-_OBJECTS: Final = 5000
-_CLIENTS: Final = 16
+OBJECTS: Final = 1500
+CLIENTS: Final = 16
 _LISTS: Final = 10
-_ROUNDS_MAX: Final = 3
 _START_SECONDS_MAX: Final = 60.0
 _SEEN_SECONDS_MAX: Final = 10.0
 _TOKEN: Final = "benchmark"
@@ -46,7 +45,7 @@ async def run_all(
     if binary() is None:
         recorder.log("kube-apiserver is not on the path, and KUBE_APISERVER does not name it")
         return
-    for number in range(min(rounds, _ROUNDS_MAX)):
+    for number in range(rounds):
         for system in systems if number % 2 == 0 else systems[::-1]:
             with recorder.guard(system.__name__, f"round {number + 1}"):
                 async with system(directory) as running, _serving(running, directory) as session:
@@ -126,7 +125,7 @@ async def _use(session: aiohttp.ClientSession) -> dict[str, list[float]]:
     """Return the latencies for each kind of request."""
     sent: dict[str, float] = {}
     seen: dict[str, float] = {}
-    names = [f"map-{number:05}" for number in range(_OBJECTS)]
+    names = [f"map-{number:05}" for number in range(OBJECTS)]
 
     async def ask(method: str, path: str, body: dict[str, Any] | None = None) -> None:
         async with session.request(method, path, json=body) as response:
@@ -143,7 +142,7 @@ async def _use(session: aiohttp.ClientSession) -> dict[str, list[float]]:
     try:
         waits = {"create": await _each(names, create)}
         async with asyncio.timeout(_SEEN_SECONDS_MAX):
-            while len(seen) < _OBJECTS:
+            while len(seen) < OBJECTS:
                 await asyncio.sleep(0.01)
                 if watching.done():
                     watching.result()
@@ -151,10 +150,10 @@ async def _use(session: aiohttp.ClientSession) -> dict[str, list[float]]:
         watching.cancel()
     waits["create, until the watch event"] = [seen[name] - sent[name] for name in names]
     waits["read"] = await _each(names, lambda name: ask("GET", f"{_MAPS}/{name}"))
-    waits["change"] = await _each(
+    waits["update"] = await _each(
         names, lambda name: ask("PUT", f"{_MAPS}/{name}", _config_map(name, "second"))
     )
-    waits[f"list {_OBJECTS:,}"] = await _each([""] * _LISTS, lambda _: ask("GET", _MAPS), clients=1)
+    waits[f"list {OBJECTS:,}"] = await _each([""] * _LISTS, lambda _: ask("GET", _MAPS), clients=1)
     waits["delete"] = await _each(names, lambda name: ask("DELETE", f"{_MAPS}/{name}"))
     return waits
 
@@ -164,7 +163,7 @@ def _config_map(name: str, text: str) -> dict[str, Any]:
 
 
 async def _each(
-    names: Sequence[str], ask: Callable[[str], Awaitable[None]], *, clients: int = _CLIENTS
+    names: Sequence[str], ask: Callable[[str], Awaitable[None]], *, clients: int = CLIENTS
 ) -> list[float]:
     """Send the requests from concurrent clients and return their latencies in seconds."""
     left, waits = iter(names), list[float]()

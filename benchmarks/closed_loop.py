@@ -32,6 +32,7 @@ from benchmarks.workloads import (
 )
 
 PART: Final = "Closed loop"
+SMALL_PART: Final = "Small requests"
 CHECKS_PER_SECOND: Final = 40
 _SETTLE_SECONDS: Final = 0.1
 _WARM_UP_CONNECTIONS: Final = 64
@@ -52,6 +53,7 @@ class Case:
     operations: int = 1  # per request
     is_mixed: bool = False  # includes an unknown number of writes
     is_encrypted: bool = False  # TLS for both client and peer traffic
+    table: str | None = None  # for all quantities; by default, each has its own table
 
     @property
     def title(self) -> str:
@@ -62,6 +64,8 @@ class Case:
     def metric(self, quantity: str) -> Metric:
         """Return the metric for ``quantity``, one of `QUANTITIES`."""
         unit, is_better, digits = QUANTITIES[quantity]
+        if self.table is not None:
+            return Metric(self.table, f"{self.title}: {quantity}", unit, is_better, digits)
         return Metric(f"{PART}: {quantity}", self.title, unit, is_better, digits)
 
 
@@ -71,19 +75,17 @@ QUANTITIES: Final[dict[str, tuple[str, Better, int]]] = {
     "p99 latency": ("ms", "lower", 2),
     "CPU of all nodes": ("µs/operation", "lower", 0),
 }
-PUT_1: Final = Case(PUT, 1)
-PUT_64: Final = Case(PUT, 64)
-GET_64: Final = Case(GET, 64)
+PUT_1: Final = Case(PUT, 1, table=SMALL_PART)
+PUT_64: Final = Case(PUT, 64, table=SMALL_PART)
+GET_64: Final = Case(GET, 64, table=SMALL_PART)
 PUT_64_TLS: Final = Case(PUT, 64, is_encrypted=True)
 GET_64_TLS: Final = Case(GET, 64, is_encrypted=True)
-QUICK: Final = (PUT_64, GET_64, PUT_1, PUT_64_TLS, GET_64_TLS)
+SMALL: Final = (PUT_64, GET_64, PUT_1)
+QUICK: Final = (PUT_64_TLS, GET_64_TLS)
 FULL: Final = (
-    PUT_1,
-    PUT_64,
     Case(PUT, 256),
     Case(PUT, 66, everywhere=True),
     Case(GET, 1),
-    GET_64,
     Case(GET, 256),
     Case(GET, 66, everywhere=True),
     Case(_MIXED, 64, is_mixed=True),
@@ -117,7 +119,7 @@ async def run_all(
 ) -> None:
     for number in range(plan.rounds):
         for system in systems if number % 2 == 0 else systems[::-1]:
-            for is_encrypted in (False, True):
+            for is_encrypted in sorted({case.is_encrypted for case in plan.cases}):
                 cases = [case for case in plan.cases if case.is_encrypted == is_encrypted]
                 with recorder.guard(system.__name__, f"round {number + 1}"):
                     async with system(directory, is_encrypted=is_encrypted) as running:

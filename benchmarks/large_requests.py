@@ -10,26 +10,24 @@ the keys gets a new cluster, so that no history of an earlier one counts as memo
 import asyncio
 import json
 import signal
-import subprocess
 import sys
 from base64 import b64encode
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
 from queue import SimpleQueue
 from time import perf_counter
-from typing import Final, NamedTuple
+from typing import Final
 
 import click
 import grpc
-import msgspec
 
-from benchmarks import probe
+from benchmarks.probe import Peaks, Probe
 from benchmarks.samples import Measured, Metric, Recorder
-from benchmarks.systems import Etcd, RaftKV, SystemType
+from benchmarks.systems import Etcd, RaftKV, SystemType, leader_first
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.process.cluster import NodeProcess
 
@@ -43,19 +41,12 @@ _TXN_PUTS: Final = 128
 _LOADERS: Final = 8
 _REFUSED_BYTES: Final = 1_500_000
 _SECONDS_MAX: Final = 120.0
+_PROBE_SECONDS: Final = 0.005
 _MIB: Final = 2**20
 _HEADING: Final = (
     f"{'system':<7}{'keys':>8}  {'request':<15}{'ms':>7}  {'longest /livez, ms':>20}  elections"
     f"  {'resident MiB':>17}  {'without files':>17}  (leader first)"
 )
-
-
-class Usage(NamedTuple):
-    """What `probe` saw of one node."""
-
-    livez_seconds: float
-    resident_bytes: int
-    private_bytes: int  # without mapped files, which the kernel can evict
 
 
 class Client:
@@ -244,7 +235,8 @@ async def run_all(
     recorder.note(
         f"**Large requests** go to the leader of an idle cluster; values have {len(_VALUE)} bytes. "
         "The watch asks for previous values. A separate process probes `/livez` on every member "
-        "every 5 ms. Memory is the peak resident size of any member, including its mapped store; "
+        f"every {_PROBE_SECONDS * 1e3:g} ms. Memory is the peak resident size of any member, "
+        "including its mapped store; "
         f"the [sizing table](operations.md#size-a-cluster) allows {allowed}."
     )
     recorder.log(_HEADING)
@@ -252,10 +244,9 @@ async def run_all(
         for number in range(rounds):
             for system in systems if number % 2 == 0 else systems[::-1]:
                 for batch in batches(requests):
-                    with recorder.guard(system.name, f"loading {keys:,} keys"):
+                    with recorder.guard(system.name, f"loading {keys:,} keys for {batch[-1].name}"):
                         async with system(directory) as running:
-                            leader = await running.leader()
-                            nodes = sorted(running.nodes, key=lambda node: node is not leader)
+                            nodes = await leader_first(running)
                             with closing(Client(nodes, keys)) as client:
                                 await asyncio.to_thread(_run, client, batch, system.name, recorder)
 
@@ -266,11 +257,11 @@ def _run(client: Client, batch: Sequence[Request], system: str, recorder: Record
     for request in batch:
         what = f"{client.keys:,} keys: {request.title}"
         with recorder.guard(system, what):
-            seconds, elections, usage = _measure(client, request, system, recorder)
+            seconds, elections, peaks = _measure(client, request, system, recorder)
             for column, unit, value in (
                 ("duration", "ms", seconds * 1e3),
-                ("longest `/livez`", "ms", max(each.livez_seconds for each in usage) * 1e3),
-                ("memory", "MiB", max(each.resident_bytes for each in usage) / _MIB),
+                ("longest `/livez`", "ms", max(each.livez_seconds for each in peaks) * 1e3),
+                ("memory", "MiB", max(each.resident_bytes for each in peaks) / _MIB),
                 ("elections", "", elections),
             ):
                 recorder.add(Metric(PART, what, unit, "lower", column=column), system, value)
@@ -278,44 +269,28 @@ def _run(client: Client, batch: Sequence[Request], system: str, recorder: Record
 
 def _measure(
     client: Client, request: Request, system: str, recorder: Recorder
-) -> tuple[float, int, list[Usage]]:
+) -> tuple[float, int, list[Peaks]]:
     """Return the request's duration, the change of term, and what the probe saw.
 
     The line is also logged if the request fails, because it usually shows why.
     """
-    term, seconds, usage = client.term(), float("nan"), list[Usage]()
+    term, seconds = client.term(), float("nan")
+    probe = Probe(client.nodes, _PROBE_SECONDS)
     try:
-        with _probed(client.nodes, usage):
-            seconds = request.send(client)
-            client.wait_applied(is_empty=request.deletes)
+        seconds = request.send(client)
+        client.wait_applied(is_empty=request.deletes)
     finally:
+        peaks = probe.stop()
         elections = client.term() - term
         recorder.log(
             f"{system:<7}{client.keys:>8,}  {request.name:<15}{seconds * 1e3:>7,.0f} "
-            + "".join(f"{each.livez_seconds * 1e3:>7,.0f}" for each in usage)
+            + "".join(f"{each.livez_seconds * 1e3:>7,.0f}" for each in peaks)
             + f"  {elections:>9} "
-            + "".join(f"{each.resident_bytes / _MIB:>6,.0f}" for each in usage)
+            + "".join(f"{each.resident_bytes / _MIB:>6,.0f}" for each in peaks)
             + " "
-            + "".join(f"{each.private_bytes / _MIB:>6,.0f}" for each in usage)
+            + "".join(f"{each.private_bytes / _MIB:>6,.0f}" for each in peaks)
         )
-    return seconds, elections, usage
-
-
-@contextmanager
-def _probed(nodes: Sequence[NodeProcess], usage: list[Usage]) -> Iterator[None]:
-    """Probe the nodes during the block, and then add the results to ``usage``."""
-    command = [sys.executable, "-I", probe.__file__, *(f"{n.port}:{n.pid}" for n in nodes)]
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe) as process:
-        assert process.stdout is not None
-        process.stdout.readline()
-        try:
-            yield
-        finally:
-            output, errors = process.communicate()
-            if process.returncode != 0:
-                raise RuntimeError(f"the probe failed: {errors.decode().splitlines()[-1]}")
-            usage += msgspec.json.decode(output, type=list[Usage])
+    return seconds, elections, peaks
 
 
 def _expect(what: str, found: int, expected: int) -> None:

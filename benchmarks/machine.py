@@ -35,11 +35,17 @@ class Machine(msgspec.Struct, frozen=True):
         """Whether the machine was idle when the benchmark started."""
         return self.busy_share < _BUSY_SHARE_MAX
 
-    def describe(self) -> str:
+    @property
+    def hardware(self) -> str:
+        """The properties that do not vary from run to run."""
         return (
             f"{self.cores} cores ({self.cpu}) shared by all nodes and the client, "
-            f"{self.memory_gib} GiB of "
-            f"memory, Linux {self.kernel}, {self.file_system}, fdatasync of {_WRITE_BYTES // 1024} "
+            f"{self.memory_gib} GiB of memory, Linux {self.kernel}, {self.file_system}"
+        )
+
+    def describe(self) -> str:
+        return (
+            f"{self.hardware}, fdatasync of {_WRITE_BYTES // 1024} "
             f"KiB {self.fdatasync_ms_median:.2f} ms (median), {self.fdatasync_ms_p99:.2f} ms "
             f"(p99); Python {self.python}; {self.busy_share:.0%} busy before the start"
         )

@@ -1,37 +1,104 @@
 """Probes `/livez` and samples the memory of some nodes, from a process of its own.
 
-`python probe.py PORT:PID...` prints an empty line when it is connected, runs until its standard
-input ends, and then prints its results as JSON. It imports only the standard library and does no
-other work, so a slow response is caused by the node and not by a busy client.
+That process runs this file. It imports only the standard library and does no other work, so a slow
+response is caused by the node and not by a busy client. It prints the peaks since its last output
+for each line of its input, and once more when the input ends.
 """
 
 import json
 import os
 import sys
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from socket import create_connection, socket
-from threading import Event
+from subprocess import PIPE, Popen
+from threading import Event, Lock
 from time import perf_counter
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple, Protocol
 
-_INTERVAL_SECONDS: Final = 0.005
 _SECONDS_MAX: Final = 120.0
 _REQUEST: Final = b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 
-def longest_response(connection: socket, stopped: Event) -> float:
-    """Probe one node until ``stopped`` is set, and return its longest response time in seconds."""
-    longest = 0.0
-    with connection, connection.makefile("rb") as responses:
-        while True:
-            began = perf_counter()
-            connection.sendall(_REQUEST)
-            _read_response(responses)
-            longest = max(longest, perf_counter() - began)
-            if stopped.wait(_INTERVAL_SECONDS):
-                return longest
+class Peaks(NamedTuple):
+    """The highest values seen on one node."""
+
+    livez_seconds: float = 0.0
+    resident_bytes: int = 0
+    private_bytes: int = 0  # without mapped files, which the kernel can evict
+
+
+class _Node(Protocol):
+    @property
+    def port(self) -> int: ...
+
+    @property
+    def pid(self) -> int: ...
+
+
+class Probe:
+    """A running probe process. The caller must call `stop`."""
+
+    def __init__(self, nodes: Sequence[_Node], interval_seconds: float) -> None:
+        targets = [f"{node.port}:{node.pid}" for node in nodes]
+        command = [sys.executable, "-I", __file__, str(interval_seconds), *targets]
+        self._process = Popen(command, stdin=PIPE, stdout=PIPE, stderr=PIPE, bufsize=0)
+        self.take()  # wait until it runs
+
+    def take(self) -> list[Peaks]:
+        """Return each node's peaks since the last call."""
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._process.stdin.write(b"\n")
+        return self._parse(line) if (line := self._process.stdout.readline()) else self.stop()
+
+    def stop(self) -> list[Peaks]:
+        """Wait for the probes in flight, and return the last peaks. Raise if any probe failed."""
+        output, errors = self._process.communicate()
+        if self._process.returncode != 0:
+            reason = errors.decode().strip().rpartition("\n")[2]
+            raise RuntimeError(f"the probe failed: {reason}")
+        return self._parse(output)
+
+    @staticmethod
+    def _parse(line: bytes) -> list[Peaks]:
+        return [Peaks(*each) for each in json.loads(line)]
+
+
+class _Target:
+    """One node, as seen by the probe process."""
+
+    def __init__(self, connection: socket, pid: int) -> None:
+        self._connection = connection
+        self._memory = Path(f"/proc/{pid}/statm")
+        self._peaks = Peaks()
+        self._lock = Lock()
+
+    def probe(self, interval_seconds: float, stopped: Event) -> None:
+        with self._connection, self._connection.makefile("rb") as responses:
+            while True:
+                began = perf_counter()
+                self._connection.sendall(_REQUEST)
+                _read_response(responses)
+                self._raise(Peaks(perf_counter() - began))
+                if stopped.wait(interval_seconds):
+                    return
+
+    def sample_memory(self) -> None:
+        resident, mapped = map(int, self._memory.read_bytes().split()[1:3])
+        self._raise(Peaks(0.0, resident * _PAGE_BYTES, (resident - mapped) * _PAGE_BYTES))
+
+    def take(self) -> Peaks:
+        self.sample_memory()
+        with self._lock:
+            peaks, self._peaks = self._peaks, Peaks()
+        return peaks
+
+    def _raise(self, seen: Peaks) -> None:
+        with self._lock:
+            self._peaks = Peaks(*map(max, self._peaks, seen))
 
 
 def _read_response(responses: BinaryIO) -> None:
@@ -45,29 +112,32 @@ def _read_response(responses: BinaryIO) -> None:
         raise ConnectionError(f"/livez failed: {status.decode().strip() or 'connection closed'}")
 
 
-def peak_memory(pids: list[int], stopped: Event) -> list[tuple[int, int]]:
-    """Return each process's peak resident bytes, with and without mapped files."""
-    peaks = [(0, 0)] * len(pids)
-    while True:
-        for index, pid in enumerate(pids):
-            resident, mapped = map(int, Path(f"/proc/{pid}/statm").read_bytes().split()[1:3])
-            peaks[index] = max(peaks[index][0], resident), max(peaks[index][1], resident - mapped)
-        if stopped.wait(2 * _INTERVAL_SECONDS):
-            return [(total * _PAGE_BYTES, private * _PAGE_BYTES) for total, private in peaks]
-
-
 def main() -> None:
-    nodes = [tuple(map(int, argument.split(":"))) for argument in sys.argv[1:]]
-    connections = [create_connection(("127.0.0.1", port), _SECONDS_MAX) for port, _ in nodes]
-    stopped = Event()
-    with ThreadPoolExecutor(len(nodes) + 1) as pool:
-        probes = [pool.submit(longest_response, each, stopped) for each in connections]
-        memory = pool.submit(peak_memory, [pid for _, pid in nodes], stopped)
-        print(flush=True)
-        sys.stdin.read()
-        stopped.set()
-    results = zip(probes, memory.result(), strict=True)
-    print(json.dumps([[probe.result(), *peaks] for probe, peaks in results]))
+    interval_seconds, stopped = float(sys.argv[1]), Event()
+    targets = [
+        _Target(create_connection(("127.0.0.1", int(port)), _SECONDS_MAX), int(pid))
+        for port, pid in (argument.split(":") for argument in sys.argv[2:])
+    ]
+
+    def sample_memory() -> None:  # in its own thread, because a stalled node may be growing
+        while not stopped.wait(2 * interval_seconds):
+            for target in targets:
+                target.sample_memory()
+
+    def report() -> None:
+        print(json.dumps([target.take() for target in targets]), flush=True)
+
+    with ThreadPoolExecutor(len(targets) + 1) as pool:
+        threads = [pool.submit(target.probe, interval_seconds, stopped) for target in targets]
+        threads.append(pool.submit(sample_memory))
+        try:
+            for _ in sys.stdin:
+                report()
+        finally:
+            stopped.set()
+    for thread in threads:
+        thread.result()
+    report()
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Measurements and their statistics: medians, ranges, ratios and targets.
 
-All output is derived from `Sample`s, so the page can be regenerated from a saved file.
+The page is derived from `Row`s, which summarize the `Sample`s of a run.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -19,7 +19,7 @@ Better = Literal["higher", "lower"]
 Standing = Literal["ahead", "even", "behind"]
 
 
-class Metric(msgspec.Struct, frozen=True):
+class Metric(msgspec.Struct, frozen=True, omit_defaults=True):
     """One row of a table."""
 
     part: str  # the table's title
@@ -141,7 +141,7 @@ def percentile(ordered: Sequence[float], share: float) -> float:
 
 
 class Measured(msgspec.Struct):
-    """All results of a benchmark run, as saved to a file."""
+    """Everything that a run of one part has recorded."""
 
     samples: list[Sample] = []
     faults: list[Fault] = []
@@ -149,7 +149,7 @@ class Measured(msgspec.Struct):
 
 
 class Recorder:
-    """Collects the results of all parts, and prints progress through `log`."""
+    """Collects the results of one part, and prints progress through `log`."""
 
     def __init__(self, part: str, measured: Measured, log: Callable[[str], None]) -> None:
         self.part = part

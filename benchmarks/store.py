@@ -152,7 +152,7 @@ async def _mixed(
         order="cycle",
         requests=lambda api, _: mixed(api, keys, etcd_tool.sequential_key if has_grpc else key),
     )
-    case = closed_loop.Case(workload, 64, is_mixed=True)
+    case = closed_loop.Case(workload, 64, is_mixed=True, table=f"{PART} under load")
     run = await closed_loop.measure(system, system.dialect, case, directory, 5.0, 10_000_000)
     closed_loop.record(recorder, 0, system.dialect, case, run)
 

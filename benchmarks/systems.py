@@ -10,7 +10,6 @@ import subprocess
 import time
 from base64 import b64encode
 from collections.abc import Sequence
-from importlib.metadata import version
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, Protocol, Self
@@ -91,6 +90,12 @@ class System(Protocol):
 SystemType = type["RaftKV"] | type["Etcd"]
 
 
+async def leader_first(system: System) -> list[NodeProcess]:
+    """Return the nodes, starting with the leader."""
+    leader = await system.leader()
+    return sorted(system.nodes, key=lambda node: node is not leader)
+
+
 def cpu_seconds(system: System) -> float:
     """Return the user and system CPU time that the nodes have used."""
     times = [psutil.Process(node.pid).cpu_times() for node in system.nodes]
@@ -122,11 +127,6 @@ class RaftKV:
         for node in self._cluster.nodes:
             node.is_forked = False  # startup time and memory are measured
         self._session: aiohttp.ClientSession | None = None
-
-    @staticmethod
-    def describe() -> str:
-        """Return the name and version."""
-        return f"RaftKV {version('raftkv')}"
 
     @property
     def cluster(self) -> Cluster:

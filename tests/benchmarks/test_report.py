@@ -1,30 +1,35 @@
 """The generated page shows losses as clearly as wins, lists faults first, and flags busy runs."""
 
+from pathlib import Path
 from xml.etree import ElementTree as ET
 
-from benchmarks import closed_loop, failover, plots
+from benchmarks import closed_loop, failover, plots, results
+from benchmarks.applications import Reported, metrics_of
 from benchmarks.closed_loop import revision_fault
 from benchmarks.judge import Operation
 from benchmarks.latency import HALF_OF_PEAK, cases, self_test_note
 from benchmarks.machine import Machine, cpu_model
 from benchmarks.open_loop import Result
 from benchmarks.overload import return_to_normal
-from benchmarks.report import Conditions, Outcome, markdown, section, summary
-from benchmarks.samples import GRPC, JSON, OURS, Fault, Measured, Metric, Sample, rows
+from benchmarks.parts import NAMES, Settings, parts
+from benchmarks.report import files, markdown, part_table, section, summary
+from benchmarks.results import Conditions
+from benchmarks.results import Result as Saved
+from benchmarks.samples import ETCD, GRPC, JSON, OURS, Fault, Metric, Sample, rows
 
 QUIET = Machine(2, "a processor", 8, "6.1", "ext4", 0.1, 0.2, "3.13.0", 0.01)
 BUSY = Machine(2, "a processor", 8, "6.1", "ext4", 0.1, 0.2, "3.13.0", 0.8)
 PUT_64 = closed_loop.PUT_64.metric("throughput")
 
 
-def page(measured: Measured, machine: Machine = QUIET) -> str:
-    conditions = Conditions(machine, ("RaftKV 1", "etcd 3.6"), 5, "2025-01-02", "All parts.")
-    return markdown(Outcome(conditions, measured), ["throughput.svg"])
+def page(small: Saved) -> str:
+    return markdown({"small": small})
 
 
-def measured(ours: float, *faults: Fault) -> Measured:
+def measured(ours: float, *faults: Fault, machine: Machine = QUIET) -> Saved:
     samples = [Sample(PUT_64, OURS, ours), Sample(PUT_64, GRPC, 10), Sample(PUT_64, JSON, 5)]
-    return Measured(samples=samples, faults=list(faults), notes=["A note."])
+    conditions = Conditions("2025-01-02", "aaaaaaa", "etcd 3.6", "5 rounds", machine)
+    return Saved(conditions, ["A note."], list(faults), rows(samples))
 
 
 def line_with(text: str, markdown_text: str) -> str:
@@ -42,21 +47,84 @@ def test_target_is_reported_as_reached_or_missed() -> None:
     assert "reached" in line_with("PUT, 64 clients, against gRPC", page(measured(15)))
     assert "| operations/s | 15 | 10 |" in line_with("PUT, 64 clients, against gRPC", markdown_text)
     assert "not measured" in line_with("resident memory per key", markdown_text)
-    assert "MISSED   PUT, 64 clients, against gRPC: 1.49 (target 1.5)" in summary(measured(14.9))
+    assert "MISSED   PUT, 64 clients, against gRPC: 1.49 (target 1.5)" in summary(
+        {"small": measured(14.9)}
+    )
 
 
 def test_table_has_both_interfaces_and_marks_where_etcd_is_ahead() -> None:
     markdown_text = page(measured(8))
-    assert "## Closed loop: throughput, operations/s" in markdown_text
-    assert line_with("| PUT, 64 clients |", markdown_text) == "| PUT, 64 clients | 8 | **10** | 5 |"
+    assert line_with("| PUT, 64 clients: throughput |", markdown_text).endswith(
+        "| 8 | **10** | 5 |"
+    )
 
 
 def test_faults_are_listed_before_the_results() -> None:
-    markdown_text = page(measured(20, Fault("Closed loop", OURS, "PUT: the leader changed")))
-    assert "- Closed loop, RaftKV: PUT: the leader changed" in markdown_text
-    assert markdown_text.index("broke an invariant") < markdown_text.index("## Closed loop")
-    assert "Every run kept its leader" not in markdown_text
-    assert "Every run kept its leader" in page(measured(20))
+    markdown_text = page(measured(20, Fault("Small requests", OURS, "PUT: the leader changed")))
+    fault = markdown_text.index("- RaftKV: PUT: the leader changed")
+    assert markdown_text.index("## Small") < fault < markdown_text.index("clients: throughput")
+    assert "broke an invariant" not in page(measured(20))
+
+
+def test_replacing_a_part_changes_nothing_about_the_others(tmp_path: Path) -> None:
+    lost = [Sample(failover.FIRST_WRITE, OURS, 0.3), Sample(failover.FIRST_WRITE, ETCD, 1.0)]
+    old = measured(20)
+    results.save("small", old, tmp_path)
+    results.save("failover", Saved(old.conditions, [], [], rows(lost)), tmp_path)
+    other = Machine(4, "another processor", 8, "6.1", "ext4", 0.1, 0.2, "3.11.0", 0.01)
+    conditions = Conditions("2026-03-04", "bbbbbbb", "etcd 3.7", "3 rounds", other)
+    results.save("small", Saved(conditions, [], [], measured(30).rows), tmp_path)
+
+    text = markdown(results.load(tmp_path))
+    _, targets, small, loss, method = text.split("\n## ")
+    assert "RaftKV at bbbbbbb on Python 3.11.0 and etcd 3.7; 2026-03-04; 3 rounds." in small
+    assert "RaftKV at aaaaaaa on Python 3.13.0 and etcd 3.6; 2025-01-02; 5 rounds." in loss
+    assert line_with("against gRPC", targets).endswith(
+        "3.00 | ≥ 1.5 | reached | bbbbbbb, etcd 3.7 |"
+    )
+    assert line_with("leader killed", targets).endswith(
+        "0.30 | ≤ 0.6 | reached | aaaaaaa, etcd 3.6 |"
+    )
+    assert "**Machine for `small`:** 4 cores" in method
+    assert "**Machine for `failover`:** 2 cores" in method
+    assert "A note." not in method
+
+
+def test_the_page_and_its_plots_match_the_saved_results() -> None:
+    """After changing the report, run `python -m benchmarks --again`."""
+    assert set(results.load()) <= set(NAMES)
+    for path, text in files().items():
+        assert path.read_text() == text, path.name
+
+
+def test_a_part_that_runs_alone_takes_its_load_from_saved_results(tmp_path: Path) -> None:
+    known = {"small": measured(20)}
+    assert tuple(parts([], tmp_path, Settings(), known)) == NAMES
+    assert parts([], tmp_path, Settings(rounds=1), known)["open"].plan == (
+        "one round of 3 s; half of the peak is 2/s"
+    )
+
+
+def test_a_workload_and_its_stalls_share_a_line() -> None:
+    samples = [
+        Sample(metric, system, value)
+        for system, reported, livez_seconds in (
+            (OURS, Reported("get", "/s", 900), 0.004),
+            (ETCD, Reported("get", "/s", 1000), 0.009),
+            (OURS, Reported("list", "ms", 50, 30), 0.02),
+            (ETCD, Reported("list", "ms", 70, 10), 0.02),
+        )
+        for metric, value in metrics_of(reported, livez_seconds)
+    ]
+    heading, _, *lines = part_table(rows(samples))
+    assert heading == (
+        "|  | result: RaftKV | etcd | longest `/livez`, ms: RaftKV | etcd"
+        " | longest write, ms: RaftKV | etcd |"
+    )
+    assert lines == [
+        "| get, /s | 900 | **1,000** | 4 | 9 | - | - |",
+        "| list, ms | 50 | 70 | 20 | 20 | 30 | **10** |",
+    ]
 
 
 def test_results_of_other_commands_get_a_column_per_entry() -> None:
@@ -79,7 +147,9 @@ def test_results_of_other_commands_get_a_column_per_entry() -> None:
 
 
 def test_run_on_a_busy_machine_is_flagged() -> None:
-    assert "unreliable: the machine was 80% busy" in page(measured(20), BUSY)
+    text = page(measured(20, machine=BUSY))
+    assert "unreliable: the machine was 80% busy" in " ".join(text.split())
+    assert "**busy machine**" in line_with("against gRPC", text)
     assert "unreliable" not in page(measured(20))
 
 
