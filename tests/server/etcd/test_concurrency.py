@@ -1,8 +1,13 @@
 """The Lock and Election services."""
 
+from functools import partial
+
 import pytest
 
+from raftkv.kv.changes import ChangesAfter
+from raftkv.kv.commands import Delete, DeleteRange, Put, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
+from raftkv.server.etcd import concurrency
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.server.etcd.client import RpcError
 from tests.server.http.harness import until
@@ -144,3 +149,36 @@ async def test_proclaim_attaches_the_lease_that_it_names(client):
     leader.lease = 2
     await call(client, "election", "Proclaim", rpc.ProclaimRequest(leader=leader)).next()
     assert (await client.get(leader.key)).kvs[0].lease == 2
+
+
+def put_all(client, keys, value=b""):
+    for key in keys:
+        client.driver.apply(encode_command(Put(key, value)))
+
+
+async def test_queue_of_several_pages(client, monkeypatch):
+    monkeypatch.setattr(concurrency, "_PAGE_KEYS", 2)
+    await lease(client, 1)
+    keys = [b"l/k%d" % number for number in (7, 3, 9, 1, 8, 2, 4)]
+    put_all(client, keys, bytes(300_000))
+    waiter = lock(client, 1)
+    await until(lambda: b"l/1" in client.driver.items)
+    observer = client.open("/v3electionpb.Election/Observe", rpc.LeaderResponse)
+    observer.send(rpc.LeaderRequest(name=b"l"))
+    for key in keys:
+        leader = await call(client, "election", "Leader", rpc.LeaderRequest(name=b"l")).next()
+        assert leader.kv.key == (await observer.next()).kv.key == key
+        assert waiter.answers.empty()
+        client.driver.apply(encode_command(Delete(key)))
+    assert (await waiter.next()).key == (await observer.next()).kv.key == b"l/1"
+
+
+async def test_observer_never_sees_part_of_a_revision(client, monkeypatch):
+    monkeypatch.setattr(concurrency, "ChangesAfter", partial(ChangesAfter, records_max=2))
+    await lease(client, 1)
+    put_all(client, [*(b"l/a%d" % number for number in range(9)), b"l/b", b"l/c"])
+    observer = client.open("/v3electionpb.Election/Observe", rpc.LeaderResponse)
+    observer.send(rpc.LeaderRequest(name=b"l"))
+    assert (await observer.next()).kv.key == b"l/a0"
+    client.driver.apply(encode_command(DeleteRange(b"l/a", b"l/b", 100)))
+    assert (await observer.next()).kv.key == b"l/b"

@@ -121,7 +121,7 @@ async def test_keepalives_are_batched_with_backpressure(client):
     gate = client.driver.gate = asyncio.Event()
     stream = keepalives(client, numbers)
     stream.end()
-    await until(lambda: client.driver.waiting == leases._BATCH_MAX)
+    await until(lambda: client.driver.waiting == leases._BATCH_MAX * leases._BATCHES_MAX)
     for _ in range(3):  # round trips, in which window updates would have arrived
         await client.call("Maintenance/Status", StatusRequest())
     assert stream.unsent

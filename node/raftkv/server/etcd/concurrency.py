@@ -11,7 +11,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from raftkv.kv.changes import Changes, ChangesAfter
+from raftkv.kv.changes import Changes, ChangesAfter, KeyChange
 from raftkv.kv.commands import (
     Comparison,
     EtcdBranch,
@@ -57,12 +57,14 @@ NO_LEADER_KEY: Final = RpcStatus(Code.UNKNOWN, '"leader" field must be provided'
 NO_LEADER: Final = RpcStatus(Code.UNKNOWN, "election: no leader")
 
 
-# A queue is read into memory as a whole.
-_QUEUE_KEYS_MAX: Final = 10_000
+# A queue is read in pages, and an observer remembers this many of its oldest keys.
+_PAGE_KEYS: Final = 500
 # The TTL of the lease created for a caller that has none, as in etcd. It is never renewed.
 _SESSION_SECONDS: Final = 60
 # How often an observer checks the election for changes.
 _POLL_SECONDS: Final = 0.1
+
+_creation: Final = attrgetter("create_revision")
 
 
 class Concurrency:
@@ -120,7 +122,7 @@ class Concurrency:
     async def leader(self, caller: Caller, request: LeaderRequest) -> LeaderResponse:
         prefix = _prefix(request.name)
         caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
-        items, revision = await self._queue(prefix, caller)
+        items, revision = await self._oldest(prefix, caller)
         if not items:
             raise EtcdError(NO_LEADER)
         return LeaderResponse(header=self._etcd.header(revision), kv=key_value(items[0]))
@@ -153,32 +155,50 @@ class Concurrency:
 
     async def _leaders(self, prefix: bytes) -> AsyncIterator[tuple[Item | None, int]]:
         """Yield the current leader and revision, and again after each change to the election."""
-        service, end = self._etcd.service, end_of_prefix(prefix)
         revision = 0
         while True:
-            items, revision = await self._queue(prefix, NODE, revision)
+            items, revision = await self._oldest(prefix, NODE, revision)
             queue = {item.key: item for item in items}  # a dict keeps the order of creation
+            is_whole = len(queue) < _PAGE_KEYS
             yield next(iter(items), None), revision
-            while True:
-                how = HowToRead(Consistency.LOCAL, revision, TIMEOUT_SECONDS)
-                try:
-                    read = await service.read(
-                        ChangesAfter(revision, prefix, end), how, Changes, NODE
-                    )
-                except Refused as refused:
-                    if refused.problem.kind is not COMPACTED:
-                        raise
+            async for changes, completed in self._changes(prefix, revision):
+                for change in changes:
+                    if change.item is None:
+                        queue.pop(change.key, None)
+                    elif is_whole or change.key in queue:
+                        queue[change.key] = change.item
+                        is_whole = is_whole and len(queue) < _PAGE_KEYS
+                revision = completed or revision
+                if not (queue or is_whole):
                     break
-                for number, changes in groupby(read.found.changes, attrgetter("revision")):
-                    for change in changes:
-                        if change.item is None:
-                            queue.pop(change.key, None)
-                        else:
-                            queue[change.key] = change.item
-                    yield next(iter(queue.values()), None), number
-                revision = read.found.revision
-                if revision >= read.found.store_revision:
-                    await asyncio.sleep(_POLL_SECONDS)
+                if completed:
+                    yield next(iter(queue.values()), None), revision
+
+    async def _changes(
+        self, prefix: bytes, revision: int
+    ) -> AsyncIterator[tuple[list[KeyChange], int]]:
+        """Yield the changes after ``revision``, with the revision that they complete, or else 0.
+
+        This ends only if the changes have been compacted.
+        """
+        service, end = self._etcd.service, end_of_prefix(prefix)
+        resume = None
+        while True:
+            how = HowToRead(Consistency.LOCAL, revision, TIMEOUT_SECONDS)
+            query = ChangesAfter(revision, prefix, end, may_split=True, resume=resume)
+            try:
+                page = (await service.read(query, how, Changes, NODE)).found
+            except Refused as refused:
+                if refused.problem.kind is not COMPACTED:
+                    raise
+                return
+            for number, changes in groupby(page.changes, attrgetter("revision")):
+                yield list(changes), number if number <= page.revision else 0
+            if resume is not None and page.resume is None and not page.changes:
+                yield [], page.revision
+            revision, resume = page.revision, page.resume
+            if revision >= page.store_revision:
+                await asyncio.sleep(_POLL_SECONDS)
 
     # ---- queues -----------------------------------------------------------------------------
 
@@ -212,15 +232,12 @@ class Concurrency:
             )
         try:
             while True:
-                items, _ = await self._queue(prefix, NODE, own.create_revision)
+                before = await self._predecessor(prefix, own)
                 caller.recheck()
-                if own.create_revision not in [item.create_revision for item in items]:
-                    raise EtcdError(EXPIRED)  # noqa: TRY301
-                before = [item for item in items if item.create_revision < own.create_revision]
-                if not before:
+                if before is None:
                     return own
                 async with self._etcd.service.until_revoked(caller):
-                    await self._wait_until_deleted(before[-1])
+                    await self._wait_until_deleted(before)
         except (asyncio.CancelledError, Refused, EtcdError):
             # Leave the queue, so that later contenders do not wait for an abandoned key.
             leaving = asyncio.get_running_loop().create_task(self._leave(own))
@@ -235,23 +252,43 @@ class Concurrency:
                 EtcdBranch((_created_at(own.key, own.create_revision),), (delete,)), NODE
             )
 
-    async def _queue(
+    async def _oldest(
         self, prefix: bytes, caller: Caller, revision: int = 0
     ) -> tuple[list[Item], int]:
-        """Return the keys under ``prefix``, oldest first, and the store's revision.
+        """Return up to `_PAGE_KEYS` keys under ``prefix``, oldest first, and their revision."""
+        items: list[Item] = []
+        async for page in self._pages(prefix, caller, revision):
+            items = sorted([*items, *page.items], key=_creation)[:_PAGE_KEYS]
+        return items, page.revision
+
+    async def _predecessor(self, prefix: bytes, own: Item) -> Item | None:
+        """Return the newest key that is older than ``own``, which must still exist."""
+        before: list[Item] = []
+        is_queued = False
+        async for page in self._pages(prefix, NODE, own.create_revision, with_values=False):
+            is_queued = is_queued or own.create_revision in map(_creation, page.items)
+            before += [item for item in page.items if item.create_revision < own.create_revision]
+            before = sorted(before, key=_creation)[-1:]
+        if not is_queued:
+            raise EtcdError(EXPIRED)
+        return next(iter(before), None)
+
+    async def _pages(
+        self, prefix: bytes, caller: Caller, revision: int, *, with_values: bool = True
+    ) -> AsyncIterator[Page]:
+        """Yield the keys under ``prefix`` at the store's current revision.
 
         The read is local once the node has reached ``revision``, or linearizable if that is 0.
         """
         service = self._etcd.service
         consistency = Consistency.LOCAL if revision else Consistency.LINEARIZABLE
         how = HowToRead(consistency, revision, TIMEOUT_SECONDS)
-        query = Range(
-            prefix, end_of_prefix(prefix), limit=_QUEUE_KEYS_MAX, scan_max=_QUEUE_KEYS_MAX
-        )
+        query = Range(prefix, end_of_prefix(prefix), limit=_PAGE_KEYS, with_values=with_values)
         page = (await service.read(query, how, Page, caller)).found
-        if page.resume is not None:
-            raise EtcdError(errors.TOO_MANY_KEYS)
-        return sorted(page.items, key=lambda item: item.create_revision), page.revision
+        yield page
+        while page.resume is not None:
+            page = await service.next_page(query, page, _PAGE_KEYS, TIMEOUT_SECONDS)
+            yield page
 
     async def _wait_until_deleted(self, item: Item) -> None:
         """Wait until a key has been deleted, even if it was created again."""

@@ -5,7 +5,7 @@ import math
 import secrets
 from collections import deque
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.kv.commands import (
     ETCD_LEASE,
@@ -25,6 +25,7 @@ from raftkv.server.auth.access import (
     CreateLease,
     ReadLease,
     WriteLease,
+    WriteRange,
     has_every_prefix,
     prefix_to_revoke,
 )
@@ -51,8 +52,10 @@ _TTL_SECONDS_MAX: Final = 9_000_000_000
 # etcd's minimum with its default settings: 1.5 election timeouts, rounded up.
 _TTL_SECONDS_MIN: Final = 2
 _LIST_PAGE_SIZE: Final = 1000
-# Keepalives are submitted concurrently, so that the node commits them in a few log entries.
-_BATCH_MAX: Final = 512
+# Keepalives are submitted in batches, each of which becomes one log entry. One batch is replicated
+# while another is applied, and other writes wait behind no more than these.
+_BATCH_MAX: Final = 128
+_BATCHES_MAX: Final = 2
 # Once this many keepalives are queued, flow control pauses the stream's client.
 _QUEUED_MAX: Final = 4096
 _ATTEMPTS: Final = 3
@@ -133,6 +136,14 @@ class Leases:
         return LeaseLeasesResponse(header=self._etcd.header(revision), leases=leases)
 
 
+class _Batch(NamedTuple):
+    """Keepalives that were submitted together."""
+
+    wire_leases: list[int]
+    results: dict[int, Result]
+    finished: asyncio.Event
+
+
 class _KeepAlives:
     """The keepalives of one stream."""
 
@@ -154,55 +165,65 @@ class _KeepAlives:
     async def _serve(self) -> None:
         call, queue = self._call, self._queue
         await self._etcd.wait_until_enabled(waits_for_leader=True)
+        batches: deque[_Batch] = deque()
         async with self._etcd.service.until_revoked(self._caller):
-            while queue or not call.is_half_closed:
-                if not queue:
-                    self._has_input.clear()
-                    await self._has_input.wait()
-                    continue
-                batch = [queue.popleft() for _ in range(min(len(queue), _BATCH_MAX))]
+            while batches or queue or not call.is_half_closed:
+                while queue and len(batches) < _BATCHES_MAX:
+                    batch = [queue.popleft() for _ in range(min(len(queue), _BATCH_MAX))]
+                    batches.append(self._submit(batch))
                 if call.is_paused and len(queue) < _QUEUED_MAX:
                     call.resume()
-                await self._renew_batch(batch)
-                await call.drain()
+                if batches:
+                    await self._respond(batches.popleft())
+                    await call.drain()
+                else:
+                    self._has_input.clear()
+                    await self._has_input.wait()
         call.end()
 
-    async def _renew_batch(self, batch: list[int]) -> None:
-        """Renew each lease once, and respond in the order of the requests."""
-        results: dict[int, bytes | BaseException] = {}
-        if self._caller.identify is None:
-            results.update(await self._renew_without_tasks(set(batch)))
-        retry, leases = self._etcd.service.retry_if_outdated, set(batch) - results.keys()
-        renewals = [retry(partial(self._renew, lease)) for lease in leases]
-        outcomes = await asyncio.gather(*renewals, return_exceptions=True)
-        results.update(zip(leases, outcomes, strict=True))
-        for lease in batch:
-            result = results[lease]
-            if isinstance(result, BaseException):
-                raise result
-            self._call.send(result)
-
-    async def _renew_without_tasks(self, wire_leases: set[int]) -> dict[int, bytes]:
-        """Renew leases on the fast path for anonymous callers. Return the successful responses."""
-        service, driver = self._etcd.service, self._etcd.driver
-        results: dict[int, Result] = {}
-        finished = asyncio.Event()
+    def _submit(self, wire_leases: list[int]) -> _Batch:
+        """Renew each lease once, without tasks, if the caller may renew any lease."""
+        service, driver, caller = self._etcd.service, self._etcd.driver, self._caller.fork()
+        batch = _Batch(wire_leases, {}, asyncio.Event())
+        try:
+            caller.must_be_allowed(WriteRange(b"", None))
+        except Refused:
+            batch.finished.set()
+            return batch
+        distinct = set(wire_leases)
 
         def on_result(wire_lease: int, result: Result) -> None:
-            results[wire_lease] = result
-            if len(results) == len(wire_leases):
-                finished.set()
+            batch.results[wire_lease] = result
+            if len(batch.results) == len(distinct):
+                batch.finished.set()
 
-        for wire_lease in wire_leases:
+        for wire_lease in distinct:
             command = encode_command(KeepLeaseAlive(lease_from_wire(wire_lease)))
-            request = service.write_request(command, TIMEOUT_SECONDS, self._caller)
+            request = service.write_request(command, TIMEOUT_SECONDS, caller)
             driver.submit(request, partial(on_result, wire_lease))
-        await finished.wait()
-        return {
+        return batch
+
+    async def _respond(self, batch: _Batch) -> None:
+        """Renew the leases for which `_submit` did not succeed, and respond in request order."""
+        service = self._etcd.service
+        await batch.finished.wait()
+        responses: dict[int, bytes | BaseException] = {
             wire_lease: self._response(wire_lease, result.ttl_ms, service.done(result).revision)
-            for wire_lease, result in results.items()
+            for wire_lease, result in batch.results.items()
             if isinstance(result, LeaseGranted)
         }
+        if others := set(batch.wire_leases) - responses.keys():
+            renewals = [service.retry_if_outdated(partial(self._renew, each)) for each in others]
+            outcomes = await asyncio.gather(*renewals, return_exceptions=True)
+            responses.update(zip(others, outcomes, strict=True))
+        messages: list[bytes] = []
+        for wire_lease in batch.wire_leases:
+            response = responses[wire_lease]
+            if isinstance(response, BaseException):
+                self._call.send_each(messages)
+                raise response
+            messages.append(response)
+        self._call.send_each(messages)
 
     def _response(self, wire_lease: int, ttl_ms: int, revision: int) -> bytes:
         response = LeaseKeepAliveResponse(ID=wire_lease, TTL=math.ceil(ttl_ms / 1000))
