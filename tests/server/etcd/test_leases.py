@@ -161,7 +161,9 @@ async def test_negative_id_needs_every_member_upgraded(client, monkeypatch):
     assert (refused.value.code, len(client.driver.commands)) == (14, 1)
 
 
-async def test_leases_are_listed_in_order_of_expiry(client):
+@pytest.mark.parametrize("page_size", [1, 2, 1000])
+async def test_leases_are_listed_in_order_of_expiry(client, monkeypatch, page_size):
+    monkeypatch.setattr(leases, "_LIST_PAGE_SIZE", page_size)
     for number, ttl in ((1, 300), (2, 100), (3, 200)):
         await grant(client, ttl, number)
     listed = await client.call("Lease/LeaseLeases", LeaseLeasesRequest())

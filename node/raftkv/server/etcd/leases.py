@@ -1,11 +1,14 @@
 """The Lease service. Clients may choose a lease's ID; otherwise it works as in the HTTP API."""
 
 import asyncio
+import heapq
 import math
 import secrets
 from collections import deque
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from itertools import islice
+from typing import Final, NamedTuple, TypeVar
 
 from raftkv.kv.commands import (
     ETCD_LEASE,
@@ -60,6 +63,8 @@ _BATCHES_MAX: Final = 2
 _QUEUED_MAX: Final = 4096
 _ATTEMPTS: Final = 3
 _RETRY_SECONDS: Final = 0.1
+
+_Sortable = TypeVar("_Sortable", bytes, tuple[int, int])
 
 
 class Leases:
@@ -132,8 +137,22 @@ class Leases:
             listed += [(each.remaining_ms, lease_to_wire(each.lease)) for each in found.leases]
             after, revision = found.next_after, found.revision
         # As in etcd, the lease that expires first is listed first.
-        leases = [LeaseStatus(ID=lease) for _, lease in sorted(listed)]
-        return LeaseLeasesResponse(header=self._etcd.header(revision), leases=leases)
+        response = LeaseLeasesResponse(header=self._etcd.header(revision))
+        async for batch in _in_order(listed):
+            response.leases.extend([LeaseStatus(ID=lease) for _, lease in batch])
+        return response
+
+
+async def _in_order(values: Sequence[_Sortable]) -> AsyncIterator[list[_Sortable]]:
+    """Sort ``values``, and yield them in batches, with a bounded amount of work per turn."""
+    runs: list[list[_Sortable]] = []
+    for start in range(0, len(values), _LIST_PAGE_SIZE):
+        runs.append(sorted(values[start : start + _LIST_PAGE_SIZE]))
+        await asyncio.sleep(0)
+    merged = heapq.merge(*runs)
+    while batch := list(islice(merged, _LIST_PAGE_SIZE)):
+        yield batch
+        await asyncio.sleep(0)
 
 
 class _Batch(NamedTuple):
