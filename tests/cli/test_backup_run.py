@@ -1,6 +1,7 @@
 """`raftkv backup run`, `backups` and `restore` of a URL: in folders and on an S3 server."""
 
 import base64
+import errno
 import json
 import os
 import re
@@ -19,9 +20,10 @@ from threading import Thread
 from typing import Any, cast
 from urllib.request import Request, urlopen
 
-import boto3
 import pytest
 from click.testing import CliRunner, Result
+from moto.core import DEFAULT_ACCOUNT_ID
+from moto.s3.models import s3_backends
 from moto.server import DomainDispatcherApplication, ThreadedMotoServer
 
 from raftkv.backup.bucket import Bucket
@@ -186,6 +188,20 @@ def test_a_copy_that_cannot_be_restored_is_not_counted(
     assert len(names(tmp_path / "store")) == 2, "the bad copy is deleted"
     assert "hash does not match" in json.loads(report.read_text())["error"]
     assert str(good["url"]) in restore(tmp_path / "store", tmp_path / "new").stdout
+
+
+@pytest.mark.parametrize("step", ["download", "count_keys"])
+def test_too_little_scratch_space_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    def full(*_arguments: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(f"raftkv.backup.verify.{step}", full)
+    failed = raftkv("backup", "run", "--to", str(tmp_path / "store"), "--scratch", str(tmp_path))
+    assert failed.exit_code == 1
+    assert "No space left on device" in failed.stderr
+    assert names(tmp_path) == []
 
 
 def test_a_backup_that_is_interrupted_leaves_nothing(tmp_path: Path, node: ContractServer) -> None:
@@ -558,12 +574,36 @@ def test_leftovers_are_removed_and_foreign_files_are_ignored(
     assert restore(store, tmp_path / "new").exit_code == 0
 
 
+def add_objects(names: list[str]) -> None:
+    """Bypass HTTP, where such names would be normalized."""
+    backend = s3_backends[DEFAULT_ACCOUNT_ID]["aws"]
+    for name in names:
+        backend.put_object("backups", f"shop/demo/{name}", b"")
+
+
 @pytest.mark.long
-def test_a_foreign_object_with_an_odd_name_is_ignored(bucket: str, tmp_path: Path) -> None:
+def test_a_foreign_object_that_prevents_listing_is_named(bucket: str, tmp_path: Path) -> None:
     run(bucket)
-    s3 = boto3.client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL"], region_name="us-east-1")
-    s3.put_object(Bucket="backups", Key="shop/demo/logs//today", Body=b"")
-    s3.close()
+    add_objects(["to\tday"])
+    refused = restore(bucket, tmp_path / "new")
+    assert refused.exit_code == 1
+    assert re.search(r"rename or delete the object .*shop/demo/to\s+day", refused.stderr)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "foreign",
+    [
+        ["logs//today", "logs/a\tb", "zoo/../x", "", "c%2F1/"],
+        ["/today", "./today", "../today", "\ttoday"],
+        ["logs//today", "c%2F1//today", "c%2F1/./today"],
+    ],
+)
+def test_foreign_objects_with_odd_names_are_ignored(
+    bucket: str, tmp_path: Path, foreign: list[str]
+) -> None:
+    run(bucket)
+    add_objects(foreign)
     assert len(cast("list[str]", run(bucket, "--keep", "1")["removed"])) == 1
     assert restore(bucket, tmp_path / "new").exit_code == 0
 

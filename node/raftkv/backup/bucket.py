@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -19,6 +20,7 @@ from obstore.store import ObjectStore, S3Store, from_url
 from typing_extensions import Buffer, override
 
 from raftkv.backup.errors import BackupError
+from raftkv.backup.stalls import run_upload
 
 # With two parts in flight, an upload of any size uses at most 50 MB of memory.
 _PART_BYTES: Final = 8 << 20
@@ -26,11 +28,12 @@ _CONCURRENT_PARTS: Final = 2
 _CONCURRENT_DELETES: Final = 8
 _RETRY_TIME_MAX: Final = timedelta(seconds=60)
 _SILENCE_MAX: Final = timedelta(seconds=30)
-# The library cannot observe upload progress, so each request's timeout assumes this transfer rate.
-_UPLOAD_BYTES_PER_SECOND_MIN: Final = 10_000
+# Only silence should end a transfer, but the library always limits its total time too.
+_REQUEST_TIME_MAX: Final = timedelta(days=1)
 
 _NEEDS_CHECKSUM: Final = re.compile(r"Content-MD5|x-amz-checksum", re.IGNORECASE)
 _UNSUPPORTED_NAME: Final = re.compile(r"invalid path|path segment|illegal character", re.IGNORECASE)
+_GENERATED_CLUSTER_ID: Final = re.compile(r"[0-9a-f-]{32,36}$")
 _SERVER_MESSAGE: Final = re.compile(r"<Code>(.*?)</Code>.*?<Message>(.*?)</Message>", re.DOTALL)
 # Stripped from errors: durations would change the reported status on every attempt.
 _RETRY_DETAILS: Final = re.compile(r" in [\d.]+\w*s, after \d+ retries.*?retry_timeout: \S+ +-")
@@ -43,31 +46,40 @@ class Bucket:
     def __init__(self, url: str) -> None:
         self._url = url
         self._config: dict[str, Any] = {}
-        self._uploaders: dict[int, ObjectStore] = {}
+        self._uploader: ObjectStore | None = None
         with _errors(url):
-            self._store = self._connect(timeout=timedelta(hours=1), read_timeout=_SILENCE_MAX)
+            self._store = self._connect(read_timeout=_SILENCE_MAX)
 
     def list(self) -> dict[str, int]:
-        """Return the size of every object."""
+        """Return the size of every object that may be ours."""
         with _errors(self._url):
+            return self._list_folder("")
+
+    def _list_folder(self, folder: str) -> dict[str, int]:
+        """List around foreign names, such as `a//b`, for which the library rejects a whole page."""
+        # Empty, `.` and `..` segments sort before digits, and our names after them.
+        for offset in (None, f"{folder}/0".lstrip("/")):
             try:
-                return {each["path"]: each["size"] for page in self._store.list() for each in page}
+                pages = self._store.list(folder or None, offset=offset)
+                return {each["path"]: each["size"] for page in pages for each in page}
             except (BaseError, ValueError) as error:
                 if not _UNSUPPORTED_NAME.search(str(error)):
                     raise
-                return self._list_folder(None)
-
-    def _list_folder(self, prefix: str | None) -> dict[str, int]:
-        """List folder by folder, skipping unrelated folders whose names the library rejects."""
-        listing = self._store.list_with_delimiter(prefix)
+        try:
+            listing = self._store.list_with_delimiter(folder or None)
+        except (BaseError, ValueError) as error:
+            if not _UNSUPPORTED_NAME.search(str(error)):
+                raise
+            # Skipping a cluster's folder could make a restore pick older data.
+            if folder and not _GENERATED_CLUSTER_ID.search(folder):
+                return {}
+            reason = _reason(str(error))
+            raise ValueError(
+                f"rename or delete the object that prevents listing: {reason}"
+            ) from None
         sizes = {each["path"]: each["size"] for each in listing["objects"]}
-        for folder in listing["common_prefixes"]:
-            try:
-                sizes |= self._list_folder(folder)
-            except (BaseError, ValueError) as error:
-                is_cluster = re.search(r"[0-9a-f-]{32,36}$", folder) is not None
-                if is_cluster or not _UNSUPPORTED_NAME.search(str(error)):
-                    raise
+        for inner in listing["common_prefixes"]:
+            sizes |= self._list_folder(inner)
         return sizes
 
     def exists(self, path: str) -> bool:
@@ -95,19 +107,15 @@ class Bucket:
                 if not isinstance(self._store, S3Store) or not _NEEDS_CHECKSUM.search(str(error)):
                     raise
                 self._config["checksum_algorithm"] = "SHA256"
-                self._uploaders.clear()
+                self._uploader = None
                 self._upload(path, content)
 
     def _upload(self, path: str, content: BinaryIO) -> None:
-        size_bytes = min(content.seek(0, os.SEEK_END), _PART_BYTES)
+        # Without a read timeout, which would also run while the request is being sent.
+        self._uploader = store = self._uploader or self._connect()
         content.seek(0)
-        minutes = size_bytes // (_UPLOAD_BYTES_PER_SECOND_MIN * 60)
-        if minutes not in self._uploaders:
-            timeout = 2 * _SILENCE_MAX + timedelta(minutes=minutes)
-            self._uploaders[minutes] = self._connect(timeout=timeout)
-        self._uploaders[minutes].put(
-            path, content, chunk_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS
-        )
+        put = partial(store.put, chunk_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS)
+        run_upload(partial(put, path, content), content)
 
     def delete(self, paths: Sequence[str]) -> None:
         """Delete objects, in any order."""
@@ -124,7 +132,8 @@ class Bucket:
         """Do nothing: only a lifecycle rule can remove the parts of an interrupted upload."""
 
     def _connect(self, **timeouts: timedelta) -> ObjectStore:
-        options: Any = {"allow_http": True, **timeouts}  # AWS_ENDPOINT_URL may say http://
+        options: Any = {"timeout": _REQUEST_TIME_MAX, **timeouts}
+        options["allow_http"] = True  # AWS_ENDPOINT_URL may say http://
         if (ca_file := os.environ.get("AWS_CA_BUNDLE")) is not None:
             options["root_certificate"] = Path(ca_file).read_bytes()
         retry: Any = {"retry_timeout": _RETRY_TIME_MAX}

@@ -1,9 +1,11 @@
 """The fields that platform teams need: metadata, node settings, certificates and Job pods."""
 
 import json
+import re
 from copy import deepcopy
 
 import pytest
+import yaml
 from msgspec import structs
 
 from raftkv.server.auth.access_file import parse_access
@@ -15,6 +17,7 @@ from raftkv_operator.resources.stateful_set import pod_template, template_hash
 from tests.certificates import Authority
 from tests.operator.examples import cluster, encrypted, record
 from tests.operator.scenarios import assert_settled, formed, message
+from tests.operator.test_docs import PAGE
 
 TEAM = {"labels": {"team": "a", "app.kubernetes.io/name": "x"}, "annotations": {"mesh": "off"}}
 
@@ -48,6 +51,19 @@ async def test_inherited_metadata_reaches_every_object_pod_and_claim(world):
         assert (labels["team"], labels["app.kubernetes.io/name"]) == ("a", "raftkv")
         if item["metadata"]["name"] != "now-x7k2p":  # the fake copies only labels
             assert item["metadata"]["annotations"]["mesh"] == "off"
+
+
+def test_documented_egress_policies_let_backup_pods_reach_members_and_buckets():
+    (block,) = re.findall(r"```yaml\n([^`]*name: raftkv-buckets[^`]*)```", PAGE)
+    members, buckets = (policy["spec"] for policy in yaml.safe_load_all(block))
+    (components,) = buckets["podSelector"]["matchExpressions"]
+    ports = {port["port"] for rule in members["egress"] for port in rule["ports"]}
+    for template in pods_of_backups(cluster(backup={"to": "s3://b"}, restore={"from": "s3://b"})):
+        labels = template["metadata"]["labels"]
+        for policy in (members, buckets):
+            assert policy["podSelector"]["matchLabels"].items() <= labels.items()
+        assert labels[components["key"]] in components["values"]
+        assert int(environment(template)["RAFTKV_ENDPOINTS"].rpartition(":")[2]) in ports
 
 
 def test_backup_archive_and_restore_pods_are_configurable():
