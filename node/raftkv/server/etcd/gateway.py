@@ -46,7 +46,9 @@ _Piece = tuple[bytes, bool]
 class _JsonCall(Call):
     """A call whose responses are queued for the gateway."""
 
-    __slots__ = ("_encoder", "_request", "_responses", "_resumed", "method", "rpc", "status")
+    __slots__ = (
+        "_delivered", "_encoder", "_request", "_responses", "_resumed", "method", "rpc", "status"
+    )  # fmt: skip
 
     def __init__(self, path: str, method: Method, request: Request) -> None:
         needs_leader = request.headers.get("Grpc-Metadata-Hasleader") == "true"
@@ -61,6 +63,7 @@ class _JsonCall(Call):
         self._responses: asyncio.Queue[int | bytes | None] = asyncio.Queue()
         self._encoder = JsonEncoder(self._next_part)
         self._resumed = asyncio.Event()
+        self._delivered = 0
         request.is_audited = True
         if needs_leader and method.require_leader is not None:
             method.require_leader(self)
@@ -131,12 +134,13 @@ class _JsonCall(Call):
 
     async def deliver_all(self, messages: Sequence[bytes], *, is_last: bool) -> None:
         """Pass request messages to the handler of a stream, as fast as it accepts them."""
-        for count, message in enumerate(messages, 1):
+        for message in messages:
             while self.is_paused:
                 self._resumed.clear()
                 await self._resumed.wait()
             self.deliver(message)
-            if count % _MESSAGES_PER_TURN == 0:
+            self._delivered += 1
+            if self._delivered % _MESSAGES_PER_TURN == 0:
                 await asyncio.sleep(0)
         self.is_half_closed = is_last
         if is_last and self.on_half_close is not None:
