@@ -27,7 +27,7 @@ _BATCH_RECORDS: Final = 1000
 _BATCH_BYTES: Final = 4 << 20
 # Keys in etcd's "key" bucket: revision (8 bytes), "_", sub-revision (8), and "t" for a deletion.
 _REVISION_KEY_BYTES: Final = 17
-_COUNT_MAX: Final = 0xFFFF  # keys per lease, and puts per revision
+_LEASE_KEYS_MAX: Final = 0xFFFF  # stored in the record, but without effect in a restored cluster
 _VALUE_BYTES_MAX: Final = 16 << 20
 _READ: Final = 0
 _WRITE: Final = 1
@@ -117,8 +117,8 @@ class _Importer:
             with self._engine.write() as writer:
                 for lease, ttl_ms in batch:
                     count = self._key_counts[lease]
-                    _check_lease(lease, count)
-                    record = records.encode_lease(Lease(ttl_ms, ttl_ms, _COUNT_MAX, count))
+                    _check_lease(lease)
+                    record = records.encode_lease(Lease(ttl_ms, ttl_ms, _LEASE_KEYS_MAX, count))
                     self._put(writer, Table.LEASE, records.encode_number(lease), record)
                     self._put(writer, Table.DEADLINE, records.deadline_key(ttl_ms, lease), b"")
         # Compaction may have removed the records of the last revisions.
@@ -169,15 +169,13 @@ class _Importer:
             return f"a key of {len(key)} bytes; the limit is {KEY_BYTES_MAX}"
         if len(value) > _VALUE_BYTES_MAX:
             return f"a value of {len(value)} bytes; the limit is {_VALUE_BYTES_MAX}"
-        if self._sub_revision > _COUNT_MAX:
-            return f"more than {_COUNT_MAX} keys were written in one transaction"
         return None
 
     def _remove(self, writer: EngineWriter, key: bytes) -> None:
         if (data := writer.get(Table.CUR, key)) is None:
             return
         current = records.decode_current(data)
-        writer.delete(Table.CUR, key)
+        writer.delete(Table.CUR, (key,))
         self._delete(writer, Table.REV, current.rev_key)
         if current.lease:
             self._delete(
@@ -192,13 +190,11 @@ class _Importer:
 
     def _delete(self, writer: EngineWriter, table: Table, key: bytes) -> None:
         self._logical_bytes -= len(key) + len(writer.get(table, key) or b"")
-        writer.delete(table, key)
+        writer.delete(table, (key,))
 
 
-def _check_lease(lease: int, key_count: int) -> None:
+def _check_lease(lease: int) -> None:
     name = f"lease {lease - ETCD_LEASE:x}"
-    if key_count > _COUNT_MAX:
-        raise ValueError(f"{name} has {key_count} keys; the limit is {_COUNT_MAX}")
     if lease < NEGATIVE_LEASE_MIN:
         raise ValueError(f"{name} has an ID that is reserved for leases of the HTTP API")
 

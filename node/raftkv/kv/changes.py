@@ -12,16 +12,20 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.engine import Engine, EngineReader, Table
-from raftkv.kv.history import check_changes_available, check_not_compacted
+from raftkv.kv.engine import Engine, Table
+from raftkv.kv.history import (
+    check_changes_available,
+    check_not_compacted,
+    item_of,
+    last_deletion,
+    previous_item,
+    version_before,
+)
 from raftkv.kv.outcomes import Item
 from raftkv.kv.records import (
-    current_rev_key,
     decode_item,
     decode_key,
     rev_key,
-    rev_key_before,
-    rev_key_last,
     revision_of,
 )
 
@@ -124,7 +128,7 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
             bytes_left -= _SCANS_PER_CHANGE * len(record)
             before = None
             if with_previous is True or (with_previous and with_previous(key)):
-                before = _previous(reader, key, at)
+                before = previous_item(reader, at, record)
                 records_left -= _SCANS_PER_CHANGE
                 bytes_left -= 0 if before is None else _SCANS_PER_CHANGE * len(before.value)
             found.append(KeyChange(key, revision_of(at), decode_item(at, record), before))
@@ -132,28 +136,12 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
     return Changes(tuple(found), revision, store_revision, resume, tuple(positions))
 
 
-def _previous(reader: EngineReader, key: bytes, at: bytes) -> Item | None:
-    """Return the item that the change at ``at`` superseded, which is now in the history."""
-    before = reader.hist_floor(key, rev_key_before(at))
-    return None if before is None else _item(reader, before)
-
-
 def last_change(
     engine: Engine, store_revision: int, compacted_revision: int, query: LastChange
 ) -> LastChanged:
+    before = rev_key(store_revision + 1, 0)
     with engine.read() as reader:
-        current = reader.get(Table.CUR, query.key)
-        if current is not None:
-            at: bytes | None = current_rev_key(current)
-        else:
-            # The last record of a deleted key is its tombstone.
-            at = reader.hist_floor(query.key, rev_key_last(store_revision))
-        item = None if current is None or at is None else _item(reader, at)
-    changed_at = 0 if at is None else revision_of(at)
+        version = version_before(reader, query.key, before)
+        item = None if version is None else item_of(reader, version)
+        changed_at = last_deletion(reader, query.key, before) if item is None else item.mod_revision
     return LastChanged(item, changed_at, store_revision, compacted_revision)
-
-
-def _item(reader: EngineReader, at: bytes) -> Item | None:
-    record = reader.get(Table.REV, at)
-    assert record is not None, "a table refers to a record missing from REV"
-    return decode_item(at, record)

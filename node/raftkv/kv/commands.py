@@ -6,6 +6,8 @@ state, or replicas would diverge, so every limit that apply enforces is part of 
 
 An entry's data is a *batch*: the commands that the leader collected in one turn, in order. Each has
 its own outcome and revision; batching only amortizes the cost of an entry.
+
+The limits named ``keys_max`` apply only below command level 2 (see `RaiseLevel`).
 """
 
 from collections.abc import Sequence
@@ -14,13 +16,13 @@ from typing import Annotated, Final, get_args
 
 import msgspec
 
+from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.users import RolePermissions, User
 
-# Checked when decoding, so that no entry contains a key that an engine cannot store.
-Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=511)]
-
-
-Bound = Annotated[bytes, msgspec.Meta(max_length=511)]  # a range bound, limited like a key
+Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
+# A range bound, which may be a key followed by a zero byte.
+Bound = Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES_MAX + 1)]
+_Start = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX + 1)]
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -82,7 +84,7 @@ class DeleteRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5)
     """Atomically remove the keys in [``start``, ``end``), where None is unbounded.
 
     The deletions share one revision. The outcome is `TooManyKeys` if there are more than
-    ``keys_max``, which is at most 65,535 because a sub-revision has two bytes.
+    ``keys_max``.
     """
 
     start: Bound
@@ -143,7 +145,7 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag=11):
 class GrantLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
     """Create a lease that expires ``ttl_ms`` of log time after its grant or last keepalive.
 
-    At most ``keys_max`` keys may be attached to it, which bounds the work of ending it.
+    At most ``keys_max`` keys may be attached to it.
     """
 
     ttl_ms: Annotated[int, msgspec.Meta(ge=1)]
@@ -231,7 +233,7 @@ class EtcdCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     written as in `EtcdRange`.
     """
 
-    start: Key
+    start: _Start
     end: Bound | None
     target: Target
     comparison: Comparison
@@ -245,7 +247,7 @@ class EtcdRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     unset. Without a sort order, items are in key order.
     """
 
-    start: Key
+    start: _Start
     end: Bound | None = b""
     revision: int = 0
     limit: Annotated[int, msgspec.Meta(ge=0)] = 0
@@ -271,7 +273,7 @@ class EtcdPut(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
 class EtcdDelete(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
     """Remove a range (given as in `EtcdRange`) inside an `EtcdTxn`. The result is `Removed`."""
 
-    start: Key
+    start: _Start
     end: Bound | None = b""
     with_previous: bool = False
 
@@ -293,7 +295,8 @@ class EtcdTxn(msgspec.Struct, frozen=True, array_like=True, tag=30):
     All compares, including nested ones, see the store as it was before the transaction. Each
     operation sees the earlier ones. If one fails, nothing changes and the outcome is `EtcdRefused`.
     The limits are on changed keys (``keys_max``), keys scanned in ranges (``scans_max``) and
-    returned bytes (``result_bytes_max``).
+    returned bytes (``result_bytes_max``). From command level 2 on, results beyond the last two
+    limits are `Deferred` instead of refused.
     """
 
     branch: EtcdBranch
@@ -360,9 +363,21 @@ class SetAlarm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
     is_raised: bool
 
 
+class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
+    """Raise the store's command level. The leader proposes this once all members support it.
+
+    At level 2, keys may exceed `SHORT_KEY_BYTES_MAX`, and a delete, lease or revision may have any
+    number of keys. The chain hash is computed incrementally, and snapshots have format 4.
+    """
+
+    level: Annotated[int, msgspec.Meta(ge=2, le=2)]
+
+
 #: Reported by each member. Level 1 adds `EtcdGrantNegative` and `SetAlarm`, which may be proposed
-#: only after all members have reported it.
-COMMAND_LEVEL: Final = 1
+#: only after all members have reported it. Level 2 adds `RaiseLevel`.
+COMMAND_LEVEL: Final = 2
+#: The longest key that released versions can decode.
+SHORT_KEY_BYTES_MAX: Final = 511
 
 KeyCommand = Put | Delete | Append | Increment
 #: Commands that a `Fenced` may wrap.
@@ -424,7 +439,7 @@ ClientCommand = Fenceable | LockCommand | LeaveLock | Fenced | Once | Compact
 #: Commands from clients of etcd's API, once it is enabled.
 EtcdCommand = EtcdTxn | EtcdGrant | EtcdCompact | ChangeUsers | EtcdGrantNegative | SetAlarm
 #: Commands that only the leader proposes.
-LeaderCommand = Sweep | Expire | Stamp | EnableEtcd | EtcdSweep
+LeaderCommand = Sweep | Expire | Stamp | EnableEtcd | EtcdSweep | RaiseLevel
 Command = ClientCommand | EtcdCommand | LeaderCommand
 
 
@@ -503,6 +518,20 @@ def changes_users(batch: bytes) -> bool:
     )
 
 
+def has_long_key(command: object) -> bool:
+    """Return whether a decoded command has a key, name or bound that needs command level 2."""
+    if isinstance(command, tuple):
+        return any(map(has_long_key, command))
+    if not isinstance(command, msgspec.Struct):
+        return False
+    fields = ((name, getattr(command, name)) for name in command.__struct_fields__)
+    return any(
+        len(value or b"") > SHORT_KEY_BYTES_MAX if name in _KEY_FIELDS else has_long_key(value)
+        for name, value in fields
+    )
+
+
+_KEY_FIELDS: Final = frozenset({"key", "name", "start", "end"})
 _CHANGE_USERS_START: Final = encode_command(ChangeUsers(0, False))[:2]  # array header and tag
 _ONCE_TAG: Final = _tag(Once)
 _EFFORTS: Final = {
@@ -517,7 +546,7 @@ _ETCD_TXN_TAG: Final = _tag(EtcdTxn)
 def effort_of(command: bytes) -> int:
     """Estimate the event-loop time that an encoded command needs. Writing one key costs 1.
 
-    An entry is applied without interruption, so batches are limited by effort.
+    Batches are limited by effort, so that small writes do not wait for a large one in their entry.
     """
     tag = _tag_of(command)
     if tag == _ETCD_TXN_TAG:

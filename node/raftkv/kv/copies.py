@@ -8,7 +8,7 @@ import struct
 from typing import BinaryIO, Final
 
 from raftkv.kv.engine import EngineError
-from raftkv.kv.records import FORMAT
+from raftkv.kv.records import FORMAT, OLD_FORMAT
 
 _MAGIC: Final = b"RKVCOPY1"
 _PREAMBLE: Final = struct.Struct(">8s8sI4x")  # magic, name of the engine, `records.FORMAT`
@@ -16,15 +16,15 @@ _PREAMBLE: Final = struct.Struct(">8s8sI4x")  # magic, name of the engine, `reco
 PREAMBLE_BYTES: Final = _PREAMBLE.size
 
 
-def encode_preamble(engine_name: str) -> bytes:
+def encode_preamble(engine_name: str, record_format: int = FORMAT) -> bytes:
     """Return the preamble for an engine, whose name is up to 8 ASCII characters."""
-    return _PREAMBLE.pack(_MAGIC, engine_name.encode().ljust(8), FORMAT)
+    return _PREAMBLE.pack(_MAGIC, engine_name.encode().ljust(8), record_format)
 
 
-def read_preamble(file: BinaryIO, size: int, engine_name: str) -> int:
-    """Consume the preamble, and return how many of the ``size`` bytes follow it.
+def read_preamble(file: BinaryIO, size: int, engine_name: str) -> tuple[int, int]:
+    """Consume the preamble. Return the record format, and how many of the ``size`` bytes follow.
 
-    Raise `EngineError` if the copy has another record format or comes from another engine.
+    Raise `EngineError` if the copy has an unknown record format or comes from another engine.
     """
     data = file.read(PREAMBLE_BYTES) if size >= PREAMBLE_BYTES else b""
     if len(data) < PREAMBLE_BYTES:
@@ -34,6 +34,6 @@ def read_preamble(file: BinaryIO, size: int, engine_name: str) -> int:
         raise EngineError(f"not an engine copy: it starts with {magic!r}")
     if name.rstrip() != engine_name.encode():
         raise EngineError(f"the copy is from the engine {name.rstrip()!r}, not {engine_name!r}")
-    if record_format != FORMAT:
+    if record_format not in (OLD_FORMAT, FORMAT):
         raise EngineError(f"the copy has record format {record_format}; this version has {FORMAT}")
-    return size - PREAMBLE_BYTES
+    return record_format, size - PREAMBLE_BYTES

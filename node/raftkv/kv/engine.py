@@ -1,7 +1,7 @@
 """The interface of the ordered storage engine under the state machine.
 
 `LmdbEngine` (production) and `MemoryEngine` (simulation) implement it, and a Hypothesis test checks
-that they behave alike. Keys are 1 to 511 bytes (LMDB's limit) and sort bytewise. An engine knows
+that they behave alike. Keys are not empty, may have any length, and sort bytewise. An engine knows
 nothing about commands or revisions; `raftkv.kv.records` defines what its bytes mean.
 
 Calls are synchronous and short, because entries are applied on the event loop in slices of about
@@ -17,29 +17,28 @@ which would otherwise diverge from its peers.
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from enum import IntEnum
-from typing import BinaryIO, Final, Protocol
+from typing import BinaryIO, Final, NamedTuple, Protocol
 
-KEY_BYTES_MAX: Final = 511  # LMDB's limit, which also applies to client keys
+KEY_BYTES_MAX: Final = 8192  # the limit on clients' keys
 
 Pair = tuple[bytes, bytes]
 
 
 class Table(IntEnum):
-    """The tables that store one value per key.
-
-    There is also the *history*, which stores many sorted fixed-size values per key. It has its own
-    methods, because a 511-byte key leaves no space to append a revision.
-    """
+    """The tables, each a sorted map."""
 
     META = 0  # applied index, revision, chain hash, counts; chain hashes of earlier indexes
     CUR = 1  # key -> position of its latest record, and metadata
-    REV = 2  # revision (8 bytes) + sub-revision (2 bytes) -> key, metadata, value
+    REV = 2  # position (revision + sub-revision) -> key, metadata, value
     LEASE = 3  # id -> ttl, expiry, key count, lock
     ATTACHED = 4  # lease id + the key's position in REV -> key
     DEADLINE = 5  # expiry in log time + lease id -> nothing
     LOCK = 6  # name -> token, owner, queue
     ONCE = 7  # idempotency key -> expiry, fingerprint, outcome
     ONCE_END = 8  # expiry in log time + idempotency key -> nothing
+    REPLACED = 9  # key + position of the write that replaced it -> its former record in CUR
+    DELETED = 10  # key + position of the deletion -> its former record in CUR
+    UNDO = 11  # sequence number -> what a flush overwrote; empty between commands
 
 
 class StoreError(Exception):
@@ -50,8 +49,21 @@ class EngineError(StoreError):
     """The engine has failed, for a reason unrelated to the command being applied."""
 
 
+class DamagedError(EngineError):
+    """A stored record does not match its checksum. The store must be rebuilt."""
+
+
+class Chunk(NamedTuple):
+    """The first pairs of a range, as two lists."""
+
+    keys: list[bytes]
+    values: list[bytes]
+    # The ``start`` of the rest of the range (its ``end`` in reverse), or None if nothing is left.
+    resume: bytes | None
+
+
 class EngineReader(Protocol):
-    """A view of everything written so far, committed or not."""
+    """A view of everything written so far, committed or not. Reads may raise `DamagedError`."""
 
     def get(self, table: Table, key: bytes) -> bytes | None: ...
 
@@ -65,14 +77,22 @@ class EngineReader(Protocol):
         """
         ...
 
-    def hist_floor(self, key: bytes, value: bytes) -> bytes | None:
-        """Return the greatest value in the history of ``key`` that is <= ``value``, or None."""
+    def chunk(
+        self, table: Table, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False
+    ) -> Chunk:
+        """Return up to ``limit`` pairs, faster than `scan`. Use it only if the values are small.
+
+        The chunk is shorter if the keys are long, but it is empty only if the range is.
+        """
         ...
 
-    def hist_keys(
-        self, start: bytes, end: bytes | None, *, reverse: bool = False
-    ) -> Iterator[bytes]:
-        """Iterate over the keys that have a history, with the same bounds as `scan`."""
+    def skim(
+        self, table: Table, start: bytes, end: bytes | None, limit: int
+    ) -> tuple[list[bytes], bytes | None]:
+        """Like `chunk`, for counting: without keys, and with values that are not verified.
+
+        The values may have trailing bytes.
+        """
         ...
 
 
@@ -82,27 +102,19 @@ class EngineWriter(EngineReader, Protocol):
     def put(self, table: Table, key: bytes, value: bytes) -> None: ...
 
     def putmulti(self, table: Table, pairs: Sequence[Pair]) -> None:
-        """Store all pairs in one call. This is fastest when they are sorted."""
+        """Store pairs with distinct keys in one call."""
         ...
 
     def append(self, table: Table, pairs: Sequence[Pair]) -> None:
-        """Store pairs whose keys ascend and are greater than every key in ``table``.
+        """Store pairs whose keys are short, ascend, and are greater than every key in ``table``.
 
         Unlike `putmulti`, this fills pages completely. Raise `EngineError` if a key is out of
         order.
         """
         ...
 
-    def delete(self, table: Table, key: bytes) -> bool:
-        """Remove ``key``, and return whether it existed."""
-        ...
-
-    def hist_add(self, pairs: Sequence[Pair]) -> None:
-        """Add a 10-byte value to the history of each key. Duplicates are ignored."""
-        ...
-
-    def hist_delete(self, key: bytes, value: bytes) -> bool:
-        """Remove one value from the history of ``key``, and return whether it existed."""
+    def delete(self, table: Table, keys: Sequence[bytes]) -> None:
+        """Remove the ``keys`` that exist."""
         ...
 
 
@@ -126,6 +138,10 @@ class EngineCopy(Protocol):
         """
         ...
 
+    def read(self) -> AbstractContextManager[EngineReader]:
+        """Open a view of the state, from the engine's thread and not during `write_to`."""
+        ...
+
     def close(self) -> None:
         """Release the state. Call this from the engine's thread, and not during `write_to`."""
         ...
@@ -146,10 +162,11 @@ class Engine(Protocol):
         """Open a view of everything written. It must not outlive one slice."""
         ...
 
-    def start_copy(self) -> EngineCopy:
+    def start_copy(self, *, in_format_3: bool = False) -> EngineCopy:
         """Commit and pin the state, to be copied while writes continue.
 
-        The caller must limit the number of open copies.
+        The caller must limit the number of open copies. ``in_format_3`` makes the copy readable by
+        released versions, and requires a store below command level 2.
         """
         ...
 
@@ -160,3 +177,27 @@ class Engine(Protocol):
     def close(self) -> None:
         """Close the store. Committed data remains for the next process."""
         ...
+
+
+def end_of_prefix(prefix: bytes) -> bytes | None:
+    """Return the first key after all keys that start with ``prefix``, or None if there is none."""
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None
+
+
+def cost_of_key(key: bytes) -> int:
+    """Return how many short keys take as long to read or write as ``key``."""
+    return 1 + len(key) // 512 * 4
+
+
+def chunk_of(pairs: Iterator[Pair], limit: int, *, reverse: bool) -> Chunk:
+    """Implement `EngineReader.chunk` with a scan."""
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    for key, value in pairs:
+        if limit <= 0:
+            return Chunk(keys, values, keys[-1] if reverse else key)
+        keys.append(key)
+        values.append(value)
+        limit -= cost_of_key(key)
+    return Chunk(keys, values, None)

@@ -6,8 +6,10 @@ consume no revision and may have client-chosen IDs; and compacting to a revision
 compacted is an error.
 """
 
+import heapq
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from itertools import groupby, islice
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -15,6 +17,7 @@ from raftkv.kv.commands import (
     ETCD_LEASE,
     ChangeUsers,
     Compact,
+    EnableEtcd,
     EtcdBranch,
     EtcdCompact,
     EtcdCompare,
@@ -28,11 +31,13 @@ from raftkv.kv.commands import (
     SortBy,
     Target,
 )
-from raftkv.kv.engine import EngineReader, Table
-from raftkv.kv.history import compact as compact_history
+from raftkv.kv.compaction import compact as compact_history
+from raftkv.kv.engine import Table
+from raftkv.kv.history import deleted_keys, item_of, version_before
 from raftkv.kv.outcomes import (
     Branched,
     Compacted,
+    Deferred,
     EtcdOutcome,
     EtcdReason,
     EtcdRefused,
@@ -45,16 +50,27 @@ from raftkv.kv.outcomes import (
     Swept,
     Written,
 )
-from raftkv.kv.ranges import Range, read_page
-from raftkv.kv.records import ALARMS_KEY, ETCD_KEY, USERS_KEY, Lease, decode_number, encode_number
+from raftkv.kv.records import (
+    ALARMS_KEY,
+    ETCD_KEY,
+    USERS_KEY,
+    Current,
+    Lease,
+    decode_current,
+    decode_number,
+    encode_number,
+    rev_key,
+)
 from raftkv.kv.slice import TIME_MS_MAX, Slice
 from raftkv.kv.txn import compares, number_of
 from raftkv.kv.users import Users
+from raftkv.kv.write_buffer import Steps
 
-# The key count of a lease record has 16 bits.
-_LEASE_KEYS_MAX: Final = 0xFFFF
+T = TypeVar("T")
 
-_SORT_KEYS: Final[dict[SortBy, Callable[[Item], bytes | int]]] = {
+_LEASE_KEYS_MAX: Final = 0xFFFF  # below command level 2
+
+SORT_KEYS: Final[dict[SortBy, Callable[[Item], bytes | int]]] = {
     SortBy.KEY: lambda item: item.key,
     SortBy.VERSION: lambda item: item.version,
     SortBy.CREATE_REVISION: lambda item: item.create_revision,
@@ -63,11 +79,11 @@ _SORT_KEYS: Final[dict[SortBy, Callable[[Item], bytes | int]]] = {
 }
 
 
-def enable_etcd_api(slice_: Slice) -> Swept:
+def enable_etcd_api(slice_: Slice, _: EnableEtcd) -> Swept:
     """Enable etcd's commands. An empty store moves to revision 1, where etcd starts."""
     if not slice_.etcd_enabled:
         slice_.etcd_enabled = True
-        slice_.note(Table.META, ETCD_KEY, b"1")
+        slice_.effects.note(Table.META, ETCD_KEY, b"1")
         if slice_.revision == 0:
             slice_.take_revision()
     return Swept(slice_.revision, 0)
@@ -104,7 +120,7 @@ def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
         {name: user for name, user in users.items() if user is not None},
         {name: role for name, role in roles.items() if role is not None},
     )
-    slice_.note(Table.META, USERS_KEY, encode_number(slice_.users.revision))
+    slice_.effects.note(Table.META, USERS_KEY, encode_number(slice_.users.revision))
     return Swept(slice_.revision, 0)
 
 
@@ -113,7 +129,7 @@ def set_alarm(slice_: Slice, command: SetAlarm) -> Swept:
     if (command.member in slice_.alarms) == command.is_raised:
         return Swept(slice_.revision, 0)
     slice_.alarms = tuple(sorted({*slice_.alarms} ^ {command.member}))
-    slice_.note(Table.META, ALARMS_KEY, encode_alarms(slice_.alarms))
+    slice_.effects.note(Table.META, ALARMS_KEY, encode_alarms(slice_.alarms))
     return Swept(slice_.revision, 1)
 
 
@@ -136,25 +152,27 @@ class _TxnAbortedError(Exception):
         self.reason = reason
 
 
-def transact(slice_: Slice, txn: EtcdTxn) -> Branched | EtcdRefused:
+class _TooLargeError(_TxnAbortedError):
+    """An operation exceeds the limits on scanned keys or returned bytes."""
+
+
+def transact(slice_: Slice, txn: EtcdTxn) -> Steps[Branched | EtcdRefused]:
     """Evaluate the comparisons and execute the selected operations atomically."""
     transaction = _Transaction(slice_, txn)
     has_savepoint = False
     try:
-        path = list(transaction.choose(txn.branch))
-        if transaction.reads_past:
-            transaction.past = slice_.write()
-        if transaction.op_count > 1:
-            has_savepoint = True
-            slice_.set_savepoint()
-        outcome = transaction.execute(txn.branch, iter(path))
-    except _TxnAbortedError as error:
+        yield from transaction.choose(txn.branch)
         # A single operation fails before it changes anything, so it needs no savepoint.
+        has_savepoint = transaction.op_count > 1
         if has_savepoint:
-            slice_.roll_back()
+            slice_.set_savepoint()
+        outcome = yield from transaction.execute(txn.branch)
+    except _TxnAbortedError as error:
+        if has_savepoint:
+            yield from slice_.roll_back()
         return EtcdRefused(slice_.revision, error.reason)
     if has_savepoint:
-        slice_.release()
+        yield from slice_.release()
     return outcome
 
 
@@ -164,66 +182,87 @@ class _Transaction:
     def __init__(self, slice_: Slice, txn: EtcdTxn) -> None:
         self._slice = slice_
         self._revision = slice_.revision  # before the transaction
+        self._has_limits = slice_.has_key_limits
         self._keys_max = txn.keys_max
         self._scans_left = txn.scans_max
         self._bytes_left = txn.result_bytes_max
+        self._path: list[bool] = []  # whether the comparisons succeeded, for each selected branch
+        # Below command level 2: for each read of an earlier revision, the keys that it scans.
+        self._past_keys: list[list[bytes]] = []
         self.op_count = 0  # in the selected branches
-        self.reads_past = False
-        # The tables before the transaction. Set only if it reads an earlier revision.
-        self.past: EngineReader | None = None
 
     # ---- comparisons ------------------------------------------------------------------------
 
-    def choose(self, branch: EtcdBranch) -> Iterator[bool]:
-        """Yield whether the comparisons succeed, for ``branch`` and each selected nested branch."""
-        succeeded = all(self._holds(compare) for compare in branch.compares)
-        yield succeeded
+    def choose(self, branch: EtcdBranch) -> Steps[None]:
+        """Evaluate the comparisons of ``branch``, and of each nested branch that they select."""
+        succeeded = True
+        for compare in branch.compares:
+            if compare.end == b"":
+                succeeded = self._holds(self._slice.look_up(compare.start), compare)
+            else:
+                succeeded = yield from self._holds_in_range(compare)
+            if not succeeded:
+                break
+        self._path.append(succeeded)
         for op in branch.success if succeeded else branch.failure:
             self.op_count += 1
-            if isinstance(op, EtcdBranch):
+            if type(op) is EtcdBranch:
                 yield from self.choose(op)
-            elif isinstance(op, EtcdRange) and op.revision > 0:
-                self.reads_past = True
+                yield
+            elif type(op) is EtcdRange and op.revision > 0 and self._has_limits:
+                self._past_keys.append(self._keys_to_scan(op))
 
-    def _holds(self, compare: EtcdCompare) -> bool:
-        keys: Sequence[bytes | None] = self._keys(compare.start, compare.end) or (None,)
-        return all(self._holds_for(key, compare) for key in keys)
+    def _holds_in_range(self, compare: EtcdCompare) -> Steps[bool]:
+        if self._has_limits:
+            self._count(compare.start, compare.end)
+        is_empty = True
+        for _, versions in self._slice.chunks(Table.CUR, compare.start, compare.end):
+            is_empty = False
+            for version in versions:
+                if not self._holds(decode_current(version), compare):
+                    return False
+                yield
+        return not is_empty or self._holds(None, compare)
 
-    def _holds_for(self, key: bytes | None, compare: EtcdCompare) -> bool:
+    def _holds(self, current: Current | None, compare: EtcdCompare) -> bool:
         slice_, target, operand = self._slice, compare.target, compare.value
-        current = None if key is None else slice_.look_up(key)
+        slice_.work += 1
         if target is Target.VALUE:
             if current is None or not isinstance(operand, bytes):
                 return False
-            return compares(slice_.value(current), compare.comparison, operand)
+            value = slice_.value(current)
+            slice_.work += len(value) >> 14
+            return compares(value, compare.comparison, operand)
         if not isinstance(operand, int):
             return False
         return compares(number_of(current, target), compare.comparison, operand)
 
     # ---- operations -------------------------------------------------------------------------
 
-    def execute(self, branch: EtcdBranch, path: Iterator[bool]) -> Branched:
-        """Execute the branches that ``path``, the output of `choose`, selects."""
-        succeeded = next(path)
+    def execute(self, branch: EtcdBranch) -> Steps[Branched]:
+        """Execute the branches that `choose` has selected."""
+        succeeded = self._path.pop(0)
         results: list[EtcdOutcome] = []
         for op in branch.success if succeeded else branch.failure:
+            if results:
+                yield
             match op:
                 case EtcdPut():
                     results.append(self._put(op))
                 case EtcdRange():
                     results.append(self._read(op))
                 case EtcdDelete():
-                    results.append(self._delete(op))
+                    results.append((yield from self._delete(op)))
                 case EtcdBranch():
-                    results.append(self.execute(op, path))
+                    results.append((yield from self.execute(op)))
         return Branched(self._slice.revision, succeeded, tuple(results))
 
-    def _put(self, op: EtcdPut) -> Written | Returned:
+    def _put(self, op: EtcdPut) -> Written | Returned | Deferred:
         slice_, key = self._slice, op.key
         current = slice_.look_up(key)
         if current is None and (op.value is None or op.lease is None):
             raise _TxnAbortedError(EtcdReason.KEY_NOT_FOUND)
-        previous = self._gather([key])[0] if op.with_previous and current is not None else None
+        previous = self._unless_too_large(self._gather, key, b"") if op.with_previous else None
         lease = op.lease
         if lease is None:
             lease = 0 if current is None else current.lease
@@ -232,90 +271,129 @@ class _Transaction:
             if known is None:
                 raise _TxnAbortedError(EtcdReason.LEASE_NOT_FOUND)
             is_attached = current is not None and current.lease == lease
-            if known.key_count >= known.keys_max and not is_attached:
+            if slice_.is_full(known) and not is_attached:
                 raise _TxnAbortedError(EtcdReason.LEASE_FULL)
         value = op.value
         if value is None:
             value = b"" if current is None else slice_.value(current)
-        if slice_.changes >= self._keys_max:
+        if self._has_limits and slice_.changes >= self._keys_max:
             raise _TxnAbortedError(EtcdReason.TOO_MANY_KEYS)
         written = slice_.store(key, value, current, lease)
-        return Returned(written, previous) if op.with_previous else written
+        if not op.with_previous:
+            return written
+        if previous is None:
+            return Deferred(self._revision, slice_.changes - 1, written)
+        return Returned(written, previous[0] if previous else None)
 
-    def _delete(self, op: EtcdDelete) -> Removed:
+    def _delete(self, op: EtcdDelete) -> Steps[Removed | Deferred]:
+        slice_, changes = self._slice, self._slice.changes
+        previous: list[Item] | None = []
+        if self._has_limits or op.with_previous:
+            previous = self._unless_too_large(self._gather_previous, op)
+        if op.end != b"":
+            count = yield from slice_.remove_range(op.start, op.end)
+        elif (current := slice_.look_up(op.start)) is not None:
+            slice_.remove(op.start, current)
+            count = 1
+        else:
+            count = 0
+        removed = Removed(slice_.revision, count, tuple(previous or ()))
+        return Deferred(self._revision, changes, removed) if previous is None else removed
+
+    def _read(self, op: EtcdRange) -> Selected | Deferred:
         slice_ = self._slice
-        keys = self._keys(op.start, op.end, self._keys_max - slice_.changes)
-        previous = self._gather(keys) if op.with_previous else []
-        for key in keys:
-            current = slice_.look_up(key)
-            assert current is not None, "a listed key must exist"
-            slice_.remove(key, current)
-        return Removed(slice_.revision, len(keys), tuple(previous))
-
-    def _read(self, op: EtcdRange) -> Selected:
+        slice_.work += 1
         if op.revision > self._revision:
             raise _TxnAbortedError(EtcdReason.FUTURE_REVISION)
         # As in etcd, a negative revision means "current" until the first compaction.
-        if op.revision and op.revision < (self._slice.compacted_revision or -1):
+        if op.revision and op.revision < (slice_.compacted_revision or -1):
             raise _TxnAbortedError(EtcdReason.COMPACTED)
-        if op.revision > 0:
-            items = self._gather_past(op)
-            count = len(items)
-            items = items[: items_needed(op)]
+        if op.revision <= 0:
+            found = self._unless_too_large(self._gather_selected, op)
+            point = self._revision, slice_.changes
         else:
-            keys = self._keys(op.start, op.end)
-            count = len(keys)
-            items = [] if op.count_only else self._gather(keys[: items_needed(op)])
-        chosen, is_truncated = select(items, op)
-        return Selected(self._slice.revision, chosen, count, is_truncated)
+            found = self._gather_past(op) if self._has_limits else None
+            point = op.revision, 0
+        if found is None:
+            return Deferred(*point, Selected(slice_.revision, (), 0, is_cut=False))
+        chosen, is_truncated = select(found[0], op)
+        return Selected(slice_.revision, chosen, found[1], is_truncated)
 
-    # ---- ranges -----------------------------------------------------------------------------
+    # ---- gathering results within the limits ------------------------------------------------
 
-    def _keys(self, start: bytes, end: bytes | None, count_max: int = 1 << 62) -> list[bytes]:
-        """Return the current keys of a range. Abort if there are too many."""
+    def _unless_too_large(self, gather: Callable[..., T], *arguments: object) -> T | None:
+        """Call ``gather``. Return None if the result is too large, and so must be deferred."""
+        try:
+            return gather(*arguments)
+        except _TooLargeError:
+            if self._has_limits:
+                raise
+            self._scans_left = 0  # so that each further attempt fails immediately
+            return None
+
+    def _gather_previous(self, op: EtcdDelete) -> list[Item]:
+        keys_left = self._keys_max - self._slice.changes if self._has_limits else None
+        self._count(op.start, op.end, keys_left)
+        return self._gather(op.start, op.end) if op.with_previous else []
+
+    def _gather_selected(self, op: EtcdRange) -> tuple[list[Item], int]:
+        """Return the items that `select` needs, and the number of keys in the range."""
+        count = self._count(op.start, op.end)
+        return [] if op.count_only else self._gather(op.start, op.end, items_needed(op)), count
+
+    def _count(self, start: bytes, end: bytes | None, count_max: int | None = None) -> int:
+        """Return the number of keys in a range, and charge them to the limit on scans."""
         if end == b"":
-            return [] if self._slice.look_up(start) is None else [start]
-        limit = min(self._scans_left, count_max)
-        keys = self._slice.existing(start, end, limit + 1)
-        if len(keys) > limit:
-            raise _TxnAbortedError(EtcdReason.TOO_MANY_KEYS)
-        self._scans_left -= len(keys)
-        return keys
+            return int(self._slice.look_up(start) is not None)
+        limit = self._scans_left if count_max is None else min(self._scans_left, count_max)
+        count = self._slice.count(start, end, limit)
+        if count > limit:
+            raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
+        self._scans_left -= count
+        return count
 
-    def _gather(self, keys: list[bytes]) -> list[Item]:
-        """Return the items of ``keys``, which must exist."""
-        items: list[Item] = []
-        for key in keys:
-            item = self._slice.item(key)
-            assert item is not None, "a listed key must exist"
-            self._count_bytes(item)
-            items.append(item)
-        return items
+    def _gather(self, start: bytes, end: bytes | None, count_max: int | None = None) -> list[Item]:
+        """Return the first items of a range, and charge them to the limit on bytes."""
+        found: Iterator[Item]
+        if end == b"":
+            found = filter(None, [self._slice.item(start)])
+        else:
+            reader = self._slice.write()
+            found = (item_of(reader, version) for _, version in reader.scan(Table.CUR, start, end))
+        return [self._charge(item) for item in islice(found, count_max)]
 
-    def _gather_past(self, op: EtcdRange) -> list[Item]:
-        """Return the items of a range at an earlier revision."""
-        assert self.past is not None, "`choose` must have noticed the historical read"
-        scan_max = self._scans_left + 1
-        query = Range(
-            op.start,
-            op.start + b"\0" if op.end == b"" else op.end,
-            op.revision,
-            limit=scan_max,
-            scan_max=scan_max,
-            bytes_max=max(self._bytes_left, 0) + 1,
-        )
-        page = read_page(self.past, self._revision, query)
-        for item in page.items:
-            self._count_bytes(item)
-        if page.resume is not None or len(page.items) == scan_max:
-            raise _TxnAbortedError(EtcdReason.TOO_MANY_KEYS)
-        self._scans_left -= len(page.items)
-        return list(page.items)
-
-    def _count_bytes(self, item: Item) -> None:
+    def _charge(self, item: Item) -> Item:
         self._bytes_left -= len(item.key) + len(item.value)
         if self._bytes_left < 0:
-            raise _TxnAbortedError(EtcdReason.TOO_LARGE)
+            raise _TooLargeError(EtcdReason.TOO_LARGE)
+        return item
+
+    # Below command level 2, a read of an earlier revision must be refused in exactly the cases in
+    # which released versions refuse it. They also count the deleted keys that they scan.
+
+    def _keys_to_scan(self, op: EtcdRange) -> list[bytes]:
+        reader = self._slice.write()
+        end = op.start + b"\0" if op.end == b"" else op.end
+        keys = (key for key, _ in reader.scan(Table.CUR, op.start, end))
+        deleted = deleted_keys(reader, op.start, end) if op.revision < self._revision else ()
+        distinct = (key for key, _ in groupby(heapq.merge(keys, deleted)))
+        return list(islice(distinct, min(self._scans_left, 1 << 62) + 2))
+
+    def _gather_past(self, op: EtcdRange) -> tuple[list[Item], int]:
+        reader, before = self._slice.write(), rev_key(op.revision + 1, 0)
+        items: list[Item] = []
+        for scanned, key in enumerate(self._past_keys.pop(0)):
+            if scanned > self._scans_left:
+                raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
+            if (version := version_before(reader, key, before)) is not None:
+                item = item_of(reader, version)
+                if items and len(key) + len(item.value) > self._bytes_left + 1:
+                    raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
+                items.append(self._charge(item))
+        if len(items) > self._scans_left:
+            raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
+        self._scans_left -= len(items)
+        return items[: items_needed(op)], len(items)
 
 
 # ---- filtering and sorting ------------------------------------------------------------------
@@ -346,11 +424,9 @@ def select(items: Sequence[Item], query: EtcdRange) -> tuple[tuple[Item, ...], b
     """
     if query.count_only:
         return (), False
-    chosen = (
-        [item for item in items if _passes(item, query)] if needs_full_scan(query) else [*items]
-    )
+    chosen = [item for item in items if passes(item, query)] if needs_full_scan(query) else [*items]
     if query.sort_by is not SortBy.KEY or query.is_descending:
-        chosen.sort(key=_SORT_KEYS[query.sort_by], reverse=bool(query.is_descending))
+        chosen.sort(key=SORT_KEYS[query.sort_by], reverse=bool(query.is_descending))
     is_truncated = 0 < query.limit < len(chosen)
     if is_truncated:
         del chosen[query.limit :]
@@ -359,7 +435,7 @@ def select(items: Sequence[Item], query: EtcdRange) -> tuple[tuple[Item, ...], b
     return tuple(chosen), is_truncated
 
 
-def _passes(item: Item, query: EtcdRange) -> bool:
+def passes(item: Item, query: EtcdRange) -> bool:
     return (
         query.min_mod_revision <= item.mod_revision
         and (not query.max_mod_revision or item.mod_revision <= query.max_mod_revision)

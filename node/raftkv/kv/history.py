@@ -1,37 +1,38 @@
-"""Compaction of the key history, and the incremental sweep that frees its space.
+"""Reading keys as they were at an earlier point.
 
-A compaction only sets one number, so it takes effect immediately. Reads at that revision or later
-are unaffected. The obsolete records are then removed in small steps. A record is obsolete once its
-successor is visible at every remaining revision, and a tombstone is obsolete together with the
-record it deleted. A sweep therefore walks REV upwards, visiting each record only once, and removes
-each record's predecessor. Its cost is proportional to the number of changes, not to the number of
-keys, however often the store is compacted.
+CUR holds the latest version of each key that exists. When a change supersedes a version, that moves
+to REPLACED or DELETED, under its key and the position of the change. Each version is therefore
+valid for an interval: from its own position to the one that it is filed under.
+
+A position is a REV key, and ``before`` selects the state that the changes before it have produced.
+Most keys have not changed since then, so a historical read costs little more than a current one.
 """
 
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
 from typing import Final
 
-from raftkv.kv.commands import Compact, EtcdSweep, Sweep
-from raftkv.kv.engine import EngineReader, StoreError, Table
-from raftkv.kv.idempotency import remove_expired
-from raftkv.kv.outcomes import Compacted, NotYetReached, Swept
+from raftkv.kv.engine import Chunk, EngineReader, StoreError, Table
+from raftkv.kv.outcomes import Item
 from raftkv.kv.records import (
     META_KEY,
     Meta,
+    current_create_revision,
+    current_rev_key,
+    decode_item,
     decode_key,
     decode_meta,
-    encode_number,
+    history_key,
+    history_range,
+    is_first_version,
     is_tombstone,
-    rev_key_before,
+    rev_key,
     rev_key_last,
+    revision_of,
+    split_history_key,
 )
-from raftkv.kv.slice import Slice
 
-# Record bytes that one sweep scans. This affects the state, so all versions must agree on it.
-_SWEEP_BYTES_MAX: Final = 4 << 20
-
-LOG_TIME_KEY: Final = b"log_time"
-_COMPACTED_KEY: Final = b"compacted"
-_SWEPT_KEY: Final = b"swept"
+_AFTER_ALL: Final = b"\xff"  # greater than every position
 
 
 class RevisionCompacted(StoreError):  # noqa: N818 - the result of a read, not a fault
@@ -62,57 +63,132 @@ def check_changes_available(reader: EngineReader, revision: int) -> None:
         raise RevisionCompacted(oldest)
 
 
-def compact(slice_: Slice, command: Compact) -> Compacted | NotYetReached:
-    """Compact the history before a revision. No key changes, so the revision stays the same."""
-    if command.revision > slice_.revision:
-        return NotYetReached(slice_.revision)
-    if command.revision > slice_.compacted_revision:
-        slice_.compacted_revision = command.revision
-        slice_.note(Table.META, _COMPACTED_KEY, encode_number(command.revision))
-    return Compacted(slice_.revision, slice_.compacted_revision)
+# ---- single keys ----------------------------------------------------------------------------
 
 
-def sweep(slice_: Slice, command: Sweep | EtcdSweep) -> Swept:
-    """Remove expired and compacted records, up to the command's limit."""
-    last_revision = slice_.compacted_revision
-    if isinstance(command, EtcdSweep):
-        last_revision -= 1
-    count = remove_expired(slice_, command.records_max)
-    count += _sweep_history(slice_, last_revision, command.records_max - count)
-    return Swept(slice_.revision, count)
+def record_at(reader: EngineReader, at: bytes) -> bytes:
+    """Return the REV record that another table refers to."""
+    record = reader.get(Table.REV, at)
+    assert record is not None, "a table refers to a record missing from REV"
+    return record
 
 
-def is_swept(swept: bytes, last_revision: int) -> bool:
-    """Return whether the sweep has passed ``last_revision``."""
-    return last_revision <= 0 or swept >= rev_key_last(last_revision)
+def item_of(reader: EngineReader, version: bytes) -> Item:
+    """Return the item of a version, which is a record of CUR, REPLACED or DELETED."""
+    at = current_rev_key(version)
+    item = decode_item(at, record_at(reader, at))
+    assert item is not None, "a version refers to a tombstone"
+    return item
 
 
-def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
-    if is_swept(slice_.swept, last_revision) or records_max <= 0:
-        return 0
-    last = rev_key_last(last_revision)
-    writer = slice_.write()
-    # Collect the records before removing any, because a write invalidates the scan.
-    seen: list[tuple[bytes, bytes, bytes | None]] = []
-    size_bytes = 0
-    swept = last
-    for at, record in writer.scan(Table.REV, slice_.swept + b"\0", last + b"\0"):
-        if len(seen) == records_max or size_bytes >= _SWEEP_BYTES_MAX:
-            swept = seen[-1][0]
+def table_of_predecessor(record: bytes) -> Table | None:
+    """Return the table of the version that a change superseded, or None if it created its key."""
+    if is_tombstone(record):
+        return Table.DELETED
+    return None if is_first_version(record) else Table.REPLACED
+
+
+def previous_item(reader: EngineReader, at: bytes, record: bytes) -> Item | None:
+    """Return the item that the change at ``at`` superseded, unless it has been swept."""
+    table = table_of_predecessor(record)
+    version = None if table is None else reader.get(table, history_key(decode_key(record), at))
+    return None if version is None else item_of(reader, version)
+
+
+def version_before(reader: EngineReader, key: bytes, before: bytes) -> bytes | None:
+    """Return the version of ``key`` that was valid just before a position, if any."""
+    version = reader.get(Table.CUR, key)
+    if version is not None and current_rev_key(version) < before:
+        return version
+    start, end = history_key(key, before), history_key(key, _AFTER_ALL)
+    for table in (Table.REPLACED, Table.DELETED):
+        for _, version in reader.scan(table, start, end):
+            if current_rev_key(version) < before:
+                return version
             break
-        size_bytes += len(record)
-        seen.append((at, decode_key(record), record if is_tombstone(record) else None))
-    count = 0
-    for at, key, tombstone in seen:
-        before = writer.hist_floor(key, rev_key_before(at))
-        if before is not None:
-            superseded = writer.get(Table.REV, before)
-            assert superseded is not None, "the history refers to a record missing from REV"
-            slice_.remove_record(before, key, superseded)
-            count += 1
-        if tombstone is not None:
-            slice_.remove_record(at, key, tombstone)
-            count += 1
-    slice_.swept = swept
-    slice_.note(Table.META, _SWEPT_KEY, swept)
-    return count
+    return None
+
+
+def last_deletion(reader: EngineReader, key: bytes, before: bytes) -> int:
+    """Return the revision that last deleted ``key`` before a position, or 0 if none is known."""
+    start, end = history_key(key, b""), history_key(key, before)
+    for entry, _ in reader.scan(Table.DELETED, start, end, reverse=True):
+        return revision_of(split_history_key(entry)[1])
+    return 0
+
+
+# ---- ranges ---------------------------------------------------------------------------------
+
+
+def deleted_keys(reader: EngineReader, start: bytes, end: bytes | None) -> Iterator[bytes]:
+    """Yield each key of a range whose deletion is in the history, once."""
+    while entries := reader.chunk(Table.DELETED, *history_range(start, end), 1).keys:
+        key, _ = split_history_key(entries[0])
+        yield key
+        start = key + b"\0"
+
+
+def versions_before(
+    reader: EngineReader,
+    start: bytes,
+    end: bytes | None,
+    limit: int,
+    before: bytes,
+    *,
+    reverse: bool = False,
+) -> Chunk:
+    """Like `EngineReader.chunk` on CUR, but return the keys and versions before a position.
+
+    The chunk may have more or fewer than ``limit`` keys; that only bounds the work.
+    """
+    keys, versions, resume = reader.chunk(Table.CUR, start, end, limit, reverse=reverse)
+    if resume is not None:
+        start, end = (resume, end) if reverse else (start, resume)
+    deleted = reader.chunk(Table.DELETED, *history_range(start, end), limit, reverse=reverse)
+    # A version starts with its position, so one comparison covers all but the last revision.
+    if not deleted.keys and max(versions, default=b"") < rev_key(revision_of(before), 0):
+        return Chunk(keys, versions, resume)
+    candidates = dict(zip(keys, versions, strict=True))
+    for entry, version in zip(deleted.keys, deleted.values, strict=True):
+        key, at = split_history_key(entry)
+        if at >= before and (key not in candidates or current_rev_key(version) < before):
+            candidates[key] = version
+    ordered = sorted(candidates)
+    if deleted.resume is not None:
+        # The chunk ends at the key that DELETED was cut off in, which is looked up in full.
+        last, _ = split_history_key(deleted.keys[-1])
+        candidates[last] = _AFTER_ALL
+        if reverse:
+            ordered, resume = [last, *ordered[bisect_right(ordered, last) :]], last
+        else:
+            ordered, resume = [*ordered[: bisect_left(ordered, last)], last], last + b"\0"
+    keys, versions = [], []
+    for key in reversed(ordered) if reverse else ordered:
+        found: bytes | None = candidates[key]
+        if current_rev_key(candidates[key]) >= before:
+            found = version_before(reader, key, before)
+        if found is not None:
+            keys.append(key)
+            versions.append(found)
+    return Chunk(keys, versions, resume)
+
+
+def count_at(
+    reader: EngineReader, start: bytes, end: bytes | None, limit: int, revision: int
+) -> tuple[int, bytes | None]:
+    """Count the keys at ``revision`` in the first part of a range. Also return where it ends."""
+    before = rev_key(revision + 1, 0)
+    versions, resume = reader.skim(Table.CUR, start, end, limit)
+    deleted = reader.chunk(Table.DELETED, *history_range(start, resume or end), limit)
+    if deleted.resume is not None:
+        keys, _, resume = versions_before(reader, start, end, limit, before)
+        return len(keys), resume
+    if not deleted.keys and max(versions, default=b"") < before:
+        return len(versions), resume
+    # A key existed if it was created up to the revision, and not deleted until after it.
+    for entry, version in zip(deleted.keys, deleted.values, strict=True):
+        if split_history_key(entry)[1] >= before:
+            versions.append(version)
+    newer = [version for version in versions if version >= before]
+    created_later = sum([current_create_revision(version) > revision for version in newer])
+    return len(versions) - created_later, resume

@@ -27,7 +27,7 @@ from raftkv.kv.slice import Slice
 
 def recall(slice_: Slice, once: Once) -> Replayed | IdempotencyMismatch | None:
     """Return the outcome for a key that was used before, or None if the key is new."""
-    data = slice_.get(Table.ONCE, once.key)
+    data = slice_.buffer.get(Table.ONCE, once.key)
     if data is None:
         return None
     record = decode_once(data)

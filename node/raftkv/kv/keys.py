@@ -31,6 +31,7 @@ from raftkv.kv.outcomes import (
 )
 from raftkv.kv.records import Current
 from raftkv.kv.slice import Slice
+from raftkv.kv.write_buffer import Steps
 
 KeyOutcome = (
     Written
@@ -77,7 +78,7 @@ def put(slice_: Slice, command: Put) -> KeyOutcome:
         if record is None:
             return LeaseNotFound(slice_.revision)
         is_attached = current is not None and current.lease == lease
-        if record.key_count >= record.keys_max and not is_attached:
+        if slice_.is_full(record) and not is_attached:
             return LeaseFull(slice_.revision)
     elif command.ttl_ms:
         lease = slice_.add_lease(command.ttl_ms, 1, is_private=True)
@@ -93,21 +94,14 @@ def return_previous(slice_: Slice, command: ReturnPrevious) -> KeyOutcome | Retu
     return outcome
 
 
-def delete_range(slice_: Slice, command: DeleteRange, keys_max: int) -> Deleted | TooManyKeys:
-    """Remove the keys of a range, unless there are more than ``keys_max``."""
-    keys = slice_.existing(command.start, command.end, keys_max + 1)
-    if len(keys) > keys_max:
+def delete_range(
+    slice_: Slice, command: DeleteRange, keys_max: int
+) -> Steps[Deleted | TooManyKeys]:
+    """Remove the keys of a range, unless there are more than ``keys_max`` and that applies."""
+    if slice_.has_key_limits and slice_.count(command.start, command.end, keys_max) > keys_max:
         return TooManyKeys(slice_.revision)
-    remove_all(slice_, keys)
-    return Deleted(slice_.revision, len(keys))
-
-
-def remove_all(slice_: Slice, keys: list[bytes]) -> None:
-    """Remove ``keys``, which must all exist."""
-    for key in keys:
-        current = slice_.look_up(key)
-        assert current is not None, "the key to remove must exist"
-        slice_.remove(key, current)
+    count = yield from slice_.remove_range(command.start, command.end)
+    return Deleted(slice_.revision, count)
 
 
 def _append(slice_: Slice, command: Append, current: Current | None) -> Written | TooLarge:

@@ -5,12 +5,21 @@ A lease is due when log time reaches its expiry, but only a command ends it: `Re
 renews it.
 """
 
+import heapq
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Final
+
 from raftkv.kv.commands import NEGATIVE_LEASE_MIN, Expire, GrantLease, KeepLeaseAlive, RevokeLease
-from raftkv.kv.keys import remove_all
+from raftkv.kv.engine import Table, cost_of_key
 from raftkv.kv.locks import pass_on
 from raftkv.kv.outcomes import LeaseForbidden, LeaseGranted, LeaseNotFound, LeaseRevoked
-from raftkv.kv.records import Lease
+from raftkv.kv.records import attached_range
 from raftkv.kv.slice import Slice
+from raftkv.kv.write_buffer import Steps
+
+# This affects the state, so all versions must agree on it.
+_SORTED_KEYS: Final = 0xFFFF
 
 
 def grant(slice_: Slice, command: GrantLease) -> LeaseGranted:
@@ -27,42 +36,76 @@ def keep_alive(slice_: Slice, command: KeepLeaseAlive) -> LeaseGranted | LeaseNo
     return LeaseGranted(slice_.revision, command.lease, record.ttl_ms)
 
 
-def revoke(slice_: Slice, command: RevokeLease) -> LeaseRevoked | LeaseNotFound | LeaseForbidden:
+def revoke(
+    slice_: Slice, command: RevokeLease
+) -> Steps[LeaseRevoked | LeaseNotFound | LeaseForbidden]:
     """Revoke a lease. If a prefix is given, the lease's keys and lock name must all have it."""
-    record = slice_.lease(command.lease)
+    record, prefix = slice_.lease(command.lease), command.prefix
     if record is None:
         return LeaseNotFound(slice_.revision)
-    keys = slice_.attached(command.lease)
-    if command.prefix:
-        names = (*keys, record.lock) if record.lock else keys
-        if not all(name.startswith(command.prefix) for name in names):
+    if prefix:
+        if record.lock and not record.lock.startswith(prefix):
             return LeaseForbidden(slice_.revision)
-    _end(slice_, command.lease, record, keys)
-    return LeaseRevoked(slice_.revision, len(keys))
+        for keys in _attached(slice_, command.lease):
+            if not all(key.startswith(prefix) for key in keys):
+                return LeaseForbidden(slice_.revision)
+            yield
+    return (yield from end(slice_, command.lease))
 
 
-def expire(slice_: Slice, command: Expire) -> LeaseRevoked:
+def expire(slice_: Slice, command: Expire) -> Steps[LeaseRevoked]:
     """End a lease if it is still due. It may have been renewed or revoked since the proposal."""
     record = slice_.lease(command.lease)
     if record is None or record.ends_at_ms > slice_.log_time_ms:
         return LeaseRevoked(slice_.revision, 0)
-    keys = slice_.attached(command.lease)
-    _end(slice_, command.lease, record, keys)
-    return LeaseRevoked(slice_.revision, len(keys))
+    return (yield from end(slice_, command.lease))
 
 
-def end_of_lock(slice_: Slice, lease: int) -> None:
-    """End the lease of a released lock, and remove its keys."""
+def end(slice_: Slice, lease: int) -> Steps[LeaseRevoked]:
+    """End a lease that exists: remove its keys, and pass on its lock."""
     record = slice_.lease(lease)
-    assert record is not None, "a held lock must have a lease"
-    _end(slice_, lease, record, slice_.attached(lease))
-
-
-def _end(slice_: Slice, lease: int, record: Lease, keys: list[bytes]) -> None:
-    if lease >= NEGATIVE_LEASE_MIN:
-        keys.sort()  # watchers see the deletions in key order, as in etcd
-    # Drop the lease first, so that removing its keys does not update its key count.
+    assert record is not None, "the lease to end must exist"
     slice_.drop_lease(lease, record)
-    remove_all(slice_, keys)
+    attached = _attached(slice_, lease) if record.key_count else iter(())
+    if lease < NEGATIVE_LEASE_MIN:
+        yield from _remove(slice_, chain.from_iterable(attached), lease)
+    else:
+        # Watchers see the deletions in key order, as in etcd. To bound memory, a larger lease is
+        # sorted in parts.
+        keys = chain.from_iterable(attached)
+        for _ in range(0, record.key_count, _SORTED_KEYS):
+            part, runs = islice(keys, _SORTED_KEYS), []
+            while run := sorted(islice(part, slice_.chunk_keys)):
+                runs.append(run)
+                yield
+            yield from _remove(slice_, heapq.merge(*runs), lease)
     if record.lock:
         pass_on(slice_, record.lock)
+    return LeaseRevoked(slice_.revision, record.key_count)
+
+
+def _attached(slice_: Slice, lease: int) -> Iterator[list[bytes]]:
+    """Yield the keys of a lease in chunks, least recently written first."""
+    for _, keys in slice_.chunks(Table.ATTACHED, *attached_range(lease)):
+        slice_.work += 1 + (sum(map(len, keys)) >> 8)
+        yield keys
+
+
+def _remove(slice_: Slice, keys: Iterator[bytes], lease: int) -> Steps[None]:
+    while chunk := _take(keys, slice_.chunk_keys):
+        get = slice_.write().get
+        versions = [version for key in chunk if (version := get(Table.CUR, key)) is not None]
+        assert len(versions) == len(chunk), "ATTACHED refers to a key that does not exist"
+        slice_.remove_all(chunk, versions, ended_lease=lease)
+        yield
+
+
+def _take(keys: Iterator[bytes], count: int) -> list[bytes]:
+    """Take ``count`` keys, or fewer if they are long."""
+    taken = []
+    for key in keys:
+        taken.append(key)
+        count -= cost_of_key(key)
+        if count <= 0:
+            break
+    return taken

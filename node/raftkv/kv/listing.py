@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.engine import KEY_BYTES_MAX, Engine, EngineReader, Table
+from raftkv.kv.engine import Engine, EngineReader, Table
 from raftkv.kv.records import (
     Lease,
     Lock,
@@ -19,6 +19,7 @@ from raftkv.kv.records import (
     encode_number,
 )
 
+LEASE_KEYS_PER_PAGE: Final = 1000
 _LEASE_MAX: Final = 2**64 - 1
 
 
@@ -30,16 +31,24 @@ class HeldLock(msgspec.Struct, frozen=True):
     lease: Lease
 
 
-def find_lease(engine: Engine, lease: int) -> tuple[Lease, tuple[bytes, ...]] | None:
-    """Return a lease and its keys, least recently written first, or None if it does not exist."""
+def find_lease(
+    engine: Engine, lease: int, keys_max: int = LEASE_KEYS_PER_PAGE, start: bytes = b""
+) -> tuple[Lease, tuple[bytes, ...], bytes | None] | None:
+    """Return a lease and a page of its keys, or None if it does not exist.
+
+    The least recently written keys come first. The third element is the next page's ``start``.
+    """
     if not 0 < lease <= _LEASE_MAX:
         return None
     with engine.read() as reader:
         data = reader.get(Table.LEASE, encode_number(lease))
         if data is None:
             return None
-        attached = reader.scan(Table.ATTACHED, *attached_range(lease))
-        return decode_lease(data), tuple(key for _, key in attached)
+        if not keys_max:
+            return decode_lease(data), (), None
+        first, end = attached_range(lease)
+        _, keys, resume = reader.chunk(Table.ATTACHED, start or first, end, keys_max)
+        return decode_lease(data), tuple(keys), resume
 
 
 def list_leases(engine: Engine, after: int, limit: int) -> list[tuple[int, Lease]]:
@@ -54,7 +63,7 @@ def list_leases(engine: Engine, after: int, limit: int) -> list[tuple[int, Lease
 
 def find_lock(engine: Engine, name: bytes) -> HeldLock | None:
     """Return the lock ``name``, or None if it is not held."""
-    if not 0 < len(name) <= KEY_BYTES_MAX:
+    if not name:
         return None
     with engine.read() as reader:
         data = reader.get(Table.LOCK, name)
@@ -64,9 +73,7 @@ def find_lock(engine: Engine, name: bytes) -> HeldLock | None:
 def list_locks(engine: Engine, after: bytes, limit: int) -> list[HeldLock]:
     """Return the first ``limit`` locks whose names sort after ``after``."""
     with engine.read() as reader:
-        # Appending a byte to ``after`` could exceed LMDB's key limit, so skip it with a filter.
-        locks = reader.scan(Table.LOCK, after[:KEY_BYTES_MAX], None)
-        found = list(islice((pair for pair in locks if pair[0] > after), max(limit, 0)))
+        found = list(islice(reader.scan(Table.LOCK, after + b"\0", None), max(limit, 0)))
         return [_held(reader, name, data) for name, data in found]
 
 

@@ -33,9 +33,11 @@ from raftkv.kv.environment import (
     encode_state,
 )
 from raftkv.kv.lmdb_engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_copied
+from raftkv.kv.lmdb_format3 import upgrade
 from raftkv.kv.records import FORMAT
 
 _DATA_FILE: Final = "data.mdb"
+_OLD_DATA_FILE: Final = "format3.mdb"
 _COPIED_BYTES: Final = 1 << 20  # per read
 _NONCE_BYTES: Final = 32  # hexadecimal digits
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -239,15 +241,21 @@ class LmdbEngineFactory:
 
     def fill_new_environment(self, file: BinaryIO, size: int) -> None:
         """Implement `EngineInstall.read_from`. It uses only env.new and may run in any thread."""
-        left = read_preamble(file, size, NAME)
+        record_format, left = read_preamble(file, size, NAME)
         self._files.remove_tree(self._new_environment)
         self._files.make_directory(self._new_environment)
-        copied = self._files.copy_from(file, left, self._new_environment / _DATA_FILE)
+        target = self._new_environment / (_DATA_FILE if record_format == FORMAT else _OLD_DATA_FILE)
+        copied = self._files.copy_from(file, left, target)
         if copied < left:
             raise EngineError(f"the copy ends {left - copied} bytes early")
-        check_copied(str(self._new_environment), copied)
+        check_copied(str(target), copied)
         # Validate the tables by opening them here, where that cannot block the event loop.
-        LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes).close()
+        engine = LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes)
+        with contextlib.closing(engine):
+            if record_format != FORMAT:
+                upgrade(str(target), engine)
+                engine.commit()
+                self._files.remove(target)
 
     def end_install(self, *, is_finished: bool) -> LmdbEngine | None:
         """Implement `EngineInstall.finish`, or `EngineInstall.abort`, which returns None."""

@@ -38,7 +38,7 @@ _LEASE_KEYS_MAX: Final = 10_000
 
 def look_up(slice_: Slice, name: bytes) -> Lock | None:
     """Return the lock ``name``, or None if it is not held."""
-    data = slice_.get(Table.LOCK, name)
+    data = slice_.buffer.get(Table.LOCK, name)
     return None if data is None else decode_lock(data)
 
 

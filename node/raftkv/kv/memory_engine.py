@@ -8,16 +8,16 @@ import heapq
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from itertools import groupby, islice, pairwise
+from itertools import islice, pairwise
 from types import TracebackType
-from typing import BinaryIO, Final, Self, TypeVar
+from typing import BinaryIO, Final, Self
 
 import msgspec
 from sortedcontainers import SortedDict
 
 from raftkv.kv.copies import encode_preamble, read_preamble
 from raftkv.kv.engine import (
-    KEY_BYTES_MAX,
+    Chunk,
     Engine,
     EngineCopy,
     EngineError,
@@ -25,17 +25,14 @@ from raftkv.kv.engine import (
     EngineWriter,
     Pair,
     Table,
+    chunk_of,
 )
 
 _NAME: Final = "memory"  # the engine's name in its copies
 _UNCOMMITTED_CHANGES: Final = 100  # a write that exceeds this commits when it ends
 
 
-# The sort key of a table.
-SortKey = TypeVar("SortKey", bytes, Pair)
-
-
-def _set(table: "SortedDict[SortKey, bytes]", key: SortKey, value: bytes | None) -> None:
+def _set(table: "SortedDict[bytes, bytes]", key: bytes, value: bytes | None) -> None:
     if value is None:
         table.pop(key, None)
     else:
@@ -47,12 +44,10 @@ class Tables:
 
     def __init__(self) -> None:
         self.tables: tuple[SortedDict[bytes, bytes], ...] = tuple(SortedDict() for _ in Table)
-        # The history, as one more sorted table: (key, value) -> value.
-        self.history: SortedDict[Pair, bytes] = SortedDict()
         self._replaced: list[Callable[[], None]] = []  # undo log since the last commit
 
     def change(
-        self, table: "SortedDict[SortKey, bytes]", changes: "Mapping[SortKey, bytes | None]"
+        self, table: "SortedDict[bytes, bytes]", changes: Mapping[bytes, bytes | None]
     ) -> None:
         """Apply ``changes`` to one table. A value of None deletes the key."""
         for key, value in changes.items():
@@ -74,38 +69,37 @@ class Tables:
     def encode(self) -> bytes:
         """Serialize the committed data. Equal content gives equal bytes."""
         named = {table.name: list(self.tables[table].items()) for table in Table}
-        return msgspec.msgpack.encode((named, list(self.history)))
+        return msgspec.msgpack.encode(named)
 
     @staticmethod
     def decode(data: bytes) -> "Tables":
         """Deserialize a copy. Raise `EngineError` if it is malformed."""
         try:
-            named, history = _COPY_DECODER.decode(data)
+            named = _COPY_DECODER.decode(data)
         except ValueError as error:
             raise EngineError(f"not a copy of this engine: {error}") from error
         tables = Tables()
         for table in Table:
             tables.tables[table].update(named.get(table.name, ()))
-        tables.history.update((pair, pair[1]) for pair in history)
         return tables
 
 
-_COPY_DECODER: Final = msgspec.msgpack.Decoder(tuple[dict[str, list[Pair]], list[Pair]])
+_COPY_DECODER: Final = msgspec.msgpack.Decoder(dict[str, list[Pair]])
 
 
 def _check_key(key: bytes) -> None:
-    if not 1 <= len(key) <= KEY_BYTES_MAX:
-        raise EngineError(f"a key has {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}")
+    if not key:
+        raise EngineError("a key is empty")
 
 
 def _scan(
-    table: SortedDict[SortKey, bytes],
-    overlay: Mapping[SortKey, bytes | None],
-    start: SortKey,
-    end: SortKey | None,
+    table: SortedDict[bytes, bytes],
+    overlay: Mapping[bytes, bytes | None],
+    start: bytes,
+    end: bytes | None,
     *,
     reverse: bool,
-) -> Iterator[tuple[SortKey, bytes]]:
+) -> Iterator[tuple[bytes, bytes]]:
     """Scan ``table`` with the uncommitted changes in ``overlay`` applied."""
     committed = table.irange(start, end, inclusive=(True, False), reverse=reverse)
     added = sorted(
@@ -128,14 +122,11 @@ class _View:
     def __init__(self, engine: "MemoryEngine") -> None:
         self._engine = engine
         self._tables = engine.tables.tables
-        self._history = engine.tables.history
         # The changed keys of each table. None marks a deletion.
         self._changes: tuple[dict[bytes, bytes | None], ...] = tuple({} for _ in Table)
-        self._hist_changes: dict[Pair, bytes | None] = {}
 
     def get(self, table: Table, key: bytes) -> bytes | None:
-        if not key:
-            _check_key(key)
+        _check_key(key)
         changes = self._changes[table]
         return changes[key] if key in changes else self._tables[table].get(key)
 
@@ -144,17 +135,16 @@ class _View:
     ) -> Iterator[Pair]:
         return _scan(self._tables[table], self._changes[table], start, end, reverse=reverse)
 
-    def hist_floor(self, key: bytes, value: bytes) -> bytes | None:
-        bounds = (key, b""), (key, value + b"\0")
-        found = _scan(self._history, self._hist_changes, *bounds, reverse=True)
-        return next((value for _, value in found), None)
+    def chunk(
+        self, table: Table, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False
+    ) -> Chunk:
+        return chunk_of(self.scan(table, start, end, reverse=reverse), limit, reverse=reverse)
 
-    def hist_keys(
-        self, start: bytes, end: bytes | None, *, reverse: bool = False
-    ) -> Iterator[bytes]:
-        bounds = (start, b""), None if end is None else (end, b"")
-        found = _scan(self._history, self._hist_changes, *bounds, reverse=reverse)
-        return (key for key, _ in groupby(key for (key, _), _ in found))
+    def skim(
+        self, table: Table, start: bytes, end: bytes | None, limit: int
+    ) -> tuple[list[bytes], bytes | None]:
+        _, values, resume = self.chunk(table, start, end, limit)
+        return values, resume
 
 
 class _MemoryReader(_View):
@@ -198,7 +188,6 @@ class _MemoryWriter(_View):
         tables = self._engine.tables
         for table, changes in zip(self._tables, self._changes, strict=True):
             tables.change(table, changes)
-        tables.change(self._history, self._hist_changes)
         tables.commit_if_large()
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
@@ -216,35 +205,25 @@ class _MemoryWriter(_View):
             raise EngineError("the keys are not in ascending order")
         self.putmulti(table, pairs)
 
-    def delete(self, table: Table, key: bytes) -> bool:
-        existed = self.get(table, key) is not None
-        if existed:
-            self._changes[table][key] = None
-        return existed
-
-    def hist_add(self, pairs: Sequence[Pair]) -> None:
-        for key, value in pairs:
-            _check_key(key)
-            self._hist_changes[key, value] = value
-
-    def hist_delete(self, key: bytes, value: bytes) -> bool:
-        entry = (key, value)
-        changed = self._hist_changes
-        existed = (changed[entry] if entry in changed else self._history.get(entry)) is not None
-        if existed:
-            changed[entry] = None
-        return existed
+    def delete(self, table: Table, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            if self.get(table, key) is not None:
+                self._changes[table][key] = None
 
 
 class _MemoryCopy:
     """An `EngineCopy` that is serialized up front."""
 
     def __init__(self, data: bytes) -> None:
-        self._data: bytes | None = encode_preamble(_NAME) + data
+        self._data: bytes | None = data
 
     def write_to(self, file: BinaryIO) -> None:
         assert self._data is not None, "the copy is closed"
-        file.write(self._data)
+        file.write(encode_preamble(_NAME) + self._data)
+
+    def read(self) -> AbstractContextManager[EngineReader]:
+        assert self._data is not None, "the copy is closed"
+        return MemoryEngine(Tables.decode(self._data)).read()
 
     def close(self) -> None:
         self._data = None
@@ -273,14 +252,14 @@ class MemoryEngine:
         self.check_open()
         self.tables.commit()
 
-    def start_copy(self) -> EngineCopy:
+    def start_copy(self, *, in_format_3: bool = False) -> EngineCopy:
+        """Ignore ``in_format_3``: no released version reads this engine's copies."""
         self.commit()
         return _MemoryCopy(self.tables.encode())
 
     def size_bytes(self) -> int:
         """Count the bytes of all keys and values. This is slow."""
-        of_tables = (len(k) + len(v) for table in self.tables.tables for k, v in table.items())
-        return sum(of_tables) + sum(len(k) + len(v) for k, v in self.tables.history)
+        return sum(len(k) + len(v) for table in self.tables.tables for k, v in table.items())
 
     def close(self) -> None:
         self._is_open = False
@@ -345,7 +324,7 @@ class MemoryEngineInstall:
 
     def read_from(self, file: BinaryIO, size: int) -> None:
         assert self._tables is None, "read_from may be called only once"
-        left = read_preamble(file, size, _NAME)
+        _, left = read_preamble(file, size, _NAME)
         data = file.read(left)
         if len(data) < left:
             raise EngineError(f"the copy ends {left - len(data)} bytes early")

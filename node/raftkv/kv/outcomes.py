@@ -246,7 +246,19 @@ class Branched(msgspec.Struct, frozen=True, array_like=True, tag=30):
     results: "tuple[EtcdOutcome, ...]"
 
 
-EtcdOutcome = Written | Returned | Selected | Removed | Branched
+class Deferred(msgspec.Struct, frozen=True, array_like=True, tag=34):
+    """A result whose items were too many to gather while the transaction was applied.
+
+    The requesting node reads them from the history: the operation saw the store at ``revision``,
+    plus the first ``changes`` of the next one. A deferred `Selected` also lacks its count.
+    """
+
+    revision: int
+    changes: int
+    outcome: Written | Selected | Removed
+
+
+EtcdOutcome = Written | Returned | Selected | Removed | Branched | Deferred
 
 
 class EtcdReason(IntEnum):

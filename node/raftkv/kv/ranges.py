@@ -3,22 +3,25 @@
 A cursor pins a revision and a key, never a transaction. Each page opens its own transaction and
 scans at most ``scan_max`` keys, so it is fast whatever the range's size. The caller continues at
 `Page.resume`.
-
-A key that existed at an earlier revision either exists now or has a history, so historical reads
-merge both tables. Reads of the current revision need only CUR.
 """
 
-import heapq
-from collections.abc import Iterator
-from itertools import groupby
-from operator import itemgetter
+from bisect import bisect_right
+from itertools import accumulate
+from typing import Final
 
 import msgspec
 
-from raftkv.kv.engine import Engine, EngineReader, Table
-from raftkv.kv.history import check_not_compacted
+from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, end_of_prefix
+from raftkv.kv.history import check_not_compacted, count_at, item_of, versions_before
 from raftkv.kv.outcomes import Item
-from raftkv.kv.records import current_rev_key, decode_current, decode_item, rev_key_last
+from raftkv.kv.records import PAUSED_KEY, items_without_values, rev_key
+
+__all__ = ["Page", "Range", "end_of_prefix", "read_range"]
+
+# The keys to read at a time if most of them may be skipped, as part of a common prefix.
+_GROUPED_KEYS: Final = 4
+# The keys to read at a time if some of them may not have existed at the revision.
+_PAST_KEYS_MIN: Final = 16
 
 
 class Range(msgspec.Struct, frozen=True):
@@ -36,6 +39,8 @@ class Range(msgspec.Struct, frozen=True):
     # Keys that contain the delimiter after their first ``prefix_bytes`` are grouped into a prefix.
     delimiter: bytes = b""
     prefix_bytes: int = 0
+    # Include this many changes of the next revision, to see what an operation within it saw.
+    changes: int = 0
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -49,24 +54,16 @@ class Page(msgspec.Struct, frozen=True):
     resume: bytes | None = None
 
 
-def end_of_prefix(prefix: bytes) -> bytes | None:
-    """Return the first key after all keys that start with ``prefix``, or None if there is none."""
-    stripped = prefix.rstrip(b"\xff")
-    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None
-
-
 def read_range(engine: Engine, store_revision: int, query: Range) -> Page:
     """Return the first page of ``query``. Raise `RevisionCompacted` if its revision is too old."""
-    with engine.read() as reader:
-        return read_page(reader, store_revision, query)
-
-
-def read_page(reader: EngineReader, store_revision: int, query: Range) -> Page:
-    """Like `read_range`, but within an open transaction."""
     revision = query.revision or store_revision
-    if revision < store_revision:
-        check_not_compacted(reader, revision)
-    return _PageReader(reader, query, revision, is_past=revision < store_revision).read()
+    if query.end is not None and query.start >= query.end and revision == store_revision:
+        return Page(revision)
+    with engine.read() as reader:
+        if revision < store_revision:
+            check_not_compacted(reader, revision)
+        is_past = revision < store_revision or reader.get(Table.META, PAUSED_KEY) is not None
+        return _PageReader(reader, query, revision, is_past=is_past).read()
 
 
 class _PageReader:
@@ -78,112 +75,109 @@ class _PageReader:
         self._revision = revision
         self._is_past = is_past
         self._start, self._end = query.start, query.end  # the unread part of the range
+        self._is_complete = False
         self._items: list[Item] = []
         self._prefixes: list[bytes] = []
         self._count = 0
-        self._bytes = 0
+        self._limit = query.limit if query.limit > 0 else 2 * query.scan_max
+        self._bytes_left = query.bytes_max
 
     def read(self) -> Page:
-        scans_left = self._query.scan_max
-        while self._end is None or self._start < self._end:
-            for key, current in self._keys():
-                if scans_left == 0 or not self._take(key, current):
-                    return self._page(self._end if self._query.is_descending else key)
-                scans_left -= 1
-                if self._is_prefix_done(key):
-                    break  # restart the scan after all keys with this prefix
-            else:
-                break
-        return self._page(None)
-
-    def _page(self, resume: bytes | None) -> Page:
+        query = self._query
+        if query.count_only:
+            self._count_keys()
+        else:
+            self._collect()
+        resume = None if self._is_complete else self._end if query.is_descending else self._start
         return Page(self._revision, tuple(self._items), tuple(self._prefixes), self._count, resume)
 
-    def _keys(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield the remaining keys, each with its CUR record, or None if it has only a history."""
-        bounds = (self._start, self._end)
-        is_reverse = self._query.is_descending
-        present = self._reader.scan(Table.CUR, *bounds, reverse=is_reverse)
-        if not self._is_past:
-            yield from present
-            return
-        past = ((key, None) for key in self._reader.hist_keys(*bounds, reverse=is_reverse))
-        merged = heapq.merge(present, past, key=itemgetter(0), reverse=is_reverse)
-        # For a key in both tables, the CUR record comes first.
-        for _, records in groupby(merged, key=itemgetter(0)):
-            yield next(records)
+    def _count_keys(self) -> None:
+        query, bounds = self._query, (self._start, self._end)
+        if query.is_descending or query.changes:
+            keys, _, resume = self._next_chunk(query.scan_max)
+            self._count = len(keys)
+        elif self._is_past:
+            self._count, resume = count_at(self._reader, *bounds, query.scan_max, self._revision)
+        else:
+            versions, resume = self._reader.skim(Table.CUR, *bounds, query.scan_max)
+            self._count = len(versions)
+        self._advance(resume)
 
-    def _take(self, key: bytes, current: bytes | None) -> bool:
-        """Add ``key`` if it existed at the revision. Return False if the page is full."""
+    def _collect(self) -> None:
         query = self._query
-        if not self._is_past and query.count_only:
-            self._count += 1
-            self._advance(key)
-            return True
-        item = self._item(key, current)
-        if item is not None:
-            prefix = self._common_prefix(key)
-            size = len(key) + len(item.value) if prefix is None else len(prefix)
-            is_full = self._count == query.limit or self._bytes + size > query.bytes_max
-            if is_full and self._count and not query.count_only:
-                return False
-            self._count += 1
-            self._bytes += size
-            if prefix is not None:
-                self._prefixes.append(prefix)
-            elif not query.count_only:
-                self._items.append(item)
-        self._advance(key)
-        return True
+        scans_left = query.scan_max
+        while scans_left > 0 and not self._is_complete:
+            # One more key than fits shows whether this is the last page.
+            size = self._limit - self._count + 1
+            size = _GROUPED_KEYS if query.delimiter else size
+            size = min(max(size, _PAST_KEYS_MIN) if self._is_past else size, scans_left)
+            keys, versions, resume = self._next_chunk(size)
+            grouped, prefix = self._first_prefix(keys)
+            taken = self._take_items(keys[:grouped], versions[:grouped])
+            if taken == grouped and prefix is not None and self._take_prefix(prefix):
+                scans_left -= taken + 1
+                self._advance(prefix if query.is_descending else end_of_prefix(prefix))
+            elif taken < len(keys):
+                if taken or not query.is_descending:
+                    self._advance(keys[taken - 1] if query.is_descending else keys[taken])
+                return
+            else:
+                scans_left -= size
+                self._advance(resume)
 
-    def _advance(self, key: bytes) -> None:
-        if self._query.is_descending:
-            self._end = key
+    def _next_chunk(self, size: int) -> Chunk:
+        reader, is_reverse = self._reader, self._query.is_descending
+        if not self._is_past:
+            return reader.chunk(Table.CUR, self._start, self._end, size, reverse=is_reverse)
+        before = rev_key(self._revision + 1, self._query.changes)
+        return versions_before(reader, self._start, self._end, size, before, reverse=is_reverse)
 
-    def _is_prefix_done(self, key: bytes) -> bool:
-        """If ``key`` was grouped into a prefix, skip that prefix and return True."""
-        if not self._prefixes or not key.startswith(self._prefixes[-1]):
-            return False
-        prefix = self._prefixes[-1]
-        beyond = end_of_prefix(prefix)
+    def _advance(self, resume: bytes | None) -> None:
+        if resume is None:
+            self._is_complete = True
+            return
         if self._query.is_descending:
-            self._end = prefix
-        elif beyond is None:
-            self._end = self._start
+            self._end = resume
         else:
-            self._start = beyond
-        return True
+            self._start = resume
+        self._is_complete = self._end is not None and self._start >= self._end
 
-    def _common_prefix(self, key: bytes) -> bytes | None:
+    def _first_prefix(self, keys: list[bytes]) -> tuple[int, bytes | None]:
+        """Return the position and the prefix of the first key that is grouped, if there is one."""
         delimiter = self._query.delimiter
-        if not delimiter or self._query.count_only:
-            return None
-        at = key.find(delimiter, self._query.prefix_bytes)
-        return None if at < 0 else key[: at + len(delimiter)]
+        for position, key in enumerate(keys if delimiter else ()):
+            at = key.find(delimiter, self._query.prefix_bytes)
+            if at >= 0:
+                return position, key[: at + len(delimiter)]
+        return len(keys), None
 
-    def _item(self, key: bytes, current: bytes | None) -> Item | None:
-        last = rev_key_last(self._revision)
-        at: bytes | None
-        if current is not None and current_rev_key(current) <= last:
-            at = current_rev_key(current)
-            if not self._query.with_values:
-                meta = decode_current(current)
-                version, lease = meta.version, meta.lease
-                return Item(
-                    key,
-                    b"",
-                    meta.create_revision,
-                    meta.mod_revision,
-                    version,
-                    lease,
-                )
-        else:
-            at = self._reader.hist_floor(key, last)
-            if at is None:
-                return None
-        record = self._reader.get(Table.REV, at)
-        assert record is not None, "a table refers to a record missing from REV"
-        item = decode_item(at, record)
-        if item is None or self._query.with_values:
-            return item
-        return msgspec.structs.replace(item, value=b"")
+    def _take_prefix(self, prefix: bytes) -> bool:
+        if self._count == self._limit or (self._count and len(prefix) > self._bytes_left):
+            return False
+        self._prefixes.append(prefix)
+        self._count += 1
+        self._bytes_left -= len(prefix)
+        return True
+
+    def _take_items(self, keys: list[bytes], versions: list[bytes]) -> int:
+        """Add as many items as fit, and return their number."""
+        count = min(len(keys), self._limit - self._count)
+        items: list[Item] = []
+        if self._query.with_values:
+            reader, bytes_left = self._reader, self._bytes_left
+            for version in versions[:count]:
+                item = item_of(reader, version)
+                size = len(item.key) + len(item.value)
+                if size > bytes_left and (items or self._count):
+                    break
+                bytes_left -= size
+                items.append(item)
+            self._bytes_left = bytes_left
+        elif count:
+            sizes = list(accumulate(map(len, keys[:count]), initial=0))
+            count = max(bisect_right(sizes, self._bytes_left) - 1, 0 if self._count else 1)
+            self._bytes_left -= sizes[count]
+            items = items_without_values(keys[:count], versions[:count])
+        self._items += items
+        self._count += len(items)
+        return len(items)

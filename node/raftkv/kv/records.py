@@ -13,7 +13,9 @@ import msgspec
 
 from raftkv.kv.outcomes import Item
 
-FORMAT: Final = 3
+FORMAT: Final = 4
+#: The format of released versions (`raftkv.kv.lmdb_format3`).
+OLD_FORMAT: Final = 3
 
 META_KEY: Final = b"state"
 HASHES_KEY: Final = b"hashes"
@@ -23,13 +25,23 @@ ETCD_KEY: Final = b"etcd"
 USERS_KEY: Final = b"users"
 #: The IDs of the members with a raised NOSPACE alarm, ascending, 8 bytes each.
 ALARMS_KEY: Final = b"alarms"
+#: The command level (`raftkv.kv.commands.RaiseLevel`) as one byte, if it was ever raised.
+LEVEL_KEY: Final = b"level"
+#: Present while an entry is only partly applied, so that the tables hold an incomplete revision.
+PAUSED_KEY: Final = b"paused"
 
 CHAIN_HASH_BYTES: Final = 32
 
 REV_KEY_BYTES: Final = 10
 _REV_KEY: Final = struct.Struct(">QH")
+# Later sub-revisions sort between the last short one and `rev_key_last`. In a record with a fixed
+# layout, their four additional bytes come at the end.
+_SHORT_SUB_REVISION_MAX: Final = 0xFFFE
+_LONG_REV_KEY: Final = struct.Struct(">QHI")
 _META: Final = struct.Struct(f">QQQQ{CHAIN_HASH_BYTES}sQQ{REV_KEY_BYTES}sQQQQ")
 _CUR: Final = struct.Struct(f">{REV_KEY_BYTES}sQQQ")
+_CUR_BYTES: Final = _CUR.size
+_CUR_NUMBERS: Final = struct.Struct(">Q2xQQQ")  # the same, without the sub-revision
 _REV: Final = struct.Struct(">BQQQH")
 _LEASE: Final = struct.Struct(">QQHHB")
 _ONCE: Final = struct.Struct(">Q16s")
@@ -40,6 +52,11 @@ _TWO_NUMBERS: Final = struct.Struct(">QQ")
 
 _TOMBSTONE: Final = 0
 _STORED: Final = 1
+_FIRST_VERSION: Final = (1).to_bytes(8, "big")
+_TOMBSTONE_START: Final = bytes(_REV.size - 2)
+
+_IS_PRIVATE: Final = 1
+_HAS_LONG_COUNT: Final = 2  # the key count does not fit in 16 bits, and follows in eight bytes
 
 
 class Meta(msgspec.Struct, frozen=True, gc=False):
@@ -76,6 +93,8 @@ class Current(msgspec.Struct, frozen=True, gc=False):
 
 def rev_key(revision: int, sub_revision: int) -> bytes:
     """Return a REV key: a revision, and the position of one change within it."""
+    if sub_revision > _SHORT_SUB_REVISION_MAX:
+        return _LONG_REV_KEY.pack(revision, _SHORT_SUB_REVISION_MAX, sub_revision)
     return _REV_KEY.pack(revision, sub_revision)
 
 
@@ -89,30 +108,69 @@ def revision_of(at: bytes) -> int:
     return int.from_bytes(at[:8], "big")
 
 
-def rev_key_before(at: bytes) -> bytes:
-    """Return the greatest possible REV key below ``at``, which must not be zero."""
-    return (int.from_bytes(at, "big") - 1).to_bytes(REV_KEY_BYTES, "big")
-
-
 def encode_meta(meta: Meta) -> bytes:
-    return _META.pack(*msgspec.structs.astuple(meta))
+    return _META.pack(*msgspec.structs.astuple(meta)) + meta.swept[REV_KEY_BYTES:]
 
 
 def decode_meta(data: bytes) -> Meta:
-    return Meta(*_META.unpack(data))
+    meta = Meta(*_META.unpack_from(data))
+    if len(data) > _META.size:
+        return msgspec.structs.replace(meta, swept=meta.swept + data[_META.size :])
+    return meta
 
 
 def encode_current(current: Current) -> bytes:
-    return _CUR.pack(current.rev_key, current.create_revision, current.version, current.lease)
+    at = current.rev_key
+    fixed = _CUR.pack(at, current.create_revision, current.version, current.lease)
+    return fixed + at[REV_KEY_BYTES:]
 
 
 def decode_current(data: bytes) -> Current:
-    return Current(*_CUR.unpack(data))
+    at, create_revision, version, lease = _CUR.unpack_from(data)
+    return Current(at + data[_CUR_BYTES:], create_revision, version, lease)
 
 
 def current_rev_key(data: bytes) -> bytes:
     """Extract `Current.rev_key` from an encoded CUR record. A plain read needs nothing else."""
-    return data[:REV_KEY_BYTES]
+    return data[:REV_KEY_BYTES] + data[_CUR_BYTES:]
+
+
+def current_create_revision(data: bytes) -> int:
+    return int.from_bytes(data[REV_KEY_BYTES : REV_KEY_BYTES + 8], "big")
+
+
+def current_leases(records: list[bytes]) -> list[int]:
+    return [numbers[3] for numbers in map(_CUR_NUMBERS.unpack_from, records)]
+
+
+def current_of_record(at: bytes, record: bytes) -> bytes:
+    """Return the encoded CUR record that describes the REV record of a write."""
+    return encode_current(Current(at, *_REV.unpack_from(record)[1:4]))
+
+
+def items_without_values(keys: list[bytes], records: list[bytes]) -> list[Item]:
+    """Decode CUR records, in bulk."""
+    numbers = map(_CUR_NUMBERS.unpack_from, records)
+    return [
+        Item(key, b"", created, modified, version, lease)
+        for key, (modified, created, version, lease) in zip(keys, numbers, strict=True)
+    ]
+
+
+def history_key(key: bytes, at: bytes) -> bytes:
+    """Return a key of REPLACED or DELETED, which sorts by ``key`` and then by position."""
+    return key.replace(b"\0", b"\0\1") + b"\0\0" + at
+
+
+def split_history_key(entry: bytes) -> tuple[bytes, bytes]:
+    """Invert `history_key`."""
+    escaped, _, at = entry.partition(b"\0\0")
+    return escaped.replace(b"\0\1", b"\0"), at
+
+
+def history_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]:
+    """Return the range of REPLACED or DELETED that holds the keys in [``start``, ``end``)."""
+    return history_key(start, b""), None if end is None else history_key(end, b"")
 
 
 def encode_stored(
@@ -124,7 +182,7 @@ def encode_stored(
 
 def encode_tombstone(key: bytes) -> bytes:
     """Encode the REV record of a deletion."""
-    return _REV.pack(_TOMBSTONE, 0, 0, 0, len(key)) + key
+    return _TOMBSTONE_START + len(key).to_bytes(2) + key
 
 
 def decode_item(rev_key: bytes, data: bytes) -> Item | None:
@@ -150,6 +208,11 @@ def decode_key(data: bytes) -> bytes:
 
 def is_tombstone(data: bytes) -> bool:
     return data[0] == _TOMBSTONE
+
+
+def is_first_version(data: bytes) -> bool:
+    """Return whether the REV record of a write created its key."""
+    return data[9:17] == _FIRST_VERSION
 
 
 def decode_value(data: bytes) -> bytes:
@@ -203,14 +266,19 @@ _LOCK_DECODER: Final = msgspec.msgpack.Decoder(Lock)
 
 
 def encode_lease(lease: Lease) -> bytes:
-    ttl_ms, ends_at_ms = lease.ttl_ms, lease.ends_at_ms
-    fixed = _LEASE.pack(ttl_ms, ends_at_ms, lease.keys_max, lease.key_count, lease.is_private)
-    return fixed + lease.lock
+    count, flags, long_count = lease.key_count, _IS_PRIVATE * lease.is_private, b""
+    if count > 0xFFFF:
+        count, flags, long_count = 0, flags | _HAS_LONG_COUNT, encode_number(count)
+    fixed = _LEASE.pack(lease.ttl_ms, lease.ends_at_ms, lease.keys_max, count, flags)
+    return fixed + long_count + lease.lock
 
 
 def decode_lease(data: bytes) -> Lease:
-    ttl_ms, ends_at_ms, keys_max, key_count, is_private = _LEASE.unpack_from(data)
-    return Lease(ttl_ms, ends_at_ms, keys_max, key_count, bool(is_private), data[_LEASE.size :])
+    ttl_ms, ends_at_ms, keys_max, count, flags = _LEASE.unpack_from(data)
+    rest = data[_LEASE.size :]
+    if flags & _HAS_LONG_COUNT:
+        count, rest = decode_number(rest), rest[8:]
+    return Lease(ttl_ms, ends_at_ms, keys_max, count, bool(flags & _IS_PRIVATE), rest)
 
 
 def encode_lock(lock: Lock) -> bytes:

@@ -19,13 +19,14 @@ import msgspec
 from msgspec.structs import replace
 
 from raftkv.kv.archive import Revision, Segment
-from raftkv.kv.commands import ETCD_LEASE
+from raftkv.kv.commands import COMMAND_LEVEL, ETCD_LEASE
 from raftkv.kv.engine import Engine, Pair, StoreError, Table
 from raftkv.kv.records import (
     ALARMS_KEY,
     CHAIN_HASH_BYTES,
     ETCD_KEY,
     HASHES_KEY,
+    LEVEL_KEY,
     META_KEY,
     Lease,
     Lock,
@@ -60,9 +61,8 @@ _UNKNOWN_LEASE_TTL_MS: Final = 3_600_000
 _LEASE_KEYS_MAX: Final = 0xFFFF
 _LEASE_REVISION_RANGE: Final = 1 << 46
 
-# Limits of one engine transaction.
+# The limit of one engine transaction.
 _BATCH_RECORDS: Final = 1000
-_BATCH_BYTES: Final = 4 << 20
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
@@ -136,9 +136,10 @@ def restore(
             Table.META, META_KEY, encode_meta(replace(meta, compacted_revision=meta.revision))
         )
         writer.put(Table.META, _ORIGIN_KEY, msgspec.msgpack.encode(Origin(ancestors, now_ms)))
-        writer.delete(Table.META, HASHES_KEY)
-        writer.delete(Table.META, ETCD_KEY)  # the new cluster checks its own members' versions
-        writer.delete(Table.META, ALARMS_KEY)  # they name members of the old cluster
+        # The keys may need this level, and only this version can read the new cluster's snapshot.
+        writer.put(Table.META, LEVEL_KEY, bytes((COMMAND_LEVEL,)))
+        # Alarms name members of the old cluster. The first etcd client enables its API again.
+        writer.delete(Table.META, (HASHES_KEY, ETCD_KEY, ALARMS_KEY))
 
 
 def check_continuity(
@@ -159,21 +160,19 @@ def _replay(engine: Engine, meta: Meta, segment: Segment) -> Meta:
     pending = [each for each in reversed(segment.revisions) if each.number > meta.revision]
     while pending:
         with engine.write() as writer:
-            slice_, size_bytes = Slice(writer, meta), 0
-            while pending and len(slice_.records) < _BATCH_RECORDS and size_bytes < _BATCH_BYTES:
-                size_bytes += _replay_revision(slice_, pending.pop(), ttls)
+            slice_ = Slice(writer, meta)
+            while pending and slice_.work < _BATCH_RECORDS:
+                _replay_revision(slice_, pending.pop(), ttls)
             slice_.write()
             meta = slice_.meta(meta.applied_index, meta.chain_hash)
     return replace(meta, revision=max(meta.revision, segment.last))
 
 
-def _replay_revision(slice_: Slice, revision: Revision, ttls: dict[int, int]) -> int:
-    """Replay the changes of one revision, and return the size of their values."""
+def _replay_revision(slice_: Slice, revision: Revision, ttls: dict[int, int]) -> None:
     if revision.number <= slice_.revision:
         raise StoreError(f"revision {revision.number} is out of order in the archive")
     slice_.revision = revision.number - 1  # revisions in between changed only leases and locks
     slice_.start_command()
-    size_bytes = 0
     leases = revision.leases or (0,) * len(revision.changes)
     for (key, value), lease in zip(revision.changes, leases, strict=True):
         current = slice_.look_up(key)
@@ -181,12 +180,12 @@ def _replay_revision(slice_: Slice, revision: Revision, ttls: dict[int, int]) ->
             if lease:
                 _ensure_lease(slice_, lease, ttls.get(lease), revision.number)
             slice_.store(key, value, current, lease)
-            size_bytes += len(value)
         elif current is not None:
             slice_.remove(key, current)
         else:
             raise StoreError(f"revision {revision.number} deleted a key that the backup lacks")
-    return size_bytes
+        if slice_.changes % _BATCH_RECORDS == 0:
+            slice_.write()
 
 
 def _ensure_lease(slice_: Slice, lease: int, ttl_ms: int | None, revision: int) -> None:
@@ -247,7 +246,6 @@ def _clear(engine: Engine, table: Table) -> int:
     freed_bytes = 0
     for batch in _batches(engine, table):
         with engine.write() as writer:
-            for key, value in batch:
-                writer.delete(table, key)
-                freed_bytes += len(key) + len(value)
+            writer.delete(table, [key for key, _ in batch])
+        freed_bytes += sum(len(key) + len(value) for key, value in batch)
     return freed_bytes

@@ -1,31 +1,31 @@
-"""A slice: the buffered changes of a run of commands, written to the engine at the end.
+"""A slice: the changes of a run of commands, written to the engine at the end.
 
-This module maintains the invariants between tables: CUR, REV and the history agree, ATTACHED and
-the lease key counts follow CUR, and `logical_bytes` matches the tables' content. The modules that
-`raftkv.kv.store` calls define what each command means.
+This module maintains the invariants between tables: CUR, REV, REPLACED and DELETED agree, ATTACHED
+and the lease key counts follow CUR, and `logical_bytes` matches the tables' content. The modules
+that `raftkv.kv.execution` calls define what each command means.
 
-A slice lives inside one write of the engine. Each command sees the effects of all earlier ones,
-whether they are in the engine or still buffered, and the changes are flushed with one `putmulti`
-per table. Rolling back to a savepoint is cheap, because nothing has reached the engine yet.
-
-A slice is deterministic: the result depends only on the tables and the commands.
+Each command sees the effects of all earlier ones, whether they are in the engine or still buffered.
+A command on many keys works a chunk at a time, and may be paused after each. The result depends
+only on the tables and the commands, not on the size of the chunks.
 """
 
-import struct
-from itertools import islice
+from collections.abc import Iterator
+from itertools import chain, islice
+from operator import attrgetter
 from typing import Final
 
 import msgspec
 
+from raftkv.kv.chain_hash import Effects, Mark
 from raftkv.kv.commands import NEGATIVE_LEASE_MIN
-from raftkv.kv.engine import EngineReader, EngineWriter, Pair, Table
+from raftkv.kv.engine import EngineWriter, Pair, Table
 from raftkv.kv.outcomes import Item, LockGrant, Written
 from raftkv.kv.records import (
-    REV_KEY_BYTES,
     Current,
     Lease,
     Meta,
-    attached_range,
+    current_leases,
+    current_rev_key,
     deadline_key,
     decode_current,
     decode_item,
@@ -36,33 +36,28 @@ from raftkv.kv.records import (
     encode_number,
     encode_stored,
     encode_tombstone,
+    history_key,
     rev_key,
 )
 from raftkv.kv.users import NO_USERS, Users
+from raftkv.kv.write_buffer import Steps, WriteBuffer
 
-_DELETED: Final = 0xFFFFFFFF
-_MUTATION: Final = struct.Struct(">BHI")  # table, key length, value length (or deleted)
-_SIDE_TABLES: Final = tuple(table for table in Table if table > Table.REV)
 _SECOND_LEASE_SHIFT: Final = 46
 TIME_MS_MAX: Final = 2**63 - 1
+#: The keys that a large command handles between two chances to pause: about two milliseconds.
+CHUNK_KEYS: Final = 512
 
-
-class _Savepoint(msgspec.Struct):
-    """The state that `Slice.roll_back` restores."""
-
-    revision: int
-    has_revision: bool
-    key_count: int
-    logical_bytes: int
-    lease_count: int
-    leases_created: int
-    changes: int
-    record_count: int
-    superseded_count: int
-    mutation_count: int
-    # Undo logs: the values replaced since the savepoint, in order.
-    replaced_keys: list[tuple[bytes, Current | None]]
-    replaced: list[tuple[Table, bytes, bytes | None]]
+# The attributes that `Slice.roll_back` restores.
+_SAVED: Final = (
+    "revision",
+    "_has_revision",
+    "changes",
+    "key_count",
+    "logical_bytes",
+    "lease_count",
+    "_leases_created",
+)
+_get_saved: Final = attrgetter(*_SAVED)
 
 
 class Slice:
@@ -76,9 +71,12 @@ class Slice:
         etcd_enabled: bool = False,
         users: Users = NO_USERS,
         alarms: tuple[int, ...] = (),
+        command_level: int = 0,
+        chunk_keys: int = CHUNK_KEYS,
     ) -> None:
-        self._writer = writer
-        self._reader: EngineReader = writer
+        self.buffer = WriteBuffer(writer)
+        self.effects = Effects()
+        self.chunk_keys = chunk_keys
         # The fields of `Meta` after the commands so far.
         self.revision = meta.revision
         self.key_count = meta.key_count
@@ -93,26 +91,28 @@ class Slice:
         self.etcd_enabled = etcd_enabled
         self.users = users
         self.alarms = alarms
+        self.command_level = command_level
         # A cache of CUR for the keys that this slice has accessed. None marks a missing key.
         self._current: dict[bytes, Current | None] = {}
-        self._changed: set[bytes] = set()  # the keys that must be written back to CUR
-        # New REV records. They are in key order, because revisions only increase.
-        self.records: list[Pair] = []
-        self._written_count = 0  # how many of them are already in the engine
-        self._record_at: dict[bytes, bytes] = {}  # the same records, by key
-        self._superseded: list[Pair] = []  # for the history: records that are no longer current
-        # A cache of the side tables (those after REV), and the keys to write back to them.
-        self._known: dict[Table, dict[bytes, bytes | None]] = {t: {} for t in _SIDE_TABLES}
-        self._unwritten: dict[Table, set[bytes]] = {t: set() for t in _SIDE_TABLES}
-        # Changes other than those in ``records``, encoded for the chain hash.
-        self.mutations: list[bytes] = []
-        # Locks that were passed to waiters.
+        #: Locks that were passed to waiters.
         self.grants: list[LockGrant] = []
+        #: The work done so far. Changing one small key costs 1.
+        self.work = 0
         # State of the current command:
         self._has_revision = False  # whether it has been assigned a revision
         self.changes = 0  # the number of records at its revision
         self._leases_created = 0
-        self._savepoint: _Savepoint | None = None
+        self._savepoint: tuple[tuple[object, ...], Mark] | None = None
+
+    @property
+    def has_key_limits(self) -> bool:
+        """Whether the limits on the keys of a delete, lease and revision still apply."""
+        return self.command_level < 2
+
+    @property
+    def complete_revision(self) -> int:
+        """The last revision that the current command does not contribute to."""
+        return self.revision - self._has_revision
 
     # ---- commands ---------------------------------------------------------------------------
 
@@ -134,45 +134,26 @@ class Slice:
         return min(self.log_time_ms + max(duration_ms, 0), TIME_MS_MAX)
 
     def set_savepoint(self) -> None:
-        """Start recording undo information, until `release` or `roll_back`."""
-        assert self._savepoint is None, "savepoints do not nest"
-        self._savepoint = _Savepoint(
-            self.revision,
-            self._has_revision,
-            self.key_count,
-            self.logical_bytes,
-            self.lease_count,
-            self._leases_created,
-            self.changes,
-            len(self.records),
-            len(self._superseded),
-            len(self.mutations),
-            [],
-            [],
-        )
+        """Make the following changes to keys and leases revocable, until `release`."""
+        self.buffer.set_savepoint()
+        self._savepoint = _get_saved(self), self.effects.mark()
 
-    def release(self) -> None:
+    def release(self) -> Steps[None]:
         """Keep the changes since the savepoint."""
         self._savepoint = None
+        return self.buffer.end_savepoint(keeps_changes=True)
 
-    def roll_back(self) -> None:
-        """Undo all changes to keys and their leases since the savepoint."""
-        point = self._savepoint
-        assert point is not None, "there is no savepoint"
-        self._savepoint = None
-        self.revision, self._has_revision = point.revision, point.has_revision
-        self.key_count, self.logical_bytes = point.key_count, point.logical_bytes
-        self.lease_count, self._leases_created = point.lease_count, point.leases_created
-        self.changes = point.changes
-        for at, _ in self.records[point.record_count :]:
-            del self._record_at[at]
-        del self.records[point.record_count :]
-        del self._superseded[point.superseded_count :]
-        del self.mutations[point.mutation_count :]
-        for key, current in reversed(point.replaced_keys):
-            self._current[key] = current
-        for table, key, value in reversed(point.replaced):
-            self._known[table][key] = value
+    def roll_back(self) -> Steps[None]:
+        """Undo the changes since the savepoint."""
+        assert self._savepoint is not None, "there is no savepoint"
+        (saved, mark), self._savepoint = self._savepoint, None
+        for _ in self.buffer.end_savepoint(keeps_changes=False):
+            self.work += self.chunk_keys
+            yield
+        for name, value in zip(_SAVED, saved, strict=True):
+            setattr(self, name, value)
+        self.effects.rewind(mark)
+        self._current.clear()
 
     # ---- keys -------------------------------------------------------------------------------
 
@@ -181,9 +162,8 @@ class Slice:
         known = self._current
         if key in known:
             return known[key]
-        data = self._reader.get(Table.CUR, key)
-        current = None if data is None else decode_current(data)
-        known[key] = current
+        data = self.buffer.get(Table.CUR, key)
+        current = known[key] = None if data is None else decode_current(data)
         return current
 
     def value(self, current: Current) -> bytes:
@@ -194,71 +174,99 @@ class Slice:
         current = self.look_up(key)
         return None if current is None else decode_item(current.rev_key, self._record_of(current))
 
-    def existing(self, start: bytes, end: bytes | None, count_max: int) -> list[bytes]:
-        """Return at least the first ``count_max`` keys of a range, or all if it has fewer."""
-        here = {key for key in self._changed if start <= key and (end is None or key < end)}
-        stored = (key for key, _ in self._reader.scan(Table.CUR, start, end) if key not in here)
-        found = [key for key in here if self._current[key] is not None]
-        return sorted([*found, *islice(stored, max(0, count_max - len(found)))])
-
     def store(self, key: bytes, value: bytes, current: Current | None, lease: int = 0) -> Written:
         """Store ``value`` under ``key``, whose record is ``current``.
 
         ``lease`` must exist, or be 0 for none.
         """
+        changes = self.buffer.changes
+        revision = self.take_revision()
+        at = rev_key(revision, self.changes)
         if current is None:
-            revision, version = self.take_revision(), 1
-            create_revision = revision
+            create_revision, version = revision, 1
             self.key_count += 1
         else:
-            revision, version = self.take_revision(), current.version + 1
-            create_revision = current.create_revision
-            self._superseded.append((key, current.rev_key))
-        at = self._record(encode_stored(key, value, create_revision, version, lease))
+            create_revision, version = current.create_revision, current.version + 1
+            changes[Table.REPLACED][history_key(key, at)] = encode_current(current)
+        record = changes[Table.REV][at] = encode_stored(key, value, create_revision, version, lease)
+        self.effects.records += at, record
+        self.changes += 1
+        self.work += 1 + (len(record) >> 12)
+        self.logical_bytes += len(at) + len(record)
         if lease or (current is not None and current.lease):
             self._move(key, current, at, lease)
-        self._set_current(key, Current(at, create_revision, version, lease))
+        stored = self._current[key] = Current(at, create_revision, version, lease)
+        changes[Table.CUR][key] = encode_current(stored)
         return Written(revision, version)
 
     def remove(self, key: bytes, current: Current) -> None:
         """Remove ``key``, whose record is ``current``."""
-        self.take_revision()
-        at = self._record(encode_tombstone(key))
-        self._superseded.append((key, current.rev_key))
-        # The key leaves CUR, so only the history can record when it was deleted.
-        self._superseded.append((key, at))
-        if current.lease:
-            self._move(key, current, at, 0)
-        self._set_current(key, None)
-        self.key_count -= 1
+        self.remove_all([key], [encode_current(current)])
+
+    def remove_all(self, keys: list[bytes], versions: list[bytes], ended_lease: int = 0) -> None:
+        """Remove ``keys``, given their encoded CUR records. ``ended_lease`` no longer exists."""
+        changes = self.buffer.changes
+        revision, first = self.take_revision(), self.changes
+        positions = [rev_key(revision, number) for number in range(first, first + len(keys))]
+        tombstones = dict(zip(positions, map(encode_tombstone, keys), strict=True))
+        changes[Table.REV].update(tombstones)
+        changes[Table.DELETED].update(zip(map(history_key, keys, positions), versions, strict=True))
+        changes[Table.CUR].update(dict.fromkeys(keys))
+        self._current.clear()
+        records = b"".join(chain.from_iterable(tombstones.items()))
+        self.effects.records.append(records)
+        self.changes += len(keys)
+        self.work += len(keys) + (len(records) >> 9)
+        self.key_count -= len(keys)
+        self.logical_bytes += len(records)
+        leases = current_leases(versions)
+        if any(leases):
+            for key, version, lease in zip(keys, versions, leases, strict=True):
+                if lease:
+                    self._detach(key, current_rev_key(version), lease)
+                    if lease != ended_lease:
+                        self._count_key(lease, -1)
 
     def _record_of(self, current: Current) -> bytes:
-        record = self._record_at.get(current.rev_key)
-        if record is None:
-            record = self._reader.get(Table.REV, current.rev_key)
-            assert record is not None, "CUR refers to a record missing from REV"
+        record = self.buffer.get(Table.REV, current.rev_key)
+        assert record is not None, "CUR refers to a record missing from REV"
         return record
 
-    def _record(self, record: bytes) -> bytes:
-        """Add a record to REV, under the current command's revision."""
-        at = rev_key(self.revision, self.changes)
-        self.changes += 1
-        self.records.append((at, record))
-        self._record_at[at] = record
-        self.logical_bytes += REV_KEY_BYTES + len(record)
-        return at
+    # ---- ranges -----------------------------------------------------------------------------
 
-    def _set_current(self, key: bytes, current: Current | None) -> None:
-        if self._savepoint is not None:
-            self._savepoint.replaced_keys.append((key, self._current.get(key)))
-        self._current[key] = current
-        self._changed.add(key)
+    def chunks(
+        self, table: Table, start: bytes, end: bytes | None
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yield the keys and values of a range in chunks. The caller may write or pause between."""
+        resume: bytes | None = start
+        while resume is not None:
+            keys, values, resume = self.write().chunk(table, resume, end, self.chunk_keys)
+            if keys:
+                yield keys, values
+
+    def count(self, start: bytes, end: bytes | None, count_max: int) -> int:
+        """Return the number of keys in a range, or a number above ``count_max`` if it has more."""
+        count = 0
+        resume: bytes | None = start
+        while resume is not None and count <= count_max:
+            versions, resume = self.write().skim(Table.CUR, resume, end, count_max + 1 - count)
+            count += len(versions)
+        return count
+
+    def remove_range(self, start: bytes, end: bytes | None) -> Steps[int]:
+        """Remove the keys of a range, and return their number."""
+        count = 0
+        for keys, versions in self.chunks(Table.CUR, start, end):
+            self.remove_all(keys, versions)
+            count += len(keys)
+            yield
+        return count
 
     # ---- leases -----------------------------------------------------------------------------
 
     def lease(self, lease: int) -> Lease | None:
         """Return a lease that has not ended, even if it is due, or None."""
-        data = self.get(Table.LEASE, encode_number(lease)) if 0 < lease < 1 << 64 else None
+        data = self.buffer.get(Table.LEASE, encode_number(lease)) if 0 < lease < 1 << 64 else None
         return None if data is None else decode_lease(data)
 
     def add_lease(
@@ -304,123 +312,75 @@ class Slice:
         self.set(Table.DEADLINE, deadline_key(known.ends_at_ms, lease), None)
         self.lease_count -= 1
 
-    def attached(self, lease: int) -> list[bytes]:
-        """Return the keys of ``lease``, least recently written first."""
-        return [key for _, key in self.scan(Table.ATTACHED, *attached_range(lease))]
+    def is_full(self, lease: Lease) -> bool:
+        """Return whether no further key may be attached to a lease."""
+        return lease.key_count >= lease.keys_max and (lease.is_private or self.has_key_limits)
 
     def _move(self, key: bytes, current: Current | None, at: bytes, lease: int) -> None:
         """Update ATTACHED and the key counts now that ``key`` is at ``at``, under ``lease``."""
         before = 0 if current is None else current.lease
         if current is not None and before:
-            self.set(Table.ATTACHED, encode_number(before) + current.rev_key, None)
+            self._detach(key, current.rev_key, before)
         if lease:
-            self.set(Table.ATTACHED, encode_number(lease) + at, key)
+            self._replace(Table.ATTACHED, encode_number(lease) + at, None, key)
         if lease != before:
             if before:
                 self._count_key(before, -1)
             if lease:
                 self._count_key(lease, 1)
 
+    def _detach(self, key: bytes, at: bytes, lease: int) -> None:
+        self._replace(Table.ATTACHED, encode_number(lease) + at, key, None)
+
     def _count_key(self, lease: int, more: int) -> None:
-        known = self.lease(lease)
-        if known is None:
-            return  # the lease is ending, and its keys are being removed
+        key = encode_number(lease)
+        record = self.buffer.get(Table.LEASE, key)
+        assert record is not None, "a key refers to a lease that does not exist"
+        known = decode_lease(record)
         if known.is_private and known.key_count + more == 0:
             self.drop_lease(lease, known)
             return
         counted = msgspec.structs.replace(known, key_count=known.key_count + more)
-        self.set(Table.LEASE, encode_number(lease), encode_lease(counted))
+        self._replace(Table.LEASE, key, record, encode_lease(counted))
 
     # ---- side tables ------------------------------------------------------------------------
 
-    def get(self, table: Table, key: bytes) -> bytes | None:
-        """Return the value under ``key`` in a side table, or None."""
-        known = self._known[table]
-        if key in known:
-            return known[key]
-        value = known[key] = self._reader.get(table, key)
-        return value
-
     def set(self, table: Table, key: bytes, value: bytes | None) -> None:
         """Store ``value`` under ``key`` in a side table. None deletes the key."""
-        before = self.get(table, key)
-        if self._savepoint is not None:
-            self._savepoint.replaced.append((table, key, before))
-        self._known[table][key] = value
-        self._unwritten[table].add(key)
+        self._replace(table, key, self.buffer.get(table, key), value)
+
+    def _replace(self, table: Table, key: bytes, before: bytes | None, value: bytes | None) -> None:
+        self.buffer.changes[table][key] = value
         if before is not None:
             self.logical_bytes -= len(key) + len(before)
         if value is not None:
             self.logical_bytes += len(key) + len(value)
-        self.note(table, key, value)
+        self.effects.note(table, key, value)
 
-    def scan(
-        self, table: Table, start: bytes, end: bytes | None, count_max: int | None = None
-    ) -> list[Pair]:
-        """Return the pairs in a range of a side table, up to ``count_max`` if given."""
-        self._write_table(table)
-        return list(islice(self._reader.scan(table, start, end), count_max))
+    def scan(self, table: Table, start: bytes, end: bytes | None, count_max: int) -> list[Pair]:
+        """Return the first pairs in a range of a side table."""
+        return list(islice(self.write().scan(table, start, end), count_max))
 
-    def note(self, table: Table, key: bytes, value: bytes | None) -> None:
-        """Add a change that is not in ``records`` to the chain hash."""
-        size = _DELETED if value is None else len(value)
-        self.mutations.append(_MUTATION.pack(table, len(key), size) + key + (value or b""))
+    # ---- the history ------------------------------------------------------------------------
+
+    def remove_record(self, at: bytes, record: bytes) -> None:
+        """Remove a record from REV. This cannot be rolled back."""
+        self._replace(Table.REV, at, record, None)
+        self.work += 2 + (len(record) >> 12)
+
+    def remove_history(self, table: Table, entry: bytes) -> None:
+        """Remove an entry of REPLACED or DELETED. This cannot be rolled back."""
+        self.buffer.changes[table][entry] = None
 
     # ---- the engine -------------------------------------------------------------------------
-
-    def remove_record(self, at: bytes, key: bytes, record: bytes) -> None:
-        """Remove a record from REV and the history. Call it after `write`; it cannot be undone."""
-        self._writer.delete(Table.REV, at)
-        self._writer.hist_delete(key, at)
-        self._record_at.pop(at, None)
-        self.logical_bytes -= REV_KEY_BYTES + len(record)
-        self.note(Table.REV, at, None)
 
     def write(self) -> EngineWriter:
         """Flush all changes so far, and return the writer, which now sees them.
 
         At the end of the slice, the caller adds META in the same write of the engine.
         """
-        assert self._savepoint is None, "flushed changes cannot be rolled back"
-        writer = self._writer
-        stored: list[Pair] = []
-        for key in sorted(self._changed):
-            current = self._current[key]
-            if current is None:
-                writer.delete(Table.CUR, key)
-            else:
-                stored.append((key, encode_current(current)))
-        self._changed.clear()
-        if stored:
-            writer.putmulti(Table.CUR, stored)
-        if self._written_count < len(self.records):
-            records = self.records[self._written_count :] if self._written_count else self.records
-            writer.append(Table.REV, records)
-            self._written_count = len(self.records)
-        if self._superseded:
-            writer.hist_add(self._superseded)
-            self._superseded = []
-        if self.mutations:
-            for table in _SIDE_TABLES:
-                self._write_table(table)
-        return writer
-
-    def _write_table(self, table: Table) -> None:
-        unwritten = self._unwritten[table]
-        if not unwritten:
-            return
-        assert self._savepoint is None, "flushed changes cannot be rolled back"
-        known = self._known[table]
-        pairs: list[Pair] = []
-        for key in sorted(unwritten):
-            value = known[key]
-            if value is None:
-                self._writer.delete(table, key)
-            else:
-                pairs.append((key, value))
-        unwritten.clear()
-        if pairs:
-            self._writer.putmulti(table, pairs)
+        self.effects.fold()
+        return self.buffer.flush()
 
     def meta(self, applied_index: int, chain_hash: bytes) -> Meta:
         return Meta(

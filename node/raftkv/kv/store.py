@@ -7,104 +7,75 @@ the state and the entry, or replicas would diverge.
 Invariants: the tables hold the effects of exactly the entries up to ``applied_index``, because that
 index is written together with the effects. Two replicas at the same index have the same tables and
 chain hash, however their entries were split into slices.
+
+The exception is an entry that is too large for one slice. It is *paused* between slices, with part
+of a revision in the tables. Readers ignore that part, because they read at `Store.revision`. A
+store that a crash left paused cannot be opened, and is rebuilt from the snapshot and the log.
+
 Source: Raft paper 5.3 (apply in log order), thesis 5.1 (memory or disk state machines).
 """
 
-import struct
 from collections.abc import Iterable, Sequence
-from hashlib import blake2b
-from itertools import chain, islice
-from typing import Final, cast
+from itertools import islice
+from typing import Final, TypeVar, cast
 
 import msgspec
 
-from raftkv.kv import etcd, history, idempotency, keys, leases, locks
+from raftkv.kv import etcd
 from raftkv.kv.commands import (
-    AcquireLock,
-    Append,
-    ChangeUsers,
-    Command,
-    Compact,
-    Delete,
-    DeleteRange,
-    EnableEtcd,
-    EtcdCommand,
-    EtcdCompact,
-    EtcdGrant,
-    EtcdGrantNegative,
+    COMMAND_LEVEL,
     EtcdSweep,
     EtcdTxn,
     Expire,
-    Fenced,
-    GrantLease,
-    Increment,
-    KeepLeaseAlive,
-    KeepLockAlive,
     LeaderCommand,
-    LeaveLock,
-    Once,
-    Put,
-    ReleaseLock,
-    ReturnPrevious,
-    RevokeLease,
-    SetAlarm,
-    Stamp,
     Sweep,
-    Txn,
     decode_batch,
 )
+from raftkv.kv.compaction import is_swept
 from raftkv.kv.engine import Engine, EngineReader, EngineWriter, StoreError, Table
-from raftkv.kv.history import RevisionCompacted, check_not_compacted, is_swept
-from raftkv.kv.outcomes import (
-    Branched,
-    EtcdRefused,
-    Item,
-    LockGrant,
-    LockLost,
-    LockReleased,
-    Outcome,
-    PlainOutcome,
-    Swept,
-)
+from raftkv.kv.execution import execute
+from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_of, version_before
+from raftkv.kv.outcomes import Branched, EtcdReason, EtcdRefused, Item, LockGrant, Outcome
 from raftkv.kv.records import (
     ALARMS_KEY,
-    CHAIN_HASH_BYTES,
     ETCD_KEY,
     HASHES_KEY,
+    LEVEL_KEY,
     META_KEY,
+    PAUSED_KEY,
     USERS_KEY,
     Meta,
-    current_rev_key,
     decode_hashes,
-    decode_item,
     decode_lease,
     decode_meta,
     decode_number,
     encode_hashes,
     encode_meta,
     encode_number,
-    rev_key_last,
+    rev_key,
 )
-from raftkv.kv.slice import Slice
-from raftkv.kv.txn import transact
+from raftkv.kv.slice import CHUNK_KEYS, Slice
 from raftkv.kv.users import NO_USERS, Users, decode_users, encode_users
+from raftkv.kv.write_buffer import Steps
 from raftkv.raft.messages import Entry, EntryType
 
 __all__ = ["AppliedEntry", "ApplyError", "RevisionCompacted", "Store", "StoreError"]
 
+T = TypeVar("T")
+
 #: The chain hash is saved at multiples of this index, for comparison with peers.
 HASH_INTERVAL: Final = 1024
 _HASHES_KEPT: Final = 8
-# A slice ends after the entry that exceeds these limits, which allow about 2 ms of work.
-SLICE_BYTES_MAX: Final = 4 << 20
-SLICE_RECORDS_MAX: Final = 1024
+# A slice ends after the entry that exceeds these limits, which allow a few milliseconds of work.
+SLICE_BYTES_MAX: Final = 2 << 20
+SLICE_WORK_MAX: Final = 1024
 #: Stop adding leases to one expiry batch at this many keys. A single lease may have more.
 KEYS_EXPIRED_TOGETHER: Final = 1000
 #: Records that one `Sweep` may scan: few enough for one turn of the event loop.
 SWEEP_RECORDS: Final = 200
+# The work after which a read-only transaction gives up, because it cannot be paused.
+_READ_WORK_MAX: Final = 2048
 
-# An entry's header in the chain hash: index, term, type, and the sizes of data and outcomes.
-_LINK: Final = struct.Struct(">QQBII")
 _ENCODER: Final = msgspec.msgpack.Encoder()
 
 
@@ -126,9 +97,16 @@ class Store:
     and the tables are as of the engine's last commit.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, chunk_keys: int = CHUNK_KEYS) -> None:
         self.engine = engine
+        #: An entry is paused after working on more than this many keys.
+        self.chunk_keys = chunk_keys
+        self._paused: tuple[Slice, Steps[tuple[Outcome, ...]]] | None = None
         with engine.read() as reader:
+            if reader.get(Table.META, PAUSED_KEY) is not None:
+                raise StoreError("the previous process stopped in the middle of an entry")
+            #: The level that all members support (`raftkv.kv.commands.RaiseLevel`), or 0.
+            self.command_level = int.from_bytes(reader.get(Table.META, LEVEL_KEY) or b"")
             data = reader.get(Table.META, META_KEY)
             hashes = reader.get(Table.META, HASHES_KEY)
             self._etcd_enabled = reader.get(Table.META, ETCD_KEY) is not None
@@ -144,6 +122,14 @@ class Store:
     def applied_index(self) -> int:
         """The last entry whose effects are in the store, or 0."""
         return self._meta.applied_index
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the entry after `applied_index` is partly applied.
+
+        Until it is complete, only keys and their changes may be read, and no copy may be started.
+        """
+        return self._paused is not None
 
     @property
     def revision(self) -> int:
@@ -254,64 +240,100 @@ class Store:
 
         All effects become visible together with the applied index, revision, hash and counts, in
         one write of the engine. Because this runs on the event loop, it stops after the entry that
-        exceeds the slice limits. The result has one element per applied entry.
+        exceeds the slice limits, or within a large one. The result has one element per completed
+        entry. Call it again with the remaining entries.
 
         Raises:
             ApplyError: An entry cannot be decoded.
         """
         if not entries:
             return []
-        applied = []
+        applied: list[AppliedEntry] = []
+        index, chain_hash = self._meta.applied_index, self._meta.chain_hash
+        hashes, size_bytes, was_paused = self._hashes, 0, self._paused is not None
         with self.engine.write() as writer:
-            slice_ = Slice(
-                writer,
-                self._meta,
-                etcd_enabled=self._etcd_enabled,
-                users=self.users,
-                alarms=self.alarms,
-            )
-            index, chain_hash = self._meta.applied_index, self._meta.chain_hash
-            hashes, touched_bytes = self._hashes, 0
+            slice_, steps = self._paused or (self._start_slice(writer, self.command_level), None)
+            slice_.buffer.writer, slice_.work = writer, 0
             for entry in entries:
-                index += 1
-                assert entry.index == index, f"entry {entry.index} is applied as entry {index}"
-                grant_count = len(slice_.grants)
-                outcomes, chain_hash, size_bytes = _apply_entry(slice_, entry, chain_hash)
-                grants = tuple(slice_.grants[grant_count:])
-                applied.append(AppliedEntry(index, entry.term, outcomes, grants))
+                assert entry.index == index + 1, f"entry {entry.index} is applied after {index}"
+                if steps is None:
+                    slice_.effects.is_folded = slice_.command_level >= 2
+                    steps = _start_entry(slice_, entry)
+                outcomes = None if steps is None else _run(slice_, steps, self.chunk_keys)
+                if steps is not None and outcomes is None:
+                    break
+                encoded = b"" if outcomes is None else _ENCODER.encode(outcomes)
+                index, chain_hash = index + 1, slice_.effects.link(chain_hash, entry, encoded)
+                applied.append(AppliedEntry(index, entry.term, outcomes, tuple(slice_.grants)))
+                slice_.grants.clear()
+                steps = None
                 if index % HASH_INTERVAL == 0:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
-                touched_bytes += size_bytes
-                if touched_bytes > SLICE_BYTES_MAX or len(slice_.records) > SLICE_RECORDS_MAX:
+                size_bytes += len(entry.data) + len(encoded)
+                if size_bytes > SLICE_BYTES_MAX or slice_.work > SLICE_WORK_MAX:
                     break
             slice_.write()
             meta = slice_.meta(index, chain_hash)
-            writer.put(Table.META, META_KEY, encode_meta(meta))
-            if hashes is not self._hashes:
-                writer.put(Table.META, HASHES_KEY, encode_hashes(hashes))
-            if slice_.etcd_enabled and not self._etcd_enabled:
-                writer.put(Table.META, ETCD_KEY, b"1")
-            if slice_.users is not self.users:
-                writer.put(Table.META, USERS_KEY, encode_users(slice_.users))
-            if slice_.alarms is not self.alarms:
-                writer.put(Table.META, ALARMS_KEY, etcd.encode_alarms(slice_.alarms))
+            if steps is not None:
+                meta = msgspec.structs.replace(
+                    meta,
+                    revision=slice_.complete_revision,
+                    key_count=self._meta.key_count,
+                    logical_bytes=self._meta.logical_bytes,
+                )
+                writer.put(Table.META, PAUSED_KEY, b"1")
+            elif was_paused:
+                writer.delete(Table.META, (PAUSED_KEY,))
+            self._write_meta(writer, slice_, meta, hashes)
         # Update the cached state only now, because ending the write can fail too.
+        self._paused = None if steps is None else (slice_, steps)
         self._meta, self._hashes, self.alarms = meta, hashes, slice_.alarms
         self._etcd_enabled, self.users = slice_.etcd_enabled, slice_.users
+        self.command_level = slice_.command_level
         return applied
 
+    def _start_slice(self, writer: EngineWriter, command_level: int) -> Slice:
+        return Slice(
+            writer,
+            self._meta,
+            etcd_enabled=self._etcd_enabled,
+            users=self.users,
+            alarms=self.alarms,
+            command_level=command_level,
+            chunk_keys=self.chunk_keys,
+        )
+
+    def _write_meta(
+        self, writer: EngineWriter, slice_: Slice, meta: Meta, hashes: tuple[tuple[int, bytes], ...]
+    ) -> None:
+        writer.put(Table.META, META_KEY, encode_meta(meta))
+        if hashes is not self._hashes:
+            writer.put(Table.META, HASHES_KEY, encode_hashes(hashes))
+        if slice_.etcd_enabled and not self._etcd_enabled:
+            writer.put(Table.META, ETCD_KEY, b"1")
+        if slice_.users is not self.users:
+            writer.put(Table.META, USERS_KEY, encode_users(slice_.users))
+        if slice_.alarms is not self.alarms:
+            writer.put(Table.META, ALARMS_KEY, etcd.encode_alarms(slice_.alarms))
+        if slice_.command_level != self.command_level:
+            writer.put(Table.META, LEVEL_KEY, bytes((slice_.command_level,)))
+
     def read_txn(self, txn: EtcdTxn) -> Branched | EtcdRefused:
-        """Evaluate a transaction that is read-only in every branch."""
+        """Evaluate a transaction that is read-only in every branch, in one step.
+
+        One that compares too many keys for that is refused, and must go through the log.
+        """
+        assert self._paused is None, "a paused store has no consistent current state"
         with self.engine.read() as reader:
-            # The cast is safe because a read-only transaction never writes.
-            slice_ = Slice(
-                cast("EngineWriter", reader), self._meta, etcd_enabled=self._etcd_enabled
-            )
-            return etcd.transact(slice_, txn)
+            # The cast is safe because a read-only transaction never writes. Nor does it reach other
+            # members, so their command level does not matter.
+            slice_ = self._start_slice(cast("EngineWriter", reader), COMMAND_LEVEL)
+            outcome = _run(slice_, etcd.transact(slice_, txn), _READ_WORK_MAX)
+        return outcome or EtcdRefused(self.revision, EtcdReason.TOO_MANY_KEYS)
 
     def get(self, key: bytes) -> Item | None:
         with self.engine.read() as reader:
-            return _get(reader, key)
+            return self._get(reader, key)
 
     def get_each(self, keys: Iterable[bytes], bytes_max: int) -> list[Item | None]:
         """Return the current items under ``keys``, in one read of the engine.
@@ -322,7 +344,7 @@ class Store:
         known: dict[bytes, Item | None] = {}  # many requests may be for the same key
         with self.engine.read() as reader:
             for key in keys:
-                item = known[key] = known.get(key) or _get(reader, key)
+                item = known[key] = known.get(key) or self._get(reader, key)
                 items.append(item)
                 if item is not None:
                     bytes_max -= len(item.value)
@@ -332,165 +354,35 @@ class Store:
 
     def get_at(self, key: bytes, revision: int) -> Item | None:
         """Return the item under ``key`` at ``revision``, or raise `RevisionCompacted`."""
-        last = rev_key_last(revision)
         with self.engine.read() as reader:
             check_not_compacted(reader, revision)
-            current = reader.get(Table.CUR, key)
-            if current is not None and current_rev_key(current) <= last:
-                at: bytes | None = current_rev_key(current)
-            else:
-                at = reader.hist_floor(key, last)
-            if at is None:
-                return None
-            record = reader.get(Table.REV, at)
-        assert record is not None, "the history refers to a record missing from REV"
-        return decode_item(at, record)
+            version = version_before(reader, key, rev_key(revision + 1, 0))
+            return None if version is None else item_of(reader, version)
+
+    def _get(self, reader: EngineReader, key: bytes) -> Item | None:
+        if self._paused is None:
+            version = reader.get(Table.CUR, key)
+        else:
+            version = version_before(reader, key, rev_key(self.revision + 1, 0))
+        return None if version is None else item_of(reader, version)
 
 
-def _get(reader: EngineReader, key: bytes) -> Item | None:
-    current = reader.get(Table.CUR, key)
-    if current is None:
+def _start_entry(slice_: Slice, entry: Entry) -> Steps[tuple[Outcome, ...]] | None:
+    """Return the steps that apply the commands of an entry, or None if it has no batch."""
+    if entry.type != EntryType.NORMAL:
         return None
-    at = current_rev_key(current)
-    record = reader.get(Table.REV, at)
-    assert record is not None, "CUR refers to a record missing from REV"
-    return decode_item(at, record)
+    try:
+        return execute(slice_, decode_batch(entry.data))
+    except ValueError as error:
+        raise ApplyError(f"entry {entry.index} cannot be decoded: {error}") from error
 
 
-def _apply_entry(
-    slice_: Slice, entry: Entry, chain_hash: bytes
-) -> tuple[tuple[Outcome, ...] | None, bytes, int]:
-    """Apply an entry. Return its outcomes, the new chain hash, and the number of bytes hashed."""
-    outcomes: tuple[Outcome, ...] | None = None
-    encoded_outcomes = b""
-    record_count, mutation_count = len(slice_.records), len(slice_.mutations)
-    if entry.type == EntryType.NORMAL:
-        try:
-            commands = decode_batch(entry.data)
-        except ValueError as error:
-            raise ApplyError(f"entry {entry.index} cannot be decoded: {error}") from error
-        outcomes = tuple([execute(slice_, command) for command in commands])
-        encoded_outcomes = _ENCODER.encode(outcomes)
-    link = _LINK.pack(entry.index, entry.term, entry.type, len(entry.data), len(encoded_outcomes))
-    mutations = chain.from_iterable(slice_.records[record_count:])
-    others = slice_.mutations[mutation_count:]
-    touched = b"".join((chain_hash, link, entry.data, encoded_outcomes, *mutations, *others))
-    chain_hash = blake2b(touched, digest_size=CHAIN_HASH_BYTES).digest()
-    return outcomes, chain_hash, len(touched)
-
-
-# ---- command dispatch -------------------------------------------------------------------------
-
-
-def execute(slice_: Slice, command: Command) -> Outcome:
-    """Apply one command. All its changes share one revision."""
-    slice_.start_command()
-    if isinstance(command, Put):  # fast path for the most frequent command
-        return keys.put(slice_, command)
-    if isinstance(command, Once):
-        recalled = idempotency.recall(slice_, command)
-        if recalled is not None:
-            return recalled
-        outcome = _do(slice_, command.command)
-        idempotency.remember(slice_, command, outcome)
-        return outcome
-    return _do(slice_, command)
-
-
-def _do(slice_: Slice, command: Command) -> PlainOutcome:
-    match command:
-        case Put() | Delete() | Append() | Increment():
-            return keys.do_key_command(slice_, command)
-        case ReturnPrevious():
-            return keys.return_previous(slice_, command)
-        case DeleteRange():
-            return keys.delete_range(slice_, command, command.keys_max)
-        case Txn():
-            return transact(slice_, command)
-        case Fenced():
-            if not locks.is_held(slice_, command.name, command.token):
-                return LockLost(slice_.revision)
-            return _do(slice_, command.command)
-        case (
-            EtcdTxn()
-            | EtcdGrant()
-            | EtcdCompact()
-            | ChangeUsers()
-            | EnableEtcd()
-            | EtcdGrantNegative()
-            | SetAlarm()
-        ):
-            return _do_etcd_command(slice_, command)
-        case Stamp() | Sweep() | EtcdSweep() | Compact():
-            return _do_maintenance(slice_, command)
-        case GrantLease() | KeepLeaseAlive() | RevokeLease() | Expire():
-            return _do_lease_command(slice_, command)
-        case AcquireLock() | KeepLockAlive() | ReleaseLock() | LeaveLock():
-            return _do_lock_command(slice_, command)
-        case Once():
-            raise AssertionError("Once cannot be nested in another command")
-
-
-def _do_lease_command(
-    slice_: Slice, command: GrantLease | KeepLeaseAlive | RevokeLease | Expire
-) -> PlainOutcome:
-    match command:
-        case GrantLease():
-            return leases.grant(slice_, command)
-        case KeepLeaseAlive():
-            return leases.keep_alive(slice_, command)
-        case RevokeLease():
-            return leases.revoke(slice_, command)
-        case Expire():
-            return leases.expire(slice_, command)
-
-
-def _do_lock_command(
-    slice_: Slice, command: AcquireLock | KeepLockAlive | ReleaseLock | LeaveLock
-) -> PlainOutcome:
-    match command:
-        case AcquireLock():
-            return locks.acquire(slice_, command)
-        case KeepLockAlive():
-            return locks.keep_alive(slice_, command)
-        case LeaveLock():
-            left = locks.leave(slice_, command)
-            return _release(slice_, left) if isinstance(left, int) else left
-        case ReleaseLock():
-            lock = locks.look_up(slice_, command.name)
-            if lock is None or lock.token != command.token:
-                return LockLost(slice_.revision)
-            return _release(slice_, command.token)
-
-
-def _release(slice_: Slice, token: int) -> LockReleased:
-    leases.end_of_lock(slice_, token)
-    return LockReleased(slice_.revision)
-
-
-def _do_etcd_command(slice_: Slice, command: EtcdCommand | EnableEtcd) -> PlainOutcome:
-    match command:
-        case EtcdTxn():
-            return etcd.transact(slice_, command)
-        case EtcdGrant() | EtcdGrantNegative():
-            return etcd.grant(slice_, command)
-        case SetAlarm():
-            return etcd.set_alarm(slice_, command)
-        case EtcdCompact():
-            return etcd.compact(slice_, command)
-        case ChangeUsers():
-            return etcd.change_users(slice_, command)
-        case EnableEtcd():
-            return etcd.enable_etcd_api(slice_)
-
-
-def _do_maintenance(slice_: Slice, command: Stamp | Sweep | EtcdSweep | Compact) -> PlainOutcome:
-    match command:
-        case Stamp():
-            slice_.log_time_ms = slice_.after(command.elapsed_ms)
-            slice_.note(Table.META, history.LOG_TIME_KEY, encode_number(slice_.log_time_ms))
-            return Swept(slice_.revision, 0)
-        case Sweep() | EtcdSweep():
-            return history.sweep(slice_, command)
-        case Compact():
-            return history.compact(slice_, command)
+def _run(slice_: Slice, steps: Steps[T], work_max: int) -> T | None:
+    """Return the result of ``steps``, or None if they did more than ``work_max`` before it."""
+    work_max += slice_.work
+    try:
+        while slice_.work <= work_max:
+            next(steps)
+    except StopIteration as done:
+        return cast("T", done.value)
+    return None

@@ -31,11 +31,12 @@ from raftkv.kv.outcomes import (
 )
 from raftkv.kv.records import Current
 from raftkv.kv.slice import Slice
+from raftkv.kv.write_buffer import Steps
 
 Comparable = TypeVar("Comparable", bytes, int)
 
 
-def transact(slice_: Slice, txn: Txn) -> TxnDone | TxnFailed:
+def transact(slice_: Slice, txn: Txn) -> Steps[TxnDone | TxnFailed]:
     """Run the branch of ``txn`` that its comparisons select.
 
     If any operation fails, including on its own condition, the whole transaction is rolled back.
@@ -45,30 +46,31 @@ def transact(slice_: Slice, txn: Txn) -> TxnDone | TxnFailed:
     gathered_bytes = 0
     slice_.set_savepoint()
     for number, op in enumerate(txn.success if succeeded else txn.failure):
-        outcome = _do(slice_, op, txn.keys_max)
+        outcome = yield from _do(slice_, op, txn.keys_max)
         if isinstance(outcome, Got):
             if outcome.item is not None:
                 gathered_bytes += len(outcome.item.key) + len(outcome.item.value)
             if gathered_bytes > txn.result_bytes_max:
                 outcome = TooLarge(slice_.revision, gathered_bytes)
-        elif slice_.changes > txn.keys_max:
+        elif slice_.has_key_limits and slice_.changes > txn.keys_max:
             outcome = TooManyKeys(slice_.revision)
         if not isinstance(outcome, OpOutcome):
-            slice_.roll_back()
+            yield from slice_.roll_back()
             reason = _after_rollback(slice_, op, outcome)
             return TxnFailed(slice_.revision, succeeded, number, reason)
         results.append(outcome)
-    slice_.release()
+        yield
+    yield from slice_.release()
     return TxnDone(slice_.revision, succeeded, tuple(results))
 
 
-def _do(slice_: Slice, op: TxnOp, keys_max: int) -> KeyOutcome | Got | TooManyKeys:
+def _do(slice_: Slice, op: TxnOp, keys_max: int) -> Steps[KeyOutcome | Got | TooManyKeys]:
     match op:
         case ReadKey():
             return Got(slice_.item(op.key))
         case DeleteRange():
-            # Limit it up front: further changes would run out of sub-revisions.
-            return delete_range(slice_, op, min(op.keys_max, keys_max - slice_.changes))
+            keys_left = min(op.keys_max, keys_max - slice_.changes)
+            return (yield from delete_range(slice_, op, keys_left))
         case _:
             return do_key_command(slice_, op)
 

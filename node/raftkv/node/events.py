@@ -12,6 +12,7 @@ import msgspec
 
 from raftkv.kv.changes import Changes, ChangesAfter, LastChange, LastChanged
 from raftkv.kv.commands import EtcdTxn
+from raftkv.kv.listing import LEASE_KEYS_PER_PAGE
 from raftkv.kv.outcomes import Branched, EtcdRefused, Item, Outcome
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.users import Users
@@ -49,6 +50,7 @@ class LeaseFound(msgspec.Struct, frozen=True):
 
     lease: LeaseInfo | None
     revision: int
+    resume: bytes | None = None  # the ``start`` of the next page of keys, if there is one
 
 
 class LeasesFound(msgspec.Struct, frozen=True):
@@ -177,9 +179,11 @@ class Get(msgspec.Struct, frozen=True):
 
 
 class GetLease(msgspec.Struct, frozen=True):
-    """A query for a lease and its keys."""
+    """A query for a lease and a page of its keys."""
 
     lease: int
+    keys_max: int = LEASE_KEYS_PER_PAGE
+    start: bytes = b""
 
 
 class ListLeases(msgspec.Struct, frozen=True):
@@ -341,7 +345,7 @@ class Tick(msgspec.Struct, frozen=True):
 
     #: Whether this node has watchers, which need each change without delay.
     is_watched: bool = False
-    probes_members: bool = False  # learn which members support etcd's API (`Reports.probe`)
+    probes_members: bool = False  # learn which commands the members support (`Reports.probe`)
 
 
 class FrameReceived(msgspec.Struct, frozen=True):
@@ -444,6 +448,7 @@ class Stop(msgspec.Struct, frozen=True):
     """Exit the process with an error, because continuing would be unsafe."""
 
     reason: str
+    is_repairable: bool = False  # only the store is damaged, and a restart rebuilds it
 
 
 class SetCommitTimer(msgspec.Struct, frozen=True):

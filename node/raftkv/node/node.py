@@ -16,7 +16,8 @@ produces a `Stop` effect: the process exits, and the next one recovers from the 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from raftkv.kv.commands import count_commands
+from raftkv.kv.commands import COMMAND_LEVEL, count_commands
+from raftkv.kv.engine import DamagedError
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.store import Store, StoreError
 from raftkv.kv.users import Users
@@ -77,6 +78,7 @@ from raftkv.node.outbox import CommitNotices, Outbox, RoundTrips
 from raftkv.node.pending import NO_CLUSTER, NO_LEADER
 from raftkv.node.reads import Reads
 from raftkv.node.reports import HashCheck, Reports
+from raftkv.node.scrubber import Scrubber
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.writes import Writes
@@ -148,6 +150,7 @@ class Node:
         self.hash_check = HashCheck(self._send, self._emit)
         self.reports = Reports(self._send, first_poll_id=incarnation)
         self._joining = Joining(self._disk, self._reply)
+        self._scrubber = Scrubber(settings.tick_seconds, self.snapshots.verify_newest)
         self.hand_over = HandOver()
         self.round_trips = RoundTrips()
         self._commit_notices = CommitNotices(settings.commit_notice_seconds, self._emit)
@@ -251,6 +254,11 @@ class Node:
                         self.core.raft, is_ticking=is_ticking, is_writing=is_writing
                     ):
                         self._apply_and_respond(self.core, ready)
+                    if self.snapshots.checking is not None:
+                        self.snapshots.check_next()
+                        self._effects.append(Continue())
+        except DamagedError as error:
+            self._stop(str(error), is_repairable=self.core is not None)
         except (DiskError, StorageError, StoreError) as error:
             # A data directory that recovery has refused must stay unchanged.
             is_refused = self.core is None and isinstance(error, StorageError)
@@ -316,6 +324,7 @@ class Node:
             applied=store.applied_index,
             rng=self._rng,
         )
+        store.chunk_keys = self.settings.chunk_keys
         self.core = Core(recovered.identity, recovered.wal, raft, store)
         self._reported_revision = store.revision
         self.writes.user_tracker.is_joining = raft.last_index == 0
@@ -342,9 +351,8 @@ class Node:
         core.raft.tick()
         self.reads.tick()
         self.writes.tick(self._now, is_draining=self.hand_over.is_draining)
-        if tick.probes_members and not core.store.etcd_enabled:
-            self.reports.probe(core.raft, self._now)
-        self.writes.upkeep.can_enable_etcd = self.reports.can_enable_etcd(core.raft, self._now)
+        self._check_versions(core, probes=tick.probes_members)
+        self._scrubber.tick(core.store)
         self.admin.tick(core.raft)
         self.hash_check.tick(core.store, core.raft.leader_id, core.raft.id)
         if core.raft.leader_id is not None:
@@ -355,6 +363,18 @@ class Node:
             self.snapshots.tick(core)
         if self.hand_over.is_draining:
             self._hand_over(core)
+
+    def _check_versions(self, core: Core, *, probes: bool) -> None:
+        """Allow new commands once all members support them."""
+        reports, upkeep, store = self.reports, self.writes.upkeep, core.store
+        is_outdated = store.command_level < COMMAND_LEVEL
+        if probes and (is_outdated or not store.etcd_enabled):
+            reports.probe(core.raft, self._now)
+        upkeep.can_enable_etcd = reports.can_enable_etcd(core.raft, self._now)
+        upkeep.can_raise_level = (
+            probes and is_outdated and reports.can_raise_level(core.raft, self._now)
+        )
+        self.writes.admit_long_keys(self._now, store.command_level)
 
     def _on_commit_timer(self, _: CommitTimerExpired) -> None:
         for message in self._commit_notices.take_all():
@@ -547,7 +567,8 @@ class Node:
         no_leader = NO_LEADER if has_cluster else NO_CLUSTER
         knows_leader = core is not None and core.raft.leader_id is not None
         self.reads.expire(self._now, None if knows_leader else no_leader)
-        self.writes.expire(self._now, no_leader)
+        is_paused = core is not None and core.store.is_paused
+        self.writes.expire(self._now, no_leader, is_paused=is_paused)
         self.admin.expire(self._now, no_leader)
 
     def _watch_disk(self, core: Core) -> None:
@@ -605,13 +626,13 @@ class Node:
         if cluster_id is not None:
             self._effects.append(PeersChanged(cluster_id, core.raft.contacts))
 
-    def _stop(self, reason: str, *, is_refused: bool = False) -> None:
+    def _stop(self, reason: str, *, is_refused: bool = False, is_repairable: bool = False) -> None:
         if not self.is_stopped:
             self.is_stopped = True
             if not is_refused:
                 # If one write has failed, others may have failed unnoticed.
                 self._engine_factory.distrust()
-            self._effects.append(Stop(reason))
+            self._effects.append(Stop(reason, is_repairable))
 
     def _take_effects(self) -> list[Effect]:
         core = self.core

@@ -10,6 +10,7 @@
 """
 
 from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -294,6 +295,13 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
     def drop_foreign_held(self) -> list[PendingWrite]:
         """Remove the held writes that peers forwarded, because only a leader may keep them."""
         return self._take_held(lambda write: write.origin is not None)
+
+    def extend_large(self, deadline: float) -> None:
+        """Postpone the deadlines of the sent writes that may touch any number of keys."""
+        forwarded = (write for _, write in self.forwarded.values())
+        for write in chain(forwarded, self._proposed_local()):
+            if write.deadline < deadline and effort_of(write.command) > EFFORT_MAX:
+                write.deadline = deadline
 
     def expire_sent(self, now: float) -> list[PendingWrite]:
         """Return the forwarded and proposed local writes whose deadline has passed.

@@ -16,6 +16,7 @@ import msgspec
 
 from raftkv.kv.changes import Changes, ChangesAfter, LastChange, last_change, read_changes
 from raftkv.kv.listing import HeldLock, find_lease, find_lock, list_leases, list_locks
+from raftkv.kv.outcomes import encode_outcome
 from raftkv.kv.ranges import Page, Range, read_range
 from raftkv.kv.records import Lease
 from raftkv.kv.store import RevisionCompacted, Store
@@ -52,6 +53,9 @@ _LATE: Final = Failure(FailureCode.DEADLINE, "the deadline passed before the rea
 _LAGGING: Final = Failure(
     FailureCode.DEADLINE, "the deadline passed before this node had applied what the read needs"
 )
+
+# Queries that read at a revision. Leases and locks have only a current state.
+_VERSIONED: Final = (Get, Range, ChangesAfter, LastChange)
 
 # A queue of reads in arrival order, with removal by id.
 _Queue = dict[RequestId, ReadRequest]
@@ -175,6 +179,8 @@ class Reads:
             self.is_caught_up = store.applied_index >= self.barrier_index
         users = store.users
         ready = self.take_ready(store.applied_index, store.revision)
+        if store.is_paused:
+            ready = self._postpone(ready, self._for_revision)
         if ready:
             found = run_queries(store, [request.query for request in ready])
             has_users = users is not NO_USERS
@@ -183,6 +189,8 @@ class Reads:
                 self._settle(request, refusal or result)
             self._ready.put(ready[len(found) :])
         ready = self.take_unconfirmed(store.revision, now)
+        if store.is_paused:
+            ready = self._postpone(ready, self._unconfirmed)
         has_clients = any(request.authorize is not None for request in ready) if ready else False
         if has_clients and (users.are_needed or not self._knows_users()):
             # Client reads wait for a read index, or until authentication is known to be disabled.
@@ -205,6 +213,13 @@ class Reads:
             self._settle(request, no_leader or _LATE)
         for request in self._expire_lagging(now):
             self._settle(request, _LAGGING)
+
+    def _postpone(self, ready: list[ReadRequest], queue: _Queue) -> list[ReadRequest]:
+        """Return the reads that a paused store can serve, and put the others in ``queue``."""
+        for request in ready:
+            if not isinstance(request.query, _VERSIONED):
+                self._put(request, queue)
+        return [request for request in ready if isinstance(request.query, _VERSIONED)]
 
     def _settle(self, request: ReadRequest, result: Result) -> None:
         self.count -= 1
@@ -406,6 +421,10 @@ def _cost_bytes(found: Found | Failure) -> int:
         case Changes(changes=changes):
             items = tuple(item for c in changes for item in (c.item, c.previous) if item)
             return sum(len(item.value) for item in items) + _ITEM_BYTES * len(changes)
+        case LeaseFound(lease=LeaseInfo(keys=keys)):
+            return _ITEM_BYTES * (1 + len(keys))
+        case TxnFound(outcome=outcome):
+            return _ITEM_BYTES * 8 + len(encode_outcome(outcome)) * 4
         case LeasesFound(leases=listed) | LocksFound(locks=listed):
             return _ITEM_BYTES * len(listed)
         case _:
@@ -420,9 +439,11 @@ def run_query(store: Store, query: Query) -> Found | Failure:
         case LastChange():
             return last_change(store.engine, store.revision, store.compacted_revision, query)
         case GetLease():
-            found = find_lease(store.engine, query.lease)
-            info = None if found is None else _lease_info(store, query.lease, *found)
-            return LeaseFound(info, store.revision)
+            found = find_lease(store.engine, query.lease, query.keys_max, query.start)
+            if found is None:
+                return LeaseFound(None, store.revision)
+            record, keys, resume = found
+            return LeaseFound(_lease_info(store, query.lease, record, keys), store.revision, resume)
         case ListLeases():
             leases = list_leases(store.engine, query.after, query.limit + 1)
             listed = tuple(_lease_info(store, *pair) for pair in leases[: query.limit])

@@ -11,7 +11,7 @@ every leader has it in its log, so no further polling is needed, whichever membe
 
 A member may already be down when the first client arrives. So until the API is enabled, every node
 also probes the others in the background, and a silent member counts with its last response. Probes
-write nothing, so a cluster that no etcd client has used can still be rolled back.
+also show when all members have been upgraded, and the leader then proposes `RaiseLevel`.
 """
 
 from collections import deque
@@ -36,6 +36,7 @@ _TOGETHER_SECONDS: Final = 1.0
 # The interval between probes of a member, before and after its first response.
 _FIRST_PROBE_SECONDS: Final = 0.2
 _PROBE_SECONDS: Final = 1.0
+_LEVEL_SECONDS_MAX: Final = 0.5  # how long a reported command level is relied on
 _PROBE_ID: Final = -1  # the `poll_id` of a probe
 # How long members get to respond to a poll, before their responses to probes count instead.
 _SILENT_SECONDS: Final = 0.5
@@ -88,6 +89,7 @@ class Reports:
         self._etcd_first_requested_at = float("-inf")
         self._probed_at: dict[NodeId, float] = {}
         self._supports_etcd: dict[NodeId, bool] = {}
+        self._levels: dict[NodeId, tuple[float, int]] = {}  # the last command level, and its time
 
     # ---- reports ----------------------------------------------------------------------------
 
@@ -126,6 +128,7 @@ class Reports:
             elif raft.role.kind is Role.LEADER:
                 self.request_etcd(raft, now)
         elif any(member.id == sender for member in raft.conf_state.members):
+            self._levels[sender] = now, message.command_level
             if message.poll_id == _PROBE_ID:
                 self._supports_etcd[sender] = True
                 return
@@ -181,10 +184,10 @@ class Reports:
             return None
         return dict(kept[1].matches).get(member)
 
-    # ---- etcd's API -------------------------------------------------------------------------
+    # ---- new commands -----------------------------------------------------------------------
 
     def probe(self, raft: RawNode, now: float) -> None:
-        """Ask the members that are due whether they support etcd's API."""
+        """Ask the members that are due which commands they support."""
         for member in raft.conf_state.members:
             pause = _PROBE_SECONDS if member.id in self._supports_etcd else _FIRST_PROBE_SECONDS
             if member.id != raft.id and now - self._probed_at.get(member.id, -pause) >= pause:
@@ -212,6 +215,20 @@ class Reports:
             (member in self._received and self._received[member][1].poll_id >= self._etcd_poll_id)
             or (has_waited and self._supports_etcd.get(member, False))
             for member in others
+        )
+
+    def can_raise_level(self, raft: RawNode, now: float) -> bool:
+        """Return whether all members have just reported our `COMMAND_LEVEL`.
+
+        An older report does not count, because that member may have been rolled back since.
+        """
+        reports = (
+            self._levels.get(member.id, (now, 0))
+            for member in raft.conf_state.members
+            if member.id != raft.id
+        )
+        return all(
+            level >= COMMAND_LEVEL and now - at <= _LEVEL_SECONDS_MAX for at, level in reports
         )
 
     def all_know_commands(self, raft: RawNode, now: float) -> bool:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.raft import Config
 from raftkv.raft.messages import Member, NodeId
 
@@ -32,6 +33,7 @@ class NodeSettings:
     # ms at 4 to 8 us per command.
     apply_bytes_max: int = 1 << 20
     slice_commands_max: int = 256
+    chunk_keys: int = CHUNK_KEYS  # a larger command is applied over several turns
     segment_bytes: int = 64 << 20
 
     # Above this size, the store accepts only writes that free space (507).

@@ -3,8 +3,8 @@
 `raftkv.storage.snapshots` handles the files and `snapshot_transfer` the transfers. The consensus
 core decides which follower needs a snapshot (`Ready.snapshots_needed`).
 
-    create    copy the engine to a durable file -> record it in the log -> remove older
-              snapshots and segments
+    create    copy the engine to a durable file -> verify the copied records -> record the file
+              in the log -> remove older snapshots and segments
     install   receive and verify the file -> step it into the core -> record it in the log ->
               restore a new engine from the file -> report the write as durable
 
@@ -17,9 +17,10 @@ new snapshot.
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.kv.engine import Engine
+from raftkv.kv.engine import Engine, EngineCopy
 from raftkv.kv.environment import EngineFactory
-from raftkv.kv.records import FORMAT
+from raftkv.kv.records import FORMAT, OLD_FORMAT
+from raftkv.kv.scrub import Scrub
 from raftkv.kv.store import Store
 from raftkv.node.disk_tasks import DiskTasks, Refusal, WalWrites
 from raftkv.node.events import (
@@ -109,6 +110,9 @@ class Snapshots:
         self._respond = respond
         self._send = send
         self._is_creating = False
+        #: The copy whose records are being verified, and the function to call afterwards.
+        self.checking: tuple[EngineCopy, Scrub, Callable[[], None]] | None = None
+        self._is_replacement_due = False  # the latest snapshot is damaged
         self._is_dropping = False  # log segments are being removed
         self._not_before = float("-inf")
         # Requests for the next snapshot, which will include everything applied before they arrived.
@@ -138,7 +142,7 @@ class Snapshots:
             self._create(core)
         if core.raft.role.kind is not Role.LEADER:
             self._waiting.clear()
-        if self._waiting or self._requests:
+        if self._waiting or self._requests or self._is_replacement_due:
             self._create(core)  # retry after a refusal or an intervening install
         for transfer in list(self.sending.values()):
             if core.raft.role.kind is not Role.LEADER or not transfer.tick(now):
@@ -171,6 +175,8 @@ class Snapshots:
         is_replaced = store.applied_index < raft.first_index - 1
         if self._is_creating or self.is_installing or is_replaced or now < self._not_before:
             return
+        if store.is_paused:
+            return
         newest = self.newest
         if newest is not None and newest.meta.last.index == store.applied_index:
             self._created(core, newest, self._take_requests())
@@ -178,6 +184,8 @@ class Snapshots:
         term = raft.term_of(store.applied_index)
         assert term is not None, "the log reaches back to what is applied"
         config_index, conf = raft.log.conf_at(store.applied_index)
+        # Until all members are upgraded, any of them may need this snapshot.
+        in_format_3 = store.command_level < 2
         meta = SnapshotMeta(
             cluster_id=core.identity.cluster_id or "",
             last=EntryId(term, store.applied_index),
@@ -186,13 +194,18 @@ class Snapshots:
             chain_hash=store.chain_hash,
             revision=store.revision,
             state_bytes=store.engine.size_bytes(),
-            record_format=FORMAT,
+            record_format=OLD_FORMAT if in_format_3 else FORMAT,
         )
         self._is_creating = True
         requests = self._take_requests()
-        copy = store.engine.start_copy()
+        copy = store.engine.start_copy(in_format_3=in_format_3)
 
         def written(info: SnapshotInfo) -> None:
+            # The copy's pages are in the cache now, so verifying them does not wait for the disk.
+            self.checking = copy, Scrub(), lambda: checked(info)
+            self.check_next()
+
+        def checked(info: SnapshotInfo) -> None:
             copy.close()
             # After a failed write-back the copy could contain stale pages, and spread to followers.
             self._engines.check_written()
@@ -232,6 +245,21 @@ class Snapshots:
             refused=refused,
         )
 
+    def check_next(self) -> None:
+        """Verify the next records of the new snapshot. Raise `DamagedError` if one is damaged."""
+        assert self.checking is not None
+        copy, scrub, checked = self.checking
+        with copy.read() as reader:
+            is_complete = scrub.step(reader)
+        if is_complete:
+            self.checking = None
+            checked()
+
+    def verify_newest(self) -> None:
+        """Verify the latest snapshot's file, and replace it if it is damaged."""
+        if self.newest is not None:
+            self._verify(self.newest)
+
     def _is_superseded(self, info: SnapshotInfo) -> bool:
         """Return whether a newer snapshot was installed while ``info`` was being created."""
         newest = self.newest
@@ -249,6 +277,7 @@ class Snapshots:
         """Make ``info`` the latest snapshot, and serve the requests and peers waiting for it."""
         self.newest = info
         self.last_refusal = ""
+        self._is_replacement_due = False
         for request in requests:
             if isinstance(request, SnapshotRequest):
                 self._respond(request.id, _taken(info))
@@ -316,7 +345,7 @@ class Snapshots:
             self._end_outgoing(core, transfer)
 
     def _verify(self, info: SnapshotInfo) -> None:
-        """Check that a refused snapshot is not damaged on this node's disk."""
+        """Check that a snapshot is not damaged on this node's disk."""
         if self._is_verifying or info is not self.newest:
             return
         self._is_verifying = True
@@ -326,9 +355,9 @@ class Snapshots:
 
         def refused(refusal: Refusal) -> None:
             self._is_verifying = False
-            self.last_refusal = str(refusal)
             if self.newest is info:
-                self.newest = None  # the next request creates a new one
+                self.last_refusal = str(refusal)
+                self.newest, self._is_replacement_due = None, True
 
         self._disk.start(verify_snapshot(info.name), verified, lane=Lane.BULK, refused=refused)
 
@@ -349,7 +378,7 @@ class Snapshots:
             # The snapshot is obsolete. The core responds with this node's commit index.
             self._step(core, sender, offer)
             return
-        if meta.record_format not in (0, FORMAT):
+        if meta.record_format not in (0, OLD_FORMAT, FORMAT):
             # Refuse it before the download, because installing it would stop this node.
             self.last_refusal = (
                 f"the leader's snapshot {offer.info.name} holds records of format "
@@ -436,7 +465,7 @@ class Snapshots:
             )
 
         def installed(engine: Engine) -> None:
-            core.store = Store(engine)
+            core.store = Store(engine, self._settings.chunk_keys)
             _check_installed(core.store, info)
             self.is_installing = False
             self.installed_count += 1

@@ -15,7 +15,15 @@ from typing import Final
 
 import msgspec
 
-from raftkv.kv.commands import Compact, EnableEtcd, LeaderCommand, Stamp, encode_command
+from raftkv.kv.commands import (
+    COMMAND_LEVEL,
+    Compact,
+    EnableEtcd,
+    LeaderCommand,
+    RaiseLevel,
+    Stamp,
+    encode_command,
+)
 from raftkv.kv.store import Store
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import RawNode
@@ -73,6 +81,8 @@ class Upkeep:
         self.is_check_due = False
         #: A client has requested etcd's API, and all members support it.
         self.can_enable_etcd = False
+        #: All members support `COMMAND_LEVEL`.
+        self.can_raise_level = False
 
     def tick(self) -> None:
         """Schedule a check for due commands."""
@@ -104,6 +114,10 @@ class Upkeep:
         if self._clock.lead(raft.term, now):
             self._in_flight.clear()
             self.is_check_due = True
+        if store.is_paused:
+            # Keepalives are waiting behind a large entry, so this time must not count either.
+            self._clock.unstamped_seconds = 0.0
+            return NO_HOUSEKEEPING
         commands: list[bytes] = []
         names: tuple[bytes, ...] = ()
         if self.is_check_due:
@@ -130,6 +144,8 @@ class Upkeep:
 
     def _due(self, store: Store) -> list[Compact | LeaderCommand]:
         due: list[Compact | LeaderCommand] = []
+        if self.can_raise_level and store.command_level < COMMAND_LEVEL:
+            due.append(RaiseLevel(COMMAND_LEVEL))
         if self.can_enable_etcd and not store.etcd_enabled:
             due.append(EnableEtcd())
         oldest_kept = self._oldest_kept(store)

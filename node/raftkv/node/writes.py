@@ -10,6 +10,7 @@ from collections.abc import Callable
 from math import inf
 
 from raftkv.kv.commands import (
+    SHORT_KEY_BYTES_MAX,
     AcquireLock,
     Append,
     Command,
@@ -27,6 +28,7 @@ from raftkv.kv.commands import (
     ReturnPrevious,
     Txn,
     decode_command,
+    has_long_key,
     is_change_of_users,
     is_once,
     join_batch,
@@ -67,6 +69,11 @@ _OWN_DEADLINE_SECONDS = 5.0
 # A restarted node that hears from no leader for this many election timeouts assumes there is none.
 _GRACE_ELECTIONS = 5
 
+_LONG_KEY_WAITERS_MAX = 128
+
+# After this node has applied a large write, the leader may need this long to complete it too.
+_LARGE_WRITE_GRACE_SECONDS = 5.0
+
 _REFUSALS = {
     FailureCode.OVERLOADED: "too many requests are in flight on the leader",
     FailureCode.QUOTA: (
@@ -82,6 +89,10 @@ _LINK_BROKE = Failure(
 )
 _SKIPPED = Failure(FailureCode.UNKNOWN, "a snapshot replaced the log entry that held the write")
 _LATE = Failure(FailureCode.UNKNOWN, "the deadline passed while the write was being replicated")
+_LONG_KEY = Failure(
+    FailureCode.INVALID,
+    f"keys are limited to {SHORT_KEY_BYTES_MAX} bytes until every member has been upgraded",
+)
 _GARBLED = Failure(FailureCode.UNKNOWN, "this node cannot decode the leader's response")
 
 
@@ -109,6 +120,9 @@ class Writes:
         self._respond = respond
         self._send = send
         self._admission = Admission(settings)
+        # A new cluster raises its command level within moments, so long keys wait for that.
+        self._takes_long_keys = False
+        self._with_long_keys: dict[RequestId, WriteRequest | LockRequest] = {}
         self._last_own_id = 0
         self._now = 0.0  # the time of the current turn
 
@@ -120,7 +134,7 @@ class Writes:
     def on_write(self, request: WriteRequest) -> None:
         if self._is_full():
             self._respond(request.id, FULL)
-        else:
+        elif self._takes_long_keys or not self._awaits_level(request):
             self.pending.hold(
                 PendingWrite(request.id, request.command, request.deadline, None, request.authorize)
             )
@@ -128,6 +142,8 @@ class Writes:
     def on_lock(self, request: LockRequest) -> None:
         if self._is_full() or len(self.locks) >= self._settings.pending_requests_max:
             self._respond(request.id, FULL)
+            return
+        if not self._takes_long_keys and self._awaits_level(request):
             return
         then = self.locks.ask(request)
         self.pending.hold(
@@ -137,6 +153,7 @@ class Writes:
         )
 
     def on_cancel(self, request: RequestId) -> None:
+        self._with_long_keys.pop(request, None)
         is_dropped = self.pending.cancel(request)
         self.locks.cancel(request, is_dropped=is_dropped)
 
@@ -187,8 +204,26 @@ class Writes:
         self.upkeep.tick()
         self.user_tracker.tick()
 
-    def expire(self, now: float, no_leader: Failure) -> None:
-        """Fail the writes whose deadline has passed, with ``no_leader`` if they were never sent."""
+    def admit_long_keys(self, now: float, command_level: int) -> None:
+        """Release the writes that wait for command level 2, or fail them at their deadline."""
+        self._takes_long_keys = command_level >= 2
+        for request in list(self._with_long_keys.values()):
+            if self._takes_long_keys or request.deadline <= now:
+                del self._with_long_keys[request.id]
+                if request.deadline <= now:
+                    self._respond(request.id, _LONG_KEY)
+                elif isinstance(request, LockRequest):
+                    self.on_lock(request)
+                else:
+                    self.on_write(request)
+
+    def expire(self, now: float, no_leader: Failure, *, is_paused: bool = False) -> None:
+        """Fail the writes whose deadline has passed, with ``no_leader`` if they were never sent.
+
+        While the store ``is_paused``, a large write that may be the cause is given more time.
+        """
+        if is_paused:
+            self.pending.extend_large(now + _LARGE_WRITE_GRACE_SECONDS)
         for write in self.pending.expire_held(now):
             if write.origin is None:
                 self._settle(write, no_leader)
@@ -328,6 +363,17 @@ class Writes:
         if waiting:
             self.upkeep.free_space()
         return admitted, waiting
+
+    def _awaits_level(self, request: WriteRequest | LockRequest) -> bool:
+        """Set a request aside if it has a key that some member may be unable to decode."""
+        command = request.command
+        if len(command) <= SHORT_KEY_BYTES_MAX or not has_long_key(decode_command(command)):
+            return False
+        if len(self._with_long_keys) < _LONG_KEY_WAITERS_MAX:
+            self._with_long_keys[request.id] = request
+        else:
+            self._respond(request.id, _LONG_KEY)
+        return True
 
     def _write_own(self, command: bytes, then: Callable[[Result], None]) -> None:
         """Submit a command on this node's own behalf."""

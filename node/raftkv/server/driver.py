@@ -19,6 +19,7 @@ from itertools import count
 from random import Random
 from typing import Any, Final, TypeVar
 
+from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.kv.users import Users
 from raftkv.node.events import (
     Advanced,
@@ -134,6 +135,8 @@ class Driver:
         self.draining_since: float | None = None
         #: Resolves to the reason when the node cannot continue.
         self.stopped: asyncio.Future[str] = self._loop.create_future()
+        #: Whether a restart repairs the damage that stopped the node.
+        self.is_repairable = False
         #: Called with each new store revision. Set by `Watches`.
         self.on_revision: Callable[[int], None] = lambda _: None
         #: The users, roles and permissions of etcd's API; None during startup.
@@ -314,11 +317,17 @@ class Driver:
         return () if self._node.core is None else self._node.core.store.alarms
 
     def all_know_commands(self) -> bool:
-        """Return whether every member recently reported support for the newest commands."""
+        """Return whether every member is known to support the newest commands."""
         core = self._node.core
-        return core is not None and self._node.reports.all_know_commands(
-            core.raft, self._loop.time()
+        return core is not None and (
+            core.store.command_level >= COMMAND_LEVEL
+            or self._node.reports.all_know_commands(core.raft, self._loop.time())
         )
+
+    @property
+    def command_level(self) -> int:
+        """The command level that this node knows all members to support."""
+        return 0 if self._node.core is None else self._node.core.store.command_level
 
     @property
     def peer_tls(self) -> PeerTls | None:
@@ -402,6 +411,7 @@ class Driver:
             self.post(CommitTimerExpired())
 
     def _on_stop(self, stop: Stop) -> None:
+        self.is_repairable = stop.is_repairable
         self._stop(stop.reason)
 
     def _stop(self, reason: str) -> None:

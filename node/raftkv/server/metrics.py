@@ -515,7 +515,7 @@ class TimedEngine:
         self.engine = engine
         self._observe = observe
         self.read: Callable[[], AbstractContextManager[EngineReader]] = engine.read
-        self.start_copy: Callable[[], EngineCopy] = engine.start_copy
+        self.start_copy: Callable[..., EngineCopy] = engine.start_copy
         self.size_bytes: Callable[[], int] = engine.size_bytes
         self.close: Callable[[], None] = engine.close
 

@@ -2,7 +2,7 @@
 
 Listeners are bound before the data directory is touched, so an occupied port changes nothing. The
 node then recovers and serves. It exits gracefully after a signal (see `drain`), or immediately with
-code 1 if it cannot continue.
+code 1 if it cannot continue. If only its store is damaged, it restarts itself and rebuilds that.
 """
 
 import asyncio
@@ -65,6 +65,10 @@ SWITCH_INTERVAL_SECONDS: Final = 0.0005
 GC_THRESHOLDS: Final = (50_000, 20, 100)
 CLOSE_SECONDS_MAX: Final = 2.0
 
+_REPAIR: Final = -1  # in place of an exit code
+_REPAIRED_AT: Final = "_RAFTKV_REPAIRED_AT"  # an environment variable that survives the restart
+_REPAIR_PAUSE_SECONDS: Final = 60.0
+
 try:
     import uvloop
 except ImportError:  # not available on this platform
@@ -87,7 +91,22 @@ def run(settings: ServerSettings) -> int:
     except restore.RESTORE_ERRORS as error:
         raise StartError(f"cannot create a new cluster from {settings.data}: {error}") from None
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
-        return runner.run(_run(settings, context))
+        code = runner.run(_run(settings, context))
+    if code == _REPAIR:
+        _restart()
+        return 1
+    return code
+
+
+def _restart() -> None:
+    """Replace this process with a new one, unless the last repair was only a moment ago."""
+    now = time.monotonic()
+    if now - float(os.environ.get(_REPAIRED_AT, "-inf")) < _REPAIR_PAUSE_SECONDS:
+        _LOG.error("the store is damaged again after a repair: check the disk and the memory")
+        return
+    _LOG.warning("restarting, to rebuild the store from the snapshot and the log")
+    logging.shutdown()
+    os.execve(sys.executable, sys.orig_argv, os.environ | {_REPAIRED_AT: str(now)})  # noqa: S606
 
 
 async def _run(settings: ServerSettings, context: LogContext) -> int:
@@ -170,7 +189,7 @@ class NodeProcess:
             await self._close()
         if stopped.done():
             _LOG.error("the node cannot continue: %s", stopped.result())
-            return 1
+            return _REPAIR if self._driver.is_repairable and not self._shutdown.done() else 1
         _LOG.info("stopped")
         return 0
 

@@ -454,6 +454,29 @@ class Service:
 
     # ---- leases -----------------------------------------------------------------------------
 
+    async def lease(
+        self, lease: int, how: HowToRead, caller: Caller, *, with_keys: bool = True
+    ) -> Reading[LeaseFound]:
+        """Read a lease and its keys, least recently written first.
+
+        Many keys are read page by page, and then include those that are attached meanwhile.
+        """
+        query = GetLease(lease) if with_keys else GetLease(lease, keys_max=0)
+        first = await self.read(query, how, LeaseFound, caller)
+        if first.found.resume is None:
+            return first
+        page: LeaseFound = msgspec.structs.replace(first.found)
+        local = HowToRead(Consistency.LOCAL, page.revision, how.timeout_seconds)
+        keys: dict[bytes, None] = {}  # a key that is written again appears twice
+        while page.lease is not None:
+            keys |= dict.fromkeys(page.lease.keys)
+            if page.resume is None:
+                page = LeaseFound(msgspec.structs.replace(page.lease, keys=(*keys,)), page.revision)
+                break
+            query = GetLease(lease, start=page.resume)
+            page = (await self.read(query, local, LeaseFound, NODE)).found
+        return msgspec.structs.replace(first, found=page)
+
     async def must_be_allowed_lease(
         self, caller: Caller, lease: int, access: type[ReadLease | WriteLease]
     ) -> tuple[bytes, ...]:
@@ -469,7 +492,7 @@ class Service:
             # Skipping the lookup is valid only while the caller may access every key.
             caller.must_be_allowed((ReadRange if access is ReadLease else WriteRange)(b"", None))
             return ()
-        found = (await self.read(GetLease(lease), LINEARIZABLE, LeaseFound, caller)).found.lease
+        found = (await self.lease(lease, LINEARIZABLE, caller)).found.lease
         keys = () if found is None else found.names
         caller.must_be_allowed(access(keys))
         return keys

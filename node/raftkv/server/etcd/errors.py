@@ -49,7 +49,12 @@ TOO_MANY_KEYS: Final = RpcStatus(
     Code.RESOURCE_EXHAUSTED, "etcdserver: request touches too many keys"
 )
 RESPONSE_TOO_LARGE: Final = RpcStatus(
-    Code.RESOURCE_EXHAUSTED, "etcdserver: response is too large: set a limit or narrow the range"
+    Code.RESOURCE_EXHAUSTED,
+    "etcdserver: response is too large: above 2 GiB, set a limit or narrow the range",
+)
+SORT_TOO_LARGE: Final = RpcStatus(
+    Code.RESOURCE_EXHAUSTED,
+    "etcdserver: response is too large: at most 256 MiB can be sorted or filtered, so set a limit",
 )
 COMPACTED: Final = RpcStatus(
     Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"

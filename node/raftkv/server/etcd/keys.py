@@ -1,12 +1,11 @@
 """The KV service: Range, RangeStream, Put, DeleteRange, Txn and Compact.
 
-Single-key reads and all writes take a fast path without a task (`callback_method`). A range is read
-and encoded page by page, all at one revision.
+Single-key reads and all writes take a fast path without a task (`callback_method`). Ranges, and
+the results that a transaction has deferred, are read by `raftkv.server.etcd.ranges`.
 """
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -24,14 +23,25 @@ from raftkv.kv.commands import (
     EtcdTxn,
     Put,
 )
-from raftkv.kv.etcd import items_needed, needs_full_scan, select
-from raftkv.kv.outcomes import Compacted, EtcdRefused, Item, Written
-from raftkv.kv.ranges import Page, Range
+from raftkv.kv.etcd import needs_full_scan
+from raftkv.kv.outcomes import (
+    Branched,
+    Compacted,
+    Deferred,
+    EtcdOutcome,
+    EtcdReason,
+    EtcdRefused,
+    Item,
+    Removed,
+    Written,
+)
+from raftkv.kv.ranges import Page
 from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, Stale, TxnFound
 from raftkv.node.messages import Failure
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import HowToRead, reading
 from raftkv.server.auth.access import (
+    NODE,
     Access,
     Admin,
     Caller,
@@ -42,40 +52,59 @@ from raftkv.server.auth.access import (
     WriteRange,
 )
 from raftkv.server.etcd import errors
-from raftkv.server.etcd.errors import EtcdError, status_of_reason
+from raftkv.server.etcd.errors import EtcdError, RpcStatus, status_of, status_of_reason
 from raftkv.server.etcd.messages import (
     branch_of,
     delete_of,
     delete_response,
-    field,
-    key_value,
     parse_range,
     put_of,
     put_response,
+    response_op,
     single_put_response,
     txn_response,
+)
+from raftkv.server.etcd.ranges import (
+    KVS,
+    Parts,
+    Ranges,
+    nested,
+    scan_of,
+    send_parts,
+    simplified,
+    size_of,
 )
 from raftkv.server.etcd.rpc_pb2 import (
     CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,
+    DeleteRangeResponse,
     PutRequest,
     RangeResponse,
+    ResponseHeader,
     TxnRequest,
+    TxnResponse,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService, Respond
-from raftkv.server.grpc.call import Call
+from raftkv.server.etcd.wire import encode_items, field
+from raftkv.server.grpc.call import Call, Code
 
-# Limits of one command. They keep it short, because commands are applied on the event loop.
-KEYS_MAX: Final = 0xFFFF  # changes per revision; the format counts them in 16 bits
+# A transaction gathers this much while it is applied, or one value of any size. The rest is read
+# afterwards, on this node only.
+_GATHERED_KEYS_MAX: Final = 1000
+_GATHERED_BYTES_MAX: Final = 2 << 20
+# Until all members are upgraded, it cannot do that, and is refused beyond these limits instead.
+KEYS_MAX: Final = 0xFFFF
 _SCANS_MAX: Final = 10_000
-_RESULT_BYTES_MAX: Final = 8 << 20  # or the largest request, so that any one value fits
+_RESULT_BYTES_MAX: Final = 8 << 20
 
-_PAGE_KEYS: Final = 500
-_COUNTED_KEYS: Final = 2000
-_RESPONSE_BYTES_MAX: Final = 256 << 20
-_COUNTS_MAX: Final = 1000
 _SWEEP_POLL_SECONDS: Final = 0.02
+_CATCH_UP_SECONDS: Final = 30.0
+
+# Field numbers: in a TxnResponse, in a DeleteRangeResponse, and in a ResponseOp.
+_RESPONSES: Final = 3
+_PREVIOUS_ITEMS: Final = 3
+_RESPONSE_FIELDS: Final = {EtcdRange: 1, EtcdPut: 2, EtcdDelete: 3, EtcdBranch: 4}
 
 _COUNT_ONE: Final = RangeResponse(count=1).SerializeToString()
 
@@ -87,12 +116,7 @@ class Keys:
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._service = etcd.service
-        self._result_bytes_max = max(
-            _RESULT_BYTES_MAX, etcd.service.settings.etcd_request_bytes_max
-        )
-        # Keys remaining, by revision, range end and next key. Every page of a list reports
-        # that count, so without this cache a list would take quadratic time.
-        self._remaining: OrderedDict[tuple[int, bytes | None, bytes], int] = OrderedDict()
+        self._ranges = Ranges(etcd.service)
         # The last item read and its encoding, so that a hot key is encoded only once.
         self._last_read: tuple[Item | None, bytes] = None, b""
 
@@ -101,7 +125,7 @@ class Keys:
     def range(self, call: Call, caller: Caller, message: bytes) -> None:
         query, is_serializable = parse_range(message)
         if query.revision < 0 or query.is_descending is False:
-            query = _simplified(query)
+            query = simplified(query)
         if caller.identify is not None:
             caller.must_be_allowed(_reads(query.start, query.end))
         how = _LOCAL if is_serializable else _LINEARIZABLE
@@ -126,10 +150,7 @@ class Keys:
             else:
                 item = item if query.with_values else replace(item, value=b"")
                 if item != self._last_read[0]:
-                    self._last_read = (
-                        item,
-                        field(2, key_value(item).SerializeToString()) + _COUNT_ONE,
-                    )
+                    self._last_read = item, encode_items(KVS, (item,)) + _COUNT_ONE
                 call.respond(header + self._last_read[1])
         except Exception as error:  # noqa: BLE001 - reported to the client
             call.failed(error)
@@ -137,32 +158,22 @@ class Keys:
     async def _respond_with_range(
         self, call: Call, query: EtcdRange, how: HowToRead, caller: Caller
     ) -> None:
-        call.respond(await self.read(query, how, caller))
+        await send_parts(call, await self._read(query, how, caller))
 
-    async def read(self, query: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
-        """Return an encoded RangeResponse."""
-        if query.count_only:
-            page, count = await self._count(query, how, caller)
-            revision = self._revision(page, query)
-            return RangeResponse(
-                header=self._etcd.header(revision), count=count
-            ).SerializeToString()
-        if needs_full_scan(query) or query.sort_by:
-            return await self._read_sorted(query, how, caller)
-        # Concatenated protobuf messages parse as one, with their repeated fields merged.
-        chunks: list[bytes] = []
-        size = 0
-        async for chunk in self._chunks(query, how, caller):
-            chunks.append(chunk)
-            size += len(chunk)
-            if size > _RESPONSE_BYTES_MAX:
-                raise EtcdError(errors.RESPONSE_TOO_LARGE)
-        return b"".join(chunks)
+    async def _read(self, query: EtcdRange, how: HowToRead, caller: Caller) -> Parts:
+        """Return a RangeResponse."""
+        found = await self._ranges.select(query, how, caller)
+        return [*found.items, self._range_end(query, found.revision, found.total, found.has_more)]
+
+    def _range_end(self, query: EtcdRange, revision: int, total: int, has_more: bool) -> bytes:
+        # The header has the store's current revision, even for a historical read.
+        header = self._etcd.header(self._service.revision if query.revision else revision)
+        return RangeResponse(header=header, more=has_more, count=total).SerializeToString()
 
     def range_stream(self, call: Call, message: bytes) -> None:
         """Send a range page by page, as fast as the client reads it."""
         query, is_serializable = parse_range(message)
-        query = _simplified(query)
+        query = simplified(query)
         if query.is_descending is not None:
             raise EtcdError(errors.STREAM_SORT)
         if needs_full_scan(query):
@@ -174,104 +185,24 @@ class Keys:
         caller = await self._etcd.admit(call, is_gated=True)
         caller.must_be_allowed(_reads(query.start, query.end))
         if query.count_only or query.sort_by:
-            call.respond(field(1, await self.read(query, how, caller)))
+            await send_parts(call, nested(1, await self._read(query, how, caller)))
             return
-        async for chunk in self._chunks(query, how, caller):
+        scan, count = scan_of(query), 0
+        first = (await self._service.read(scan, how, Page, caller)).found
+        async for page in self._ranges.pages(scan, first, query.limit):
+            chunk, count = encode_items(KVS, page.items), count + len(page.items)
+            if page.resume is None or 0 < query.limit <= count:
+                remaining = await self._ranges.remaining(scan, first, page, count)
+                chunk += self._range_end(query, page.revision, count + remaining, remaining > 0)
             try:
                 caller.recheck()
             except Refused as refused:  # handled here, because a retry would restart the stream
                 call.failed(refused)
                 return
-            call.send(field(1, chunk))
-            await call.drain()
+            if chunk:
+                call.send(field(1, chunk))
+                await call.drain()
         call.end()
-
-    async def _chunks(
-        self, query: EtcdRange, how: HowToRead, caller: Caller
-    ) -> AsyncIterator[bytes]:
-        """Yield a RangeResponse per page, in key order. The last has the header and the count."""
-        limit = query.limit
-        scan = _scan_of(query, limit)
-        page = (await self._service.read(scan, how, Page, caller)).found
-        revision = self._revision(page, query)
-        total: int | None = None
-        if page.items:
-            total = self._remaining.get((page.revision, query.end, page.items[0].key))
-        count = len(page.items)
-        while page.resume is not None and not 0 < limit <= count:
-            if page.items:
-                yield RangeResponse(kvs=map(key_value, page.items)).SerializeToString()
-            page = await self._next(scan, page, limit - count if limit else 0)
-            count += len(page.items)
-        remaining = 0
-        if page.resume is not None:
-            remaining = (
-                total - count if total is not None else await self._count_remaining(scan, page)
-            )
-            self._cache_remaining(page.revision, query.end, page.resume, remaining)
-        yield RangeResponse(
-            header=self._etcd.header(revision),
-            kvs=map(key_value, page.items),
-            more=remaining > 0,
-            count=count + remaining,
-        ).SerializeToString()
-
-    async def _read_sorted(self, query: EtcdRange, how: HowToRead, caller: Caller) -> bytes:
-        """Read a range that must be filtered or sorted in memory."""
-        items: list[Item] = []
-        size = 0
-        limit = items_needed(query) or 0
-        scan = _scan_of(replace(query, with_values=True), limit)
-        page = (await self._service.read(scan, how, Page, caller)).found
-        revision = self._revision(page, query)
-        while True:
-            items += page.items
-            size += sum(len(item.value) for item in page.items)
-            if size > _RESPONSE_BYTES_MAX:
-                raise EtcdError(errors.RESPONSE_TOO_LARGE)
-            if page.resume is None or (limit and len(items) >= limit):
-                break
-            page = await self._next(scan, page, limit - len(items) if limit else 0)
-        remaining = 0 if page.resume is None else await self._count_remaining(scan, page)
-        chosen, is_cut = select(items, query)
-        return RangeResponse(
-            header=self._etcd.header(revision),
-            kvs=map(key_value, chosen),
-            more=is_cut,
-            count=len(items) + remaining,
-        ).SerializeToString()
-
-    async def _next(self, scan: Range, page: Page, limit: int) -> Page:
-        page_keys = min(limit, _PAGE_KEYS) if limit else _PAGE_KEYS
-        return await self._service.next_page(scan, page, page_keys, TIMEOUT_SECONDS)
-
-    async def _count(self, query: EtcdRange, how: HowToRead, caller: Caller) -> tuple[Page, int]:
-        """Return the first page, which has the revision, and the number of keys in the range."""
-        scan = replace(_scan_of(query, 0), count_only=True, scan_max=_COUNTED_KEYS)
-        first = page = (await self._service.read(scan, how, Page, caller)).found
-        count = page.count
-        while page.resume is not None:
-            page = await self._next(scan, page, 0)
-            count += page.count
-        return first, count
-
-    async def _count_remaining(self, scan: Range, page: Page) -> int:
-        """Count the keys after ``page``."""
-        counting = replace(scan, count_only=True, scan_max=_COUNTED_KEYS)
-        count = 0
-        while page.resume is not None:
-            page = await self._next(counting, page, 0)
-            count += page.count
-        return count
-
-    def _cache_remaining(self, revision: int, end: bytes | None, start: bytes, count: int) -> None:
-        self._remaining[revision, end, start] = count
-        if len(self._remaining) > _COUNTS_MAX:
-            self._remaining.popitem(last=False)
-
-    def _revision(self, page: Page, query: EtcdRange) -> int:
-        """Return the header's revision: the store's current one, even for a historical read."""
-        return self._service.revision if query.revision else page.revision
 
     # ---- writes -----------------------------------------------------------------------------
 
@@ -280,18 +211,14 @@ class Keys:
         branch = EtcdBranch(success=(put_of(request),))
         put = _plain_put(branch)
         if put is None:
-            self._start_write(
-                call, caller, branch, txn_of(branch, self._result_bytes_max), _only(put_response)
-            )
+            self._start_operation(call, caller, branch, put_response)
         else:
             self._start_write(call, caller, branch, put, _empty_put_response)
 
     def delete_range(self, call: Call, caller: Caller, message: bytes) -> None:
         request = DeleteRangeRequest.FromString(message)
         branch = EtcdBranch(success=(delete_of(request),))
-        self._start_write(
-            call, caller, branch, txn_of(branch, self._result_bytes_max), _only(delete_response)
-        )
+        self._start_operation(call, caller, branch, delete_response)
 
     def txn(self, call: Call, caller: Caller, message: bytes) -> None:
         request = TxnRequest.FromString(message)
@@ -299,14 +226,35 @@ class Keys:
         put = _plain_put(branch)
         if put is not None:
             self._start_write(call, caller, branch, put, single_put_response)
-            return
-        command = EtcdTxn(branch, KEYS_MAX, _SCANS_MAX, self._result_bytes_max)
-        if any(isinstance(op, EtcdPut | EtcdDelete) for op in _each_op(branch)):
-            self._start_write(call, caller, branch, command, _encoded(txn_response))
+        elif any(isinstance(op, EtcdPut | EtcdDelete) for op in _each_op(branch)):
+            respond = partial(self._txn_response, call, branch)
+            self._start_write(call, caller, branch, self._txn_of(branch, _SCANS_MAX), respond)
         else:
             caller.must_be_allowed(*_accesses(branch))
             how = _LOCAL if _is_serializable(request) else _LINEARIZABLE
-            call.run(self._read_only_txn(call, command, how, caller))
+            call.run(self._read_only_txn(call, branch, how, caller))
+
+    def _txn_of(self, branch: EtcdBranch, scans_max: int, *, is_local: bool = False) -> EtcdTxn:
+        value_bytes = self._service.settings.etcd_request_bytes_max
+        if is_local or self._etcd.driver.command_level >= 2:
+            bytes_max = max(_GATHERED_BYTES_MAX, value_bytes)
+            return EtcdTxn(branch, KEYS_MAX, _GATHERED_KEYS_MAX, bytes_max)
+        return EtcdTxn(branch, KEYS_MAX, scans_max, max(_RESULT_BYTES_MAX, value_bytes))
+
+    def _start_operation(
+        self, call: Call, caller: Caller, branch: EtcdBranch, encode: Callable[[Any], Message]
+    ) -> None:
+        """Start a transaction of one operation, and respond with the result of that alone."""
+
+        def respond(done: Branched) -> bytes | None:
+            (result,) = done.results
+            if not isinstance(result, Deferred):
+                return encode(result).SerializeToString()
+            read = partial(self._read_deferred, branch.success[0], result, 0)
+            call.run(self._respond_after_write(call, done.revision, read))
+            return None
+
+        self._start_write(call, caller, branch, self._txn_of(branch, KEYS_MAX), respond)
 
     def _start_write(
         self, call: Call, caller: Caller, branch: EtcdBranch, command: Command, respond: Respond
@@ -324,15 +272,17 @@ class Keys:
         self._etcd.start_write(call, command, respond, caller)
 
     async def _read_only_txn(
-        self, call: Call, txn: EtcdTxn, how: HowToRead, caller: Caller
+        self, call: Call, branch: EtcdBranch, how: HowToRead, caller: Caller
     ) -> None:
-        """Serve a read-only transaction without a log entry."""
-        found = (await self._service.read(ReadTxn(txn), how, TxnFound, caller)).found
-        if isinstance(found.outcome, EtcdRefused):
-            call.end(*status_of_reason(found.outcome.reason))
-            return
-        header = self._etcd.header(found.revision)
-        call.respond(txn_response(found.outcome, header).SerializeToString())
+        """Serve a read-only transaction, without a log entry unless it compares many keys."""
+        query = ReadTxn(self._txn_of(branch, _SCANS_MAX, is_local=True))
+        done = (await self._service.read(query, how, TxnFound, caller)).found.outcome
+        if isinstance(done, EtcdRefused):
+            if done.reason is not EtcdReason.TOO_MANY_KEYS:
+                raise EtcdError(status_of_reason(done.reason))
+            done = await self._etcd.write(self._txn_of(branch, _SCANS_MAX), Branched, caller)
+        header = self._etcd.header_field(done.revision)
+        await send_parts(call, [header, *await self._read_branch(branch, done, 0)])
 
     async def _attach(
         self, call: Call, caller: Caller, leases: set[int], command: Command, respond: Respond
@@ -353,12 +303,79 @@ class Keys:
         driver = self._etcd.driver
         return driver.status().compacted_revision >= revision and driver.is_swept
 
+    # ---- deferred results -------------------------------------------------------------------
 
-def _simplified(query: EtcdRange) -> EtcdRange:
-    """Drop options that have no effect: a negative revision, and ascending key order."""
-    if query.is_descending is False and not query.sort_by:
-        query = replace(query, is_descending=None)
-    return replace(query, revision=max(query.revision, 0))
+    def _txn_response(self, call: Call, branch: EtcdBranch, done: Branched) -> bytes | None:
+        if not _is_deferred(done):
+            return txn_response(done).SerializeToString()
+        read = partial(self._read_branch, branch, done, 0)
+        call.run(self._respond_after_write(call, done.revision, read))
+        return None
+
+    async def _respond_after_write(
+        self, call: Call, revision: int, read: Callable[[], Awaitable[Parts]]
+    ) -> None:
+        """Respond with what ``read`` returns. A failure must not suggest that the write failed."""
+        try:
+            await send_parts(call, [self._etcd.header_field(revision), *await read()])
+        except (EtcdError, Refused) as error:
+            status = status_of(error)
+            assert status is not None
+            cause = status.text.removeprefix("etcdserver: ")
+            text = f"etcdserver: applied at revision {revision}, but the results are lost: {cause}"
+            raise EtcdError(RpcStatus(Code.UNKNOWN, text)) from error
+
+    async def _read_branch(self, branch: EtcdBranch, done: Branched, preceding_bytes: int) -> Parts:
+        """Return a TxnResponse without its header."""
+        if not _is_deferred(done):
+            return [txn_response(done).SerializeToString()]
+        parts: Parts = [TxnResponse(succeeded=done.succeeded).SerializeToString()]
+        ops = branch.success if done.succeeded else branch.failure
+        for op, result in zip(ops, done.results, strict=True):
+            response: Parts
+            if isinstance(result, Deferred):
+                header = ResponseHeader(revision=result.outcome.revision).SerializeToString()
+                response = await self._read_deferred(op, result, preceding_bytes)
+                response = nested(_RESPONSE_FIELDS[type(op)], [field(1, header), *response])
+            elif isinstance(op, EtcdBranch) and isinstance(result, Branched):
+                response = await self._read_branch(op, result, preceding_bytes)
+                response = nested(_RESPONSE_FIELDS[EtcdBranch], [field(1, b""), *response])
+            else:
+                response = [response_op(result).SerializeToString()]
+            parts += nested(_RESPONSES, response)
+            preceding_bytes += size_of(response)
+        return parts
+
+    async def _read_deferred(self, op: EtcdOp, result: Deferred, preceding_bytes: int) -> Parts:
+        """Return the response to one operation without its header, reading its items."""
+        assert not isinstance(op, EtcdBranch), "only its operations are deferred"
+        number = _PREVIOUS_ITEMS if isinstance(op, EtcdDelete) else KVS
+        if isinstance(op, EtcdRange):
+            query = simplified(op)
+        else:
+            query = EtcdRange(op.key) if isinstance(op, EtcdPut) else EtcdRange(op.start, op.end)
+        # A follower may still be applying the transaction.
+        revision = result.revision + bool(result.changes)
+        found = await self._ranges.select(
+            replace(query, revision=result.revision),
+            HowToRead(Consistency.LOCAL, revision, _CATCH_UP_SECONDS),
+            NODE,
+            changes=result.changes,
+            number=number,
+            preceding_bytes=preceding_bytes,
+        )
+        rest: Message = RangeResponse()
+        if isinstance(result.outcome, Removed):
+            rest = DeleteRangeResponse(deleted=result.outcome.count)
+        elif isinstance(op, EtcdRange):
+            rest = RangeResponse(more=found.has_more, count=found.total)
+        return [*found.items, rest.SerializeToString()]
+
+
+def _is_deferred(result: EtcdOutcome) -> bool:
+    if type(result) is Branched:
+        return any(map(_is_deferred, result.results))
+    return type(result) is Deferred
 
 
 def _is_serializable(request: TxnRequest) -> bool:
@@ -366,15 +383,9 @@ def _is_serializable(request: TxnRequest) -> bool:
     return bool(ops) and all(op.request_range.serializable for op in ops)
 
 
-def _scan_of(query: EtcdRange, limit: int) -> Range:
-    end = query.start + b"\0" if query.end == b"" else query.end
-    page_keys = min(limit, _PAGE_KEYS) if limit else _PAGE_KEYS
-    return Range(query.start, end, query.revision, limit=page_keys, with_values=query.with_values)
-
-
-def txn_of(branch: EtcdBranch, result_bytes_max: int = _RESULT_BYTES_MAX) -> EtcdTxn:
-    """Wrap ``branch`` in a transaction that may touch as many keys as one revision can hold."""
-    return EtcdTxn(branch, KEYS_MAX, KEYS_MAX, result_bytes_max)
+def txn_of(branch: EtcdBranch) -> EtcdTxn:
+    """Wrap a branch that reads only single keys in a transaction."""
+    return EtcdTxn(branch, KEYS_MAX, KEYS_MAX, _RESULT_BYTES_MAX)
 
 
 def _plain_put(branch: EtcdBranch) -> Put | None:
@@ -390,15 +401,6 @@ def _plain_put(branch: EtcdBranch) -> Put | None:
 def _empty_put_response(_done: Written) -> bytes:
     """Return the body of a PutResponse without prev_kv, which is empty."""
     return b""
-
-
-def _encoded(respond: Callable[[Any], Message]) -> Respond:
-    return lambda done: respond(done).SerializeToString()
-
-
-def _only(respond: Callable[[Any], Message]) -> Respond:
-    """Adapt ``respond`` to the outcome of a transaction with a single operation."""
-    return lambda done: respond(done.results[0]).SerializeToString()
 
 
 def _each_op(branch: EtcdBranch) -> Iterator[EtcdOp]:

@@ -20,7 +20,7 @@ from raftkv.kv.commands import (
     encode_command,
 )
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
-from raftkv.node.events import GetLease, LeaseFound, LeasesFound, ListLeases, Result
+from raftkv.node.events import LeasesFound, ListLeases, Result
 from raftkv.server.api.problems import LEASE_NOT_FOUND, OVERLOADED, UNKNOWN, Refused
 from raftkv.server.api.service import LINEARIZABLE
 from raftkv.server.auth.access import (
@@ -106,7 +106,8 @@ class Leases:
     ) -> LeaseTimeToLiveResponse:
         lease = lease_from_wire(request.ID)
         caller.must_be_allowed(ReadLease(()))
-        found = (await self._service.read(GetLease(lease), LINEARIZABLE, LeaseFound, caller)).found
+        with_keys = request.keys or caller.identify is not None
+        found = (await self._service.lease(lease, LINEARIZABLE, caller, with_keys=with_keys)).found
         header, known = self._etcd.header(found.revision), found.lease
         if known is None:
             return LeaseTimeToLiveResponse(header=header, ID=request.ID, TTL=-1)

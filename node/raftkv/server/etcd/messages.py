@@ -20,7 +20,16 @@ from raftkv.kv.commands import (
     Target,
 )
 from raftkv.kv.engine import KEY_BYTES_MAX
-from raftkv.kv.outcomes import Branched, EtcdOutcome, Item, Removed, Returned, Selected, Written
+from raftkv.kv.outcomes import (
+    Branched,
+    Deferred,
+    EtcdOutcome,
+    Item,
+    Removed,
+    Returned,
+    Selected,
+    Written,
+)
 from raftkv.server.api.settings import TXN_OPS_DEFAULT
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
@@ -39,6 +48,10 @@ from raftkv.server.etcd.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from raftkv.server.etcd.wire import field
+
+# Nested transactions may have this many times the operations of one level, in all.
+_NESTED_OPS_FACTOR: Final = 32
 
 #: The range_end that means "through the last key".
 TO_THE_END: Final = b"\0"
@@ -84,7 +97,8 @@ def bounds(key: bytes, end: bytes) -> tuple[bytes, bytes | None]:
     """Validate a key range and return it in the form of `EtcdRange`."""
     if not key:
         raise EtcdError(errors.EMPTY_KEY)
-    if len(key) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
+    # Clients page through a range by appending a zero byte to a key.
+    if len(key) > KEY_BYTES_MAX + bool(end) or len(end) > KEY_BYTES_MAX + 1:
         raise EtcdError(errors.LONG_KEY)
     return key, None if end == TO_THE_END else end
 
@@ -138,7 +152,7 @@ def delete_of(request: DeleteRangeRequest) -> EtcdDelete:
 
 
 def branch_of(request: TxnRequest, ops_max: int = TXN_OPS_DEFAULT) -> EtcdBranch:
-    branch = _branch(request, ops_max)
+    branch = _branch(request, ops_max, [ops_max * _NESTED_OPS_FACTOR])
     if len(branch.success) == 1 and isinstance(branch.success[0], EtcdPut) and not branch.failure:
         return branch  # fast path: a single put cannot conflict
     _check_writes(branch.success)
@@ -146,16 +160,17 @@ def branch_of(request: TxnRequest, ops_max: int = TXN_OPS_DEFAULT) -> EtcdBranch
     return branch
 
 
-def _branch(request: TxnRequest, ops_max: int) -> EtcdBranch:
+def _branch(request: TxnRequest, ops_max: int, total_left: list[int]) -> EtcdBranch:
     compares, success, failure = request.compare, request.success, request.failure
     longest = max(len(compares), len(success), len(failure))
-    if longest > ops_max:
+    total_left[0] -= len(compares) + len(success) + len(failure)
+    if longest > ops_max or total_left[0] < 0:
         raise EtcdError(errors.TOO_MANY_OPS)
     nested_max = ops_max - longest
     return EtcdBranch(
         tuple([_compare(compare) for compare in compares]) if compares else (),
-        tuple([_op(op, nested_max) for op in success]),
-        tuple([_op(op, nested_max) for op in failure]) if failure else (),
+        tuple([_op(op, nested_max, total_left) for op in success]),
+        tuple([_op(op, nested_max, total_left) for op in failure]) if failure else (),
     )
 
 
@@ -182,7 +197,7 @@ def _operand(compare: Compare, target: Target) -> bytes | int:
             return lease_from_wire(compare.lease)
 
 
-def _op(op: RequestOp, ops_max: int) -> EtcdOp:
+def _op(op: RequestOp, ops_max: int, total_left: list[int]) -> EtcdOp:
     match op.WhichOneof("request"):
         case "request_put":
             return put_of(op.request_put)
@@ -191,7 +206,7 @@ def _op(op: RequestOp, ops_max: int) -> EtcdOp:
         case "request_delete_range":
             return delete_of(op.request_delete_range)
         case "request_txn":
-            return _branch(op.request_txn, ops_max)
+            return _branch(op.request_txn, ops_max, total_left)
         case _:
             raise EtcdError(errors.KEY_NOT_FOUND)
 
@@ -241,15 +256,6 @@ def _is_within(key: bytes, interval: _Interval) -> bool:
 # ---- responses ------------------------------------------------------------------------------
 
 
-def field(number: int, message: bytes) -> bytes:
-    """Embed an encoded message as a field, three times faster than the protobuf library does."""
-    size, length = len(message), b""
-    while size > 127:
-        length += b"%c" % (size & 127 | 128)
-        size >>= 7
-    return b"%c%b%c%b" % (number << 3 | 2, length, size, message)
-
-
 def key_value(item: Item) -> KeyValue:
     return KeyValue(
         key=item.key,
@@ -282,7 +288,7 @@ def txn_response(outcome: Branched, header: ResponseHeader | None = None) -> Txn
     return TxnResponse(
         header=header,
         succeeded=outcome.succeeded,
-        responses=[_response_op(result) for result in outcome.results],
+        responses=[response_op(result) for result in outcome.results],
     )
 
 
@@ -292,7 +298,8 @@ def single_put_response(outcome: Written) -> bytes:
     return _SUCCEEDED + field(3, field(2, put))
 
 
-def _response_op(result: EtcdOutcome) -> ResponseOp:
+def response_op(result: EtcdOutcome) -> ResponseOp:
+    assert not isinstance(result, Deferred), "the caller must read a deferred result"
     revision = result.outcome.revision if isinstance(result, Returned) else result.revision
     header = ResponseHeader(revision=revision)
     match result:

@@ -24,15 +24,15 @@ from raftkv.server.auth.audit import Audit, AuditClass, AuditEvent
 from raftkv.server.auth.callers import Callers
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, status_of_reason
-from raftkv.server.etcd.messages import field
 from raftkv.server.etcd.rpc_pb2 import ResponseHeader
+from raftkv.server.etcd.wire import field
 from raftkv.server.grpc.call import Call, Code
 
 Request = TypeVar("Request", bound=Message)
 Expected = TypeVar("Expected", bound=PlainOutcome)
 
-#: Encodes an outcome as a response, without the header.
-Respond = Callable[[Any], bytes]
+#: Encodes an outcome as a response, without the header. None means that it has started a task to.
+Respond = Callable[[Any], bytes | None]
 Handler = Callable[[Call, bytes], None]
 #: A handler that runs in a task and returns the response.
 AsyncHandler = Callable[[Caller, Request], Awaitable[Message]]
@@ -277,7 +277,8 @@ class EtcdService:
             if isinstance(done.outcome, EtcdRefused):
                 call.end(*status_of_reason(done.outcome.reason))
                 return
-            call.respond(self.header_field(done.revision) + respond(done.outcome))
+            if (body := respond(done.outcome)) is not None:
+                call.respond(self.header_field(done.revision) + body)
         except Exception as error:  # noqa: BLE001 - reported to the client
             call.failed(error)
 

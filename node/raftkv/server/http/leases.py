@@ -8,8 +8,6 @@ from raftkv.kv.commands import GrantLease, KeepLeaseAlive, RevokeLease
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
 from raftkv.node.events import (
     Consistency,
-    GetLease,
-    LeaseFound,
     LeaseInfo,
     LeasesFound,
     ListLeases,
@@ -167,10 +165,10 @@ def _granted(done: Done, status: int) -> Response:
 
 async def read_lease(service: Service, request: Request) -> Response:
     """Return a lease and the keys attached to it."""
-    query = GetLease(_lease_of(request))
+    lease_id = _lease_of(request)
     how, _ = take.parse_read_query(request.query)
     request.must_be_allowed(ReadLease(()))
-    reading = await service.read(query, how, LeaseFound, request)
+    reading = await service.lease(lease_id, how, request)
     lease = reading.found.lease
     if lease is None:
         return not_found(reading, p.LEASE_NOT_FOUND, "the lease does not exist")
@@ -204,7 +202,7 @@ async def _allowed(
     shown: list[LeaseInfo] = []
     here = HowToRead(Consistency.LOCAL, page.revision, how.timeout_seconds)
     for listed in page.leases:
-        lease = (await service.read(GetLease(listed.lease), here, LeaseFound, NODE)).found.lease
+        lease = (await service.lease(listed.lease, here, NODE)).found.lease
         if lease is not None and allows(grants(), ReadLease(lease.names)):
             shown.append(listed)
     return tuple(shown)

@@ -1,0 +1,84 @@
+"""Compaction of the key history, and the incremental sweep that frees its space.
+
+A compaction only sets one number, so it takes effect immediately. Reads at that revision or later
+are unaffected. The obsolete records are then removed in small steps. A record is obsolete once its
+successor is visible at every remaining revision, and a tombstone is obsolete together with the
+record it deleted. A sweep therefore walks REV upwards, visiting each record only once, and removes
+each record's predecessor. Its cost is proportional to the number of changes, not to the number of
+keys, however often the store is compacted.
+"""
+
+from typing import Final
+
+from raftkv.kv.commands import Compact, EtcdSweep, Sweep
+from raftkv.kv.engine import Table
+from raftkv.kv.history import record_at, table_of_predecessor
+from raftkv.kv.idempotency import remove_expired
+from raftkv.kv.outcomes import Compacted, NotYetReached, Swept
+from raftkv.kv.records import (
+    current_rev_key,
+    decode_key,
+    encode_number,
+    history_key,
+    rev_key_last,
+)
+from raftkv.kv.slice import Slice
+
+# Record bytes that one sweep scans. This affects the state, so all versions must agree on it.
+_SWEEP_BYTES_MAX: Final = 4 << 20
+
+_COMPACTED_KEY: Final = b"compacted"
+_SWEPT_KEY: Final = b"swept"
+
+
+def compact(slice_: Slice, command: Compact) -> Compacted | NotYetReached:
+    """Compact the history before a revision. No key changes, so the revision stays the same."""
+    if command.revision > slice_.revision:
+        return NotYetReached(slice_.revision)
+    if command.revision > slice_.compacted_revision:
+        slice_.compacted_revision = command.revision
+        slice_.effects.note(Table.META, _COMPACTED_KEY, encode_number(command.revision))
+    return Compacted(slice_.revision, slice_.compacted_revision)
+
+
+def sweep(slice_: Slice, command: Sweep | EtcdSweep) -> Swept:
+    """Remove expired and compacted records, up to the command's limit."""
+    last_revision = slice_.compacted_revision
+    if isinstance(command, EtcdSweep):
+        last_revision -= 1
+    count = remove_expired(slice_, command.records_max)
+    count += _sweep_history(slice_, last_revision, command.records_max - count)
+    return Swept(slice_.revision, count)
+
+
+def is_swept(swept: bytes, last_revision: int) -> bool:
+    """Return whether the sweep has passed ``last_revision``."""
+    return last_revision <= 0 or swept >= rev_key_last(last_revision)
+
+
+def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
+    if is_swept(slice_.swept, last_revision) or records_max <= 0:
+        return 0
+    last = rev_key_last(last_revision)
+    reader = slice_.write()
+    size_bytes = count = 0
+    swept = visited = last
+    records = reader.scan(Table.REV, slice_.swept + b"\0", last + b"\0")
+    for number, (at, record) in enumerate(records):
+        if number == records_max or size_bytes >= _SWEEP_BYTES_MAX:
+            swept = visited
+            break
+        size_bytes += len(record)
+        visited = at
+        table, entry = table_of_predecessor(record), history_key(decode_key(record), at)
+        if table is not None and (superseded := reader.get(table, entry)) is not None:
+            before = current_rev_key(superseded)
+            slice_.remove_history(table, entry)
+            slice_.remove_record(before, record_at(reader, before))
+            count += 1
+        if table is Table.DELETED:
+            slice_.remove_record(at, record)
+            count += 1
+    slice_.swept = swept
+    slice_.effects.note(Table.META, _SWEPT_KEY, swept)
+    return count

@@ -1,0 +1,121 @@
+"""Conversion between the current record format and format 3, which released versions use.
+
+Format 3 has no checksums and no long keys. In place of REPLACED and DELETED, its dup-sorted
+database ``hist`` maps each key to the REV keys of its superseded records and its tombstones. All
+other records are the same. A store below command level 2 holds nothing that format 3 cannot.
+
+Only snapshots are converted. Both directions stream, and may run in any thread.
+"""
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import chain, groupby, pairwise
+from operator import itemgetter
+from typing import Any, Final, TypeAlias
+
+import lmdb
+
+from raftkv.kv import records
+from raftkv.kv.engine import Engine, EngineError, EngineReader, Pair, Table
+
+_Handle: TypeAlias = Any  # of LMDB, whose type hints allow for buffers that are not used here
+
+_SAME_TABLES: Final[tuple[Table, ...]] = tuple(
+    table for table in Table if table not in (Table.REPLACED, Table.DELETED, Table.UNDO)
+)
+_HISTORY: Final = b"hist"
+_BATCH_PAIRS: Final = 1000
+_BATCH_BYTES: Final = 4 << 20
+
+
+def upgrade(path: str, engine: Engine) -> None:
+    """Fill an empty engine from the format 3 data file at ``path``."""
+    try:
+        with lmdb.open(path, subdir=False, readonly=True, lock=False, max_dbs=len(Table)) as env:
+            databases = {table: env.open_db(_name(table), create=False) for table in _SAME_TABLES}
+            history = env.open_db(_HISTORY, dupsort=True, create=False)
+            with env.begin() as txn:
+                _upgrade(txn, databases, history, engine)
+    except lmdb.Error as error:
+        raise EngineError(f"LMDB in {path}: {error}") from error
+
+
+def _upgrade(
+    txn: _Handle, databases: dict[Table, _Handle], history: _Handle, engine: Engine
+) -> None:
+    for table, database in databases.items():
+        for batch in _batches(iter(txn.cursor(database))):
+            with engine.write() as writer:
+                (writer.append if table is Table.REV else writer.putmulti)(table, batch)
+
+    def record_at(at: bytes) -> bytes:
+        record: bytes | None = txn.get(at, db=databases[Table.REV])
+        if record is None:
+            raise EngineError("the copy's history refers to a record that it lacks")
+        return record
+
+    for key, pairs in groupby(txn.cursor(history), itemgetter(0)):
+        current = txn.get(key, db=databases[Table.CUR])
+        latest = [] if current is None else [records.current_rev_key(current)]
+        versions = ((at, record_at(at)) for at in chain((at for _, at in pairs), latest))
+        for (at, record), (next_at, next_record) in pairwise(versions):
+            if not records.is_tombstone(record):
+                table = Table.DELETED if records.is_tombstone(next_record) else Table.REPLACED
+                with engine.write() as writer:
+                    superseded = records.current_of_record(at, record)
+                    writer.put(table, records.history_key(key, next_at), superseded)
+
+
+@contextmanager
+def downgraded(reader: EngineReader, directory: str, map_bytes: int) -> Iterator[lmdb.Environment]:
+    """Build a temporary format 3 environment in ``directory``, with the content of ``reader``."""
+    descriptor, path = tempfile.mkstemp(dir=directory)
+    os.close(descriptor)
+    try:
+        env = lmdb.open(
+            path, map_size=map_bytes, subdir=False, lock=False, sync=False, max_dbs=len(Table)
+        )
+    finally:
+        os.unlink(path)  # noqa: PTH108 - so that a crash leaves nothing behind
+    with env:
+        try:
+            for table in _SAME_TABLES:
+                _fill(env, env.open_db(_name(table)), reader.scan(table, b"", None), append=True)
+            _fill(env, env.open_db(_HISTORY, dupsort=True), _history(reader), append=False)
+        except lmdb.Error as error:
+            raise EngineError(f"LMDB: {error}") from error
+        yield env
+
+
+def _history(reader: EngineReader) -> Iterator[Pair]:
+    for table in (Table.REPLACED, Table.DELETED):
+        for entry, superseded in reader.scan(table, b"", None):
+            key, at = records.split_history_key(entry)
+            yield key, records.current_rev_key(superseded)
+            if table is Table.DELETED:
+                yield key, at
+
+
+def _fill(env: lmdb.Environment, database: _Handle, pairs: Iterator[Pair], *, append: bool) -> None:
+    for batch in _batches(pairs):
+        with env.begin(write=True) as txn:
+            txn.cursor(database).putmulti(batch, append=append)
+
+
+def _batches(pairs: Iterator[Pair]) -> Iterator[list[Pair]]:
+    batch: list[Pair] = []
+    size_bytes = 0
+    for pair in pairs:
+        batch.append(pair)
+        size_bytes += len(pair[1])
+        if len(batch) == _BATCH_PAIRS or size_bytes > _BATCH_BYTES:
+            yield batch
+            batch, size_bytes = [], 0
+    if batch:
+        yield batch
+
+
+def _name(table: Table) -> bytes:
+    return table.name.lower().encode()

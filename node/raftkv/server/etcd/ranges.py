@@ -1,0 +1,246 @@
+"""Range reads for etcd's API: page by page, all at one revision, and encoded as they are read.
+
+Concatenated protobuf messages parse as one, with their repeated fields merged, so a response is a
+list of parts. gRPC needs a message's size first. A very large range is therefore read twice, to
+measure it and to send it, which keeps memory flat.
+"""
+
+import asyncio
+import heapq
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftkv.kv.commands import EtcdRange, SortBy
+from raftkv.kv.etcd import SORT_KEYS, items_needed, needs_full_scan, passes
+from raftkv.kv.outcomes import Item
+from raftkv.kv.ranges import Page, Range
+from raftkv.node.events import Consistency
+from raftkv.server.api.service import HowToRead, Service
+from raftkv.server.auth.access import NODE, Caller
+from raftkv.server.etcd import errors
+from raftkv.server.etcd.errors import EtcdError
+from raftkv.server.etcd.service import TIMEOUT_SECONDS
+from raftkv.server.etcd.wire import encode_items, field_header
+from raftkv.server.grpc.call import Call
+
+# The keys in a page, which takes about two milliseconds.
+_PAGE_KEYS: Final = 500
+_PAGE_KEYS_WITHOUT_VALUES: Final = 2000
+_COUNTED_KEYS: Final = 8000
+
+_BUFFERED_BYTES_MAX: Final = 64 << 20  # per response
+_SORTED_BYTES_MAX: Final = 256 << 20
+_SORTED_ITEM_BYTES: Final = 200  # the memory of an item besides its key and value
+_MESSAGE_BYTES_MAX: Final = 2**31 - 1  # protobuf's limit
+_CACHED_COUNTS_MAX: Final = 1000
+
+#: The field number of a RangeResponse's items.
+KVS: Final = 2
+
+
+class _Unbuffered(NamedTuple):
+    """Items that have been measured, and are read again when they are sent."""
+
+    size: int
+    pages: Callable[[], AsyncIterator[Page]]
+    number: int
+
+
+#: A message, as the concatenation of its parts.
+Parts = list[bytes | _Unbuffered]
+
+
+class Selection(NamedTuple):
+    """The result of a range."""
+
+    revision: int
+    items: Parts
+    total: int  # the keys in the whole range, ignoring limit and filters
+    has_more: bool
+
+
+class Ranges:
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        # Keys remaining, by revision, range end and next key. Every page of a list reports
+        # that count, so without this cache a list would take quadratic time.
+        self._remaining: OrderedDict[tuple[int, bytes | None, bytes], int] = OrderedDict()
+
+    async def select(
+        self,
+        query: EtcdRange,
+        how: HowToRead,
+        caller: Caller,
+        *,
+        changes: int = 0,
+        number: int = KVS,
+        preceding_bytes: int = 0,
+    ) -> Selection:
+        """Read a range, and encode its items as the field ``number``.
+
+        ``changes`` is as in `Range`. ``preceding_bytes`` of the same response are buffered already.
+        """
+        scan, limit = scan_of(query, changes), query.limit
+        first = (await self._service.read(scan, how, Page, caller)).found
+        if query.count_only:
+            total = first.count + await self._count_after(scan, first)
+            return Selection(first.revision, [], total, has_more=False)
+        if _needs_sorting(query):
+            return await self._sort(query, scan, first, number)
+        pages = partial(self.pages, scan, first, limit)
+        items: Parts = []
+        size = count = 0
+        async for page in pages():
+            chunk = encode_items(number, page.items)
+            size, count = size + len(chunk), count + len(page.items)
+            items.append(chunk)
+            if preceding_bytes + size > _BUFFERED_BYTES_MAX:
+                items = [_Unbuffered(size, pages, number)]
+            if size > _MESSAGE_BYTES_MAX:
+                raise EtcdError(errors.RESPONSE_TOO_LARGE)
+        remaining = await self.remaining(scan, first, page, count)
+        return Selection(first.revision, items, count + remaining, remaining > 0)
+
+    async def pages(self, scan: Range, page: Page, limit: int) -> AsyncIterator[Page]:
+        """Yield ``page`` and those after it, with up to ``limit`` items in all unless that is 0."""
+        count = 0
+        while True:
+            yield page
+            count += len(page.items)
+            if page.resume is None or 0 < limit <= count:
+                return
+            page_keys = min(limit - count, scan.scan_max) if limit else scan.scan_max
+            page = await self._service.next_page(scan, page, page_keys, TIMEOUT_SECONDS)
+
+    async def remaining(self, scan: Range, first: Page, last: Page, count: int) -> int:
+        """Return the number of keys after the ``count`` items from ``first`` to ``last``."""
+        if last.resume is None or scan.is_descending or scan.changes or not first.items:
+            return await self._count_after(scan, last)
+        total = self._remaining.get((first.revision, scan.end, first.items[0].key))
+        remaining = await self._count_after(scan, last) if total is None else total - count
+        self._remaining[first.revision, scan.end, last.resume] = remaining
+        if len(self._remaining) > _CACHED_COUNTS_MAX:
+            self._remaining.popitem(last=False)
+        return remaining
+
+    async def _count_after(self, scan: Range, page: Page) -> int:
+        if page.resume is None:
+            return 0
+        start, end = (scan.start, page.resume) if scan.is_descending else (page.resume, scan.end)
+        query = Range(start, end, page.revision, count_only=True, scan_max=_COUNTED_KEYS)
+        query = replace(query, changes=scan.changes)
+        local = HowToRead(Consistency.LOCAL, page.revision, TIMEOUT_SECONDS)
+        first = (await self._service.read(query, local, Page, NODE)).found
+        return sum([each.count async for each in self.pages(query, first, 0)])
+
+    async def _sort(self, query: EtcdRange, scan: Range, first: Page, number: int) -> Selection:
+        """Filter and sort each page, then merge the pages."""
+        order, is_reverse = SORT_KEYS[query.sort_by], bool(query.is_descending)
+        kept = query.limit + 1 if query.limit else None
+        runs: list[list[Item]] = []
+        size = count = matches = 0
+        async for page in self.pages(scan, first, items_needed(query) or 0):
+            matching = (item for item in page.items if passes(item, query))
+            run = sorted(matching, key=order, reverse=is_reverse)[:kept]
+            runs.append(run)
+            count, matches = count + len(page.items), matches + len(run)
+            size += sum(len(item.key) + len(item.value) + _SORTED_ITEM_BYTES for item in run)
+            if size > _SORTED_BYTES_MAX:
+                raise EtcdError(errors.SORT_TOO_LARGE)
+        # Each item is freed as soon as it has been encoded.
+        merged = heapq.merge(*map(_drained, runs), key=order, reverse=is_reverse)
+        chosen = islice(merged, query.limit or None)
+        if not query.with_values:
+            chosen = islice((replace(item, value=b"") for item in chosen), None)
+        items: Parts = []
+        while batch := _next_batch(chosen):
+            items.append(encode_items(number, batch))
+            await asyncio.sleep(0)
+        total = count + await self._count_after(scan, page)
+        return Selection(first.revision, items, total, 0 < query.limit < matches)
+
+
+def scan_of(query: EtcdRange, changes: int = 0) -> Range:
+    """Return the query for the first page of a range."""
+    is_sorted = _needs_sorting(query)
+    with_values = query.with_values or (is_sorted and query.sort_by is SortBy.VALUE)
+    page_keys = _PAGE_KEYS if with_values or is_sorted else _PAGE_KEYS_WITHOUT_VALUES
+    limit = items_needed(query) if is_sorted else query.limit
+    return Range(
+        query.start,
+        query.start + b"\0" if query.end == b"" else query.end,
+        query.revision,
+        is_descending=bool(query.is_descending) and not (is_sorted or query.count_only),
+        limit=min(limit or page_keys, page_keys),
+        scan_max=_COUNTED_KEYS if query.count_only else page_keys,
+        with_values=with_values,
+        count_only=query.count_only,
+        changes=changes,
+    )
+
+
+def simplified(query: EtcdRange) -> EtcdRange:
+    """Drop options that have no effect: a negative revision, and ascending key order."""
+    if query.is_descending is False and not query.sort_by:
+        query = replace(query, is_descending=None)
+    return replace(query, revision=max(query.revision, 0))
+
+
+def _needs_sorting(query: EtcdRange) -> bool:
+    """Return whether the items must be filtered, or sorted by something other than their keys."""
+    return bool(query.sort_by) or needs_full_scan(replace(query, is_descending=None))
+
+
+def _drained(items: list[Item]) -> Iterator[Item]:
+    items.reverse()
+    while items:
+        yield items.pop()
+
+
+def _next_batch(items: Iterator[Item]) -> list[Item]:
+    batch: list[Item] = []
+    bytes_left = 1 << 20
+    for item in islice(items, _PAGE_KEYS):
+        batch.append(item)
+        bytes_left -= len(item.value)
+        if bytes_left <= 0:
+            break
+    return batch
+
+
+# ---- messages in parts ----------------------------------------------------------------------
+
+
+def size_of(parts: Parts) -> int:
+    return sum(len(part) if isinstance(part, bytes) else part.size for part in parts)
+
+
+def nested(number: int, parts: Parts) -> Parts:
+    """Embed a message as the field ``number`` of another."""
+    return [field_header(number, size_of(parts)), *parts]
+
+
+async def send_parts(call: Call, parts: Parts) -> None:
+    """Send the only response of a call, and end it. This empties ``parts``."""
+    size = size_of(parts)
+    if size > _MESSAGE_BYTES_MAX:
+        raise EtcdError(errors.RESPONSE_TOO_LARGE)
+    chunks = [part for part in parts if isinstance(part, bytes)]
+    if len(chunks) == len(parts):
+        parts.clear()
+        call.respond_chunks([b"".join(chunks)] if size < 1 << 16 else chunks)
+        return
+    call.start_message(size)
+    for part in parts:
+        if isinstance(part, bytes):
+            call.send_part(part)
+            continue
+        async for page in part.pages():
+            call.send_part(encode_items(part.number, page.items))
+            await call.drain()
+    call.end()
