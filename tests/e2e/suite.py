@@ -32,6 +32,7 @@ CLOSED_NAMESPACE = "raftkv-e2e-closed"  # denies all traffic
 REWRITTEN_NAMESPACE = "raftkv-e2e-rewritten"  # mutated by a webhook
 OPENSHIFT_NAMESPACE = "raftkv-e2e-openshift"  # has its own user ID range
 QUOTA_NAMESPACE = "raftkv-e2e-quota"  # has a small pod quota
+HOSTED_NAMESPACE = "raftkv-e2e-hosted"  # holds a kube-apiserver pod
 _NAMESPACES = {
     CLUSTERS_NAMESPACE: "restricted",
     CLIENT_NAMESPACE: "restricted",
@@ -41,6 +42,7 @@ _NAMESPACES = {
     CLOSED_NAMESPACE: "restricted",
     REWRITTEN_NAMESPACE: "restricted",
     QUOTA_NAMESPACE: "restricted",
+    HOSTED_NAMESPACE: "restricted",
     OPENSHIFT_NAMESPACE: "restricted",
     AGENT_NAMESPACE: "privileged",
     OPERATOR_NAMESPACE: "restricted",
@@ -90,10 +92,7 @@ class Suite:
         """Remove everything. Raise an error if a namespace is stuck terminating."""
         admission.remove(self.kubectl)
         self.operator.uninstall_chart()
-        for name in _NAMESPACES:
-            self.kubectl("delete", "namespace", name, "--ignore-not-found", "--wait=false")
-        for name in _NAMESPACES:
-            self.kubectl.delete("namespace", name, seconds=120)
+        self.kubectl.delete("namespace", *_NAMESPACES, seconds=180)
         self.kubectl.delete("crd", CRD)
         self.kubectl.delete(
             "clusterrole,clusterrolebinding", "-l", "app.kubernetes.io/name=raftkv-operator"
@@ -104,6 +103,9 @@ class Suite:
 
     def create_namespace(self, name: str) -> None:
         """Create or keep a namespace with its Pod Security level."""
+        found = self.kubectl.find("namespace", name)
+        if found is not None and _MARK in found["metadata"]["labels"]:
+            return
         level = _NAMESPACES[name]
         labels = {_MARK: "true", "pod-security.kubernetes.io/enforce": level}
         namespace: JsonObject = {

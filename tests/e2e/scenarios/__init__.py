@@ -5,6 +5,7 @@ from tests.e2e.scenarios import (
     backups,
     bootstrap,
     changes,
+    control_plane,
     copies,
     crashes,
     encryption,
@@ -62,5 +63,6 @@ LONG_SCENARIOS: tuple[Scenario, ...] = (
     *recovery.LONG_SCENARIOS,
     *crashes.LONG_SCENARIOS,
     *encryption.LONG_SCENARIOS,
+    *control_plane.LONG_SCENARIOS,
     *upgrades.LONG_SCENARIOS,
 )
