@@ -14,18 +14,22 @@ from urllib.parse import quote
 _APPS = "apis/apps/v1"
 _RAFTKV = "apis/raftkv.io/v1alpha1"
 _NAMESPACED = {
+    "configmap": "api/v1/%s/configmaps",
     "daemonset": f"{_APPS}/%s/daemonsets",
     "events": "api/v1/%s/events",
+    "networkpolicy": "apis/networking.k8s.io/v1/%s/networkpolicies",
     "pod": "api/v1/%s/pods",
+    "poddisruptionbudget": "apis/policy/v1/%s/poddisruptionbudgets",
     "pods": "api/v1/%s/pods",
     "pvc": "api/v1/%s/persistentvolumeclaims",
     "raftkvcluster": f"{_RAFTKV}/%s/raftkvclusters",
     "raftkvclusters": f"{_RAFTKV}/%s/raftkvclusters",
     "rkv": f"{_RAFTKV}/%s/raftkvclusters",
     "service": "api/v1/%s/services",
+    "serviceaccount": "api/v1/%s/serviceaccounts",
     "statefulset": f"{_APPS}/%s/statefulsets",
 }
-_GLOBAL = {"node": "api/v1/nodes", "nodes": "api/v1/nodes"}
+_GLOBAL = {"namespace": "api/v1/namespaces", "node": "api/v1/nodes", "nodes": "api/v1/nodes"}
 
 
 def path_of(args: Sequence[str]) -> str | None:
@@ -66,7 +70,8 @@ class ApiProxy:
             self._require()
         connection = HTTPConnection("127.0.0.1", self._port, timeout=seconds)
         try:
-            connection.request(method, path, body or None)
+            headers = {"Content-Type": "application/merge-patch+json"} if method == "PATCH" else {}
+            connection.request(method, path, body or None, headers)
             response = connection.getresponse()
             return response.status, response.read().decode()
         except HTTPException as error:

@@ -166,4 +166,7 @@ class Kubectl:
         self("delete", *args, "--ignore-not-found", limit, seconds=seconds + 10)
 
     def patch(self, kind: str, name: str, namespace: str, change: JsonObject) -> None:
-        self("patch", kind, name, "-n", namespace, "--type=merge", "-p", json.dumps(change))
+        """Send a merge patch for an object of a kind that the proxy knows."""
+        path = path_of((kind, name, "-n", namespace))
+        assert path is not None, kind
+        self.raw("PATCH", f"{path}?fieldManager=kubectl-patch", json.dumps(change))

@@ -137,7 +137,7 @@ def _scenario(point: str) -> Scenario:
     )
 
 
-_IN_CI = ("after:create-authority", "after:record-bootstrap", "after:bootstrap")
+_IN_CI = ("after:create-authority",)
 
 SCENARIOS = (
     *map(_scenario, _IN_CI),

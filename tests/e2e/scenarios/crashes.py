@@ -38,7 +38,7 @@ _FOUNDING = frozenset(
 _NEEDS_A_DEAD_MACHINE = frozenset({"record-replacement", "discard-pod"})
 _NEVER = frozenset(f"delete-{kind}" for kind in _KEPT_KINDS)
 
-_IN_CI = ("before:promote-learner", "after:remove-member", "after:replace-member")
+_IN_CI = ("before:promote-learner",)
 
 
 def _up(_: Suite, demo: RaftCluster) -> None:

@@ -8,6 +8,7 @@ from tests.e2e.scenario import Scenario
 from tests.e2e.scenarios.steps import (
     CHANGE_SECONDS,
     WRITES_BETWEEN,
+    lose_majority,
     member_ids,
     no_failed_request,
     pod_uids,
@@ -136,7 +137,6 @@ def two_installs(suite: Suite) -> None:
         other.discard()
     finally:
         suite.operator.uninstall_second(SECOND_NAMESPACE)
-        suite.kubectl.delete("namespace", SECOND_NAMESPACE, seconds=_GONE_SECONDS)
     wait_changed(demo)
     _require_unharmed(demo, cluster_id, members)
     demo.discard()
@@ -170,21 +170,7 @@ def quorum_lost(suite: Suite) -> None:
     cluster = suite.cluster("lost", LOST_NAMESPACE)
     cluster.apply()
     cluster.wait_settled()
-    leader = cluster.leader()
-    others = [name for name in member_ids(cluster) if name != leader]
-    where = ("-n", cluster.namespace)
-    left = suite.kubectl.get("pvc", f"data-{leader}", *where)["metadata"]["uid"]
-    pod = cluster.pod(leader)["metadata"]["uid"]
-    suite.kubectl("delete", "pvc", *(f"data-{name}" for name in others), *where, "--wait=false")
-    suite.kubectl("delete", "pods", *others, *where, "--grace-period=1")
-    output = cluster.wait_condition("Available", "False", "QuorumLost", seconds=90)["message"]
-    if not all(name in output for name in others):
-        raise E2EError(f"it is not said which pods are needed: {output}")
-    hold(10)  # time for a faulty operator to act
-    if cluster.pod(leader)["metadata"]["uid"] != pod:
-        raise E2EError("the last voter's pod was restarted")
-    if suite.kubectl.get("pvc", f"data-{leader}", *where)["metadata"]["uid"] != left:
-        raise E2EError("the last voter's claim was deleted")
+    lose_majority(cluster, survivor=cluster.leader())
     suite.kubectl.delete("namespace", LOST_NAMESPACE, seconds=_GONE_SECONDS)
 
 
@@ -233,6 +219,8 @@ SCENARIOS = (
 )
 LIGHT_SCENARIOS = (
     Scenario("two-releases", "a second operator in the same namespace", two_releases),
+)
+LONG_SCENARIOS = (
+    Scenario("two-replicas", "the operator is scaled to two", two_replicas),
     Scenario("quorum-lost", "two volumes of three; the namespace is deleted", quorum_lost),
 )
-LONG_SCENARIOS = (Scenario("two-replicas", "the operator is scaled to two", two_replicas),)

@@ -9,7 +9,7 @@ from tests.e2e.environment import machine_commands
 from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, run_command, wait_until
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.scenario import Scenario
-from tests.e2e.scenarios.steps import machines_of, require_event, wait_changed
+from tests.e2e.scenarios.steps import lose_majority, machines_of, require_event, wait_changed
 from tests.e2e.suite import Suite
 
 RECOVERY_POINTS = tuple(
@@ -25,10 +25,7 @@ def volumes_lost(suite: Suite, *, point: str | None = None) -> None:
     """Two pods lose their volumes. The operator may crash at ``point`` during the recovery."""
     suite.need_operator()
     cluster = _filled(suite, "halved" if point is None else f"fire-{point.replace(':', '-')}")
-    lost = [pod["metadata"]["name"] for pod in cluster.pods()][1:]
-    where = ("-n", cluster.namespace)
-    cluster.kubectl("delete", "pvc", *(f"data-{pod}" for pod in lost), *where, "--wait=false")
-    cluster.kubectl("delete", "pod", *lost, *where, "--grace-period=1", seconds=90)
+    lose_majority(cluster, survivor=f"{cluster.name}-0")
     _accept(cluster, lambda: None if point is None else suite.operator.arm(point))
     if point is not None:
         try:

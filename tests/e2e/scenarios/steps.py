@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, wait_until
+from tests.e2e.kubectl import E2EError, JsonObject, NotYetError, hold, wait_until
 from tests.e2e.load import require_full_load, require_no_failures, require_short_gaps
 from tests.e2e.raft_cluster import RaftCluster
 from tests.e2e.suite import Suite
@@ -154,6 +154,28 @@ def wait_replaced(demo: RaftCluster, pod: str, old: str, *, seconds: float) -> N
 
     wait_until(f"{pod} is another member", require_another, seconds=seconds)
     wait_changed(demo)
+
+
+def lose_majority(cluster: RaftCluster, *, survivor: str) -> None:
+    """Delete the other members' volumes. Assert that the operator names them, and does no harm."""
+    others = [name for name in member_ids(cluster) if name != survivor]
+    kubectl, where = cluster.kubectl, ("-n", cluster.namespace)
+    claim = kubectl.get("pvc", f"data-{survivor}", *where)["metadata"]["uid"]
+    pod = cluster.pod(survivor)["metadata"]["uid"]
+    kubectl("delete", "pvc", *(f"data-{name}" for name in others), *where, "--wait=false")
+    kubectl("delete", "pods", *others, *where, "--grace-period=1", seconds=90)
+
+    def require_named() -> None:
+        output = cluster.wait_condition("Available", "False", "QuorumLost", seconds=90)["message"]
+        if not all(name in output for name in others):
+            raise NotYetError(output)
+
+    wait_until("the needed pods are named", require_named, seconds=30)
+    hold(10)  # time for a faulty operator to act
+    if cluster.pod(survivor)["metadata"]["uid"] != pod:
+        raise E2EError("the last voter's pod was restarted")
+    if kubectl.get("pvc", f"data-{survivor}", *where)["metadata"]["uid"] != claim:
+        raise E2EError("the last voter's claim was deleted")
 
 
 def wait_claims(demo: RaftCluster, expected: list[str]) -> None:
