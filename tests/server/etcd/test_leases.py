@@ -161,6 +161,14 @@ async def test_negative_id_needs_every_member_upgraded(client, monkeypatch):
     assert (refused.value.code, len(client.driver.commands)) == (14, 1)
 
 
+async def test_leases_with_equal_expiry_are_listed_in_grant_order(client):
+    granted = [
+        (await client.call("Lease/LeaseGrant", LeaseGrantRequest(TTL=10))).ID for _ in range(20)
+    ]
+    listed = await client.call("Lease/LeaseLeases", LeaseLeasesRequest())
+    assert [lease.ID for lease in listed.leases] == granted
+
+
 @pytest.mark.parametrize("page_size", [1, 2, 1000])
 async def test_leases_are_listed_in_order_of_expiry(client, monkeypatch, page_size):
     monkeypatch.setattr(leases, "_LIST_PAGE_SIZE", page_size)

@@ -54,6 +54,8 @@ from raftkv.server.grpc.call import Call
 _TTL_SECONDS_MAX: Final = 9_000_000_000
 # etcd's minimum with its default settings: 1.5 election timeouts, rounded up.
 _TTL_SECONDS_MIN: Final = 2
+# A process can grant 2^39 leases before its IDs could leave the positive range.
+_ID_STEP_MAX: Final = 1 << 23
 _LIST_PAGE_SIZE: Final = 1000
 # Keepalives are submitted in batches, each of which becomes one log entry. One batch is replicated
 # while another is applied, and other writes wait behind no more than these.
@@ -71,6 +73,12 @@ class Leases:
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._service = etcd.service
+        self._last_id = secrets.randbelow(1 << 62)
+
+    def _new_id(self) -> int:
+        """Return a random ID above the previous one, so that equal expiries list in grant order."""
+        self._last_id += 1 + secrets.randbelow(_ID_STEP_MAX)
+        return self._last_id
 
     async def grant(self, caller: Caller, request: LeaseGrantRequest) -> LeaseGrantResponse:
         """Create a lease, with a random ID unless the request has one."""
@@ -78,7 +86,7 @@ class Leases:
         if request.TTL > _TTL_SECONDS_MAX:
             raise EtcdError(errors.LEASE_TTL_TOO_LARGE)
         seconds = max(request.TTL, _TTL_SECONDS_MIN)
-        lease = request.ID or 1 + secrets.randbelow((1 << 63) - 1)
+        lease = request.ID or self._new_id()
         stored = lease_from_wire(lease)
         if stored < NEGATIVE_LEASE_MIN:
             raise EtcdError(errors.LEASE_ID_RESERVED)
