@@ -11,6 +11,7 @@ from raftkv.node.events import (
     Effect,
     Event,
     FrameReceived,
+    IdAssigned,
     Reply,
     Send,
     SubmitDisk,
@@ -158,3 +159,23 @@ def test_bootstrap_completes_when_the_first_entry_is_on_disk_and_is_idempotent()
     assert node.replies == [Reply(1, Bootstrapped("c1", repeated=False))]
     node.handle(BootstrapRequest(2, "c1", (node.member(),)))
     assert node.replies[1:] == [Reply(2, Bootstrapped("c1", repeated=True))]
+
+
+def test_an_empty_node_takes_a_reserved_id_once_and_keeps_it() -> None:
+    node = Empty()
+    disk_id = node.id
+    node.handle(IdAssigned("c1", 5, disk_id + 1))
+    node.settle()
+    assert (node.id, node.cluster_id) == (disk_id, None), "the id was meant for another disk"
+    node.handle(IdAssigned("c1", 5, disk_id), IdAssigned("c2", 6, disk_id))
+    assert node.id == disk_id, "the new identity is not on disk yet"
+    node.settle()
+    node.handle(IdAssigned("c1", 7, disk_id))
+    node.hear(node.append())
+    node.settle()
+    assert [each.sender for each in node.sent if isinstance(each, AppendResp)] == [5]
+
+    node.node = Node(SETTINGS, MemoryEngineFactory(), World(2).rng)
+    node._take(node.node.start(0.0))
+    node.settle()
+    assert (node.id, node.cluster_id, node.node.core.raft.last_index) == (5, "c1", 1)

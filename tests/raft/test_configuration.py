@@ -32,9 +32,11 @@ from raftkv.raft.configuration import (
     VOTERS_MAX,
     MemberHealth,
     Quorum,
+    ReserveMember,
     UpdateMember,
     check_change,
 )
+from raftkv.raft.messages import Reservation
 
 ALL = frozenset(range(1, 40))
 
@@ -307,3 +309,68 @@ def test_update_changes_only_the_address_and_keeps_a_reachable_majority() -> Non
     assert refusal(moved, UpdateMember(3, "new:1")) is RefusalReason.ALREADY_MEMBER
     assert refusal(conf, UpdateMember(4, "new:1")) is RefusalReason.UNKNOWN_MEMBER
     assert refusal(make_conf((1,)), UpdateMember(1, "new:1")) is None
+
+
+# ---- reserved ids ---------------------------------------------------------------------------
+
+RESERVED = next_conf_state(CONF, ReserveMember(Reservation(5, "n5:1", True)), 10)
+STARTED = Member(5, "n5", "n5:1", "http://n5:2", disk_id=77)
+
+
+def test_a_reservation_changes_nothing_else() -> None:
+    assert RESERVED.reservation(5) == Reservation(5, "n5:1", True)
+    assert msgspec.structs.replace(RESERVED, reservations=()) == CONF
+    assert next_conf_state(RESERVED, RemoveMember(5), 11) == CONF
+    moved = next_conf_state(RESERVED, UpdateMember(5, "x:1"), 11)
+    assert moved.reservations == (Reservation(5, "x:1", True),)
+
+
+def test_a_reserved_id_goes_to_one_disk_only() -> None:
+    conf = next_conf_state(RESERVED, AddLearner(STARTED), 11)
+    assert (conf.reservations, conf.learners) == ((), (4, 5))
+    assert decode_conf_state(encode_conf_state(conf)).members[-1].disk_id == 77
+    other_disk = AddLearner(msgspec.structs.replace(STARTED, disk_id=78))
+    assert refusal(conf, other_disk) == RefusalReason.ALREADY_MEMBER
+    assert refusal(CONF, other_disk) == RefusalReason.INVALID_MEMBER, "the reservation was removed"
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (AddLearner(STARTED), None),
+        (AddLearner(Member(5, "n5", "n5:1", "")), RefusalReason.INVALID_MEMBER),
+        (AddLearner(Member(5, "n5", "x:1", "", disk_id=77)), RefusalReason.INVALID_MEMBER),
+        (AddLearner(Member(6, "n6", "n5:1", "")), RefusalReason.ALREADY_MEMBER),
+        (ReserveMember(Reservation(6, "x:1", True)), None),
+        (ReserveMember(Reservation(6, "n5:1")), RefusalReason.ALREADY_MEMBER),
+        (ReserveMember(Reservation(6, "n2:7401")), RefusalReason.ALREADY_MEMBER),
+        (ReserveMember(Reservation(0, "x:1")), RefusalReason.INVALID_MEMBER),
+        (ReserveMember(Reservation(2, "x:1")), RefusalReason.ID_REUSED),
+        (ReserveMember(Reservation(5, "x:1")), RefusalReason.ID_REUSED),
+        (ReserveMember(Reservation(9, "x:1")), RefusalReason.ID_REUSED),
+        (PromoteLearner(5), RefusalReason.LEARNER_LAGS),
+        (ReplaceMember(2, 5), RefusalReason.LEARNER_LAGS),
+        (RemoveMember(5), None),
+        (UpdateMember(5, "x:1"), None),
+        (UpdateMember(5, "n2:7401"), RefusalReason.ALREADY_MEMBER),
+        (UpdateMember(2, "n5:1"), RefusalReason.ALREADY_MEMBER),
+    ],
+    ids=repr,
+)
+def test_changes_next_to_a_reservation(change: ConfigChange, reason: RefusalReason | None) -> None:
+    assert refusal(RESERVED, change) == reason
+
+
+def test_a_voter_is_reserved_only_if_the_quorum_would_hold_without_it() -> None:
+    voter, learner = (ReserveMember(Reservation(5, "x:1", votes)) for votes in (True, False))
+    one_down = outlook(healthy=frozenset({1, 3}))
+    assert refusal(CONF, voter, one_down) == RefusalReason.WOULD_LOSE_QUORUM
+    assert refusal(CONF, learner, one_down) is None
+    assert refusal(make_conf([1]), voter) is None
+
+
+def test_reservations_count_as_learners() -> None:
+    conf = make_conf([1], learners=range(10, 9 + LEARNERS_MAX))
+    conf = next_conf_state(conf, ReserveMember(Reservation(5, "n5:1")), 10)
+    assert refusal(conf, ReserveMember(Reservation(6, "x:1"))) == RefusalReason.TOO_MANY_MEMBERS
+    assert refusal(conf, AddLearner(STARTED)) is None

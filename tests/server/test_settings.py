@@ -131,6 +131,14 @@ def test_limits_reach_the_node() -> None:
     assert (plain.history_keep_ms, plain.snapshot_bytes_min) == (600_000, 64 << 20)
 
 
+def test_a_large_quota_and_etcds_jwt_options_are_accepted() -> None:
+    made = settings(quota_bytes=300 << 30, auth_token="jwt,pub-key=k.pem,sign-method=ES256,ttl=5m")
+    assert made.node_settings("1").quota_bytes == 300 << 30
+    assert (made.jwt_key.method, made.jwt_key.path) == ("ES256", Path("k.pem"))
+    assert made.token_ttl_seconds == 300
+    assert settings(auth_token="simple").jwt_key is None
+
+
 def test_default_quota_fits_the_volume(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     volume = SimpleNamespace(f_blocks=1 << 18, f_frsize=4096)  # 1 GiB
     asked = []
@@ -146,7 +154,7 @@ def test_default_quota_fits_the_volume(monkeypatch: pytest.MonkeyPatch, tmp_path
     volume.f_blocks <<= 4
     assert made.node_settings("1").quota_bytes == 2 << 30, "the default"
     volume.f_blocks = 1
-    assert made.node_settings("1").quota_bytes == 1 << 20, "the least that the flag takes"
+    assert made.node_settings("1").quota_bytes == 1 << 20, "the least default"
     assert settings(quota_bytes=4 << 30).node_settings("1").quota_bytes == 4 << 30, "as told"
 
 
@@ -182,11 +190,16 @@ def test_bare_peers_name_the_node_after_its_address() -> None:
         ({"max_value_bytes": 0}, "--max-value-bytes"),
         ({"max_txn_ops": 0}, "--max-txn-ops"),
         ({"max_watchers": -1}, "--max-watchers"),
-        ({"quota_bytes": (1 << 20) - 1}, "--quota-bytes must be between 1048576"),
+        ({"quota_bytes": 1023}, "--quota-bytes must be between 1024"),
         ({"quota_bytes": 1 << 60}, "--quota-bytes"),
         ({"snapshot_min_bytes": 0}, "--snapshot-min-bytes"),
         ({"history_keep": "soon"}, "--history-keep): 'soon'"),
         ({"history_keep": "0.9s"}, "--history-keep"),
+        ({"auth_token": "jwt,pub-key=k"}, "needs a sign-method"),
+        ({"auth_token": "jwt,pub-key=k,sign-method=none"}, "needs a sign-method"),
+        ({"auth_token": "jwt,pub-key=k,sign-method=HS256"}, "needs priv-key=FILE"),
+        ({"auth_token": "jwt,pubkey=k,sign-method=RS256"}, "with the options"),
+        ({"auth_token": ""}, "must be 'simple'"),
         ({"history_keep": "8d"}, "--history-keep"),
         ({"history_keep": "-1m"}, "--history-keep"),
         ({"tls_cert": Path("c")}, "with --tls-key"),

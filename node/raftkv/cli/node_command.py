@@ -230,7 +230,8 @@ def _effective(
     metavar="TIME",
     default=HISTORY_KEEP_DEFAULT,
     show_default=True,
-    help="How long old revisions remain available to reads and watches.",
+    help="How long old revisions remain available to reads and watches. With 'forever', only "
+    "clients compact them, and they can fill the quota.",
 )
 @_flag(
     "--snapshot-min-bytes",
@@ -256,6 +257,12 @@ def _effective(
     metavar="LIST",
     help="Additional host names and IP addresses for that certificate.",
 )
+@_flag(
+    "--auth-token",
+    metavar="OPTIONS",
+    help="Also accept JWTs that another program signs for etcd users, as in etcd: "
+    "jwt,pub-key=FILE,sign-method=RS256.",
+)
 @_file_flag("--auth-token-file", "Require tokens. Each line: SHA256-OF-TOKEN ROLE [KEY-PREFIX].")
 @_flag(
     "--auth-token-ttl",
@@ -269,6 +276,16 @@ def _effective(
     default=AUDIT_LEVELS[0],
     show_default=True,
     help="What to audit besides denied requests: cluster changes, or writes as well.",
+)
+@_flag(
+    "--strict-reconfig-check",
+    is_flag=True,
+    help="Refuse member changes through etcd's API unless a quorum has been connected for 5 s.",
+)
+@_flag(
+    "--strict-etcd",
+    is_flag=True,
+    help="Fail etcd calls that etcd would fail: on a learner, and reads during a leader change.",
 )
 @_flag("--rebuild", is_flag=True, help="Discard the store and rebuild it from the log.")
 @_flag(

@@ -2,8 +2,10 @@
 
 from collections.abc import Callable
 
+import msgspec
+
 from raftkv.node.disk_tasks import DiskTasks
-from raftkv.node.events import Bootstrapped, BootstrapRequest, Result
+from raftkv.node.events import Bootstrapped, BootstrapRequest, IdAssigned, Result
 from raftkv.node.messages import Failure, FailureCode, PeerFrame, RequestId
 from raftkv.node.opening import Core
 from raftkv.raft.messages import ConfState, Member
@@ -97,6 +99,21 @@ class Joining:
             for request in self.bootstraps:
                 self._respond(request.id, Bootstrapped(request.cluster_id, repeated=False))
             self.bootstraps.clear()
+
+    def take_id(self, core: Core, assigned: IdAssigned, on_joined: Callable[[Core], None]) -> None:
+        """Join a cluster under the id that it reserved, if this node is still in none."""
+        own = core.identity
+        if self.is_in_progress or own.cluster_id is not None or assigned.disk_id != own.disk_id:
+            return
+        self.is_in_progress = True
+
+        def adopted(identity: Identity) -> None:
+            self.is_in_progress = False
+            core.identity = identity
+            on_joined(core)
+
+        renamed = msgspec.structs.replace(own, member_id=assigned.member_id, first_id=own.disk_id)
+        self._disk.start(adopt_cluster(renamed, assigned.cluster_id, None), adopted)
 
     def adopt(
         self, core: Core, frame: PeerFrame, on_joined: Callable[[Core, PeerFrame], None]

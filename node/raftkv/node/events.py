@@ -352,6 +352,14 @@ class FrameReceived(msgspec.Struct, frozen=True):
     frame: PeerFrame
 
 
+class IdAssigned(msgspec.Struct, frozen=True):
+    """A cluster has added the node with the random id ``disk_id`` under a reserved id."""
+
+    cluster_id: str
+    member_id: NodeId
+    disk_id: NodeId
+
+
 class PeerUp(msgspec.Struct, frozen=True):
     """The outgoing connections to this peer are established."""
 
@@ -375,6 +383,7 @@ Event = (
     Tick
     | CommitTimerExpired
     | FrameReceived
+    | IdAssigned
     | PeerUp
     | PeerDown
     | DiskDone

@@ -40,6 +40,7 @@ from raftkv.node.events import (
     Effect,
     Event,
     FrameReceived,
+    IdAssigned,
     LockRequest,
     PeerDown,
     PeersChanged,
@@ -85,8 +86,11 @@ from raftkv.node.writes import Writes
 from raftkv.raft import (
     Append,
     AppendResp,
+    ConfState,
     Entry,
+    EntryId,
     EntryType,
+    HardState,
     Message,
     NodeId,
     Positions,
@@ -164,6 +168,7 @@ class Node:
             Tick: self._on_tick,
             CommitTimerExpired: self._on_commit_timer,
             FrameReceived: self._on_frame,
+            IdAssigned: self._on_id_assigned,
             PeerUp: self._on_peer_up,
             PeerDown: self._on_peer_down,
             DiskDone: self._on_disk_done,
@@ -339,6 +344,23 @@ class Node:
 
     def _on_bootstrap(self, request: BootstrapRequest) -> None:
         self._joining.bootstrap(self.core, request, self._peers_changed)
+
+    def _on_id_assigned(self, assigned: IdAssigned) -> None:
+        if self.core is not None:
+            self._joining.take_id(self.core, assigned, self._restart_empty_core)
+
+    def _restart_empty_core(self, core: Core) -> None:
+        """Replace the consensus core, which has no state yet, after the node's id has changed."""
+        assert (core.raft.term, core.raft.last_index) == (0, 0), "only an empty node changes its id"
+        core.raft = RawNode(
+            self.settings.raft_config(core.identity.member_id),
+            hard_state=HardState(),
+            base=EntryId(0, 0),
+            base_conf=ConfState(),
+            entries=(),
+            applied=0,
+            rng=self._rng,
+        )
 
     # ---- events -----------------------------------------------------------------------------
 

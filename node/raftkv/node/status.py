@@ -40,6 +40,14 @@ class MemberStatus(msgspec.Struct, frozen=True):
     unanswered_seconds: float = 0.0  # how long its report has been outstanding
 
 
+class Unstarted(msgspec.Struct, frozen=True):
+    """A member that was added through etcd's API, and whose node has not joined yet."""
+
+    id: NodeId
+    peer_url: str
+    auto_promote: bool  # it will vote once it has caught up
+
+
 class Status(msgspec.Struct, frozen=True):
     """The status of this node."""
 
@@ -110,6 +118,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     removed: tuple[NodeId, ...] = ()  # recently removed ids, which are never reused
     hash_mismatches: int = 0  # found between this node and a peer since startup
     role_changes: tuple[RoleChange, ...] = ()  # this node's changes, oldest first
+    unstarted: tuple[Unstarted, ...] = ()  # in none of the other fields
 
 
 def status_of(node: Node, now: float) -> Status:
@@ -231,6 +240,10 @@ def cluster_of(node: Node, now: float) -> ClusterStatus:
         state_hash_index=core.store.applied_index,
         auto_promote=conf.auto_promote,
         removed=conf.removed,
+        unstarted=tuple(
+            Unstarted(each.id, each.peer_url, each.promote_when_caught_up)
+            for each in conf.reservations
+        ),
         hash_mismatches=node.hash_check.mismatch_count,
         role_changes=node.reports.role_changes(partial(_name_of, conf), now),
     )

@@ -69,6 +69,7 @@ class Upkeep:
         # a lease during that lag, so expiry is delayed by this margin.
         self._margin_ms = int(settings.tick_seconds * 1000) + 1
         self._keep_ms = settings.history_keep_ms
+        self._compacts_for_space = settings.compacts_for_space
         self._quota_bytes = settings.quota_bytes
         self._full_bytes = self._least_full_bytes = int(
             settings.quota_bytes * _EARLY_COMPACTION_SHARE
@@ -157,7 +158,7 @@ class Upkeep:
 
     def _oldest_kept(self, store: Store) -> int:
         """Return the revision to compact to, or 0 if no compaction is due."""
-        if store.is_swept:
+        if self._compacts_for_space and store.is_swept:
             if self._has_freed_space:
                 self._has_freed_space = False
                 halfway = (self._quota_bytes + store.logical_bytes) // 2

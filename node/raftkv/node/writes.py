@@ -353,6 +353,7 @@ class Writes:
                 code is FailureCode.QUOTA
                 and not store.alarms
                 and (store.has_history or self.pending.proposed_bytes)
+                and (self._settings.compacts_for_space or not store.is_swept)
             ):
                 # Compaction may free space, including values that proposed writes will overwrite.
                 waiting.append(write)

@@ -17,7 +17,7 @@ from typing import Self, assert_never
 import msgspec
 
 from raftkv.raft.errors import ConfigChangeRefused, RefusalReason
-from raftkv.raft.messages import ConfState, Index, Member, NodeId
+from raftkv.raft.messages import ConfState, Index, Member, NodeId, Reservation
 
 VOTERS_MAX = 9
 LEARNERS_MAX = 9
@@ -70,8 +70,25 @@ class UpdateMember(msgspec.Struct, frozen=True, array_like=True, tag=6):
     peer_url: str
 
 
+class ReserveMember(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Reserve an id for the empty node that will start at an address.
+
+    Once that node runs, the host proposes an `AddLearner` with this id and the node's `disk_id`.
+    That ends the reservation, so the id never passes to a second disk. Until then, `UpdateMember`
+    and `RemoveMember` apply to the reservation.
+    """
+
+    reservation: Reservation
+
+
 ConfigChange = (
-    AddLearner | PromoteLearner | RemoveMember | ReplaceMember | LeaveJoint | UpdateMember
+    AddLearner
+    | PromoteLearner
+    | RemoveMember
+    | ReplaceMember
+    | LeaveJoint
+    | UpdateMember
+    | ReserveMember
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -108,7 +125,10 @@ def next_conf_state(conf: ConfState, change: ConfigChange, index: Index) -> Conf
                 sessions=tuple(sorted((*conf.sessions, (member.id, index)))),
                 auto_promote=_with(conf.auto_promote, member.id) if is_auto else conf.auto_promote,
                 removed=_without(conf.removed, member.id),
+                reservations=_other_reservations(conf, member.id),
             )
+        case ReserveMember(reservation=reservation):
+            return msgspec.structs.replace(conf, reservations=(*conf.reservations, reservation))
         case PromoteLearner(id=node_id):
             assert node_id in conf.learners
             return msgspec.structs.replace(
@@ -117,6 +137,8 @@ def next_conf_state(conf: ConfState, change: ConfigChange, index: Index) -> Conf
                 learners=_without(conf.learners, node_id),
                 auto_promote=_without(conf.auto_promote, node_id),
             )
+        case RemoveMember(id=node_id) if conf.reservation(node_id):
+            return msgspec.structs.replace(conf, reservations=_other_reservations(conf, node_id))
         case RemoveMember(id=node_id):
             assert node_id in conf.ids
             return _prune_removed(
@@ -131,7 +153,11 @@ def next_conf_state(conf: ConfState, change: ConfigChange, index: Index) -> Conf
                 msgspec.structs.replace(known, peer_url=peer_url) if known.id == node_id else known
                 for known in conf.members
             )
-            return msgspec.structs.replace(conf, members=members)
+            reservations = tuple(
+                msgspec.structs.replace(known, peer_url=peer_url) if known.id == node_id else known
+                for known in conf.reservations
+            )
+            return msgspec.structs.replace(conf, members=members, reservations=reservations)
         case ReplaceMember(old=old, new=new):
             assert old in conf.voters
             assert new in conf.learners
@@ -163,6 +189,10 @@ def _with(ids: Iterable[NodeId], node_id: NodeId) -> tuple[NodeId, ...]:
 
 def _without(ids: Iterable[NodeId], node_id: NodeId) -> tuple[NodeId, ...]:
     return tuple(known for known in ids if known != node_id)
+
+
+def _other_reservations(conf: ConfState, node_id: NodeId) -> tuple[Reservation, ...]:
+    return tuple(known for known in conf.reservations if known.id != node_id)
 
 
 def _prune_removed(conf: ConfState) -> ConfState:
@@ -206,6 +236,8 @@ def check_change(conf: ConfState, change: ConfigChange, health: MemberHealth) ->
         case AddLearner(member=member):
             _check_not_removed(conf, change)
             _check_new(conf, member, health)
+        case ReserveMember(reservation=reservation):
+            _check_reservation(conf, reservation, health)
         case PromoteLearner(id=node_id):
             _check_learner(conf, node_id, health)
             _check_name_is_free(conf, node_id)
@@ -214,10 +246,7 @@ def check_change(conf: ConfState, change: ConfigChange, health: MemberHealth) ->
                 raise _refused(RefusalReason.TOO_MANY_MEMBERS, detail)
             _check_quorum((_with(conf.voters, node_id),), health)
         case RemoveMember(id=node_id):
-            _check_member(conf, node_id)
-            if node_id in conf.voters:
-                _check_quorum((_without(conf.voters, node_id),), health)
-            _check_not_leader(conf, node_id, health)
+            _check_removal(conf, node_id, health)
         case UpdateMember():
             _check_update(conf, change, health)
         case ReplaceMember(old=old, new=new):
@@ -253,16 +282,59 @@ def _check_new(conf: ConfState, member: Member, health: MemberHealth) -> None:
         if is_same_place and known.id not in health.silent:
             detail = f"{_name(conf, known.id)} at {known.peer_url} has this name or address"
             raise _refused(RefusalReason.ALREADY_MEMBER, detail)
-    if len(conf.learners) >= LEARNERS_MAX:
+    _check_not_reserved(conf, member.id, member.peer_url)
+    reserved = conf.reservation(member.id)
+    if (reserved and reserved.peer_url) != (member.peer_url if member.disk_id else None):
+        detail = f"the id {member.id:016x} does not match a reservation for {member.peer_url}"
+        raise _refused(RefusalReason.INVALID_MEMBER, detail)
+    _check_learner_count(conf, member.id)
+
+
+def _check_reservation(conf: ConfState, reservation: Reservation, health: MemberHealth) -> None:
+    node_id, address = reservation.id, reservation.peer_url
+    if not 0 < node_id < 1 << 64 or not address:
+        detail = "a member needs a non-zero id and a peer address"
+        raise _refused(RefusalReason.INVALID_MEMBER, detail)
+    if node_id in (*conf.ids, *conf.removed) or conf.reservation(node_id):
+        raise _refused(RefusalReason.ID_REUSED, f"the id {node_id:016x} has been used before")
+    if any(known.peer_url == address for known in conf.members):
+        raise _refused(RefusalReason.ALREADY_MEMBER, f"a member already has the address {address}")
+    _check_not_reserved(conf, node_id, address)
+    _check_learner_count(conf, node_id)
+    # As in etcd, a future voter counts as down, except when it is the second.
+    if reservation.promote_when_caught_up and len(conf.voters) > 1:
+        _check_quorum((_with(conf.voters, node_id),), health)
+
+
+def _check_not_reserved(conf: ConfState, node_id: NodeId, address: str) -> None:
+    for other in _other_reservations(conf, node_id):
+        if other.peer_url == address:
+            detail = f"the address {address} is reserved for member {other.id:016x}"
+            raise _refused(RefusalReason.ALREADY_MEMBER, detail)
+
+
+def _check_learner_count(conf: ConfState, node_id: NodeId) -> None:
+    if len(conf.learners) + len(_other_reservations(conf, node_id)) >= LEARNERS_MAX:
         detail = f"a cluster has at most {LEARNERS_MAX} learners"
         raise _refused(RefusalReason.TOO_MANY_MEMBERS, detail)
 
 
+def _check_removal(conf: ConfState, node_id: NodeId, health: MemberHealth) -> None:
+    if conf.reservation(node_id):
+        return
+    _check_member(conf, node_id)
+    if node_id in conf.voters:
+        _check_quorum((_without(conf.voters, node_id),), health)
+    _check_not_leader(conf, node_id, health)
+
+
 def _check_update(conf: ConfState, change: UpdateMember, health: MemberHealth) -> None:
     """Validate an address change, treating the member as down until it restarts there."""
-    _check_member(conf, change.id)
+    if not conf.reservation(change.id):
+        _check_member(conf, change.id)
     if not change.peer_url:
         raise _refused(RefusalReason.INVALID_MEMBER, "a member needs a peer address")
+    _check_not_reserved(conf, change.id, change.peer_url)
     holder = next((known.id for known in conf.members if known.peer_url == change.peer_url), None)
     if holder == change.id or conf.ids == (change.id,):
         return
@@ -290,6 +362,8 @@ def _check_member(conf: ConfState, node_id: NodeId) -> None:
 
 
 def _check_learner(conf: ConfState, node_id: NodeId, health: MemberHealth) -> None:
+    if conf.reservation(node_id):
+        raise _refused(RefusalReason.LEARNER_LAGS, f"{_name(conf, node_id)} has not started")
     _check_member(conf, node_id)
     if node_id not in conf.learners:
         detail = f"{_name(conf, node_id)} is already a voter"

@@ -53,13 +53,23 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return EntryId(self.term, self.index)
 
 
-class Member(msgspec.Struct, frozen=True, array_like=True):
+class Member(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A node's identity and addresses. Addresses use host names rather than IPs."""
 
     id: NodeId
     name: str
     peer_url: str  # "host:port" of the peer listener
     client_url: str  # "http://host:port" that clients may be redirected to
+    # If ``id`` was reserved: the random id of the only disk that may use it.
+    disk_id: NodeId = 0
+
+
+class Reservation(msgspec.Struct, frozen=True, array_like=True):
+    """An id for a node that has not started yet. It takes no part in consensus."""
+
+    id: NodeId
+    peer_url: str
+    promote_when_caught_up: bool = False
 
 
 class ConfState(msgspec.Struct, frozen=True, array_like=True):
@@ -85,6 +95,8 @@ class ConfState(msgspec.Struct, frozen=True, array_like=True):
     # Recently removed ids, oldest first. A different disk must not reuse one, or it would be
     # credited with entries it never had. The list is bounded, which is safe because ids are random.
     removed: tuple[NodeId, ...] = ()
+    # Not members yet, so in none of the other fields. See `ReserveMember`.
+    reservations: tuple[Reservation, ...] = ()
 
     @property
     def ids(self) -> tuple[NodeId, ...]:
@@ -94,6 +106,10 @@ class ConfState(msgspec.Struct, frozen=True, array_like=True):
     @property
     def is_joint(self) -> bool:
         return bool(self.voters_outgoing)
+
+    def reservation(self, node_id: NodeId) -> Reservation | None:
+        """Return the reservation of ``node_id``, if it has one."""
+        return next((each for each in self.reservations if each.id == node_id), None)
 
     def has_voter(self, node_id: NodeId) -> bool:
         """Return whether ``node_id`` is a voter in either half."""

@@ -1,4 +1,4 @@
-"""Bootstraps a cluster from the nodes of a `--peers` list.
+"""Bootstraps a cluster from a `--peers` list, and admits the nodes that have a reserved id.
 
 Only the node that sorts first may bootstrap, and only when *every* other listed node has just
 replied that it has no cluster and the same list. A node that lost its disk and restarts with its
@@ -17,18 +17,23 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, Protocol
 
-from raftkv.node.events import Bootstrapped, BootstrapRequest
+from raftkv.node.events import Bootstrapped, BootstrapRequest, ConfigChangeRequest
+from raftkv.node.messages import Failure
+from raftkv.node.status import Unstarted
+from raftkv.raft.configuration import AddLearner
 from raftkv.raft.messages import Member, NodeId
 from raftkv.server.driver import Driver
 from raftkv.server.peers.connection import ProbeReply, probe
 from raftkv.server.peers.peer_list import ListedPeer, PeerList
 from raftkv.server.tls.contexts import PeerTls
+from raftkv.storage.identity import Identity
 
 _LOG: Final = logging.getLogger(__name__)
 
 PROBE_INTERVAL_SECONDS: Final = 0.25
 # How often an unchanged reason for waiting is logged again.
 LOG_INTERVAL_SECONDS: Final = 30.0
+_ADMIT_SECONDS: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +108,8 @@ def _refuse_known_cluster(
                 f"{peer.describe()} belongs to cluster {reply.cluster_id}, which does not list "
                 f"this node ({own.member_id:016x}); refusing to create a second cluster. If the "
                 "member's data still exists, pass it as --data. If it is lost, add this node with "
-                "POST /v1/cluster/members on a running member"
+                "POST /v1/cluster/members on a running member. If it was added with "
+                "`etcdctl member add`, the leader will contact it"
             )
     return None
 
@@ -180,6 +186,40 @@ async def form_cluster(
             level = logging.INFO if isinstance(decision, Wait) else logging.ERROR
             _LOG.log(level, "waiting for a cluster: %s", logged)
         await asyncio.sleep(interval_seconds)
+
+
+async def admit_reserved(node: Driver) -> None:
+    """Whenever this node leads, add the empty nodes that start at reserved addresses."""
+    logged: set[str | None] = set()
+    while True:
+        await asyncio.sleep(PROBE_INTERVAL_SECONDS)
+        cluster, own = node.cluster(), node.identity
+        if cluster.unstarted and own is not None and cluster.leader == own.member_id:
+            attempts = (_admit(node, own, each) for each in cluster.unstarted)
+            reasons = set(await asyncio.gather(*attempts))
+            for reason in filter(None, reasons - logged):
+                _LOG.info("waiting for an added member: %s", reason)
+            logged = reasons
+
+
+async def _admit(node: Driver, own: Identity, reserved: Unstarted) -> str | None:
+    """Add the node at a reserved address as a learner, or return why that is not possible yet."""
+    address = reserved.peer_url
+    try:
+        found = await probe(address, own.member_id, node.peer_tls)
+    except (OSError, ValueError) as error:
+        return f"cannot reach {address}: {error}"
+    # The node already has the id if an earlier leader added it but did not commit that change.
+    has_id = (found.cluster_id, found.member_id) == (own.cluster_id, reserved.id)
+    if found.cluster_id is not None and not has_id:
+        return f"the node at {address} must be restarted with an empty data directory"
+    if not found.disk_id:
+        return f"the node at {address} must be upgraded, or added again now that it runs"
+    member = Member(reserved.id, found.name, address, found.client_url, found.disk_id)
+    change = AddLearner(member, reserved.auto_promote)
+    request = ConfigChangeRequest(node.next_id(), change, None, node.deadline(_ADMIT_SECONDS))
+    result = await node.ask(request)
+    return f"cannot add {address}: {result.detail}" if isinstance(result, Failure) else None
 
 
 async def _probe(peer: ListedPeer, sender: NodeId, tls: PeerTls | None) -> ProbeReply | None:

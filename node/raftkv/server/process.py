@@ -40,7 +40,7 @@ from raftkv.server.capacity import (
 )
 from raftkv.server.drain import ForcedExit, drain
 from raftkv.server.driver import Driver
-from raftkv.server.formation import form_cluster
+from raftkv.server.formation import admit_reserved, form_cluster
 from raftkv.server.http.calls import Listener
 from raftkv.server.listener import ApiServer, create_server
 from raftkv.server.listening import ListeningSockets, listen
@@ -180,11 +180,13 @@ class NodeProcess:
             self._lock_data()
             async with asyncio.TaskGroup() as group:
                 starting = group.create_task(self._start())
+                admitting = group.create_task(admit_reserved(self._driver))
                 await asyncio.wait((self._shutdown, stopped), return_when=asyncio.FIRST_COMPLETED)
                 if not stopped.done():
                     seconds = self._shutdown.result()
                     await drain(self._driver, self._listeners, seconds, self._forced_exit)
                 starting.cancel()
+                admitting.cancel()
         finally:
             await self._close()
         if stopped.done():
@@ -391,6 +393,7 @@ class NodeProcess:
             peers_digest=None if self._settings.peers is None else self._settings.peers.digest,
             lists_sender=any(member.id == sender for member in members) if members else None,
             incarnation=self._driver.transport.incarnation,
+            disk_id=identity.disk_id,
         )
 
     # ---- running ----------------------------------------------------------------------------

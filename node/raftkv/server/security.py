@@ -61,7 +61,7 @@ class Security:
         )
         self.tokens: Final = (
             Tokens(settings.token_file, clock)
-            if settings.token_file or settings.access_file
+            if settings.token_file or settings.access_file or settings.jwt_key
             else None
         )
         #: Called after the access file was reloaded.
@@ -96,6 +96,12 @@ class Security:
                 add(WatchedFiles("peer_tls", self.peers.files.paths, self.peers.load))
             if self.tokens is not None and self.tokens.path is not None:
                 add(WatchedFiles("tokens", (self.tokens.path,), self.tokens.load))
+            if self.tokens is not None and (key := settings.jwt_key) is not None:
+                # Imported lazily: the JWT library takes about 7 MB.
+                from raftkv.server.auth.user_jwts import UserJwts  # noqa: PLC0415
+
+                jwts = self.tokens.user_jwts = UserJwts(key.method, key.path)
+                add(WatchedFiles("jwt_key", (key.path,), jwts.load))
         except (OSError, ValueError) as error:
             raise SecurityError(str(error)) from None
         self._set_modes()

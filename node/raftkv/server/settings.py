@@ -16,7 +16,7 @@ from raftkv.server.api.settings import ETCD_VALUE_BYTES_DEFAULT, TXN_OPS_DEFAULT
 from raftkv.server.capacity import log_bytes_max, memory_bytes
 from raftkv.server.peers.peer_list import PeerList, is_named, parse_bare, parse_named
 from raftkv.server.tls.contexts import TlsFiles
-from raftkv.server.volume import QUOTA_BYTES_MIN, default_quota_bytes
+from raftkv.server.volume import default_quota_bytes
 from raftkv.text_files import BYTE_ORDER_MARK
 
 HEARTBEAT_MS_DEFAULT: Final = 80
@@ -28,9 +28,12 @@ VALUE_BYTES_MAX_DEFAULT: Final = 1 << 20
 # A value must fit in one log entry and one peer frame.
 VALUE_BYTES_MAX_MAX: Final = 16 << 20
 
-# The store's memory map is 64 GiB, and deletes and compaction need free pages too.
-QUOTA_BYTES_MAX: Final = 32 << 30
+# A smaller number is probably meant to have a unit.
+QUOTA_BYTES_MIN: Final = 1 << 10
+# The store's memory map grows to several times its size, and must fit in the address space.
+QUOTA_BYTES_MAX: Final = 1 << 40
 HISTORY_KEEP_DEFAULT: Final = "10m"
+HISTORY_KEEP_FOREVER: Final = "forever"
 HISTORY_KEEP_MS_MIN: Final = 1_000
 HISTORY_KEEP_MS_MAX: Final = 7 * 24 * 3_600_000
 SNAPSHOT_BYTES_MIN_DEFAULT: Final = 64 << 20
@@ -43,6 +46,8 @@ WATCHERS_MAX_MAX: Final = 1_000_000
 _TICKS_PER_HEARTBEAT: Final = 4
 # Election timeouts are drawn from [election, election * 11/6): by default 300 to 550 ms.
 _ELECTION_JITTER: Final = 5 / 6
+_JWT_METHOD: Final = re.compile(r"(?:RS|PS|ES|HS)(?:256|384|512)|EdDSA")
+_JWT_OPTIONS: Final = ("sign-method", "pub-key", "priv-key", "ttl")
 _NAME: Final = re.compile(r"[A-Za-z0-9._:\[\]-]{1,253}")
 
 
@@ -91,8 +96,11 @@ class Flags:
     tls_names: str | None = None
     access_file: Path | None = None
     audit: str = "changes"
+    auth_token: str | None = None
     auth_token_file: Path | None = None
     auth_token_ttl: str | None = None
+    strict_reconfig_check: bool = False
+    strict_etcd: bool = False
     rebuild: bool = False
     runtime_dir: Path | None = None
     stop_at_eof: bool = False
@@ -114,6 +122,14 @@ QUANTITIES: Final[Mapping[str, Callable[[str], float]]] = {
 }
 
 
+@dataclass(frozen=True, slots=True)
+class JwtKey:
+    """The algorithm and key file that verify etcd users' JWTs."""
+
+    method: str
+    path: Path
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSettings:
     """The validated settings of a node process."""
@@ -130,9 +146,12 @@ class ServerSettings:
     ca_dir: Path | None  # the cluster's CA, from which the node issues its own certificate
     tls_names: tuple[str, ...]  # additional names for that certificate, besides the peer host
     token_file: Path | None
+    jwt_key: JwtKey | None
     access_file: Path | None  # TLS mode and grants, written by the operator
     audits_writes: bool  # audit writes too, not only denied requests and cluster changes
     token_ttl_seconds: float | None  # for etcd user tokens; None means no expiry
+    strict_reconfig_check: bool
+    strict_etcd: bool
     peers: PeerList | None  # None: wait for bootstrap, or to be added
     data: Path
     runtime_dir: Path | None  # None: the system's temporary directory
@@ -146,7 +165,7 @@ class ServerSettings:
     txn_ops_max: int
     watchers_max: int
     quota_bytes: int | None  # None: derived from the size of the volume
-    history_keep_ms: int
+    history_keep_ms: int  # 0: only clients compact history
     snapshot_bytes_min: int
     log_format: str  # "text" or "json"
     log_level: str
@@ -200,6 +219,7 @@ class ServerSettings:
                 default_quota_bytes(self.data) if self.quota_bytes is None else self.quota_bytes
             ),
             history_keep_ms=self.history_keep_ms,
+            compacts_for_space=self.history_keep_ms > 0,
             snapshot_bytes_min=self.snapshot_bytes_min,
             log_bytes_max=log_bytes_max(memory_bytes()),
         )
@@ -213,6 +233,8 @@ class ServerSettings:
             txn_ops_max=self.txn_ops_max,
             watchers_max=self.watchers_max,
             token_ttl_seconds=self.token_ttl_seconds,
+            strict_reconfig_check=self.strict_reconfig_check,
+            strict_etcd=self.strict_etcd,
             warnings=self.warnings,
             insecure_listeners=self.insecure_listeners,
             serves_both_schemes=self.ca_dir is not None,
@@ -251,6 +273,8 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
         raise SettingsError("--tls-names requires --ca-dir (--authority)")
     scheme = "http" if tls is None else "https"
     advertise_client = _client_url(scheme, flags.advertise_client, _reachable(addr, hostname))
+    jwt_key, jwt_ttl = _auth_token(flags.auth_token)
+    ttl = jwt_ttl if flags.auth_token_ttl is None else flags.auth_token_ttl
     return ServerSettings(
         name=name,
         addr=addr,
@@ -265,8 +289,11 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
         tls_names=_tls_names(advertise_client, flags.tls_names),
         token_file=flags.auth_token_file,
         access_file=flags.access_file,
-        token_ttl_seconds=_token_ttl_seconds(flags.auth_token_ttl),
+        jwt_key=jwt_key,
+        token_ttl_seconds=_token_ttl_seconds(ttl),
         audits_writes=flags.audit == "writes",
+        strict_reconfig_check=flags.strict_reconfig_check,
+        strict_etcd=flags.strict_etcd,
         peers=peers,
         data=flags.data,
         runtime_dir=flags.runtime_dir,
@@ -332,6 +359,26 @@ def _check_numbers(flags: Flags) -> None:
             raise SettingsError(f"{flag} must be between {least} and {most}")
 
 
+def _auth_token(text: str | None) -> tuple[JwtKey | None, str | None]:
+    """Parse etcd's `--auth-token`, and return the key and the ``ttl`` option."""
+    if text is None or text == "simple":
+        return None, None
+    kind, *pairs = (part.strip() for part in text.split(","))
+    options = {name: value for name, _, value in (pair.partition("=") for pair in pairs)}
+    if kind != "jwt" or len(options) != len(pairs) or options.keys() - set(_JWT_OPTIONS):
+        names = ", ".join(_JWT_OPTIONS)
+        raise SettingsError(f"--auth-token must be 'simple', or 'jwt' with the options {names}")
+    method = options.get("sign-method", "")
+    if _JWT_METHOD.fullmatch(method) is None:
+        raise SettingsError("--auth-token needs a sign-method such as RS256, ES256 or EdDSA")
+    # An HMAC key is a secret, so a public key must never serve as one.
+    is_secret = method.startswith("HS")
+    path = (None if is_secret else options.get("pub-key")) or options.get("priv-key")
+    if not path:
+        raise SettingsError(f"--auth-token needs {'priv-key' if is_secret else 'pub-key'}=FILE")
+    return JwtKey(method, Path(path)), options.get("ttl")
+
+
 def _token_ttl_seconds(text: str | None) -> float | None:
     if text is None:
         return None
@@ -346,12 +393,16 @@ def _token_ttl_seconds(text: str | None) -> float | None:
 
 
 def _history_keep_ms(text: str) -> int:
+    if text == HISTORY_KEEP_FOREVER:
+        return 0
     try:
         keep_ms = round(parse_seconds(text) * 1000)
     except ValueError as error:
         raise SettingsError(f"--history-retention (--history-keep): {error}") from None
     if not HISTORY_KEEP_MS_MIN <= keep_ms <= HISTORY_KEEP_MS_MAX:
-        raise SettingsError("--history-retention (--history-keep) must be between 1s and 7d")
+        raise SettingsError(
+            "--history-retention (--history-keep) must be between 1s and 7d, or 'forever'"
+        )
     return keep_ms
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 #: Chosen for the memory and restart time of a typical node. Smaller volumes get a lower quota.
 QUOTA_BYTES_DEFAULT: Final = 2 << 30
-QUOTA_BYTES_MIN: Final = 1 << 20
+_DEFAULT_BYTES_MIN: Final = 1 << 20
 _TIMES_STATE: Final = 4
 _SPARE_BYTES: Final = 200 << 20
 
@@ -26,7 +26,7 @@ def default_quota_bytes(data: Path) -> int:
 def fitting_quota_bytes(volume_bytes: int) -> int:
     """Return the largest quota that fits on a volume, up to the default."""
     fitting = (volume_bytes - _SPARE_BYTES) // _TIMES_STATE
-    return max(QUOTA_BYTES_MIN, min(QUOTA_BYTES_DEFAULT, fitting))
+    return max(_DEFAULT_BYTES_MIN, min(QUOTA_BYTES_DEFAULT, fitting))
 
 
 # These lack the locking, shared memory maps or sync semantics that LMDB and the log rely on.

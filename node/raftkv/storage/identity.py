@@ -1,7 +1,8 @@
 """The identity file: a random member id generated with the data directory, and the cluster id.
 
 It is written on an empty volume, and again when the node bootstraps or joins a cluster. A node that
-loses its volume gets a new id, so it can never vote twice in one term (thesis 3.8).
+loses its volume gets a new id, so it can never vote twice in one term (thesis 3.8). A node that
+joins under a reserved id remembers its random id too, and the cluster accepts only that pair.
 
 The file has one header line with the format version and a CRC32C, followed by JSON.
 """
@@ -29,6 +30,13 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # The initial configuration, if this node bootstrapped its cluster. A node that crashes before
     # writing its first entry resumes with the same members.
     founding: ConfState | None = None
+    # The random id that the node had before it took a reserved id. Unset if it never did.
+    first_id: NodeId | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def disk_id(self) -> NodeId:
+        """The id that was generated with the data directory. The log's segments carry it."""
+        return self.member_id if self.first_id is msgspec.UNSET else self.first_id
 
 
 def random_nonzero(rng: Rng) -> int:

@@ -144,7 +144,7 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
         active = yield from create_segment(
             number=1,
             rng=rng,
-            member_id=identity.member_id,
+            member_id=identity.disk_id,
             segment_bytes=segment_bytes,
             next_frame_bytes=0,
             tail=replay.tail,
@@ -163,7 +163,7 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
         entries=replay.entries,
         wal=Wal(
             rng=rng,
-            member_id=identity.member_id,
+            member_id=identity.disk_id,
             segment_bytes=segment_bytes,
             segment=active,
             tail=replay.tail,
@@ -362,10 +362,10 @@ class _Replay:
         """Enter a segment. Return the reason if it does not belong here, else None."""
         if start.number != segment.number:
             return f"the file contains segment {start.number}: files were swapped or copied"
-        if start.member_id != self._identity.member_id:
+        if start.member_id != self._identity.disk_id:
             return (
                 f"the log belongs to member {start.member_id:016x}, "
-                f"but the directory to member {self._identity.member_id:016x}"
+                f"but the directory to member {self._identity.disk_id:016x}"
             )
         if start.size_bytes != segment.size_bytes:
             return f"the file has {segment.size_bytes} bytes instead of {start.size_bytes}"

@@ -1,17 +1,28 @@
 """The Cluster service."""
 
+from types import SimpleNamespace
+
 import pytest
+from msgspec.structs import replace
 
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.raft.configuration import AddLearner, PromoteLearner, RemoveMember, UpdateMember
-from raftkv.raft.messages import Member
-from raftkv.server.etcd import members
+from raftkv.raft.configuration import AddLearner, PromoteLearner, RemoveMember, ReserveMember, UpdateMember
+from raftkv.raft.messages import Member, Reservation
+from raftkv.server.api.settings import ApiSettings
+from raftkv.server.etcd import members, service
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.peers.connection import ProbeReply
-from tests.server.etcd.client import RpcError
-from tests.server.http.fake_driver import LEADER_ID, NODE_ID
+from tests.server.etcd.client import RpcError, etcd
+from tests.server.http.fake_driver import CLUSTER, LEADER_ID, NODE_ID, FakeDriver
 
 EMPTY = ProbeReply("n4", 4, None, "uninitialised", "n4:7401", "http://n4:7400", None, None)
+ADD = rpc.MemberAddRequest(peerURLs=["http://n5:7401"])
+REMOVE = rpc.MemberRemoveRequest(ID=LEADER_ID)
+
+
+@pytest.fixture(autouse=True)
+def _retry_without_waiting(monkeypatch):
+    monkeypatch.setattr(members, "_RETRY_SECONDS", 0)
 
 
 @pytest.fixture
@@ -49,11 +60,12 @@ async def test_an_empty_node_is_added_by_its_address(client, nodes, is_learner):
     ("urls", "text"),
     [
         ([], "given member URLs are invalid"),
-        (["http://a:1", "http://b:1"], "given member URLs are invalid"),
+        (["http://a:1", "b:1"], "given member URLs are invalid"),
+        (["mailto://a:1"], "given member URLs are invalid"),
+        (["http://a:1/path"], "given member URLs are invalid"),
         (["http://n4:port"], "given member URLs are invalid"),
         (["n4"], "given member URLs are invalid"),
         (["http://n1:7401"], "Peer URLs already exists"),
-        (["http://n5:7401"], "n5:7401 (refused)"),
         (["http://n6:7401"], "cluster other"),
     ],
 )
@@ -99,8 +111,59 @@ async def test_update_changes_the_peer_address(client):
     request.peerURLs[0] = "http://n1:7401"
     with pytest.raises(RpcError, match="Peer URLs already exists"):
         await client.call("Cluster/MemberUpdate", request)
-    with pytest.raises(RpcError, match="another member"):
-        await client.call(
-            "Cluster/MemberUpdate", rpc.MemberUpdateRequest(ID=NODE_ID, peerURLs=["http://x:1"])
-        )
     assert len(client.driver.changes) == 1
+
+
+async def test_a_node_that_has_not_started_gets_a_reserved_id(client, nodes):
+    request = rpc.MemberAddRequest(peerURLs=["https://[::1]:7401", "http://n5:7401"])
+    await client.call("Cluster/MemberAdd", request)
+    ((change, _),) = client.driver.changes
+    assert change == ReserveMember(Reservation(change.reservation.id, "[::1]:7401", True))
+
+
+async def test_no_id_is_reserved_while_a_member_runs_an_older_version(client, nodes, monkeypatch):
+    monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0)
+    client.driver.knows_commands = False
+    with pytest.raises(RpcError, match="older version"):
+        await client.call("Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://n5:7401"]))
+    assert client.driver.changes == []
+
+
+async def test_the_address_of_a_removed_member_that_still_runs_can_be_added(client, nodes):
+    own = client.driver.members.cluster_id
+    nodes["n5:7401"] = ProbeReply("n5", 5, own, "running", "n5:7401", "", None, None)
+    nodes["alias:7401"] = ProbeReply("n1", NODE_ID, own, "running", "n1:7401", "", None, None)
+    await client.call("Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://n5:7401"]))
+    with pytest.raises(RpcError, match="Peer URLs already exists"):
+        await client.call("Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://alias:7401"]))
+    assert [type(change) for change, _ in client.driver.changes] == [ReserveMember]
+
+
+@pytest.mark.parametrize(
+    ("method", "message", "reason", "text"),
+    [
+        ("Add", ADD, "would_lose_quorum", "unhealthy cluster"),
+        ("Add", ADD, "too_many_members", "too many learner members in cluster"),
+        ("Remove", REMOVE, "would_lose_quorum", "unhealthy cluster"),
+    ],
+)
+async def test_unsafe_change_has_etcds_error(client, nodes, method, message, reason, text):
+    client.driver.failure = Failure(FailureCode.REFUSED, "because", reason)
+    with pytest.raises(RpcError, match=text):
+        await client.call(f"Cluster/Member{method}", message)
+
+
+@pytest.mark.parametrize(("method", "message"), [("Add", ADD), ("Remove", REMOVE)])
+@pytest.mark.parametrize("connected_seconds", [4, 6])
+async def test_strict_check_needs_a_steady_quorum(nodes, method, message, connected_seconds):
+    driver = FakeDriver(members=replace(CLUSTER, voters=(NODE_ID, LEADER_ID)))
+    driver.transport = SimpleNamespace(
+        connected=lambda seconds=0: {LEADER_ID} if seconds <= connected_seconds else set()
+    )
+    async with etcd(driver, settings=ApiSettings("n1", strict_reconfig_check=True)) as client:
+        if connected_seconds > 5:
+            await client.call(f"Cluster/Member{method}", message)
+        else:
+            with pytest.raises(RpcError, match="unhealthy cluster"):
+                await client.call(f"Cluster/Member{method}", message)
+    assert len(driver.changes) == (connected_seconds > 5)

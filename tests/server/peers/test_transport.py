@@ -9,7 +9,7 @@ from random import Random
 import msgspec
 import pytest
 
-from raftkv.node.events import FrameReceived, PeerDown, PeerUp
+from raftkv.node.events import FrameReceived, IdAssigned, PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
 from raftkv.raft.messages import Append, Entry, EntryType, Heartbeat, Member
 from raftkv.server.addresses import Address
@@ -608,3 +608,20 @@ def test_handshake_is_compatible_with_the_previous_version() -> None:
     assert decode_opening(msgspec.msgpack.encode(old)) == Hello("c1", 1, 2, 0, incarnation=0)
     new = msgspec.msgpack.encode(Hello("c1", 1, 2, 0, incarnation=7))
     assert msgspec.msgpack.decode(new, type=OldHello) == old
+
+
+@pytest.mark.parametrize(
+    ("identity", "reason", "events"),
+    [
+        (Identity(77), RejectReason.STARTING, [IdAssigned("c1", 5, 77)]),
+        (Identity(5, "c1", first_id=77), None, []),
+        (Identity(78), RejectReason.WRONG_RECEIVER, []),
+        (Identity(77, "c2"), RejectReason.WRONG_RECEIVER, []),
+        (Identity(5, "c1", first_id=78), RejectReason.WRONG_RECEIVER, []),
+    ],
+)
+async def test_only_the_named_disk_answers_to_a_reserved_id(identity, reason, events) -> None:
+    posted: list[object] = []
+    peers = PeerTransport(lambda: identity, posted.append, LowestDelay(), lambda _: None)
+    refusal = peers.check_hello(Hello("c1", 1, 5, Channel.BULK, disk_id=77), None)
+    assert (refusal and refusal[0], posted) == (reason, events)

@@ -43,6 +43,8 @@ class ApiSettings:
     txn_ops_max: int = TXN_OPS_DEFAULT  # in each list of a transaction
     watchers_max: int = 10_000
     token_ttl_seconds: float | None = None  # lifetime of etcd user tokens; None means no expiry
+    strict_reconfig_check: bool = False  # see `raftkv.server.etcd.members`
+    strict_etcd: bool = False  # see `raftkv.server.etcd.strict`
     watch_progress_seconds: float = 8.0  # the API guarantees at most 10 s
     # Warnings for `/v1/status`: the permanent ones, and a callback for transient ones.
     warnings: tuple[str, ...] = ()

@@ -137,6 +137,7 @@ EVERYTHING: Final = (Grant(AccessRole.ADMIN),)
 # Details of 401 responses to a request without credentials. etcd's API has an error for each.
 TOKEN_NEEDED: Final = "a token is needed: Authorization: Bearer TOKEN"  # noqa: S105
 USER_NEEDED: Final = "users are enabled, so a token is needed: Authorization: Bearer TOKEN"
+OLD_USERS_REVISION: Final = "users or roles have changed since the token was signed"
 _DENIED: Final = ApiProblem(FORBIDDEN, "the token does not allow this")
 
 

@@ -13,6 +13,7 @@ from typing import Final
 from raftkv.kv.users import NO_USERS, Users
 from raftkv.server.auth.access import (
     EVERYTHING,
+    OLD_USERS_REVISION,
     TOKEN_NEEDED,
     USER_NEEDED,
     Caller,
@@ -125,12 +126,24 @@ class Callers:
         if known is None:
             verified = verify_token(users, token)
             if verified is None:
-                return None
+                return self._user_of_jwt(users, token, now)
             known = self._by_token[token] = self._user(users, verified.name), verified.issued_at_ms
         user, issued_at_ms = known
         ttl = self._token_ttl_seconds
         if ttl is not None and (issued_at_ms is None or now > issued_at_ms / 1000 + ttl):
             return unauthenticated("the token has expired: log in again", user.name)
+        return user
+
+    def _user_of_jwt(self, users: Users, token: str, now: float) -> Principal | None:
+        jwts = None if self._tokens is None else self._tokens.user_jwts
+        claims = None if jwts is None else jwts.claims_of(token)
+        if claims is None:
+            return None
+        user = self._user(users, claims.username)
+        if not claims.nbf <= now < claims.exp:
+            return unauthenticated("the token has expired or is not valid yet", user.name)
+        if claims.revision < users.revision:
+            return unauthenticated(OLD_USERS_REVISION, user.name)
         return user
 
     def _user(self, users: Users, name: str) -> Principal:

@@ -25,6 +25,7 @@ from raftkv.text_files import decode_text
 
 if TYPE_CHECKING:
     from raftkv.server.auth.service_accounts import Holder, ServiceAccounts
+    from raftkv.server.auth.user_jwts import UserJwts
 
 FILE_BYTES_MAX: Final = 1 << 20  # the file is parsed on the event loop, in about 25 ms
 # The size of the cache of verified ServiceAccount tokens. The oldest is evicted first.
@@ -90,6 +91,8 @@ class Tokens:
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.time) -> None:
         """Call `load` or `set_rules` before use. ``clock`` returns Unix time."""
         self.path = path
+        #: Verifies the tokens that another program signs for etcd users.
+        self.user_jwts: UserJwts | None = None
         self._clock = clock
         self._file_grants: dict[bytes, Grants] = {}
         self._rules = AccessRules()

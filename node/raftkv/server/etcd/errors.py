@@ -10,7 +10,7 @@ from raftkv.kv.outcomes import EtcdReason
 from raftkv.raft.errors import RefusalReason
 from raftkv.server.api import problems
 from raftkv.server.api.problems import ApiProblem, Kind, Refused
-from raftkv.server.auth.access import USER_NEEDED
+from raftkv.server.auth.access import OLD_USERS_REVISION, USER_NEEDED
 from raftkv.server.grpc.call import Code
 
 
@@ -92,9 +92,14 @@ MEMBER_EXISTS: Final = RpcStatus(Code.FAILED_PRECONDITION, "etcdserver: member I
 MEMBER_URL_EXISTS: Final = RpcStatus(
     Code.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists"
 )
-UPDATE_OF_SELF: Final = RpcStatus(
-    Code.FAILED_PRECONDITION, "etcdserver: send the new address of a member to another member"
+UNHEALTHY: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: unhealthy cluster")
+TOO_MANY_LEARNERS: Final = RpcStatus(
+    Code.FAILED_PRECONDITION, "etcdserver: too many learner members in cluster"
 )
+NOT_FOR_LEARNER: Final = RpcStatus(
+    Code.FAILED_PRECONDITION, "etcdserver: rpc not supported for learner"
+)
+LEADER_CHANGED: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: leader changed")
 BAD_MEMBER_URLS: Final = RpcStatus(
     Code.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid"
 )
@@ -147,6 +152,8 @@ NO_ROOT_ROLE: Final = RpcStatus(
 )
 INVALID_MANAGEMENT: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: invalid auth management")
 OLD_USERS: Final = RpcStatus(Code.INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
+#: Clients see this as `OLD_USERS`. The audit log counts it as a failed authentication.
+OLD_TOKEN: Final = RpcStatus(*OLD_USERS)
 TOO_MANY_USERS: Final = RpcStatus(
     Code.RESOURCE_EXHAUSTED, "etcdserver: user and role limit reached"
 )
@@ -219,6 +226,8 @@ def status_of_problem(problem: ApiProblem) -> RpcStatus:
     text = f"etcdserver: {problem.detail}"
     if problem.detail == USER_NEEDED:
         return NO_CREDENTIALS
+    if problem.detail == OLD_USERS_REVISION:
+        return OLD_TOKEN
     if problem.kind is problems.CHANGE_REFUSED:
         reason = dict(problem.fields).get("reason", "")
         return _BY_REFUSED_CHANGE.get(reason) or RpcStatus(Code.FAILED_PRECONDITION, text)

@@ -1,24 +1,35 @@
 """The Cluster service: listing and changing members.
 
-In etcd, a member is added first and started afterwards. Here the empty node must already run:
-MemberAdd contacts its address to learn its ID.
+A node that already runs is added under its own ID. For one that starts later, as is usual with
+etcd, MemberAdd reserves an ID, and the leader adds the node when it appears
+(`raftkv.server.formation`). Either way, the node votes only after it has caught up.
+
+The leader refuses changes that would cost the quorum. `--strict-reconfig-check` adds etcd's rule
+that this quorum must have been connected to the serving node for five seconds.
 """
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
-from urllib.parse import urlsplit
+from random import SystemRandom
+from typing import Final
 
 from raftkv.node.events import ConfigChangeRequest, TransferRequest
+from raftkv.node.messages import ConfigChanged, Failure, FailureCode
+from raftkv.node.status import ClusterStatus
 from raftkv.raft.configuration import (
     AddLearner,
     ConfigChange,
     PromoteLearner,
     RemoveMember,
+    ReserveMember,
     UpdateMember,
+    majority,
 )
 from raftkv.raft.errors import RefusalReason
 from raftkv.raft.messages import Member as RaftMember
-from raftkv.server.api.problems import Refused
+from raftkv.raft.messages import NodeId, Reservation
+from raftkv.server.addresses import parse_address
 from raftkv.server.api.service import unless_failed
 from raftkv.server.auth.access import ANONYMOUS, TOKEN_NEEDED, Admin, AnyRole, Caller
 from raftkv.server.etcd import errors
@@ -39,12 +50,25 @@ from raftkv.server.etcd.rpc_pb2 import (
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Code
 from raftkv.server.peers.connection import ProbeReply, probe
+from raftkv.storage.identity import random_nonzero
+
+_PROBE_SECONDS: Final = 1.0
+_STEADY_SECONDS: Final = 5.0  # etcd's HealthInterval
+_ATTEMPTS: Final = 15
+_RETRY_SECONDS: Final = 0.1
+# The leader also makes changes of its own, and a new leader has not heard from every voter yet.
+_RETRIED: Final = (
+    RefusalReason.LEADER_ITSELF,
+    RefusalReason.CHANGE_IN_PROGRESS,
+    RefusalReason.WOULD_LOSE_QUORUM,
+)
 
 
 class Members:
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
         self._driver = etcd.driver
+        self._is_strict = etcd.service.settings.strict_reconfig_check
 
     async def list_members(self, caller: Caller, request: MemberListRequest) -> MemberListResponse:
         # etcdctl up to 3.6 lists the members for `--cluster` without its credentials. That is
@@ -59,97 +83,186 @@ class Members:
     async def add(self, caller: Caller, request: MemberAddRequest) -> MemberAddResponse:
         caller.must_be_allowed(Admin())
         await self._etcd.service.authorize_on_node(caller)  # before contacting the address
-        node = await self._find(request.peerURLs)
-        member = RaftMember(node.member_id, node.name, node.peer_url, node.client_url)
-        await self._change(AddLearner(member, promote_when_caught_up=not request.isLearner), caller)
-        members = self._members(caller)
-        added = next((each for each in members if node.member_id == each.ID), None)
+        address, is_voter = _address(request.peerURLs), not request.isLearner
+        self._check_address_is_free(address, None)
+        voters = self._driver.cluster().voters
+        if len(voters) > 1 and not self._has_steady_quorum(len(voters) + 1):
+            raise EtcdError(errors.UNHEALTHY)
+        change: AddLearner | ReserveMember
+        if (node := await self._find_empty(address)) is not None:
+            new_id = node.member_id
+            member = RaftMember(new_id, node.name, node.peer_url, node.client_url)
+            change = AddLearner(member, promote_when_caught_up=is_voter)
+        else:
+            await self._etcd.wait_for_new_commands()  # an older leader would drop the reservation
+            new_id = random_nonzero(SystemRandom())
+            change = ReserveMember(Reservation(new_id, address, promote_when_caught_up=is_voter))
+        members = await self._change(change, caller)
+        added = next((each for each in members if new_id == each.ID), None)
         return MemberAddResponse(header=self._etcd.header(0), member=added, members=members)
 
-    async def _find(self, peer_urls: Sequence[str]) -> ProbeReply:
-        """Probe a new member's address and check that the node there is empty."""
-        address = _address(peer_urls)
-        if any(address == member.peer_url for member in self._driver.cluster().members):
-            raise EtcdError(errors.MEMBER_URL_EXISTS)
-        own = self._driver.identity
+    async def _find_empty(self, address: str) -> ProbeReply | None:
+        """Return the empty node that runs at ``address``, or None if it has yet to start."""
+        own, cluster = self._driver.identity, self._driver.cluster()
         try:
-            node = await probe(address, 0 if own is None else own.member_id, self._driver.peer_tls)
-        except (OSError, ValueError) as error:
-            text = f"etcdserver: first start the new node: cannot reach {address} ({error})"
-            raise EtcdError(RpcStatus(Code.FAILED_PRECONDITION, text)) from None
-        if node.cluster_id is not None:
+            async with asyncio.timeout(_PROBE_SECONDS):
+                node = await probe(address, own.member_id if own else 0, self._driver.peer_tls)
+        except (OSError, ValueError):
+            return None
+        if node.cluster_id is None:
+            return node
+        if node.cluster_id != cluster.cluster_id:
             text = f"etcdserver: the node at {address} already belongs to cluster {node.cluster_id}"
             raise EtcdError(RpcStatus(Code.FAILED_PRECONDITION, text))
-        return node
+        if any(member.id == node.member_id for member in cluster.members):
+            raise EtcdError(errors.MEMBER_URL_EXISTS)  # under another host name
+        return None  # a removed member, which is about to restart with an empty directory
 
     async def update(self, caller: Caller, request: MemberUpdateRequest) -> MemberUpdateResponse:
         caller.must_be_allowed(Admin())
         address = _address(request.peerURLs)
-        addresses = {member.id: member.peer_url for member in self._driver.cluster().members}
-        is_moved = addresses.pop(request.ID, None) != address
-        if address in addresses.values():
-            raise EtcdError(errors.MEMBER_URL_EXISTS)
-        # The leader stops talking to the old address, so this node would never learn the outcome.
-        if is_moved and addresses and self._driver.status().member_id == request.ID:
-            raise EtcdError(errors.UPDATE_OF_SELF)
-        await self._change_member(UpdateMember(request.ID, address), caller)
-        return MemberUpdateResponse(header=self._etcd.header(0), members=self._members(caller))
+        self._check_address_is_free(address, request.ID)
+        members = await self._change(UpdateMember(request.ID, address), caller)
+        return MemberUpdateResponse(header=self._etcd.header(0), members=members)
 
     async def promote(self, caller: Caller, request: MemberPromoteRequest) -> MemberPromoteResponse:
         caller.must_be_allowed(Admin())
-        await self._change(PromoteLearner(request.ID), caller)
-        return MemberPromoteResponse(header=self._etcd.header(0), members=self._members(caller))
+        members = await self._change(PromoteLearner(request.ID), caller)
+        return MemberPromoteResponse(header=self._etcd.header(0), members=members)
 
     async def remove(self, caller: Caller, request: MemberRemoveRequest) -> MemberRemoveResponse:
         caller.must_be_allowed(Admin())
-        await self._change_member(RemoveMember(request.ID), caller)
-        return MemberRemoveResponse(header=self._etcd.header(0), members=self._members(caller))
+        voters = self._driver.cluster().voters
+        if self._is_strict and len(voters) > 1 and request.ID in voters:
+            is_up = request.ID in (self._own_id, *self._driver.transport.connected())
+            if is_up and not self._has_steady_quorum(len(voters) - 1, leaving=1):
+                raise EtcdError(errors.UNHEALTHY)
+        members = await self._change(RemoveMember(request.ID), caller)
+        return MemberRemoveResponse(header=self._etcd.header(0), members=members)
 
-    async def _change_member(self, change: RemoveMember | UpdateMember, caller: Caller) -> None:
-        """Apply a member change. If it affects the leader, leadership is transferred first."""
-        try:
-            await self._change(change, caller)
-        except Refused as refused:
-            if dict(refused.problem.fields).get("reason") != RefusalReason.LEADER_ITSELF:
-                raise
-            driver = self._driver
-            deadline = driver.deadline(TIMEOUT_SECONDS)
-            transfer = TransferRequest(driver.next_id(), None, deadline, caller.authorize)
-            unless_failed(await driver.ask(transfer))
-            await self._change(change, caller)
+    # ---- checks -----------------------------------------------------------------------------
 
-    async def _change(self, change: ConfigChange, caller: Caller) -> None:
-        driver = self._driver
-        deadline = driver.deadline(TIMEOUT_SECONDS)
-        unless_failed(
-            await driver.ask(
-                ConfigChangeRequest(driver.next_id(), change, None, deadline, caller.authorize)
-            )
-        )
+    @property
+    def _own_id(self) -> NodeId:
+        return self._driver.status().member_id
+
+    def _check_address_is_free(self, address: str, owner: NodeId | None) -> None:
+        cluster = self._driver.cluster()
+        if any(address == url and member != owner for member, url in _addresses(cluster).items()):
+            raise EtcdError(errors.MEMBER_URL_EXISTS)
+
+    def _has_steady_quorum(self, voter_count: int, *, leaving: int = 0) -> bool:
+        """Return whether `--strict-reconfig-check` allows a change to ``voter_count`` voters."""
+        if not self._is_strict:
+            return True
+        steady = {self._own_id, *self._driver.transport.connected(_STEADY_SECONDS)}
+        count = len(steady.intersection(self._driver.cluster().voters))
+        return count - leaving >= majority(voter_count)
+
+    # ---- changes ----------------------------------------------------------------------------
+
+    async def _change(self, change: ConfigChange, caller: Caller) -> list[Member]:
+        """Apply a change, and return the resulting members."""
+        result = await self._propose(change, caller)
+        if isinstance(change, RemoveMember | UpdateMember) and self._own_id == change.id:
+            # The leader closes its connections to this node, so its response may be lost.
+            is_unknown = isinstance(result, Failure) and result.code is FailureCode.UNKNOWN
+            if not isinstance(result, Failure) or is_unknown:
+                await self._wait_for_own_change(change)
+                return self._members(caller)
+        if isinstance(result, Failure) and (status := self._status_of(change, result)):
+            raise EtcdError(status)
+        unless_failed(result)
         # The response lists this node's view of the members, so a follower must catch up first.
         await self._etcd.service.barrier(TIMEOUT_SECONDS)
+        return self._members(caller)
+
+    async def _propose(self, change: ConfigChange, caller: Caller) -> ConfigChanged | Failure:
+        """Propose a change. If it affects the leader, leadership is transferred first."""
+        driver = self._driver
+        deadline = driver.deadline(TIMEOUT_SECONDS)
+        attempts_left = _ATTEMPTS
+        while True:
+            result = await driver.ask(
+                ConfigChangeRequest(driver.next_id(), change, None, deadline, caller.authorize)
+            )
+            attempts_left -= 1
+            if not (attempts_left and isinstance(result, Failure) and result.reason in _RETRIED):
+                return result
+            if result.reason == RefusalReason.LEADER_ITSELF:
+                transfer = TransferRequest(driver.next_id(), None, deadline, caller.authorize)
+                moved = await driver.ask(transfer)
+                if isinstance(moved, Failure) and moved.code is not FailureCode.REFUSED:
+                    return moved
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _wait_for_own_change(self, change: RemoveMember | UpdateMember) -> None:
+        """Wait until this node knows that its removal or its new address is committed."""
+        driver = self._driver
+        expected = change.peer_url if isinstance(change, UpdateMember) else None
+        deadline = driver.deadline(TIMEOUT_SECONDS)
+        while True:
+            cluster = driver.cluster()
+            is_committed = cluster.config_index <= driver.status().commit_index
+            if is_committed and _addresses(cluster).get(change.id) == expected:
+                return
+            if driver.deadline(0) > deadline:
+                raise EtcdError(errors.TIMED_OUT)
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    def _status_of(self, change: ConfigChange, failure: Failure) -> RpcStatus | None:
+        """Return etcd's error for a refusal whose wording depends on the change."""
+        is_add = isinstance(change, AddLearner | ReserveMember)
+        if failure.reason == RefusalReason.TOO_MANY_MEMBERS and is_add:
+            return errors.TOO_MANY_LEARNERS
+        is_removal = isinstance(change, RemoveMember) and len(self._driver.cluster().voters) > 1
+        if failure.reason == RefusalReason.WOULD_LOSE_QUORUM and (is_add or is_removal):
+            return errors.UNHEALTHY
+        return None
 
     def _members(self, caller: Caller) -> list[Member]:
+        """List the members. As in etcd, one that was added as a voter is never a learner."""
         tls = self._driver.peer_tls
         peer_scheme = "https" if tls is not None and tls.encrypts else "http"
-        return [
+        cluster = self._etcd.service.cluster_for(caller)
+        started = [
             Member(
                 ID=member.id,
                 name=member.name,
                 peerURLs=[f"{peer_scheme}://{member.peer_url}"],
                 clientURLs=[member.client_url],
-                isLearner=not member.voter,
+                isLearner=not member.voter and member.id not in cluster.auto_promote,
             )
-            for member in self._etcd.service.cluster_for(caller).members
+            for member in cluster.members
         ]
+        unstarted = [
+            Member(
+                ID=each.id,
+                peerURLs=[f"{peer_scheme}://{each.peer_url}"],
+                isLearner=not each.auto_promote,
+            )
+            for each in cluster.unstarted
+        ]
+        return started + unstarted
+
+
+def _addresses(cluster: ClusterStatus) -> dict[NodeId, str]:
+    """Return the peer address of each member, started or not."""
+    started = {member.id: member.peer_url for member in cluster.members}
+    return started | {each.id: each.peer_url for each in cluster.unstarted}
 
 
 def _address(peer_urls: Sequence[str]) -> str:
-    """Return the HOST:PORT of a member, which must have exactly one peer URL."""
-    try:
-        (url,) = map(urlsplit, peer_urls)
-        if url.hostname and url.port:
-            return url.netloc
-    except ValueError:
-        pass  # several URLs, or no port
-    raise EtcdError(errors.BAD_MEMBER_URLS)
+    """Return the HOST:PORT of the first URL, because a member has only one peer address."""
+    addresses = []
+    for text in peer_urls:
+        scheme, _, rest = text.strip().partition("://")
+        if scheme.lower() not in ("http", "https"):
+            raise EtcdError(errors.BAD_MEMBER_URLS)
+        try:
+            addresses.append(str(parse_address(rest)))
+        except ValueError:
+            raise EtcdError(errors.BAD_MEMBER_URLS) from None
+    if not addresses:
+        raise EtcdError(errors.BAD_MEMBER_URLS)
+    return addresses[0]

@@ -22,6 +22,7 @@ from raftkv.server.etcd.leases import Leases
 from raftkv.server.etcd.maintenance import Maintenance
 from raftkv.server.etcd.members import Members
 from raftkv.server.etcd.service import EtcdService
+from raftkv.server.etcd.strict import strict_handler
 from raftkv.server.etcd.users import Accounts
 from raftkv.server.etcd.watch import Watches
 from raftkv.server.grpc.call import Call, Code, Method
@@ -197,6 +198,8 @@ def _bind(etcd: EtcdService, rpc: Rpc, handler: Callable[..., Any]) -> Method:
         handler = etcd.callback_method(handler, is_read=rpc.audit is AuditClass.READ)
     elif rpc.style in (Style.ASYNC, Style.UNGATED):
         handler = etcd.async_method(rpc.request_type, handler, is_gated=rpc.style is Style.ASYNC)
+    if etcd.service.settings.strict_etcd:
+        handler = strict_handler(etcd, rpc.name, handler)
     return Method(handler, rpc.style is Style.STREAM, status_of, require_leader=etcd.require_leader)
 
 

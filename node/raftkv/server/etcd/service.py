@@ -46,7 +46,12 @@ _LEADER_POLL_SECONDS: Final = 0.5
 _READ_WAIT_SECONDS: Final = 2.0
 _REFUSALS: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
 # Refusals that etcd reports with other codes.
-_NOT_AUTHENTICATED: Final = (errors.NO_CREDENTIALS, errors.AUTH_FAILED, errors.NO_PASSWORD)
+_NOT_AUTHENTICATED: Final = (
+    errors.NO_CREDENTIALS,
+    errors.AUTH_FAILED,
+    errors.NO_PASSWORD,
+    errors.OLD_TOKEN,
+)
 
 
 @lru_cache(maxsize=4)

@@ -106,7 +106,10 @@ class Accounts:
             caller.must_be_allowed(AnyRole())
         users = await self._users(NODE)
         return rpc.AuthStatusResponse(
-            header=self._header(), enabled=users.are_needed, authRevision=users.revision
+            header=self._header(),
+            enabled=users.are_needed,
+            # In etcd, enabling takes no revision, so a JWT that was signed before it stays valid.
+            authRevision=users.revision if users.are_needed else users.revision + 1,
         )
 
     async def get_user(

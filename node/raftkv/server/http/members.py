@@ -91,6 +91,9 @@ def _cluster_body(cluster: ClusterStatus) -> dict[str, object]:
     body["leader"] = _hex_or_none(cluster.leader)
     for group in MEMBER_GROUPS:
         body[group] = [hex_id(member) for member in body[group]]
+    body["unstarted"] = [
+        {**msgspec.structs.asdict(each), "id": hex_id(each.id)} for each in cluster.unstarted
+    ]
     body["joint"] = bool(cluster.voters_outgoing)
     body["members"] = [_member_body(member) for member in cluster.members]
     return body

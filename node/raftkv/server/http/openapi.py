@@ -416,7 +416,7 @@ def _describe_ids(schemas: Json) -> None:
         "joint": {"type": "boolean"},
         "members": {"type": "array", "items": {"$ref": _REF.format(name="Member")}},
     }
-    member["properties"]["id"] = _HEX
+    member["properties"]["id"] = schemas["Unstarted"]["properties"]["id"] = _HEX
     schemas |= {"Status": status, "Cluster": cluster, "Member": member}
 
 

@@ -87,6 +87,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     receiver: NodeId
     channel: int  # a `Channel`
     incarnation: int = 0  # see `address_book`; 0 from versions that do not send it
+    disk_id: NodeId = 0  # the receiver's `Member.disk_id`
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -124,6 +125,7 @@ class ProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=13):
     # Whether its configuration contains the sender of the probe; None without a configuration.
     lists_sender: bool | None
     incarnation: int = 0  # as in `Hello`
+    disk_id: NodeId = 0  # `Identity.disk_id`; 0 from versions that cannot take a reserved id
 
 
 Reply = Welcome | Refusal | ProbeReply

@@ -22,7 +22,7 @@ from typing import Final
 
 from typing_extensions import override
 
-from raftkv.node.events import FrameReceived, PeerDown, PeerUp
+from raftkv.node.events import FrameReceived, IdAssigned, PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
 from raftkv.raft.messages import Member, NodeId
 from raftkv.server.addresses import Address, parse_address
@@ -79,7 +79,7 @@ class PeerTransport:
     def __init__(
         self,
         identity: Callable[[], Identity | None],
-        post: Callable[[FrameReceived | PeerUp | PeerDown], None],
+        post: Callable[[FrameReceived | IdAssigned | PeerUp | PeerDown], None],
         rng: Random,
         count_refused: Callable[[RejectReason], None],
     ) -> None:
@@ -158,9 +158,14 @@ class PeerTransport:
         """Return the traffic counters of each peer."""
         return {peer_id: peer.traffic for peer_id, peer in self._peers.items()}
 
-    def connected(self) -> frozenset[NodeId]:
-        """Return the peers that are up."""
-        return frozenset(peer_id for peer_id, peer in self._peers.items() if peer.is_up)
+    def connected(self, for_seconds: float = 0.0) -> frozenset[NodeId]:
+        """Return the peers that are up, and have been for at least ``for_seconds``."""
+        since = self._loop.time() - for_seconds
+        return frozenset(
+            peer_id
+            for peer_id, peer in self._peers.items()
+            if peer.is_up and peer.changed_at <= since
+        )
 
     @property
     def plain_links(self) -> int:
@@ -199,7 +204,7 @@ class PeerTransport:
         is_up = all(connections)
         if is_up == peer.is_up:
             return
-        peer.is_up = is_up
+        peer.is_up, peer.changed_at = is_up, self._loop.time()
         peer.last_failure = ""
         _LOG.info("peer %s is %s", peer.member.name, "connected" if is_up else "disconnected")
         self._post(PeerUp(peer.member.id) if is_up else PeerDown(peer.member.id))
@@ -247,6 +252,13 @@ class PeerTransport:
         if own is None:
             return RejectReason.STARTING, "the node is starting"
         member_id, cluster_id = own.member_id, own.cluster_id
+        is_valid = bool(hello.cluster_id) and 0 < hello.receiver < 1 << 64
+        if cluster_id is None and hello.disk_id == member_id and is_valid:
+            self._post(IdAssigned(hello.cluster_id, hello.receiver, hello.disk_id))
+            return RejectReason.STARTING, "the node is taking its reserved id"
+        if hello.disk_id not in (0, own.disk_id):
+            detail = f"meant for member {hello.receiver:016x} on another data directory"
+            return RejectReason.WRONG_RECEIVER, detail
         if hello.receiver != member_id:
             detail = f"meant for member {hello.receiver:016x}, this is {member_id:016x}"
             return RejectReason.WRONG_RECEIVER, detail
@@ -430,6 +442,7 @@ class _Peer:
         self.member = member
         self.traffic = Traffic()
         self.is_up = False  # as last reported to the node
+        self.changed_at = 0.0  # when ``is_up`` last changed
         self.last_failure = ""  # the last connection error since the peer was up
         self._cluster_id = cluster_id
         self.links = {
@@ -437,14 +450,17 @@ class _Peer:
                 transport,
                 self,
                 channel,
-                Hello(cluster_id, own_id, member.id, channel, transport.incarnation),
+                Hello(
+                    cluster_id, own_id, member.id, channel, transport.incarnation, member.disk_id
+                ),
             )
             for channel in Channel
         }
 
     def is_changed(self, cluster_id: str, member: Member) -> bool:
         """Return whether the links must be replaced to reach ``member``."""
-        return (cluster_id, member.peer_url) != (self._cluster_id, self.member.peer_url)
+        known = (self._cluster_id, self.member.peer_url, self.member.disk_id)
+        return (cluster_id, member.peer_url, member.disk_id) != known
 
     def log_failure(self, failure: str) -> None:
         """Log why the peer is unreachable, unless the reason is unchanged."""
