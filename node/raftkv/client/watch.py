@@ -27,8 +27,6 @@ _READ_TIMEOUT_SECONDS: Final = 25.0
 _EVENTS: Final = "text/event-stream"
 # One event per line: two values of up to 16 MiB, which JSON escapes can make six times as long.
 _LINE_BYTES_MAX: Final = 193 << 20
-# The most keys that one revision can change, through etcd's API.
-_GROUP_EVENTS_MAX: Final = 1 << 16
 
 
 class _EventBody(msgspec.Struct, frozen=True):
@@ -181,8 +179,6 @@ class Watch(LoopBound):
         match event.kind:
             case "put" | "delete":
                 group.append(_event(event.kind, event))
-                if len(group) > _GROUP_EVENTS_MAX:
-                    raise BrokenStreamError("a revision has too many events")
             case "compacted":
                 body = decode_line(event.data or b"{}", _PositionBody)
                 oldest = body.oldest_revision

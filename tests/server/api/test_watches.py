@@ -1,9 +1,10 @@
-"""The change feed under seeded random interleavings."""
+"""The watch hub under seeded random interleavings."""
 
 import asyncio
 import json
 import random
 import re
+from typing import NamedTuple
 
 import pytest
 from multidict import CIMultiDict
@@ -11,28 +12,36 @@ from typing_extensions import override
 
 from raftkv.kv.changes import ChangesAfter, read_changes
 from raftkv.kv.commands import Command, Compact, Delete, DeleteRange, Put, Txn, encode_command
+from raftkv.kv.ranges import end_of_prefix
 from raftkv.node.events import Found, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api import watches
+from raftkv.server.api import feeds, watches
+from raftkv.server.api.feeds import Backlog, EncodedEvent, Subscription, Watch
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watches import Part, Stream, Subscription
 from raftkv.server.http.calls import Listener, Request
 from raftkv.server.http.events import encoder_of
 from raftkv.server.http.routes import Api
 from raftkv.server.metrics import Metrics
 from tests.server.http.fake_driver import FakeDriver
+from tests.server.http.harness import until
+
+
+class Wanted(NamedTuple):
+    key: bytes
+    is_prefix: bool
+    with_previous: bool
+
 
 KEYS = (b"a", b"a/1", b"a/2", b"b", b"\xff")
 WANTED = tuple(
-    Subscription(key, is_prefix, with_previous)
+    Wanted(key, is_prefix, with_previous)
     for key in (*KEYS, b"")
     for is_prefix in (False, True)
     for with_previous in (False, True)
     if key or is_prefix
 )
 ENCODER = encoder_of("c1")
-ALL = Subscription(b"", is_prefix=True, encoder=ENCODER)
 
 
 class Sink:
@@ -41,17 +50,15 @@ class Sink:
     def __init__(self, rng: random.Random) -> None:
         self.sent = b""
         self.is_aborted = False
+        self.unread_bytes = 0
         self._rng = rng
 
-    async def write(self, raw: bytes) -> None:
+    def write(self, raw: bytes) -> None:
         self.sent += raw
+
+    async def drain(self) -> None:
         for _ in range(self._rng.choice((0, 0, 1, 5))):
             await asyncio.sleep(0)
-
-    def push(self, part: Part) -> bool:
-        assert part.framed == b"%x\r\n%b\r\n" % (len(part.raw), part.raw)
-        self.sent += part.raw
-        return True
 
     def abort(self) -> None:
         self.is_aborted = True
@@ -89,17 +96,19 @@ def a_command(rng: random.Random) -> Command:
     )
 
 
-def expected(driver: FakeDriver, subscription: Subscription, after: int) -> bytes:
+def expected(driver: FakeDriver, subscription: Wanted, after: int) -> bytes:
     """Return all events, concatenated."""
     engine, revision = driver.store.engine, driver.store.revision
-    query = ChangesAfter(after, *subscription.bounds, 1 << 20, 1 << 30, subscription.with_previous)
+    key = subscription.key
+    end = end_of_prefix(key) if subscription.is_prefix else key + b"\0"
+    query = ChangesAfter(after, key, end, 1 << 20, 1 << 30, subscription.with_previous)
     changes = read_changes(engine, revision, query).changes
-    return ENCODER.events(
+    return ENCODER.join(
         [ENCODER.encode(change, with_previous=subscription.with_previous) for change in changes]
     )
 
 
-def target_of(subscription: Subscription, after: int | None) -> str:
+def target_of(subscription: Wanted, after: int | None) -> str:
     name = "prefix" if subscription.is_prefix else "key"
     query = f"{name}={''.join(f'%{byte:02x}' for byte in subscription.key)}"
     query += "&prev=true" * subscription.with_previous
@@ -132,7 +141,7 @@ async def run(seed: int) -> int:
     driver = SlowDriver()
     driver.rng = rng
     service = service_of(driver)
-    followed: list[tuple[Sink, Subscription]] = []
+    followed: list[tuple[Sink, Wanted]] = []
 
     async def follow() -> None:
         subscription, sink = rng.choice(WANTED), Sink(rng)
@@ -168,7 +177,7 @@ async def run(seed: int) -> int:
     return len(followed)
 
 
-def check(sent: bytes, subscription: Subscription, driver: FakeDriver) -> None:
+def check(sent: bytes, subscription: Wanted, driver: FakeDriver) -> None:
     """Assert progress first, bye last, ascending ids, and no missing change."""
     blocks = re.findall(rb"(event: (\w+)\ndata: (.*)\n(?:id: \w+:(\d+)\n)?\n)", sent)
     assert b"".join(block for block, *_ in blocks) == sent
@@ -180,35 +189,37 @@ def check(sent: bytes, subscription: Subscription, driver: FakeDriver) -> None:
     assert b"".join(told) == expected(driver, subscription, start)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("first_seed", range(0, 60, 20))
-async def test_no_change_is_missed_or_repeated(
-    first_seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Small batches, so that every boundary is hit, and short waits.
-    monkeypatch.setattr(watches, "FEED_RECORDS_MAX", 2)
-    monkeypatch.setattr(watches, "SLICE_STREAMS", 1)
+@pytest.fixture
+def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make pages and batches small, so that every boundary is hit, and waits short."""
+    monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 2)
+    monkeypatch.setattr(feeds, "BATCH_BYTES_MAX", 300)
+    monkeypatch.setattr(watches, "SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(watches, "BATCH_REVISIONS_MIN", 3)
+    monkeypatch.setattr(watches, "SHARED_REVISIONS_MAX", 10)
+    monkeypatch.setattr(watches, "GATHERED_REVISIONS_MIN", 40)
+    monkeypatch.setattr(watches, "UNREAD_BYTES_MAX", 300)
+    monkeypatch.setattr(watches, "_REST_SECONDS_MAX", 0.0)
     monkeypatch.setattr(watches, "_RETRY_SECONDS", 0.0)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("_small_steps")
+@pytest.mark.parametrize("first_seed", range(0, 60, 20))
+async def test_no_change_is_missed_or_repeated(first_seed: int) -> None:
     followed = [await run(seed) for seed in range(first_seed, first_seed + 20)]
     assert sum(followed) > 50
 
 
-async def test_failed_feed_aborts_all_streams() -> None:
+async def test_failed_feed_aborts_all_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     driver = FakeDriver()
-    service = service_of(driver)
     sink = Sink(random.Random(0))
-    stream = Stream(ALL, 100, sink, lambda: None)
-    async with service.watches.stream(stream):
-        assert service.watches.join(stream)
-
-        def fail(*_: object) -> None:
-            raise ZeroDivisionError
-
-        service.watches._match = fail  # type: ignore[assignment, method-assign]
-        driver.apply(encode_command(Put(b"a", b"")))
-        async with asyncio.timeout(5):
-            await stream.ended
-        assert sink.is_aborted
+    serving = await begin(service_of(driver), "prefix=", sink)
+    monkeypatch.setattr(feeds.Feed, "collect", lambda *_, **__: 1 / 0)
+    driver.apply(encode_command(Put(b"a", b"")))
+    async with asyncio.timeout(5):
+        await serving
+    assert sink.is_aborted
 
 
 async def test_watches_continue_after_a_gap_while_long_polls_overlap() -> None:
@@ -221,10 +232,147 @@ async def test_watches_continue_after_a_gap_while_long_polls_overlap() -> None:
         assert await looking  # anything may have happened
         sink = Sink(random.Random(0))
         serving = await begin(service, "prefix=", sink)
-        while ALL not in service.watches._topics:  # noqa: ASYNC110
+        while len(service.watches._live.topics) < 1:  # noqa: ASYNC110
             await asyncio.sleep(0)
         driver.apply(encode_command(Put(b"b", b"new")))
         while b"new" not in sink.sent:
             assert b"compacted" not in sink.sent
             await asyncio.sleep(0)
         serving.cancel()
+
+
+# ---- the hub alone, against a list of all changes --------------------------------------------
+
+
+class Plain:
+    """An encoder that counts its work."""
+
+    def __init__(self):
+        self.count = 0
+
+    def encode(self, change, *, with_previous):
+        self.count += 1
+        previous = change.previous if with_previous else None
+        return EncodedEvent(change.revision, repr((change.key, change.item, previous)).encode())
+
+    def join(self, events):
+        return b"".join(event.body for event in events)
+
+
+class Recorded(Watch):
+    """A watch whose client stops reading after some of the messages."""
+
+    def __init__(self, subscription, after, rng=None, backlog=None):
+        super().__init__(subscription, after, backlog or Backlog(), progress_seconds=0.0)
+        self.start, self.events, self.oldest = after, [], None
+        self.promised = after  # no later event may be at or before this revision
+        self._rng, self._is_reading = rng, True
+
+    @property
+    def is_ready(self):
+        return self._is_reading
+
+    async def drain(self):
+        for _ in range(self._rng.choice((0, 1, 20)) if self._rng else 0):
+            await asyncio.sleep(0)
+        self._is_reading = True
+
+    def send(self, events, joined, revision):
+        assert self._is_reading
+        assert joined == b"".join(event.body for event in events)
+        assert self.promised < events[0].revision <= events[-1].revision <= revision
+        self.events += events
+        self.promised = events[-1].revision
+        self._is_reading = self._rng is None or self._rng.random() < 0.7
+
+    async def send_pages(self, pages, revision):
+        events = [event async for page in pages() for event in page]
+        self.send(events, b"".join(event.body for event in events), revision)
+
+    def send_progress(self):
+        assert self.position >= self.promised
+        self.promised = self.position
+
+    def on_compacted(self, oldest_revision):
+        self.oldest = oldest_revision
+
+    def abort(self):
+        self.oldest = "aborted"
+
+
+async def run_against_model(seed):
+    rng, driver, encoder = random.Random(seed), SlowDriver(), Plain()
+    driver.rng = rng
+    hub, history, followed = service_of(driver).watches, [], []
+    backlogs = [Backlog(), Backlog()]
+    for _ in range(80):
+        before = driver.revision
+        driver.apply(*(encode_command(a_command(rng)) for _ in range(rng.choice((0, 1, 4)))))
+        everything = ChangesAfter(before, with_previous=True)
+        history += read_changes(driver.store.engine, driver.revision, everything).changes
+        if rng.random() < 0.4:
+            start, end = sorted(rng.sample((b"", *KEYS, b"a\0", b"a0"), 2))
+            flags = (rng.random() < chance for chance in (0.5, 0.8, 0.8))
+            wanted = Subscription(start, rng.choice((end, end, None)), encoder, *flags)
+            after = rng.choice((driver.revision, rng.randint(100, driver.revision + 3)))
+            followed.append(Recorded(wanted, after, rng, rng.choice(backlogs)))
+            hub.add(followed[-1])
+        if followed and rng.random() < 0.05:
+            hub.remove(followed.pop(rng.randrange(len(followed))))
+        if seed % 2 and rng.random() < 0.03:
+            driver.apply(encode_command(Compact(rng.randint(100, driver.revision))))
+        for _ in range(rng.choice((0, 1, 9, 60))):
+            await asyncio.sleep(0)
+    async with asyncio.timeout(60):
+        while not all(w.oldest or w.position >= driver.revision for w in followed):  # noqa: ASYNC110
+            await asyncio.sleep(0)
+    for watch in followed:
+        wanted = watch.subscription
+        assert watch.events == [
+            encoder.encode(change, with_previous=wanted.with_previous)
+            for change in history
+            if watch.start < change.revision <= watch.position
+            and wanted.start <= change.key < (wanted.end or b"\xff\xff")
+            and (wanted.wants_puts if change.item else wanted.wants_deletes)
+        ]
+        if watch.oldest is not None:
+            assert watch.position < watch.oldest <= driver.store.compacted_revision
+        hub.remove(watch)
+    await hub._task
+    assert not hub._live.topics
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("_small_steps")
+@pytest.mark.parametrize("first_seed", [0, 6])
+async def test_slow_and_compacted_watches_get_exactly_their_changes(first_seed):
+    for seed in range(first_seed, first_seed + 6):
+        await run_against_model(seed)
+
+
+async def test_watches_that_resume_share_one_pass_and_one_encoding():
+    driver, encoder = FakeDriver(), Plain()
+    driver.apply(*(encode_command(Put(b"other", b"")) for _ in range(3000)))
+    driver.apply_put(b"quiet/key")
+    hub = service_of(driver).watches
+    followed = [
+        Recorded(Subscription(b"quiet/", b"quiet0%d" % number, encoder), 300 - number)
+        for number in range(200)
+    ]
+    for watch in followed:
+        hub.add(watch)
+    await until(lambda: all(watch.position == hub.revision for watch in followed))
+    for watch in followed:
+        hub.remove(watch)
+    assert all(len(watch.events) == 1 for watch in followed)
+    assert (len(driver.queries), encoder.count) == (3, 1)
+
+
+def test_only_watched_changes_and_previous_values_are_read():
+    driver, encoder = FakeDriver(), Plain()
+    driver.apply(*(encode_command(Put(key, b"")) for key in (b"a", b"b", b"c") * 2))
+    feed = feeds.Feed(103)
+    feed.add(Recorded(Subscription(b"a", b"b", encoder, with_previous=True), 103))
+    feed.add(Recorded(Subscription(b"a", b"c", encoder), 103))
+    changes = read_changes(driver.store.engine, driver.revision, feed.next_page()).changes
+    assert [(c.key, c.previous is not None) for c in changes] == [(b"a", True), (b"b", False)]

@@ -5,6 +5,7 @@ import pytest
 from raftkv.kv.commands import Compact, EnableEtcd, EtcdSweep, Put, encode_command
 from raftkv.kv.outcomes import Written
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.server.api import feeds, watches
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import service
 from raftkv.server.etcd import watch as module
@@ -192,13 +193,13 @@ async def test_revisions_without_changes_are_progress_too(client):
             break
 
 
-async def test_idle_watch_gets_progress_notifications(client, monkeypatch):
-    monkeypatch.setattr(module, "PROGRESS_SECONDS", 0.0)
-    monkeypatch.setattr(module, "_CHECK_SECONDS", 0.02)
-    watching = Watching(client)
-    await watching.create(key=b"k")
-    await watching.create(key=b"k", progress_notify=True)
-    response = await watching.next()
+async def test_idle_watch_gets_progress_notifications():
+    settings = ApiSettings(node_name="n1", etcd_progress_seconds=0.02)
+    async with etcd(FakeDriver(store=store_at(0)), settings=settings) as client:
+        watching = Watching(client)
+        await watching.create(key=b"k")
+        await watching.create(key=b"k", progress_notify=True)
+        response = await watching.next()
     assert (response.watch_id, response.header.revision, len(response.events)) == (1, 1, 0)
 
 
@@ -229,11 +230,10 @@ async def test_fragments(client, monkeypatch):
 async def test_cancelled_stream_is_removed(client):
     watching = Watching(client)
     await watching.create(key=b"k")
-    method = client.served.server._grpc.methods["/etcdserverpb.Watch/Watch"]
-    watches = method.handle.__self__
-    assert watches._live
+    hub = client.served.watches
+    await until(lambda: hub._live.topics)
     watching.stream.cancel()
-    await until(lambda: not watches._streams and not watches._live)
+    await until(lambda: not hub.count and not hub._live.topics)
 
 
 async def test_slow_reader_is_reset(client, monkeypatch):
@@ -244,8 +244,7 @@ async def test_slow_reader_is_reset(client, monkeypatch):
     await watching.create(key=b"k")
     for _ in range(10):
         client.driver.apply(encode_command(Put(b"k", bytes(50_000))))
-    watches = client.served.server._grpc.methods["/etcdserverpb.Watch/Watch"].handle.__self__
-    await until(lambda: not watches._streams)
+    await until(lambda: not client.served.watches.count)
     value = client.served.metrics.registry.get_sample_value
     assert value("raftkv_watches_cut_total") == 1
     assert value("raftkv_watch_lag_seconds_count") > 0
@@ -343,7 +342,8 @@ async def test_watch_waits_at_a_starting_node(client, monkeypatch):
 
 
 async def test_historical_events_carry_the_current_revision(client, monkeypatch):
-    monkeypatch.setattr(module, "_RECORDS_MAX", 2)
+    monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 2)
+    monkeypatch.setattr(watches, "BATCH_REVISIONS_MIN", 1)
     for _ in range(5):
         last = await client.put(b"k")
     watching = Watching(client)
@@ -352,3 +352,128 @@ async def test_historical_events_carry_the_current_revision(client, monkeypatch)
     assert first.events[-1].kv.mod_revision < first.header.revision == last.header.revision
     revisions = [event[3] for event in await watching.events(5 - len(first.events))]
     assert revisions == list(range(first.events[-1].kv.mod_revision + 1, last.header.revision + 1))
+
+
+@pytest.fixture
+def _small_batches(monkeypatch):
+    monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 4)
+    monkeypatch.setattr(feeds, "BATCH_BYTES_MAX", 1)
+
+
+class Window:
+    """Withholds the client's flow-control credit until `open` is called."""
+
+    def __init__(self, client):
+        self._client, self._held = client, []
+        self._acknowledge = client.h2.acknowledge_received_data
+        client.h2.acknowledge_received_data = lambda *args: self._held.append(args)
+
+    def open(self):
+        self._client.h2.acknowledge_received_data = self._acknowledge
+        for args in self._held:
+            self._acknowledge(*args)
+        self._client.flush()
+
+
+async def fill(client, count, size):
+    """Store the keys p/000, p/001 and so on, and return them."""
+    await client.get(b"k")
+    keys = [b"p/%03d" % number for number in range(count)]
+    client.driver.apply(*(encode_command(Put(key, bytes(size))) for key in keys))
+    return keys
+
+
+def stream_of(client):
+    return next(iter(client.served.watches._watches))._stream
+
+
+@pytest.mark.usefixtures("_small_batches")
+@pytest.mark.parametrize("is_live", [False, True])
+@pytest.mark.parametrize("fragment", [False, True])
+async def test_large_revision_is_streamed_as_one_response(client, is_live, fragment):
+    keys = await fill(client, 60, 50_000)
+    watching = Watching(client)
+    revision = client.driver.revision + 1
+    create = {"key": b"p/", "range_end": b"p0", "prev_kv": True, "fragment": fragment}
+    if is_live:
+        await watching.create(**create)
+    await client.delete(b"p/", b"p0")
+    window = Window(client)
+    if not is_live:
+        await watching.create(**create, start_revision=revision)
+    stream = stream_of(client)
+    await until(lambda: stream.call.unsent_bytes > watches.UNREAD_BYTES_MAX)
+    # Neither a reply nor the events of another watch may interrupt the response.
+    watching.ask(key=b"other")
+    await until(lambda: client.served.watches.count == 2)
+    client.driver.apply_put(b"other")
+    client.driver.apply_put(b"p/new")
+    assert stream.call.unsent_bytes < watches.UNREAD_BYTES_MAX + 300_000
+    window.open()
+    parts = [await watching.next()]
+    while parts[-1].fragment:
+        parts.append(await watching.next())
+    assert (len(parts) > 1) == fragment
+    events = [event for part in parts for event in part.events]
+    assert [(e.kv.key, e.kv.mod_revision, len(e.prev_kv.value)) for e in events] == [
+        (key, revision, 50_000) for key in keys
+    ]
+    assert (await watching.next()).created
+    assert sorted(await watching.events(2)) == [
+        (0, Event.PUT, b"p/new", revision + 2),
+        (1, Event.PUT, b"other", revision + 1),
+    ]
+
+
+@pytest.mark.usefixtures("_small_batches")
+async def test_compaction_inside_a_response_resets_the_stream(client):
+    await fill(client, 60, 50_000)
+    watching = Watching(client)
+    await watching.create(key=b"p/", range_end=b"p0", prev_kv=True)
+    await client.delete(b"p/", b"p0")
+    window, stream = Window(client), stream_of(client)
+    await until(lambda: stream.call.unsent_bytes > watches.UNREAD_BYTES_MAX)
+    client.driver.apply_put(b"k")
+    client.driver.apply(encode_command(Compact(client.driver.revision)))
+    window.open()
+    await until(lambda: stream.call.is_over)
+    assert client.served.watches.count == 0
+    assert watching.stream.answers.empty()
+
+
+@pytest.mark.usefixtures("_small_batches")
+async def test_response_over_the_message_limit_cancels_the_watch(client, monkeypatch):
+    monkeypatch.setattr(module, "_MESSAGE_BYTES_MAX", 100)
+    await fill(client, 20, 1)
+    watching = Watching(client)
+    await watching.create(key=b"p/", range_end=b"p0")
+    await client.delete(b"p/", b"p0")
+    response = await watching.next()
+    assert response.canceled
+    assert "watch with fragment" in response.cancel_reason
+
+
+async def test_slow_reader_falls_behind_and_catches_up(client):
+    await client.get(b"k")
+    watching = Watching(client)
+    for _ in range(3):
+        await watching.create(key=b"p/", range_end=b"p0")
+    window, stream = Window(client), stream_of(client)
+    client.driver.apply(*(encode_command(Put(b"p/", bytes(20_000))) for _ in range(50)))
+    await until(lambda: client.served.watches.position == client.driver.revision)
+    assert stream.call.unsent_bytes < watches.UNREAD_BYTES_MAX + 400_000
+    window.open()
+    events = await watching.events(150)
+    for number in range(3):
+        assert [event[3] for event in events if event[0] == number] == list(range(2, 52))
+    assert client.served.metrics.registry.get_sample_value("raftkv_watches_cut_total") == 0
+
+
+@pytest.mark.parametrize("fragment", [False, True])
+async def test_history_of_a_few_large_revisions_is_one_response(client, fragment):
+    await fill(client, 10, 150_000)
+    watching = Watching(client)
+    await watching.create(key=b"p/", range_end=b"p0", start_revision=1, fragment=fragment)
+    parts = [await watching.next() for _ in range(1 + fragment)]
+    assert [part.fragment for part in parts] == [True] * fragment + [False]
+    assert sum(len(part.events) for part in parts) == 10

@@ -13,7 +13,7 @@ from raftkv.kv.commands import Command, Compact, Delete, DeleteRange, Put, Txn, 
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
-from raftkv.server.api import watches
+from raftkv.server.api import feeds, watches
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.http import watch as watch_calls
 from raftkv.server.http.events import epoch_of
@@ -382,7 +382,7 @@ async def test_disconnected_client_is_removed(served: Served) -> None:
         hub = served.watches
         assert hub.count == 1
     await until(lambda: hub.count == 0)
-    feed = hub._feed
+    feed = hub._task
     assert feed is not None
     await until(feed.done)
     # The next client is served normally.
@@ -415,6 +415,20 @@ async def test_slow_reader_is_disconnected_and_can_resume() -> None:
         async with watching(served, "prefix=", {"Last-Event-ID": str(last)}) as again:
             rest = [(await again.next()).revision for _ in range(1 + len(seen) - len(read))]
         assert [event.revision for event in read] + rest[1:] == seen
+
+
+async def test_revision_of_any_size_reaches_a_client_that_reads(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feeds, "BATCH_BYTES_MAX", 1)
+    keys = [f"a/{number:03}" for number in range(200)]
+    change(served, *(Put(key.encode(), b"x" * 50_000) for key in keys))
+    async with watching(served, "prefix=a/&prev=true") as events:
+        await events.next()
+        change(served, DeleteRange(b"a/", b"a0", 999), Put(b"a/new", b""))
+        found = await events.take(201)
+    assert [event.data["key"] for event in found] == [*keys, "a/new"]
+    assert [event.id for event in found] == [*[None] * 199, f"{EPOCH}:301", f"{EPOCH}:302"]
 
 
 async def until_cut(events: Events) -> list[Event]:

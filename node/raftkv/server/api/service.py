@@ -14,7 +14,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from raftkv.kv.changes import Changes
+from raftkv.kv.changes import Changes, ChangesAfter
 from raftkv.kv.commands import AcquireLock, Command, encode_command
 from raftkv.kv.outcomes import (
     Item,
@@ -56,7 +56,7 @@ from raftkv.server.api.problems import (
     problem_of_outcome,
 )
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watches import Subscription, Watches, is_isolated
+from raftkv.server.api.watches import Watches, is_isolated
 from raftkv.server.auth.access import (
     NODE,
     Caller,
@@ -149,13 +149,7 @@ class Service:
     @cached_property
     def watches(self) -> Watches:
         """The listener's watches, created on first use."""
-        settings = self.settings
-        return Watches(
-            self.driver,
-            self.metrics,
-            count_max=settings.watchers_max,
-            progress_seconds=settings.watch_progress_seconds,
-        )
+        return Watches(self.driver, self.metrics, self.settings)
 
     @property
     def revision(self) -> int:
@@ -322,18 +316,15 @@ class Service:
         finally:
             driver.post(BackupEndRequest(handle))
 
-    async def start_watch(
-        self, subscription: Subscription, after: int | None, timeout_seconds: float, caller: Caller
-    ) -> Changes:
-        """Return the first changes after the revision ``after``, or else the current revision.
+    async def start_watch(self, after: int | None, timeout_seconds: float, caller: Caller) -> int:
+        """Return the revision after which a watch starts: ``after``, or else the current one.
 
         The current revision comes from a linearizable read, so the watch reports exactly the writes
         that are acknowledged later. A watch from a past revision needs no quorum if this node heard
         from a leader recently and users are not enabled.
         """
         if after is None:
-            revision = await self.barrier(timeout_seconds, caller)
-            return Changes((), revision, revision)
+            return await self.barrier(timeout_seconds, caller)
         await self.confirm_users(caller, timeout_seconds)
         caller.recheck()
         status = self.driver.status()
@@ -342,7 +333,9 @@ class Service:
             if after > revision:
                 detail = f"revision {after} is in the future: the store is at {revision}"
                 raise Refused(FUTURE_REVISION, detail)
-        return unless_failed(await self.watches.read(subscription, after))
+        first = ChangesAfter(after, records_max=1, may_split=True)  # fails if it is compacted
+        await self.read(first, HowToRead(Consistency.LOCAL), Changes, NODE)
+        return after
 
     # ---- authorization ----------------------------------------------------------------------
 

@@ -1,59 +1,77 @@
-"""The change feed that serves a node's watches and long polls.
+"""The hub that serves a node's watches and long polls, for both protocols.
 
-Each new revision is read once. Each change is encoded once and matched once (keys in a dictionary,
-prefixes by length), and all equal subscriptions get the same bytes. A watch therefore costs one
-socket write and no lookup of its own.
+    Driver.on_revision --> live feed:      read, match, encode --> watches
+    watches in the past --> lagging feeds: the same, until they reach the next feed and merge
 
-    Driver.on_revision --> feed: read, encode, match --> topic --> streams, waiting polls
+One task runs all feeds, in slices of a millisecond. Between its steps, every watch has been sent
+all of its events up to `Watch.position`, so that watches can move between feeds and report progress
+without a change being missed or repeated.
 
-A stream that starts in the past reads on its own, with flow control, until it has caught up. It
-then joins the feed and is *live*. Each stream supplies the `Encoder` of its protocol.
-
-Invariants: a live stream has been sent every matching change up to the feed's position, or up to
-its own if that is later. The feed advances only after notifying all of them, so no change is missed
-or repeated. Buffers are bounded: a stream with too much unread data is aborted, and its client
-resumes after the last id that it read.
-
-Notifying many streams is slow, so the feed works in slices and then sleeps for as long as it
-worked. It never uses more than half of the event loop, batches the changes that arrive meanwhile,
-and adds no delay when there are few watchers.
+The hub keeps no events for a client that is slow. The watch leaves its feed and waits in the
+`Backlog` of its connection, and catches up from the history once the client has read. Events that
+are too large for a batch, such as a million deletions, are streamed from the history there too.
 """
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable
+from bisect import bisect_right
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from time import thread_time
-from typing import Final, NamedTuple, Protocol
+from functools import partial
+from operator import attrgetter, itemgetter
+from time import perf_counter
+from typing import Final
+
+from msgspec.structs import replace
+from typing_extensions import override
 
 from raftkv.kv.changes import Changes, ChangesAfter, KeyChange
-from raftkv.kv.ranges import end_of_prefix
+from raftkv.kv.history import RevisionCompacted
+from raftkv.kv.records import revision_of
 from raftkv.node.events import Consistency, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State, Status
+from raftkv.server.api import feeds
+from raftkv.server.api.feeds import (
+    Backlog,
+    EncodedEvent,
+    Feed,
+    Matches,
+    Pages,
+    Span,
+    Subscription,
+    Topic,
+    Watch,
+)
 from raftkv.server.api.problems import OVERLOADED, Refused
+from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Driver
 from raftkv.server.metrics import Metrics
 
 _LOG: Final = logging.getLogger(__name__)
 
-# The size of one read by the feed or a lagging stream: about 2 ms, including encoding.
-FEED_RECORDS_MAX: Final = 500
-FEED_BYTES_MAX: Final = 256 << 10
-# How many streams are written to before yielding to the event loop.
-SLICE_STREAMS: Final = 64
-# How many lagging streams may read concurrently.
-CATCHING_UP_MAX: Final = 4
+# How long the hub works before it yields to the event loop.
+SLICE_SECONDS: Final = 0.001
 # How often to recheck permissions, and whether the node is draining or isolated.
 CHECK_SECONDS: Final = 1.0
 # After this long without a leader, the node's data is too stale for watches.
 LEADER_SEEN_SECONDS_MAX: Final = 10.0
-#: Bytes that a client may leave unread, in addition to one write, before it is disconnected.
+#: A watch is not ready while its client leaves more than this unread.
 UNREAD_BYTES_MAX: Final = 1 << 20
+# A lagging feed batches at least this many revisions, whatever their size. etcd batches 1,000.
+BATCH_REVISIONS_MIN: Final = 16
+# A watch shares a feed that is at most this many revisions behind it.
+SHARED_REVISIONS_MAX: Final = 10_000
+# Clients resume their watches one after another. Those that are this many revisions behind wait
+# for a pause between arrivals, so that one pass serves them all.
+GATHERED_REVISIONS_MIN: Final = 1000
+_GATHER_SECONDS: Final = 0.003
+_GATHER_ROUNDS_MAX: Final = 20
+_REST_SECONDS_MAX: Final = 0.02
 _READ_SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.05
-# Shorter sleeps are skipped.
-_REST_SECONDS_MIN: Final = 0.001
+
+_position: Final = attrgetter("position")
 
 
 def is_isolated(status: Status) -> bool:
@@ -62,162 +80,36 @@ def is_isolated(status: Status) -> bool:
     return seen is None or seen > LEADER_SEEN_SECONDS_MAX
 
 
-class EncodedEvent(NamedTuple):
-    """An encoded change without its terminator, which may depend on the next change."""
-
-    revision: int
-    body: bytes
-
-
-class Part(NamedTuple):
-    """Stream data, raw and with the protocol's framing. Built once for many streams."""
-
-    raw: bytes
-    framed: bytes
-
-
-class Encoder(Protocol):
-    """The event format of a protocol. Streams that share an instance share encoded bytes."""
-
-    def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent:
-        """Encode one change."""
-        ...
-
-    def events(self, events: Iterable[EncodedEvent]) -> bytes:
-        """Join events, which are in ascending order and cover whole revisions."""
-        ...
-
-    def progress(self, revision: int) -> bytes:
-        """Encode a notice that everything up to ``revision`` was sent."""
-        ...
-
-    def bye(self, revision: int) -> bytes:
-        """Encode a final event: resume after ``revision`` on another node."""
-        ...
-
-    def compacted(self, oldest_revision: int) -> bytes:
-        """Encode a final event: the next changes were compacted."""
-        ...
-
-    def framed(self, raw: bytes) -> bytes:
-        """Add the transport's framing to ``raw``, which is not empty."""
-        ...
-
-
-class Subscription(NamedTuple):
-    """The keys that a watch covers, and the format of its events."""
-
-    key: bytes  # or a prefix
-    is_prefix: bool
-    with_previous: bool = False
-    encoder: Encoder | None = None  # None for a long poll, which needs only the revision
-
-    @property
-    def bounds(self) -> tuple[bytes, bytes | None]:
-        """The key range, as `ChangesAfter` expects it."""
-        return self.key, end_of_prefix(self.key) if self.is_prefix else self.key + b"\0"
-
-
-class LiveConnection(Protocol):
-    """The connection of a stream. If the client disconnects, the writing task is canceled."""
-
-    async def write(self, raw: bytes) -> None:
-        """Send with flow control. Raises ConnectionError if the client is gone."""
-        ...
-
-    def push(self, part: Part) -> bool:
-        """Send ``part`` without waiting.
-
-        Return False and send nothing if more than `UNREAD_BYTES_MAX` are unread.
-        """
-        ...
-
-    def abort(self) -> None:
-        """Close the connection immediately."""
-        ...
-
-
-class Stream:
-    """The state of one watch."""
-
-    def __init__(
-        self,
-        subscription: Subscription,
-        position: int,
-        connection: LiveConnection,
-        check: Callable[[], None],
-    ) -> None:
-        """``check`` raises Refused once the client has lost permission for these keys."""
-        assert subscription.encoder is not None
-        self.subscription = subscription
-        self.encoder = subscription.encoder
-        #: The last revision sent. A live stream is also complete up to the feed's position.
-        self.position = position
-        self.connection = connection
-        self.check = check
-        #: Resolves to the final event when the stream ends.
-        self.ended: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-
-    def end(self, final_event: bytes = b"") -> None:
-        """End the stream after sending ``final_event``."""
-        if not self.ended.done():
-            self.ended.set_result(final_event)
-
-    def abort(self) -> None:
-        """Disconnect a client that reads too slowly."""
-        self.connection.abort()
-        self.end()
-
-
-class _Topic:
-    """The streams and long polls that share a subscription."""
-
-    __slots__ = ("polls", "streams", "subscription")
-
-    def __init__(self, subscription: Subscription) -> None:
-        self.subscription = subscription
-        self.streams: set[Stream] = set()  # live streams only
-        self.polls: set[asyncio.Future[int]] = set()
-
-
 class Watches:
     """The watches and long polls of one listener. Not thread-safe."""
 
-    def __init__(
-        self, driver: Driver, metrics: Metrics, *, count_max: int, progress_seconds: float
-    ) -> None:
-        self._progress_seconds = progress_seconds
+    def __init__(self, driver: Driver, metrics: Metrics, settings: ApiSettings) -> None:
         self._driver = driver
         self._metrics = metrics
-        self._count_max = count_max
+        self._settings = settings
         self._loop = asyncio.get_running_loop()
-        self._streams: set[Stream] = set()  # including those that are catching up
-        self._topics: dict[Subscription, _Topic] = {}
-        self._topics_by_key: dict[bytes, list[_Topic]] = {}
-        self._topics_by_prefix: dict[bytes, list[_Topic]] = {}
-        self._prefix_lengths: list[int] = []  # ascending
-        self._poll_count = 0
-        # All live streams have been notified up to this revision.
-        self._position = 0
-        self._is_notifying = False  # from reading a batch until it has been sent
-        # The number of streams that need previous values, and whether the current batch has them.
-        self._previous_count = 0
-        self._batch_has_previous = False
-        self._target = 0  # the store's revision
-        # Loop time at which the feed fell behind the store, or None.
-        self._behind_since: float | None = None
+        #: The store's revision.
+        self.revision = driver.status().revision
+        self._watches: set[Watch] = set()
+        self._live = Feed(self.revision)
+        self._lagging: list[Feed] = []
+        self._steps = 0  # of the lagging feeds
+        self._moving: list[Watch] = []  # watches that must join a feed, or leave theirs
+        self._gathered: list[Watch] = []
+        self._callbacks: list[Callable[[], None]] = []
+        self._task: asyncio.Task[None] | None = None
         self._woken = asyncio.Event()
-        # Limits reads by lagging streams, because the node runs all queued reads in one turn.
-        self._catching_up = asyncio.Semaphore(CATCHING_UP_MAX)
-        self._feed: asyncio.Task[None] | None = None
+        self._slice_ends_at = 0.0
+        self._reading_span = asyncio.Lock()  # the node runs all queued reads in one turn
+        self._behind_since: float | None = None  # when the live feed fell behind the store
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_check_due = False
+        self._checked_at = 0.0
+        self._permission_changes = 0  # incremented whenever permissions may have changed
         self._was_draining = False
         self._is_closing = False
-        #: Additional listeners for new revisions.
-        self.revision_listeners: list[Callable[[int], None]] = []
-        #: Counters of watches served elsewhere, which share the limit.
-        self.other_counters: list[Callable[[], int]] = []
-        driver.on_revision = self.on_revision
-        driver.on_users.append(lambda _: self._end_revoked(list(self._streams)))
+        driver.on_revision = self._on_revision
+        driver.on_users.append(lambda _: self._on_users())
         driver.is_watched = lambda: self.count > 0
         metrics.show_watchers(lambda: self.count)
 
@@ -226,376 +118,453 @@ class Watches:
     @property
     def count(self) -> int:
         """The number of watches and long polls."""
-        others = sum(count() for count in self.other_counters)
-        return len(self._streams) + self._poll_count + others
+        return len(self._watches)
 
     @property
     def is_full(self) -> bool:
-        return self.count >= self._count_max
+        return self.count >= self._settings.watchers_max
 
     def check_capacity(self) -> None:
         """Raise Refused (429) if the watch limit is reached."""
         if self.is_full:
-            detail = f"this node has reached its limit of {self._count_max} watches"
+            detail = f"this node has reached its limit of {self._settings.watchers_max} watches"
             raise Refused(OVERLOADED, detail)
 
-    @asynccontextmanager
-    async def stream(self, stream: Stream) -> AsyncIterator[None]:
-        """Register ``stream`` for the duration of the block, so that it can be ended."""
-        self._streams.add(stream)
-        self._previous_count += stream.subscription.with_previous
+    def add(self, watch: Watch) -> None:
+        """Start sending events to ``watch``."""
+        self._watches.add(watch)
+        watch.progress_at = self._loop.time()
+        self._start()
         if self._is_closing:
-            stream.end(stream.encoder.bye(stream.position))
-        self._ensure_feed()
-        try:
-            yield
-        finally:
-            self._leave(stream)
+            watch.on_unavailable()
+        if watch.position > self.revision - GATHERED_REVISIONS_MIN:
+            self._move(watch)
+            return
+        if not self._gathered:
+            self._loop.call_later(_GATHER_SECONDS, self._gather, 1, _GATHER_ROUNDS_MAX)
+        self._gathered.append(watch)
 
-    def join(self, stream: Stream) -> bool:
-        """Make ``stream`` live. Return False if it must catch up with the feed first."""
-        if not self._is_notifying and not self._topics:
-            self._position = stream.position  # there are no other subscribers
-        if stream.position < self._position:
-            return False
-        if (
-            self._is_notifying
-            and stream.subscription.with_previous
-            and not self._batch_has_previous
-        ):
-            return False  # the next batch will include previous values for this stream
-        self._topic(stream.subscription).streams.add(stream)
-        self._woken.set()
-        return True
+    def remove(self, watch: Watch) -> None:
+        """Stop sending events to ``watch``, if it has not been removed yet."""
+        if watch in self._watches:
+            self._watches.remove(watch)
+            self._move(watch)
 
     @asynccontextmanager
     async def poll(self, key: bytes) -> AsyncIterator[asyncio.Future[int]]:
-        """Yield a future of the next revision that changes ``key``, or 0 if the node stops.
+        """Yield a future that is positive once ``key`` may have changed, or 0 if the node stops.
 
         Only changes after entering the block are detected, so read the key inside it.
         """
-        if not self._is_notifying and not self._topics:
-            self._position = self._driver.status().revision
-        subscription = Subscription(key, is_prefix=False)
-        changed: asyncio.Future[int] = self._loop.create_future()
-        self._topic(subscription).polls.add(changed)
-        self._poll_count += 1
-        if self._is_closing:
-            changed.set_result(0)
-        self._ensure_feed()
+        poll = _Poll(key, self.revision)
+        self.add(poll)
         try:
-            yield changed
+            yield poll.changed
         finally:
-            self._poll_count -= 1
-            if (topic := self._topics.get(subscription)) is not None:
-                topic.polls.discard(changed)
-                self._drop_if_empty(topic)
+            self.remove(poll)
 
-    def close(self) -> None:
-        """End all current and future watches, because the node is shutting down."""
-        self._is_closing = True
+    def between_batches(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` soon, at a time when `position` and `is_current` are valid."""
+        self._callbacks.append(callback)
+        self._start()
         self._woken.set()
 
-    def _leave(self, stream: Stream) -> None:
-        if stream in self._streams:
-            self._streams.remove(stream)
-            self._previous_count -= stream.subscription.with_previous
-        if (topic := self._topics.get(stream.subscription)) is not None:
-            topic.streams.discard(stream)
-            self._drop_if_empty(topic)
-        if not self._streams:
-            self._woken.set()
+    @property
+    def position(self) -> int:
+        """The revision that the live feed has reached."""
+        return self._live.position
 
-    def _topic(self, subscription: Subscription) -> _Topic:
-        topic = self._topics.get(subscription)
-        if topic is None:
-            topic = self._topics[subscription] = _Topic(subscription)
-            index = self._topics_by_prefix if subscription.is_prefix else self._topics_by_key
-            index.setdefault(subscription.key, []).append(topic)
-            self._prefix_lengths = sorted({len(prefix) for prefix in self._topics_by_prefix})
-        return topic
+    def is_current(self, watch: Watch) -> bool:
+        """Return whether ``watch`` has been sent its events exactly up to `position`."""
+        return watch.feed is self._live and watch.after <= self._live.position
 
-    def _drop_if_empty(self, topic: _Topic) -> None:
-        subscription = topic.subscription
-        if topic.streams or topic.polls or self._topics.get(subscription) is not topic:
-            return
-        del self._topics[subscription]
-        index = self._topics_by_prefix if subscription.is_prefix else self._topics_by_key
-        index[subscription.key].remove(topic)
-        if not index[subscription.key]:
-            del index[subscription.key]
-            self._prefix_lengths = sorted({len(prefix) for prefix in self._topics_by_prefix})
+    def close(self) -> None:
+        """Send all current and future watches elsewhere, because the node is shutting down."""
+        self._is_closing = True
+        self._request_check()
 
-    # ---- lagging streams --------------------------------------------------------------------
-
-    async def serve(self, stream: Stream, first: Changes | Failure) -> None:
-        """Send ``first``, catch up, and then send live changes until the stream ends."""
-        connection, encoder, subscription = stream.connection, stream.encoder, stream.subscription
-        result = first
-        async with self.stream(stream):
-            await connection.write(encoder.progress(stream.position))
-            sent_at = self._loop.time()
-            while True:
-                if isinstance(result, Failure):
-                    await self._on_read_failure(stream, result)
-                else:
-                    stream.position = result.revision
-                    events = [
-                        encoder.encode(change, with_previous=subscription.with_previous)
-                        for change in result.changes
-                    ]
-                    is_silent = self._loop.time() - sent_at >= self._progress_seconds
-                    if events or is_silent:
-                        raw = encoder.events(events) or encoder.progress(stream.position)
-                        await connection.write(raw)
-                        sent_at = self._loop.time()
-                if stream.ended.done() or self.join(stream):
-                    break
-                result = await self.read(subscription, stream.position)
-            final_event = await stream.ended
-            if final_event:
-                await connection.write(final_event)
-
-    async def read(self, subscription: Subscription, after: int) -> Changes | Failure:
-        """Read the next changes for one stream from the local store."""
-        query = ChangesAfter(
-            after,
-            *subscription.bounds,
-            FEED_RECORDS_MAX,
-            FEED_BYTES_MAX,
-            subscription.with_previous,
-        )
-        async with self._catching_up:
-            result = await self._driver.ask(self._local_read(query))
-        found = result.found if isinstance(result, Stale) else result
-        assert isinstance(found, Changes | Failure)
-        return found
-
-    def _local_read(self, query: ChangesAfter) -> ReadRequest:
-        driver = self._driver
-        deadline = driver.deadline(_READ_SECONDS_MAX)
-        return ReadRequest(driver.next_id(), query, Consistency.LOCAL, 0, deadline)
-
-    @staticmethod
-    async def _on_read_failure(stream: Stream, failure: Failure) -> None:
-        """End ``stream``, or wait before it retries."""
-        match failure.code:
-            case FailureCode.COMPACTED:
-                stream.end(stream.encoder.compacted(failure.revision))
-            case FailureCode.STOPPED:
-                stream.end(stream.encoder.bye(stream.position))
-            case _:
-                await asyncio.sleep(_RETRY_SECONDS)
-
-    # ---- the feed ---------------------------------------------------------------------------
-
-    def on_revision(self, revision: int) -> None:
-        """Wake the feed, because the store has reached ``revision``."""
-        for notify in self.revision_listeners:
-            notify(revision)
-        self._target = revision
-        if self._topics:
+    def _on_revision(self, revision: int) -> None:
+        self.revision = revision
+        if self._watches:
             if self._behind_since is None:
                 self._behind_since = self._loop.time()
             self._woken.set()
 
-    def _ensure_feed(self) -> None:
-        """Start the feed if it is not running. It exits when no subscribers remain."""
-        if self._feed is None or self._feed.done():
+    def _on_users(self) -> None:
+        self._permission_changes += 1
+        self._request_check()
+
+    def _request_check(self) -> None:
+        self._is_check_due = True
+        self._woken.set()
+
+    def _move(self, watch: Watch) -> None:
+        self._moving.append(watch)
+        self._woken.set()
+
+    def _gather(self, count_before: int, rounds_left: int) -> None:
+        if len(self._gathered) > count_before and rounds_left:
+            count = len(self._gathered)
+            self._loop.call_later(_GATHER_SECONDS, self._gather, count, rounds_left - 1)
+        else:
+            self._moving += self._gathered
+            self._gathered = []
+            self._woken.set()
+
+    # ---- the task ---------------------------------------------------------------------------
+
+    def _start(self) -> None:
+        """Start the task if it is not running. It exits when no watches remain."""
+        if self._task is None or self._task.done():
+            self._live, self._lagging, self._behind_since = Feed(self.revision), [], None
             self._was_draining = self._driver.status().state is State.DRAINING
-            self._feed = self._loop.create_task(self._run_feed())
-            self._feed.add_done_callback(self._feed_ended)
+            self._task = self._loop.create_task(self._run())
 
-    def _feed_ended(self, feed: asyncio.Task[None]) -> None:
-        if feed.cancelled() or (error := feed.exception()) is None:
-            return
-        # End all watches: clients could not distinguish a dead feed from an idle store.
-        _LOG.critical("internal error in the change feed", exc_info=error)
-        for stream in list(self._streams):
-            stream.abort()
-        self._end_all()
-
-    async def _run_feed(self) -> None:
-        progress_at = self._loop.time() + self._progress_seconds
-        check_at = self._loop.time() + CHECK_SECONDS
-        while self.count:
-            try:
-                async with asyncio.timeout_at(min(progress_at, check_at)):
-                    await self._woken.wait()
-            except TimeoutError:
-                pass
-            self._woken.clear()
-            if self._is_closing:
-                self._end_all()
-                return
-            now = self._loop.time()
-            if now >= check_at:
-                check_at = now + CHECK_SECONDS
-                self._target = max(self._target, self._driver.status().revision)
-                await self._check()
-            if self._topics and self._target > self._position:
-                await self._advance()
-            if now >= progress_at:
-                progress_at = now + self._progress_seconds
-                await self._send_progress()
-
-    async def _advance(self) -> None:
-        """Read the next batch of changes and send it."""
-        after = self._position
-        self._is_notifying, self._batch_has_previous = True, self._previous_count > 0
+    async def _run(self) -> None:
         try:
-            query = ChangesAfter(
-                after,
-                records_max=FEED_RECORDS_MAX,
-                bytes_max=FEED_BYTES_MAX,
-                with_previous=self._batch_has_previous,
-            )
-            result = await self._driver.ask(self._local_read(query))
-            if isinstance(result, Failure):
-                await self._on_feed_failure(result)
-                return
-            found = result.found if isinstance(result, Stale) else result
-            assert isinstance(found, Changes)
-            if found.revision < found.store_revision:
-                self._woken.set()
-            started_at, worked_seconds = self._loop.time(), thread_time()
-            # From now on, streams at the new position may join, and do not get this batch.
-            self._position = found.revision
-            await self._notify(found.changes, after)
-            worked_seconds = thread_time() - worked_seconds
-            if self._behind_since is not None:
-                self._metrics.watch_lag_seconds.observe(self._loop.time() - self._behind_since)
-                is_behind = self._target > self._position
-                self._behind_since = started_at if is_behind else None
+            self._set_timer()
+            while self._watches or self._moving or self._callbacks:
+                await self._woken.wait()
+                self._woken.clear()
+                self._slice_ends_at = perf_counter() + SLICE_SECONDS
+                await self._step()
+        except Exception:  # noqa: BLE001 - a bug ends the watches, not the node
+            # End all watches: clients could not distinguish a dead feed from an idle store.
+            _LOG.critical("internal error in the change feed", exc_info=True)
+            watches, self._watches, self._moving = self._watches, set(), []
+            for watch in watches:
+                watch.abort()
         finally:
-            self._is_notifying = False
-        if worked_seconds >= _REST_SECONDS_MIN:
-            await asyncio.sleep(worked_seconds)
+            if self._timer is not None:
+                self._timer.cancel()
 
-    async def _on_feed_failure(self, failure: Failure) -> None:
-        match failure.code:
-            case FailureCode.COMPACTED:
-                # The node installed a snapshot, and does not have the changes before it.
-                _LOG.info("ending all watches: %s", failure.detail)
-                # Skip the gap, or the next long poll would run into it again.
-                self._position = self._driver.status().revision
-                for topic in list(self._topics.values()):
-                    for stream in topic.streams:
-                        stream.end(stream.encoder.compacted(failure.revision))
-                    topic.streams.clear()
-                    self._wake_polls(topic, failure.revision)
-                    self._drop_if_empty(topic)
-            case FailureCode.STOPPED:
-                self._end_all()
-            case _:
-                self._woken.set()
-                await asyncio.sleep(_RETRY_SECONDS)
+    async def _step(self) -> None:
+        callbacks, self._callbacks = self._callbacks, []
+        await self._place_watches()
+        await self._advance_live()
+        await self._advance_lagging()
+        if self._is_check_due:
+            await self._check()
+        await self._place_watches()
+        for callback in callbacks:
+            callback()
+            await self._pace()
+        if self._lagging or self._moving or self._live.position < self.revision:
+            self._woken.set()
 
-    async def _notify(self, changes: Iterable[KeyChange], after: int) -> None:
-        matched = self._match(changes)
-        encoded: dict[tuple[int, bool, Encoder], EncodedEvent] = {}
+    async def _pace(self) -> None:
+        """Yield to the event loop if the current slice is used up."""
+        if perf_counter() >= self._slice_ends_at:
+            await asyncio.sleep(0)
+            self._slice_ends_at = perf_counter() + SLICE_SECONDS
 
-        def encode(change: KeyChange, encoder: Encoder, *, with_previous: bool) -> EncodedEvent:
-            event = encoded.get((id(change), with_previous, encoder))
-            if event is None:
-                event = encoder.encode(change, with_previous=with_previous)
-                encoded[id(change), with_previous, encoder] = event
-            return event
+    async def _read(self, query: ChangesAfter) -> Changes | None:
+        """Read a page, or return None if that must be retried. Raise `RevisionCompacted`."""
+        driver = self._driver
+        deadline = driver.deadline(_READ_SECONDS_MAX)
+        request = ReadRequest(driver.next_id(), query, Consistency.LOCAL, 0, deadline)
+        result = await driver.ask(request)
+        found = result.found if isinstance(result, Stale) else result
+        if isinstance(found, Changes):
+            return found
+        assert isinstance(found, Failure)
+        if found.code is FailureCode.COMPACTED:
+            raise RevisionCompacted(found.revision)
+        if found.code is FailureCode.STOPPED:
+            for watch in list(self._watches):
+                watch.on_unavailable()
+        await asyncio.sleep(_RETRY_SECONDS)
+        return None
 
-        sends: list[tuple[Stream, Part]] = []
-        for topic, matches in matched.items():
-            self._wake_polls(topic, matches[-1].revision)
-            encoder = topic.subscription.encoder
-            if not topic.streams or encoder is None:
+    # ---- feeds ------------------------------------------------------------------------------
+
+    async def _place_watches(self) -> None:
+        """Take the moving watches out of their feeds, and add them to the nearest one behind."""
+        moving, self._moving = self._moving, []
+        for watch in sorted(moving, key=_position):
+            if watch.feed is not None:
+                watch.feed.remove(watch)
+            if watch not in self._watches:
+                pass
+            elif watch.position < self._live.position:
+                self._lagging_feed(watch.position).add(watch)
+            elif self._live.cursor is not None:
+                self._moving.append(watch)
+            elif watch.is_ready:
+                self._live.add(watch)
+            else:
+                self._hold(watch, 0)
+            await self._pace()
+
+    def _lagging_feed(self, position: int) -> Feed:
+        oldest = position - SHARED_REVISIONS_MAX
+        near = [f for f in self._lagging if oldest <= f.position <= position and f.cursor is None]
+        if not near:
+            near.append(Feed(position))
+            self._lagging += near
+        return max(near, key=_position)
+
+    async def _advance_live(self) -> None:
+        live = self._live
+        if not live.topics:
+            live.end_batch(self.revision)
+            self._behind_since = None
+        if live.position >= self.revision:
+            return
+        started_at = self._loop.time()
+        seconds = await self._advance(live, revisions_min=0)
+        if live.cursor is None and self._behind_since is not None:
+            self._metrics.watch_lag_seconds.observe(self._loop.time() - self._behind_since)
+            self._behind_since = started_at if live.position < self.revision else None
+        if seconds > 2 * SLICE_SECONDS:
+            # After a large fan-out, leave the loop to the writers. Their changes share a batch.
+            await asyncio.sleep(min(seconds, _REST_SECONDS_MAX))
+
+    async def _advance_lagging(self) -> None:
+        """Advance one lagging feed by a page, and merge it into any feed that it reaches."""
+        lagging = self._lagging = [feed for feed in self._lagging if feed.topics]
+        if not lagging:
+            return
+        # One batch is collected at a time. Every other turn goes to the feed that is furthest
+        # behind, so that it reaches the others.
+        self._steps += 1
+        feed = next((feed for feed in lagging if feed.cursor is not None), None)
+        if feed is None:
+            feed = min(lagging, key=_position) if self._steps % 2 else lagging[0]
+            feed.skip_unwanted()
+        before = feed.position
+        await self._advance(feed, revisions_min=BATCH_REVISIONS_MIN)
+        lagging.remove(feed)
+        has_reached = feed.position >= self._live.position or any(
+            before <= other.position <= feed.position for other in lagging
+        )
+        if has_reached and feed.cursor is None:
+            self._moving += feed.watches()
+        else:
+            lagging.append(feed)
+
+    async def _advance(self, feed: Feed, *, revisions_min: int) -> float:
+        """Add a page to the feed's batch, and deliver that if it is complete.
+
+        Return how long it took to deliver the store's newest changes, or 0 if there are more.
+        """
+        is_kept = not feed.is_full
+        try:
+            page = await self._read(feed.next_page())
+        except RevisionCompacted as compacted:
+            await self._on_compacted(feed, compacted.oldest)
+            return 0.0
+        if page is None:
+            return 0.0
+        started_at = perf_counter()
+        self._slice_ends_at = started_at + SLICE_SECONDS
+        for change, at in zip(page.changes, page.positions, strict=True):
+            feed.collect(change, at, is_kept=is_kept)
+            await self._pace()
+        if page.resume or page.revision < min(feed.position + revisions_min, page.store_revision):
+            feed.cursor = page.revision, page.resume
+            return 0.0
+        for topic, matches in feed.batch.items():
+            await self._deliver(feed, topic, matches, page)
+        feed.end_batch(page.revision)
+        return perf_counter() - started_at if page.revision == page.store_revision else 0.0
+
+    async def _deliver(self, feed: Feed, topic: Topic, matches: Matches, page: Changes) -> None:
+        """Send the events of a batch, whose last page is ``page``, to the watches of a topic."""
+        is_live, last_revision = feed is self._live, revision_of(matches.last)
+        # As in etcd, past events are sent with the store's revision.
+        revision = page.revision if is_live else page.store_revision
+        skipped, joined = -1, b""
+        events: list[EncodedEvent] = []
+        for watch in list(topic.watches):
+            await self._pace()
+            if watch.after >= last_revision or not self._is_allowed(watch):
                 continue
-            with_previous = topic.subscription.with_previous
-            events = [encode(change, encoder, with_previous=with_previous) for change in matches]
-            part = _part(encoder, encoder.events(events))
-            for stream in topic.streams:
-                if stream.position <= after:
-                    sends.append((stream, part))
-                    continue
-                # The stream joined during the read, and already has part of this batch.
-                rest = [each for each in events if each.revision > stream.position]
-                if rest:
-                    sends.append((stream, _part(encoder, encoder.events(rest))))
-        await self._send(sends)
-
-    def _match(self, changes: Iterable[KeyChange]) -> dict[_Topic, list[KeyChange]]:
-        """Group the changes by the topics that they match."""
-        matched: dict[_Topic, list[KeyChange]] = {}
-        by_key, by_prefix = self._topics_by_key, self._topics_by_prefix
-        for change in changes:
-            key = change.key
-            for topic in by_key.get(key, ()):
-                matched.setdefault(topic, []).append(change)
-            for length in self._prefix_lengths:
-                if length > len(key):
-                    break
-                for topic in by_prefix.get(key[:length], ()):
-                    matched.setdefault(topic, []).append(change)
-        return matched
-
-    async def _send(self, sends: list[tuple[Stream, Part]]) -> None:
-        """Write to all streams, yielding to the event loop between slices."""
-        for number, (stream, part) in enumerate(sends, start=1):
-            if not stream.ended.done() and not stream.connection.push(part):
-                stream.abort()
+            if matches.events is None:
+                self._hold(watch, Span(matches.first, matches.last, page.revision, revision))
+                continue
+            # A watch that joined ahead of the feed does not want the first events.
+            count = bisect_right(matches.events, watch.after, key=itemgetter(0))
+            if count != skipped:
+                skipped, events = count, matches.events[count:]
+                joined = topic.subscription.encoder.join(events)
+            if watch.is_ready:
+                watch.send(events, joined, revision)
+                watch.after = max(watch.after, page.revision)
+                if not (is_live or watch.is_ready):  # do not read what it cannot take
+                    self._hold(watch, len(joined))
+            elif watch.may_fall_behind or not is_live:
+                self._hold(watch, len(joined))
+            else:
                 self._metrics.watches_cut.inc()
-                self._leave(stream)
-            if number % SLICE_STREAMS == 0:
-                await asyncio.sleep(0)
+                self.remove(watch)
+                watch.abort()
 
-    async def _send_progress(self) -> None:
-        live = [stream for topic in self._topics.values() for stream in topic.streams]
-        parts: dict[tuple[int, Encoder], Part] = {}
-        sends: list[tuple[Stream, Part]] = []
-        for stream in live:
-            at, encoder = max(stream.position, self._position), stream.encoder
-            if (at, encoder) not in parts:
-                parts[at, encoder] = _part(encoder, encoder.progress(at))
-            sends.append((stream, parts[at, encoder]))
-        await self._send(sends)
+    async def _on_compacted(self, feed: Feed, oldest: int) -> None:
+        """End the watches that need compacted changes. Those ahead of ``feed`` try again."""
+        for watch in feed.watches():
+            feed.remove(watch)
+            if watch.position > feed.position and watch.position >= oldest - 1:
+                self._move(watch)
+            elif watch in self._watches:
+                self.remove(watch)
+                watch.on_compacted(oldest)
+            await self._pace()
+        feed.end_batch(self.revision)
 
-    # ---- ending streams ---------------------------------------------------------------------
+    # ---- backlogs ---------------------------------------------------------------------------
+
+    def _hold(self, watch: Watch, pending: Span | int) -> None:
+        """Move ``watch`` from its feed to its connection's backlog."""
+        if watch.feed is not None:
+            watch.feed.remove(watch)
+        backlog = watch.backlog
+        backlog.waiting.append((watch, pending))
+        if backlog.task is None or backlog.task.done():
+            backlog.task = self._loop.create_task(self._serve_backlog(backlog))
+
+    async def _serve_backlog(self, backlog: Backlog) -> None:
+        """Return watches to the feeds, only as many at a time as their client can take."""
+        released_bytes = 0
+        while backlog.waiting:
+            watch, pending = backlog.waiting.popleft()
+            if watch not in self._watches:
+                continue
+            try:
+                await watch.drain()
+                if isinstance(pending, Span):
+                    pages = partial(self._read_span, watch, pending)
+                    await watch.send_pages(pages, pending.store_revision)
+                    watch.after = pending.until
+                else:
+                    released_bytes += pending + feeds.EVENT_OVERHEAD_BYTES
+            except Exception as error:  # noqa: BLE001 - it ends this watch, not the others
+                self._end(watch, error)
+            self._move(watch)
+            if released_bytes >= UNREAD_BYTES_MAX:
+                released_bytes, served = 0, asyncio.Event()
+                self.between_batches(served.set)
+                await served.wait()
+
+    async def _read_span(self, watch: Watch, span: Span) -> AsyncIterator[list[EncodedEvent]]:
+        wanted = watch.subscription
+        encode = partial(wanted.encoder.encode, with_previous=wanted.with_previous)
+        starts_inside = watch.after < revision_of(span.first)
+        query = ChangesAfter(
+            revision_of(span.first) - 1 if starts_inside else watch.after,
+            wanted.start,
+            wanted.end,
+            feeds.PAGE_RECORDS_MAX,
+            feeds.PAGE_BYTES_MAX,
+            wanted.with_previous,
+            may_start_compacted=True,
+            may_split=True,
+            resume=span.first if starts_inside else None,
+            last=span.last,
+        )
+        while query.revision < revision_of(span.last):
+            async with self._reading_span:
+                page = await self._read(query)
+            if page is not None:
+                watch.check()
+                if events := [encode(change) for change in page.changes if wanted.wants(change)]:
+                    yield events
+                query = replace(query, revision=page.revision, resume=page.resume)
+
+    def _end(self, watch: Watch, error: Exception) -> None:
+        self.remove(watch)
+        if isinstance(error, RevisionCompacted):
+            watch.on_compacted(error.oldest)
+        elif isinstance(error, Refused):
+            watch.on_refused(error)
+        else:
+            if not isinstance(error, ConnectionError):
+                _LOG.error("internal error in a watch", exc_info=error)
+            watch.abort()
+
+    # ---- periodic checks --------------------------------------------------------------------
+
+    def _is_allowed(self, watch: Watch) -> bool:
+        """Return whether ``watch`` may be sent events, and end it if it has lost permission."""
+        if watch.checked != self._permission_changes and watch in self._watches:
+            watch.checked = self._permission_changes
+            try:
+                watch.check()
+            except Refused as refused:
+                self._end(watch, refused)
+        return watch in self._watches
+
+    def _set_timer(self) -> None:
+        settings = self._settings
+        progress_seconds = min(settings.watch_progress_seconds, settings.etcd_progress_seconds)
+        if self._timer is not None:
+            self._timer.cancel()
+        seconds = min(CHECK_SECONDS, progress_seconds / 2)
+        self._timer = self._loop.call_later(seconds, self._request_check)
 
     async def _check(self) -> None:
-        """End streams that lost permission. End all when a drain starts or the node is isolated."""
-        status = self._driver.status()
-        is_draining = status.state is State.DRAINING
-        if (is_draining and not self._was_draining) or is_isolated(status):
-            self._end_all()
-        self._was_draining = is_draining
-        streams = list(self._streams)
-        for start in range(0, len(streams), SLICE_STREAMS):
-            self._end_revoked(streams[start : start + SLICE_STREAMS])
-            await asyncio.sleep(0)
-
-    def _end_revoked(self, streams: list[Stream]) -> None:
-        for stream in streams:
-            try:
-                stream.check()
-            except Refused:
-                self._leave(stream)
-                stream.end()
-
-    def _end_all(self) -> None:
-        """End all streams with the revision at which they can resume on another node."""
-        live = {stream for topic in self._topics.values() for stream in topic.streams}
-        for stream in self._streams:
-            at = max(stream.position, self._position) if stream in live else stream.position
-            stream.end(stream.encoder.bye(at))
-        for topic in list(self._topics.values()):
-            topic.streams.clear()
-            self._wake_polls(topic, 0)
-            self._drop_if_empty(topic)
-
-    @staticmethod
-    def _wake_polls(topic: _Topic, revision: int) -> None:
-        for changed in topic.polls:
-            if not changed.done():
-                changed.set_result(revision)
+        """Recheck permissions and the state of the node, and report progress."""
+        self._is_check_due = False
+        now, status = self._loop.time(), self._driver.status()
+        self.revision = max(self.revision, status.revision)
+        if now - self._checked_at >= CHECK_SECONDS / 2:  # token files change without notice
+            self._checked_at = now
+            self._permission_changes += 1
+        was_draining, self._was_draining = self._was_draining, status.state is State.DRAINING
+        starts_draining = self._was_draining and not was_draining
+        is_unavailable = self._is_closing or starts_draining or is_isolated(status)
+        self._set_timer()
+        for watch in list(self._watches):
+            await self._pace()
+            if not self._is_allowed(watch):
+                continue
+            seconds = watch.progress_seconds
+            is_due = seconds is not None and now - watch.progress_at >= seconds
+            if is_unavailable:
+                watch.on_unavailable()
+            if is_due and watch.feed is not None and watch.is_ready and watch in self._watches:
+                watch.progress_at = now
+                watch.send_progress()
 
 
-def _part(encoder: Encoder, raw: bytes) -> Part:
-    return Part(raw, encoder.framed(raw))
+class _NoEncoder:
+    def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent:
+        return EncodedEvent(change.revision, b"")
+
+    def join(self, events: Sequence[EncodedEvent]) -> bytes:
+        return b""
+
+
+_NO_ENCODER: Final = _NoEncoder()
+
+
+class _Poll(Watch):
+    """A long poll, which needs to know only that its key has changed."""
+
+    def __init__(self, key: bytes, position: int) -> None:
+        super().__init__(Subscription(key, key + b"\0", _NO_ENCODER), position, Backlog())
+        self.changed: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+
+    def _wake(self, revision: int) -> None:
+        if not self.changed.done():
+            self.changed.set_result(revision)
+
+    @override
+    def send(self, events: Sequence[EncodedEvent], joined: bytes, revision: int) -> None:
+        self._wake(revision)
+
+    @override
+    async def send_pages(self, pages: Pages, revision: int) -> None:
+        self._wake(revision)
+
+    @override
+    def on_compacted(self, oldest_revision: int) -> None:
+        self._wake(oldest_revision)
+
+    @override
+    def on_unavailable(self) -> None:
+        self._wake(0)
+
+    @override
+    def abort(self) -> None:
+        self._wake(0)

@@ -1,33 +1,30 @@
-"""The Watch service: many watches per stream, all served by one feed of changes.
+"""The Watch service: many watches per stream, served by `raftkv.server.api.watches`.
 
-The feed reads each change once and sends it to every matching watch. A message always holds whole
-revisions, because a client that reconnects resumes after the last event it received. A watch that
-starts in the past reads the history on its own until it catches up with the feed.
-
-Messages are sent without awaiting in between. A progress response, which promises that all events
-up to its revision were sent, therefore never overtakes an event.
+A response always holds whole revisions, because a client that reconnects resumes after the revision
+of the last event it received. A response of any size is streamed from the history: in fragments if
+the client accepts them, and otherwise as one gRPC message, whose size takes a first pass to find.
 """
 
 import asyncio
-import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import lru_cache
 from typing import Final
 
-from msgspec.structs import replace
+from typing_extensions import override
 
-from raftkv.kv.changes import Changes, ChangesAfter, KeyChange
-from raftkv.node.events import Consistency, ReadRequest, Stale
-from raftkv.node.messages import Failure, FailureCode
+from raftkv.kv.changes import KeyChange
+from raftkv.server.api.feeds import Backlog, EncodedEvent, Pages, Subscription, Watch
 from raftkv.server.api.problems import Refused
+from raftkv.server.api.watches import UNREAD_BYTES_MAX
 from raftkv.server.auth.access import Caller, ReadKey, ReadRange
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import status_of_problem
-from raftkv.server.etcd.messages import key_value
+from raftkv.server.etcd.messages import field, key_value
 from raftkv.server.etcd.rpc_pb2 import (
     Event,
     KeyValue,
-    ResponseHeader,
     WatchCreateRequest,
     WatchRequest,
     WatchResponse,
@@ -35,214 +32,296 @@ from raftkv.server.etcd.rpc_pb2 import (
 from raftkv.server.etcd.service import EtcdService
 from raftkv.server.grpc.call import Call
 
-_LOG: Final = logging.getLogger(__name__)
-
 #: The watch ID of a response that concerns no watch, or all of them.
 NO_WATCH: Final = -1
-#: A watch with progress_notify gets a progress notification after this long without events.
-PROGRESS_SECONDS: Final = 5.0
 
-_RECORDS_MAX: Final = 500
-_BYTES_MAX: Final = 256 << 10
-# A stream with more unread data than this, not counting the newest message, is reset.
+# Events wait for a slow client, but replies to its requests do not. This bounds them.
 _UNREAD_BYTES_MAX: Final = 16 << 20
 _FRAGMENT_BYTES_MAX: Final = 1 << 20
-_CATCHING_UP_MAX: Final = 4
-_CHECK_SECONDS: Final = 1.0
+_MESSAGE_BYTES_MAX: Final = (1 << 31) - 1  # protobuf's limit
 _WAITING_MAX: Final = 1000
 _READ_SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.05
 
-
-class Watch:
-    __slots__ = (
-        "allows_fragments", "end", "id", "id_field", "is_live", "position", "sent_at", "start",
-        "stream", "wants_deletes", "wants_progress", "wants_puts", "with_previous",
-    )  # fmt: skip
-
-    def __init__(self, stream: "WatchStream", request: WatchCreateRequest) -> None:
-        self.stream = stream
-        self.id = NO_WATCH
-        self.id_field = b""  # the encoded watch_id field
-        self.start, self.end = _bounds(request)
-        self.with_previous = request.prev_kv
-        self.wants_progress = request.progress_notify
-        self.wants_puts = WatchCreateRequest.NOPUT not in request.filters
-        self.wants_deletes = WatchCreateRequest.NODELETE not in request.filters
-        self.allows_fragments = request.fragment
-        #: All matching changes up to this revision have been sent.
-        self.position = 0
-        #: Whether the feed serves this watch. Until then, the watch is catching up.
-        self.is_live = False
-        self.sent_at = 0.0
-
-    def matches(self, change: KeyChange) -> bool:
-        key, end = change.key, self.end
-        if change.revision <= self.position:
-            return False
-        if not (key == self.start if end == b"" else self.start <= key and (not end or key < end)):
-            return False
-        return self.wants_deletes if change.item is None else self.wants_puts
+_DELETE: Final = Event(type=Event.DELETE).SerializeToString()
+_FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
-def _bounds(request: WatchCreateRequest) -> tuple[bytes, bytes | None]:
-    """Return the range in the form of `EtcdRange`. An empty key means the smallest key."""
-    return request.key or b"\0", None if request.range_end == b"\0" else request.range_end
+class _Encoder:
+    """Encodes changes as `WatchResponse.events`.
+
+    The changes at the ``compacted`` revision get no previous values. The store may still have them,
+    but Kubernetes takes their absence as the sign to list again.
+    """
+
+    def __init__(self, compacted: int) -> None:
+        self._compacted = compacted
+
+    def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent:
+        if change.item is None:
+            deleted = KeyValue(key=change.key, mod_revision=change.revision)
+            event = _DELETE + field(2, deleted.SerializeToString())
+        else:
+            event = field(2, key_value(change.item).SerializeToString())
+        if with_previous and change.previous is not None and change.revision != self._compacted:
+            event += field(3, key_value(change.previous).SerializeToString())
+        return EncodedEvent(change.revision, field(11, event))
+
+    def join(self, events: Sequence[EncodedEvent]) -> bytes:
+        return b"".join([event.body for event in events])
 
 
-def _access(watch: Watch) -> ReadKey | ReadRange:
-    return ReadKey(watch.start) if watch.end == b"" else ReadRange(watch.start, watch.end)
+_ENCODER: Final = _Encoder(0)
+_compacted_encoder: Final = lru_cache(maxsize=1)(_Encoder)
+
+
+def _fragments(events: Iterable[EncodedEvent]) -> list[bytes]:
+    """Join ``events`` into fragments of bounded size."""
+    fragments: list[list[bytes]] = [[]]
+    size = 0
+    for _, body in events:
+        if size and size + len(body) > _FRAGMENT_BYTES_MAX:
+            fragments.append([])
+            size = 0
+        fragments[-1].append(body)
+        size += len(body)
+    return [b"".join(fragment) for fragment in fragments]
+
+
+class _Watch(Watch):
+    """One of the watches of a stream."""
+
+    def __init__(
+        self,
+        stream: "WatchStream",
+        request: WatchCreateRequest,
+        subscription: Subscription,
+        position: int,
+        caller: Caller,
+    ) -> None:
+        seconds = stream.etcd.service.settings.etcd_progress_seconds
+        super().__init__(
+            subscription, position, stream.backlog, seconds if request.progress_notify else None
+        )
+        self.id = request.watch_id or stream.allocate_id()
+        self._id_field = WatchResponse(watch_id=self.id).SerializeToString()
+        self._allows_fragments = request.fragment
+        self._stream = stream
+        self._caller = caller
+
+    @property
+    @override
+    def is_ready(self) -> bool:
+        return self._stream.is_ready
+
+    @override
+    async def drain(self) -> None:
+        await self._stream.call.drain()
+
+    @override
+    def send(self, events: Sequence[EncodedEvent], joined: bytes, revision: int) -> None:
+        stream = self._stream
+        header = stream.etcd.header_field(revision)
+        if self._allows_fragments and len(joined) > _FRAGMENT_BYTES_MAX:
+            *fragments, joined = _fragments(events)
+            for fragment in fragments:
+                stream.send(b"".join((header, _FRAGMENT, fragment, self._id_field)))
+        stream.send(b"".join((header, joined, self._id_field)))
+        if self.progress_seconds is not None:
+            self.progress_at = asyncio.get_running_loop().time()
+
+    @override
+    async def send_pages(self, pages: Pages, revision: int) -> None:
+        header = self._stream.etcd.header_field(revision) + self._id_field
+        await (self._send_fragments if self._allows_fragments else self._send_whole)(header, pages)
+
+    async def _send_fragments(self, header: bytes, pages: Pages) -> None:
+        call = self._stream.call
+        if not self._stream.has(self):
+            return
+        with self._stream.reserved():
+            held: list[bytes] = []  # the last fragment is not marked as one
+            async for events in pages():
+                held += _fragments(events)
+                while len(held) > 1:
+                    call.send(header + _FRAGMENT + held.pop(0))
+                await call.drain()
+            call.send(header + held[0])
+
+    async def _send_whole(self, header: bytes, pages: Pages) -> None:
+        stream, call = self._stream, self._stream.call
+        size = len(header)
+        async for events in pages():
+            size += sum(len(event.body) for event in events)
+            if size > _MESSAGE_BYTES_MAX:
+                reason = "the events exceed the 2 GiB limit of a response: watch with fragment"
+                stream.cancel(self.id, cancel_reason=reason)
+            if not stream.has(self):
+                return
+        with stream.reserved():
+            call.start_message(size)
+            call.send_part(header)
+            async for events in pages():
+                call.send_part(_ENCODER.join(events))
+                await call.drain()
+
+    @override
+    def send_progress(self) -> None:
+        if self._stream.hub.is_current(self):
+            self._stream.reply(self.position, self.id)
+
+    @override
+    def check(self) -> None:
+        if self._stream.call.is_over:
+            self._stream.close()
+        self._caller.recheck()
+
+    @override
+    def on_refused(self, refused: Refused) -> None:
+        self._stream.call.failed(refused)
+        self._stream.close()
+
+    @override
+    def on_compacted(self, oldest_revision: int) -> None:
+        if self._stream.has(self):
+            self._stream.cancel(self.id, compact_revision=oldest_revision)
+
+    @override
+    def abort(self) -> None:
+        self._stream.call.end(*errors.STOPPED)
+        self._stream.close()
 
 
 class WatchStream:
     """The watches of one call."""
 
-    def __init__(self, watches: "Watches", call: Call, caller: Caller) -> None:
+    def __init__(self, etcd: EtcdService, call: Call) -> None:
+        self.etcd = etcd
+        self.hub = etcd.service.watches
         self.call = call
-        self.caller = caller
-        self.watches: dict[int, Watch] = {}
+        self.caller = etcd.caller(call)
+        self.backlog = Backlog()
         #: Requests that cannot be served yet, each with the node's revision when it arrived.
         self.waiting: deque[tuple[WatchRequest, int | None]] = deque()
-        self._service = watches
+        self._watches: dict[int, _Watch] = {}
         self._next_id = 0
+        self._progress_requests = 0
+        self._deferred: list[bytes] | None = None  # messages that wait while `reserved`
+        self._deferred_bytes = 0
+        call.on_cancel = self.close
 
     def create(self, request: WatchCreateRequest, revision: int) -> None:
         """Start a watch, at ``revision`` if the request has no start revision."""
-        watch = Watch(self, request)
-        reason = self._rejection(watch, request)
+        start = request.key or b"\0"  # an empty key means the smallest key
+        end = None if request.range_end == b"\0" else request.range_end
+        caller = self.caller.fork()
+        reason = self._rejection(request, start, end, caller)
         if reason:
-            self.send(revision, NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+            self.reply(revision, NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
-        watch.id = request.watch_id or self._allocate_id()
-        watch.id_field = WatchResponse(watch_id=watch.id).SerializeToString()
-        watch.position = request.start_revision - 1 if request.start_revision else revision
-        self.send(revision, watch.id, created=True)
-        self.watches[watch.id] = watch
-        self._service.add(watch)
+        first, encoder = request.start_revision, _ENCODER
+        if first and request.prev_kv and first == self.etcd.driver.status().compacted_revision:
+            encoder = _compacted_encoder(first)
+        subscription = Subscription(
+            start,
+            start + b"\0" if end == b"" else end,
+            encoder,
+            request.prev_kv,
+            wants_puts=WatchCreateRequest.NOPUT not in request.filters,
+            wants_deletes=WatchCreateRequest.NODELETE not in request.filters,
+        )
+        watch = _Watch(self, request, subscription, first - 1 if first else revision, caller)
+        self._watches[watch.id] = watch
+        self.hub.add(watch)
+        self.reply(revision, watch.id, created=True)
 
-    def _rejection(self, watch: Watch, request: WatchCreateRequest) -> str:
+    def _rejection(
+        self, request: WatchCreateRequest, start: bytes, end: bytes | None, caller: Caller
+    ) -> str:
         """Return the reason to reject a watch, or an empty string."""
-        if request.watch_id in self.watches and request.watch_id:
+        if request.watch_id in self._watches and request.watch_id:
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if watch.end and watch.end <= watch.start:
+        if end and end <= start:
             return "mvcc: watcher range is empty"
         if request.start_revision < 0:
             return errors.COMPACTED.text
-        if self._service.etcd.service.watches.is_full:
+        if self.hub.is_full:
             return errors.TOO_MANY_REQUESTS.text
-        caller = self.caller.fork()
         try:
-            caller.must_be_allowed(_access(watch))
+            caller.must_be_allowed(ReadKey(start) if end == b"" else ReadRange(start, end))
         except Refused as refused:
-            self._service.etcd.record(self.call, caller, refused.problem.kind.status)
+            self.etcd.record(self.call, caller, refused.problem.kind.status)
             code, text = status_of_problem(refused.problem)
             # etcd's Go client compares the whole text to decide whether to log in again.
             return f"rpc error: code = {code.name.title().replace('_', '')} desc = {text}"
         return ""
 
-    def _allocate_id(self) -> int:
-        while self._next_id in self.watches:
+    def allocate_id(self) -> int:
+        while self._next_id in self._watches:
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
 
-    def must_be_allowed(self, watch: Watch) -> None:
-        """Raise Refused if the caller may no longer read the watch's range."""
-        self.caller.fork().must_be_allowed(_access(watch))
+    def has(self, watch: _Watch) -> bool:
+        return self._watches.get(watch.id) is watch
 
-    def cancel(self, watch_id: int) -> None:
-        if self.watches.pop(watch_id, None) is not None:
-            self.send(self._service.revision, watch_id, canceled=True)
+    def cancel(self, watch_id: int, **fields: int | str) -> None:
+        watch = self._watches.pop(watch_id, None)
+        if watch is not None:
+            self.hub.remove(watch)
+            self.reply(self.hub.revision, watch_id, canceled=True, **fields)
 
-    def cancel_compacted(self, watch: Watch, oldest_revision: int) -> None:
-        """Cancel a watch whose next revision has been compacted."""
-        if self.watches.pop(watch.id, None) is not None:
-            fields = {"canceled": True, "compact_revision": oldest_revision}
-            self.send(self._service.revision, watch.id, **fields)
+    def close(self) -> None:
+        """Remove all watches, because the call has ended."""
+        while self._watches:
+            self.hub.remove(self._watches.popitem()[1])
+        self.backlog.cancel()
 
-    def send_progress(self, position: int) -> None:
-        """Report that all events up to ``position`` were sent, if that holds for every watch."""
-        if all(watch.is_live and watch.position <= position for watch in self.watches.values()):
-            self.send(position, NO_WATCH)
+    def request_progress(self) -> None:
+        self._progress_requests += 1
+        if self._progress_requests == 1:
+            self.hub.between_batches(self._send_progress)
 
-    def send(self, revision: int, watch_id: int, **fields: bool | int | str) -> None:
+    def _send_progress(self) -> None:
+        """Report that all events up to a revision were sent, if that holds for every watch."""
+        count, self._progress_requests = self._progress_requests, 0
+        if all(map(self.hub.is_current, self._watches.values())):
+            for _ in range(count):
+                self.reply(self.hub.position, NO_WATCH)
+
+    @property
+    def is_ready(self) -> bool:
+        return self._deferred is None and self.call.unsent_bytes <= UNREAD_BYTES_MAX
+
+    def reply(self, revision: int, watch_id: int, **fields: int | str) -> None:
         """Send a response without events."""
-        header = self._service.etcd.header(revision)
-        response = WatchResponse(header=header, watch_id=watch_id, **fields)  # type: ignore[arg-type]
-        self.call.send(response.SerializeToString())
-        self._reset_if_slow()
+        response = WatchResponse(watch_id=watch_id, **fields)  # type: ignore[arg-type]
+        self.send(self.etcd.header_field(revision) + response.SerializeToString())
 
-    def send_events(self, watch: Watch, batch: "ChangeBatch") -> None:
-        """Send the changes of ``batch`` that match ``watch``."""
-        responses = batch.responses(watch)
-        watch.position = max(watch.position, batch.revision)
-        if not responses:
-            return
-        watch.sent_at = self._service.clock()
-        for response in responses:
-            self.call.send(response + watch.id_field)
-        self._reset_if_slow(sum(map(len, responses)))
+    def send(self, message: bytes) -> None:
+        call = self.call
+        if call.unsent_bytes + self._deferred_bytes > _UNREAD_BYTES_MAX and not call.is_over:
+            self.etcd.service.metrics.watches_cut.inc(len(self._watches))
+            call.reset()  # the client resumes after the last event it read
+            self.close()
+        elif self._deferred is None:
+            call.send(message)
+        else:
+            self._deferred.append(message)
+            self._deferred_bytes += len(message)
 
-    def _reset_if_slow(self, just_sent: int = 0) -> None:
-        if self.call.unsent_bytes - just_sent > _UNREAD_BYTES_MAX and not self.call.is_over:
-            self._service.etcd.service.metrics.watches_cut.inc(len(self.watches))
-            self.call.reset()  # the client resumes after the last event it read
-
-
-class ChangeBatch:
-    """The changes between two revisions. Watches with the same matches share one encoding."""
-
-    def __init__(self, changes: Sequence[KeyChange], revision: int, header: ResponseHeader) -> None:
-        self.revision = revision
-        self._changes = changes
-        self._header = header
-        self._encoded: dict[tuple[tuple[int, ...], bool, bool], list[bytes]] = {}
-
-    def responses(self, watch: Watch) -> Sequence[bytes]:
-        """Return the encoded responses for ``watch``, without their watch ID."""
-        indexes = tuple(index for index, c in enumerate(self._changes) if watch.matches(c))
-        if not indexes:
-            return ()
-        kind = indexes, watch.with_previous, watch.allows_fragments
-        if kind not in self._encoded:
-            self._encoded[kind] = self._encode(*kind)
-        return self._encoded[kind]
-
-    def _encode(
-        self, indexes: Sequence[int], with_previous: bool, allows_fragments: bool
-    ) -> list[bytes]:
-        events = [_event(self._changes[each], with_previous=with_previous) for each in indexes]
-        fragments = [*_fragments(events)] if allows_fragments else [events]
-        return [
-            WatchResponse(
-                header=self._header, events=fragment, fragment=fragment is not fragments[-1]
-            ).SerializeToString()
-            for fragment in fragments
-        ]
-
-
-def _event(change: KeyChange, *, with_previous: bool) -> Event:
-    previous = None
-    if with_previous and change.previous is not None:
-        previous = key_value(change.previous)
-    if change.item is None:
-        deleted = KeyValue(key=change.key, mod_revision=change.revision)
-        return Event(type=Event.DELETE, kv=deleted, prev_kv=previous)
-    return Event(kv=key_value(change.item), prev_kv=previous)
-
-
-def _fragments(events: Sequence[Event]) -> Iterator[list[Event]]:
-    """Split ``events`` into fragments of bounded size."""
-    fragment: list[Event] = []
-    size = 0
-    for event in events:
-        event_bytes = event.ByteSize()
-        if fragment and size + event_bytes > _FRAGMENT_BYTES_MAX:
-            yield fragment
-            fragment, size = [], 0
-        fragment.append(event)
-        size += event_bytes
-    yield fragment
+    @contextmanager
+    def reserved(self) -> Iterator[None]:
+        """Defer other messages while the block sends one response in parts."""
+        deferred = self._deferred = []
+        try:
+            yield
+        except Exception:
+            self.call.reset()  # the response cannot be completed
+            self.close()
+            raise
+        self._deferred, self._deferred_bytes = None, 0
+        self.call.send_each(deferred)
 
 
 def _needs_revision(request: WatchRequest, revision: int | None) -> bool:
@@ -252,44 +331,17 @@ def _needs_revision(request: WatchRequest, revision: int | None) -> bool:
 
 
 class Watches:
-    """The streams of one listener, and their feed."""
+    """Handles the requests of watch streams."""
 
     def __init__(self, etcd: EtcdService) -> None:
         self.etcd = etcd
-        self.clock: Callable[[], float] = asyncio.get_running_loop().time
         self._driver = etcd.driver
-        self._streams: set[WatchStream] = set()
-        self._live: set[Watch] = set()
-        # All changes up to this revision have been sent to the live watches.
-        self._position = 0
-        self._behind_since: float | None = None  # when the feed fell behind the store
-        self._feed: asyncio.Task[None] | None = None
-        self._has_changes = asyncio.Event()
-        self._catching_up = asyncio.Semaphore(_CATCHING_UP_MAX)
-        self.revision = etcd.service.revision
-        etcd.service.watches.revision_listeners.append(self._on_revision)
-        etcd.service.watches.other_counters.append(self._count)
-        # Check immediately, so that no change is sent after a revocation.
-        self._driver.on_users.append(lambda _: self._check_streams())
-
-    def _count(self) -> int:
-        return sum(len(stream.watches) for stream in self._streams)
-
-    def _on_revision(self, revision: int) -> None:
-        self.revision = revision
-        if self._live and self._behind_since is None:
-            self._behind_since = self.clock()
-        self._has_changes.set()
-
-    # ---- streams ----------------------------------------------------------------------------
+        self._hub = etcd.service.watches
 
     def watch(self, call: Call, message: bytes) -> None:
         request = WatchRequest.FromString(message)
         if call.state is None:
-            opened = WatchStream(self, call, self.etcd.caller(call))
-            call.state = opened
-            call.on_cancel = lambda: self._remove_stream(opened)
-            self._streams.add(opened)
+            call.state = WatchStream(self.etcd, call)
         stream = call.state
         # A watch without a start revision starts where this node is when the request arrives, so
         # that it sees every write sent after it. The revision of a starting node is meaningless.
@@ -306,7 +358,7 @@ class Watches:
 
     def _current_revision(self) -> int:
         """Return the store's revision, or that of a write we acknowledged before applying it."""
-        return max(self.revision, self.etcd.service.acknowledged_revision)
+        return max(self._hub.revision, self.etcd.service.acknowledged_revision)
 
     def _must_confirm_users(self, stream: WatchStream, request: WatchRequest) -> bool:
         is_create = request.HasField("create_request")
@@ -333,158 +385,11 @@ class Watches:
     def _handle(self, stream: WatchStream, request: WatchRequest, revision: int | None) -> None:
         match request.WhichOneof("request_union"):
             case "create_request":
-                stream.create(
-                    request.create_request, self.revision if revision is None else max(revision, 1)
-                )
+                revision = self._hub.revision if revision is None else max(revision, 1)
+                stream.create(request.create_request, revision)
             case "cancel_request":
                 stream.cancel(request.cancel_request.watch_id)
             case "progress_request":
-                stream.send_progress(self._position)
+                stream.request_progress()
             case _:
                 pass  # unknown request types are ignored, as in etcd
-
-    def _remove_stream(self, stream: WatchStream) -> None:
-        if self._streams == {stream}:
-            self._behind_since = None
-        self._streams.discard(stream)
-        self._live -= set(stream.watches.values())
-        stream.watches.clear()
-
-    def add(self, watch: Watch) -> None:
-        """Start sending events to a new watch."""
-        watch.sent_at = self.clock()
-        if self._feed is None or self._feed.done():
-            self._position = self.revision
-            self._feed = asyncio.get_running_loop().create_task(self._run_feed())
-            self._feed.add_done_callback(self._feed_ended)
-        if watch.position >= self._position:
-            self._join(watch)
-        else:
-            watch.stream.call.run(self._catch_up(watch))
-
-    def _join(self, watch: Watch) -> None:
-        watch.is_live = True
-        self._live.add(watch)
-
-    async def _catch_up(self, watch: Watch) -> None:
-        """Send historical events to a watch until it reaches the feed's position."""
-        stream = watch.stream
-        while stream.watches.get(watch.id) is watch and not stream.call.is_over:
-            if watch.position >= self._position:
-                self._join(watch)
-                return
-            await stream.call.drain()
-            async with self._catching_up:
-                result = await self._read(watch.position, watch)
-            if isinstance(result, Changes):
-                # As in etcd, the header shows the store's revision, not that of the last event.
-                header = self.etcd.header(result.store_revision)
-                changes = self._as_compacted(result.changes)
-                stream.send_events(watch, ChangeBatch(changes, result.revision, header))
-            elif result.code is FailureCode.COMPACTED:
-                stream.cancel_compacted(watch, result.revision)
-            else:
-                await asyncio.sleep(_RETRY_SECONDS)
-
-    def _as_compacted(self, changes: Sequence[KeyChange]) -> Sequence[KeyChange]:
-        """Drop the previous values of changes at the compacted revision.
-
-        The store may still have them, but Kubernetes takes their absence as the sign to list again.
-        """
-        oldest = self._driver.status().compacted_revision
-        if not changes or changes[0].revision > oldest:
-            return changes
-        return [replace(c, previous=None) if c.revision == oldest else c for c in changes]
-
-    # ---- the feed ---------------------------------------------------------------------------
-
-    async def _read(self, after: int, watch: Watch | None = None) -> Changes | Failure:
-        """Read the changes after a revision, either for one watch or for the feed."""
-        driver = self._driver
-        start, end = (b"", None) if watch is None else (watch.start, watch.end)
-        query = ChangesAfter(
-            after,
-            start,
-            start + b"\0" if end == b"" else end,
-            _RECORDS_MAX,
-            _BYTES_MAX,
-            with_previous=watch is None or watch.with_previous,
-            may_start_compacted=True,
-        )
-        deadline = driver.deadline(_READ_SECONDS_MAX)
-        request = ReadRequest(driver.next_id(), query, Consistency.LOCAL, 0, deadline)
-        result = await driver.ask(request)
-        found = result.found if isinstance(result, Stale) else result
-        assert isinstance(found, Changes | Failure)
-        return found
-
-    async def _run_feed(self) -> None:
-        check_at = self.clock() + _CHECK_SECONDS
-        while self._streams:
-            try:
-                async with asyncio.timeout_at(check_at):
-                    await self._has_changes.wait()
-            except TimeoutError:
-                pass
-            self._has_changes.clear()
-            if self.clock() >= check_at:
-                check_at = self.clock() + _CHECK_SECONDS
-                self._check_streams()
-            if self.revision > self._position:
-                await self._advance()
-
-    async def _advance(self) -> None:
-        """Read the next changes and send them to the live watches."""
-        result = await self._read(self._position)
-        if isinstance(result, Changes):
-            if result.revision < result.store_revision:
-                self._has_changes.set()
-            self._position = result.revision
-            batch = ChangeBatch(result.changes, result.revision, self.etcd.header(result.revision))
-            for watch in list(self._live):
-                if watch.stream.watches.get(watch.id) is not watch:
-                    self._live.discard(watch)
-                else:
-                    watch.stream.send_events(watch, batch)
-            if self._behind_since is not None:
-                now = self.clock()
-                self.etcd.service.metrics.watch_lag_seconds.observe(now - self._behind_since)
-                self._behind_since = now if self.revision > self._position else None
-        elif result.code is FailureCode.COMPACTED:
-            # The node installed a snapshot. Each watch checks whether its history still exists.
-            self._position = self.revision
-            for watch in list(self._live):
-                if watch.position < self._position:
-                    self._live.discard(watch)
-                    watch.is_live = False
-                    watch.stream.call.run(self._catch_up(watch))
-        else:
-            self._has_changes.set()
-            await asyncio.sleep(_RETRY_SECONDS)
-
-    def _check_streams(self) -> None:
-        """End streams whose credentials were revoked, and send progress notifications."""
-        now = self.clock()
-        for stream in list(self._streams):
-            call = stream.call
-            if call.is_over:
-                self._remove_stream(stream)
-                continue
-            try:
-                for watch in stream.watches.values():
-                    stream.must_be_allowed(watch)
-                    is_silent = watch.is_live and now - watch.sent_at >= PROGRESS_SECONDS
-                    if watch.wants_progress and is_silent and watch.position <= self._position:
-                        watch.sent_at = now
-                        stream.send(self._position, watch.id)
-            except Refused as refused:
-                call.failed(refused)
-
-    def _feed_ended(self, feed: asyncio.Task[None]) -> None:
-        if feed.cancelled() or (error := feed.exception()) is None:
-            return
-        # End the streams: to a client, a silent watch looks like an idle store.
-        _LOG.critical("internal error in the watch feed", exc_info=error)
-        for stream in list(self._streams):
-            stream.call.end(*errors.STOPPED)
-            self._remove_stream(stream)

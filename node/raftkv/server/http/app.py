@@ -29,9 +29,8 @@ from raftkv.server.api.problems import (
     Refused,
 )
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watches import UNREAD_BYTES_MAX, LiveConnection, Part
 from raftkv.server.auth.audit import CLIENT_LEFT
-from raftkv.server.http.calls import Request, Response, problem_response
+from raftkv.server.http.calls import LiveConnection, Request, Response, problem_response
 from raftkv.server.http.connection import (
     HEADER_BYTES_MAX,
     HEADERS_MAX,
@@ -148,26 +147,29 @@ class HttpServer(LimitedServer):
 
 
 class _LiveConnection:
-    """A `LiveConnection` that bypasses aiohttp's writer for bytes shared by many streams."""
+    """A `LiveConnection` that bypasses aiohttp's writer, which needs a task for each write."""
 
-    __slots__ = ("_is_chunked", "_sent", "_transport")
+    __slots__ = ("_is_chunked", "_transport", "_writer")
 
     def __init__(self, request: web.BaseRequest, sent: web.StreamResponse) -> None:
-        self._sent = sent
+        self._writer = request.writer
         self._transport = request.transport
         self._is_chunked = sent.headers.get("Transfer-Encoding") == "chunked"
 
-    async def write(self, raw: bytes) -> None:
-        await self._sent.write(raw)
-
-    def push(self, part: Part) -> bool:
+    @property
+    def unread_bytes(self) -> int:
         transport = self._transport
         if transport is None or transport.is_closing():
-            return True  # the handler is being canceled
-        if transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
-            return False
-        transport.write(part.framed if self._is_chunked else part.raw)
-        return True
+            return 0  # the handler is being canceled
+        return transport.get_write_buffer_size()
+
+    def write(self, raw: bytes) -> None:
+        transport = self._transport
+        if raw and transport is not None and not transport.is_closing():
+            transport.write(b"%x\r\n%b\r\n" % (len(raw), raw) if self._is_chunked else raw)
+
+    async def drain(self) -> None:
+        await self._writer.drain()
 
     def abort(self) -> None:
         if self._transport is not None:

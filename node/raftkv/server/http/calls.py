@@ -6,7 +6,7 @@ Response headers hold only numbers, tags and constants. Client input is never ec
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from enum import Flag
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 from multidict import MultiMapping
@@ -21,7 +21,6 @@ from raftkv.server.api.problems import (
     Refused,
 )
 from raftkv.server.api.service import Done, Reading, Service
-from raftkv.server.api.watches import LiveConnection
 from raftkv.server.auth.access import Caller
 from raftkv.server.http.parameters import HowToWrite
 
@@ -71,6 +70,25 @@ class Request(Caller):
             if refused.problem.kind is TOO_LARGE:
                 raise Refused(BAD_BODY, "this call takes no body") from None
             raise
+
+
+class LiveConnection(Protocol):
+    """The connection of a watch. If the client disconnects, the serving task is canceled."""
+
+    @property
+    def unread_bytes(self) -> int: ...
+
+    def write(self, raw: bytes) -> None:
+        """Send without waiting."""
+        ...
+
+    async def drain(self) -> None:
+        """Wait until the client has read most of the data. Raise ConnectionError if it is gone."""
+        ...
+
+    def abort(self) -> None:
+        """Close the connection immediately."""
+        ...
 
 
 class Response(NamedTuple):

@@ -11,14 +11,14 @@ one of the original.
 """
 
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Sequence
 from functools import cache
 from typing import Final
 
 import msgspec
 
 from raftkv.kv.changes import KeyChange
-from raftkv.server.api.watches import EncodedEvent
+from raftkv.server.api.feeds import EncodedEvent
 from raftkv.server.http.bodies import ItemBody, item_body, text_of
 from raftkv.server.http.calls import encode
 
@@ -52,7 +52,7 @@ def encoder_of(cluster_id: str) -> "EventEncoder":
 
 
 class EventEncoder:
-    """The `watches.Encoder` for HTTP. Its event ids carry one epoch."""
+    """The `feeds.Encoder` for HTTP. Its event ids carry one epoch."""
 
     def __init__(self, epoch: str) -> None:
         self.epoch = epoch
@@ -72,8 +72,13 @@ class EventEncoder:
             data = b'%b,"prev":%b}' % (data[:-1], encode(prev))
         return EncodedEvent(change.revision, b"event: put\ndata: " + data + b"\n")
 
-    def events(self, encoded: Iterable[EncodedEvent]) -> bytes:
-        return b"".join(self._with_ids(encoded))
+    def join(self, events: Sequence[EncodedEvent], following: int = 0) -> bytes:
+        """Join events, given the revision of the ``following`` event if there is one."""
+        revisions = [*(event.revision for event in events), following]
+        return b"".join(
+            body + (b"\n" if revision == next_revision else self._id % revision)
+            for (revision, body), next_revision in zip(events, revisions[1:], strict=True)
+        )
 
     def progress(self, revision: int) -> bytes:
         return self._about(b"progress", revision)
@@ -90,20 +95,6 @@ class EventEncoder:
         end = b"\n" if position is None else self._id % position
         return b"event: compacted\ndata: %b\n%b" % (data, end)
 
-    def framed(self, raw: bytes) -> bytes:
-        """Wrap ``raw`` in an HTTP/1.1 chunk."""
-        return b"%x\r\n%b\r\n" % (len(raw), raw)
-
     def _about(self, name: bytes, revision: int) -> bytes:
         data = encode(_Revision(revision))
         return b"event: %b\ndata: %b\n%b" % (name, data, self._id % revision)
-
-    def _with_ids(self, encoded: Iterable[EncodedEvent]) -> Iterator[bytes]:
-        last: EncodedEvent | None = None
-        for each in encoded:
-            if last is not None:
-                yield b"\n" if last.revision == each.revision else self._id % last.revision
-            yield each.body
-            last = each
-        if last is not None:
-            yield self._id % last.revision

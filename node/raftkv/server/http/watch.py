@@ -6,20 +6,23 @@ A watch that cannot start gets an error status, except in browsers (see `refused
 import asyncio
 import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
 from multidict import istr
+from typing_extensions import override
 
 from raftkv.kv.changes import LastChange, LastChanged
 from raftkv.kv.engine import KEY_BYTES_MAX
+from raftkv.kv.ranges import end_of_prefix
 from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
+from raftkv.server.api.feeds import Backlog, EncodedEvent, Pages, Subscription, Watch
 from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, ApiProblem, Refused
 from raftkv.server.api.service import HowToRead, Service
-from raftkv.server.api.watches import LiveConnection, Stream, Subscription
+from raftkv.server.api.watches import UNREAD_BYTES_MAX
 from raftkv.server.auth.access import NODE, ReadKey, ReadRange
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
@@ -30,11 +33,12 @@ from raftkv.server.http.calls import (
     PROBLEM,
     REVISION,
     Headers,
+    LiveConnection,
     Request,
     Response,
     Route,
 )
-from raftkv.server.http.events import encoder_of
+from raftkv.server.http.events import EventEncoder, encoder_of
 
 # Delay before ending an error stream, because some clients ignore `retry` and reconnect instantly.
 _PAUSE_SECONDS: Final = 1.0
@@ -58,31 +62,33 @@ class Position(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Watch:
+class WatchRequest:
     """A parsed watch request."""
 
-    subscription: Subscription
+    key: bytes  # or a prefix
+    is_prefix: bool
+    with_previous: bool
     after: Position | None  # None starts at the current revision
     timeout_seconds: float  # for reading the current revision
 
     @property
+    def end(self) -> bytes | None:
+        return end_of_prefix(self.key) if self.is_prefix else self.key + b"\0"
+
+    @property
     def access(self) -> ReadKey | ReadRange:
         """The access that the client needs."""
-        return (
-            ReadRange(*self.subscription.bounds)
-            if self.subscription.is_prefix
-            else ReadKey(self.subscription.key)
-        )
+        return ReadRange(self.key, self.end) if self.is_prefix else ReadKey(self.key)
 
 
-def parse_watch(query: str, headers: Headers) -> Watch:
+def parse_watch(query: str, headers: Headers) -> WatchRequest:
     """Parse a watch. Last-Event-ID overrides ``from``, because it is set on reconnection."""
     given = take.parse_query_bytes(query, _PARAMETERS)
     text = {
         name: take.query_text(name, value) for name, value in given.items() if name not in _BYTES
     }
     with_previous = take.flag("prev", text.get("prev"))
-    subscription = Subscription(*_keys(given), with_previous)
+    key, is_prefix = _keys(given)
     after = None
     if (last := headers.get(_LAST_EVENT_ID)) is not None and last:
         after = _position(last)
@@ -92,7 +98,7 @@ def parse_watch(query: str, headers: Headers) -> Watch:
         after = _position(origin)
         if after is None:
             raise Refused(BAD_PARAMETER, "from must be a revision or an event id")
-    return Watch(subscription, after, take.timeout(text.get("timeout")))
+    return WatchRequest(key, is_prefix, with_previous, after, take.timeout(text.get("timeout")))
 
 
 def _keys(given: Mapping[str, bytes]) -> tuple[bytes, bool]:
@@ -135,19 +141,102 @@ async def watch(service: Service, request: Request) -> Response:
             "the store was restored, or this is another cluster: read the keys again, then watch"
         )
         raise Refused(p.EPOCH_CHANGED, detail)
-    subscription = parsed.subscription._replace(encoder=encoder)
-    first = await service.start_watch(
-        subscription, None if after is None else after.revision, parsed.timeout_seconds, request
+    start = await service.start_watch(
+        None if after is None else after.revision, parsed.timeout_seconds, request
     )
     request.recheck()
-    start = first.revision if after is None else after.revision
     if request.method == "HEAD":
         return Response(200, _headers(start))
 
     async def serve(connection: LiveConnection) -> None:
-        await service.watches.serve(Stream(subscription, start, connection, request.recheck), first)
+        connection.write(encoder.progress(start))
+        stream = _Stream(service, request, parsed, connection, encoder=encoder, position=start)
+        service.watches.add(stream)
+        try:
+            await stream.ended.wait()
+        finally:
+            stream.end()
 
     return Response(200, _headers(start), live=serve)
+
+
+class _Stream(Watch):
+    """A watch that has a connection of its own."""
+
+    may_fall_behind = False  # the client resumes with Last-Event-ID
+
+    def __init__(
+        self,
+        service: Service,
+        request: Request,
+        parsed: WatchRequest,
+        connection: LiveConnection,
+        *,
+        encoder: EventEncoder,
+        position: int,
+    ) -> None:
+        subscription = Subscription(parsed.key, parsed.end, encoder, parsed.with_previous)
+        super().__init__(subscription, position, Backlog(), service.settings.watch_progress_seconds)
+        self.ended = asyncio.Event()
+        self._hub = service.watches
+        self._request = request
+        self._encoder = encoder
+        self._connection = connection
+
+    def end(self, final_event: bytes = b"") -> None:
+        if not self.ended.is_set():
+            self.ended.set()
+            self._hub.remove(self)
+            self.backlog.cancel()
+            self._connection.write(final_event)
+
+    @property
+    @override
+    def is_ready(self) -> bool:
+        return self._connection.unread_bytes <= UNREAD_BYTES_MAX
+
+    @override
+    async def drain(self) -> None:
+        await self._connection.drain()
+
+    @override
+    def send(self, events: Sequence[EncodedEvent], joined: bytes, revision: int) -> None:
+        self._connection.write(joined)
+
+    @override
+    async def send_pages(self, pages: Pages, revision: int) -> None:
+        held: list[EncodedEvent] = []  # the next event shows whether this one ends its revision
+        async for page in pages():
+            *events, last = held + page
+            self._connection.write(self._encoder.join(events, last.revision) if events else b"")
+            held = [last]
+            await self.drain()
+        self._connection.write(self._encoder.join(held))
+
+    @override
+    def send_progress(self) -> None:
+        self._connection.write(self._encoder.progress(self.position))
+
+    @override
+    def check(self) -> None:
+        self._request.recheck()
+
+    @override
+    def on_refused(self, refused: Refused) -> None:
+        self.end()
+
+    @override
+    def on_unavailable(self) -> None:
+        self.end(self._encoder.bye(self.position))
+
+    @override
+    def on_compacted(self, oldest_revision: int) -> None:
+        self.end(self._encoder.compacted(oldest_revision))
+
+    @override
+    def abort(self) -> None:
+        self._connection.abort()
+        self.end()
 
 
 def _headers(revision: int) -> dict[str, str]:
@@ -204,7 +293,7 @@ async def _as_events(service: Service, problem: ApiProblem) -> bytes | None:
 
 
 async def _send_and_end(events: bytes, connection: LiveConnection) -> None:
-    await connection.write(events)
+    connection.write(events)
     await asyncio.sleep(_PAUSE_SECONDS)
 
 

@@ -1,0 +1,264 @@
+"""Watches, and the feeds that match them with changes. `raftkv.server.api.watches` runs them.
+
+A `Feed` is a position in the history and the watches that share it. Equal subscriptions form a
+`Topic`, and topics are indexed by range. A change therefore costs one lookup, and one encoding for
+each format that is needed. Each protocol supplies an `Encoder` and a subclass of `Watch`.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol
+
+from raftkv.kv.changes import ChangesAfter, KeyChange
+from raftkv.server.api.problems import Refused
+from raftkv.server.api.range_index import RangeIndex
+
+# The size of one read: about 2 ms, including encoding.
+PAGE_RECORDS_MAX: Final = 300
+PAGE_BYTES_MAX: Final = 256 << 10
+#: A batch keeps this much of its events in memory. The others are read again for each watch.
+BATCH_BYTES_MAX: Final = 4 << 20
+EVENT_OVERHEAD_BYTES: Final = 100
+_REFERENCE_BYTES: Final = 8
+_LAYERS_PER_RECORD: Final = 16  # searching this many layers of an index costs as much as a record
+
+
+class EncodedEvent(NamedTuple):
+    """An encoded change without its terminator, which may depend on the next change."""
+
+    revision: int
+    body: bytes
+
+
+class Encoder(Protocol):
+    """The event format of a protocol. Watches that share an instance share encoded bytes."""
+
+    def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent: ...
+
+    def join(self, events: Sequence[EncodedEvent]) -> bytes:
+        """Join events, which are in ascending order and cover whole revisions."""
+        ...
+
+
+class Subscription(NamedTuple):
+    """The changes that a watch wants, in [``start``, ``end``), and their format."""
+
+    start: bytes
+    end: bytes | None
+    encoder: Encoder
+    with_previous: bool = False
+    wants_puts: bool = True
+    wants_deletes: bool = True
+
+    def wants(self, change: KeyChange) -> bool:
+        """Return whether a change in the range passes the filters."""
+        return self.wants_deletes if change.item is None else self.wants_puts
+
+
+#: Reads the events of a `Span` page by page. It can be called more than once.
+Pages = Callable[[], AsyncIterator[list[EncodedEvent]]]
+
+
+class Span(NamedTuple):
+    """Events that are too large to keep in memory, as their positions in the history."""
+
+    first: bytes
+    last: bytes
+    until: int  # the watch has no other events up to this revision
+    store_revision: int
+
+
+@dataclass(slots=True)
+class Backlog:
+    """The watches of one connection that wait for their client to read."""
+
+    #: Each with the `Span` to send, or with the size of the events that it could not take.
+    waiting: "deque[tuple[Watch, Span | int]]" = field(default_factory=deque)
+    task: asyncio.Task[None] | None = None
+
+    def cancel(self) -> None:
+        self.waiting.clear()
+        if self.task is not None:
+            self.task.cancel()
+
+
+class Watch(ABC):
+    """A subscriber. Its methods translate for its protocol, and only the hub calls them."""
+
+    #: Whether a live watch that is not ready may catch up later. If not, it is aborted.
+    may_fall_behind = True
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        position: int,
+        backlog: Backlog,
+        progress_seconds: float | None = None,
+    ) -> None:
+        self.subscription = subscription
+        self.backlog = backlog
+        self.feed: Feed | None = None
+        #: The events up to this revision are not wanted, or were sent. See also `position`.
+        self.after = position
+        self.progress_seconds = progress_seconds
+        self.progress_at = 0.0  # the loop time from which `progress_seconds` is counted
+        self.checked = -1  # the hub's count of permission changes at the last `check`
+
+    @property
+    def position(self) -> int:
+        """The revision up to which all events have been sent."""
+        return self.after if self.feed is None else max(self.after, self.feed.position)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the client has read enough to be sent more."""
+        return True
+
+    async def drain(self) -> None:  # noqa: B027 - optional
+        """Wait until the watch is ready."""
+
+    @abstractmethod
+    def send(self, events: Sequence[EncodedEvent], joined: bytes, revision: int) -> None:
+        """Send whole revisions without waiting. ``revision`` is at least that of the last."""
+
+    @abstractmethod
+    async def send_pages(self, pages: Pages, revision: int) -> None:
+        """Like `send`, for events of any size, with flow control."""
+
+    def send_progress(self) -> None:  # noqa: B027 - optional
+        """Report `position`, because `progress_seconds` have passed."""
+
+    def check(self) -> None:  # noqa: B027 - optional
+        """Raise Refused if the client has lost permission."""
+
+    def on_refused(self, refused: Refused) -> None:
+        """End the watch, because `check` failed."""
+        self.abort()
+
+    def on_unavailable(self) -> None:  # noqa: B027 - optional
+        """Send the client to another node, because this one is stopping or isolated."""
+
+    @abstractmethod
+    def on_compacted(self, oldest_revision: int) -> None:
+        """End the watch, because its next events were compacted."""
+
+    @abstractmethod
+    def abort(self) -> None:
+        """Disconnect the client, which can then resume."""
+
+
+class Topic:
+    """The watches of a feed that have the same subscription."""
+
+    __slots__ = ("format", "subscription", "watches")
+
+    def __init__(self, subscription: Subscription) -> None:
+        self.subscription = subscription
+        self.format = subscription.encoder, subscription.with_previous
+        self.watches: dict[Watch, None] = {}  # in order of arrival
+
+
+@dataclass(slots=True)
+class Matches:
+    """The events of one topic in a batch, and the positions of the first and the last."""
+
+    first: bytes
+    last: bytes
+    events: list[EncodedEvent] | None  # None if they do not fit in the batch
+
+
+class Feed:
+    """Watches that share one pass over the history.
+
+    A feed collects a *batch* of whole revisions from one page or more, which is then delivered.
+    """
+
+    def __init__(self, position: int) -> None:
+        #: The events up to this revision have been delivered.
+        self.position = position
+        self.topics: dict[Subscription, Topic] = {}
+        self.batch: dict[Topic, Matches] = {}
+        #: The revision and position at which an incomplete batch continues. No watch may join it.
+        self.cursor: tuple[int, bytes | None] | None = None
+        self._batch_bytes = 0
+        self._has_lost_watches = False
+        self._index: RangeIndex[Topic] = RangeIndex()
+        self._with_previous: RangeIndex[Topic] = RangeIndex()
+
+    def watches(self) -> list[Watch]:
+        return [watch for topic in self.topics.values() for watch in topic.watches]
+
+    def add(self, watch: Watch) -> None:
+        """Add a watch that is not behind the feed."""
+        wanted = watch.subscription
+        topic = self.topics.get(wanted)
+        if topic is None:
+            topic = self.topics[wanted] = Topic(wanted)
+            self._index.add(wanted.start, wanted.end, topic)
+            if wanted.with_previous:
+                self._with_previous.add(wanted.start, wanted.end, topic)
+        topic.watches[watch] = None
+        watch.feed = self
+
+    def remove(self, watch: Watch) -> None:
+        watch.after, watch.feed = watch.position, None
+        self._has_lost_watches = True
+        wanted = watch.subscription
+        topic = self.topics[wanted]
+        del topic.watches[watch]
+        if not topic.watches:
+            del self.topics[wanted]
+            self._index.remove(wanted.start, wanted.end, topic)
+            if wanted.with_previous:
+                self._with_previous.remove(wanted.start, wanted.end, topic)
+
+    def skip_unwanted(self) -> None:
+        """Move forward to the watch that is furthest behind, if those before it have left."""
+        if self._has_lost_watches:
+            self._has_lost_watches = False
+            self.position = max(self.position, min(watch.after for watch in self.watches()))
+
+    @property
+    def is_full(self) -> bool:
+        return self._batch_bytes >= BATCH_BYTES_MAX
+
+    def next_page(self) -> ChangesAfter:
+        """Return the query that starts or continues the batch."""
+        revision, resume = self.cursor or (self.position, None)
+        return ChangesAfter(
+            revision,
+            records_max=max(1, PAGE_RECORDS_MAX // (1 + self._index.depth // _LAYERS_PER_RECORD)),
+            bytes_max=PAGE_BYTES_MAX,
+            with_previous=False if self.is_full else self._with_previous.covers,
+            may_start_compacted=True,
+            is_wanted=self._index.covers,
+            may_split=True,
+            resume=resume,
+        )
+
+    def collect(self, change: KeyChange, at: bytes, *, is_kept: bool) -> None:
+        """Add the change at the position ``at`` to the batch: its events, or only its position."""
+        encoded: dict[tuple[Encoder, bool], EncodedEvent] = {}
+        for topic in self._index.find(change.key):
+            if not topic.subscription.wants(change):
+                continue
+            matches = self.batch.get(topic)
+            if matches is None:
+                matches = self.batch[topic] = Matches(at, at, [])
+            matches.last = at
+            if not is_kept or matches.events is None:
+                matches.events = None
+                continue
+            event = encoded.get(topic.format)
+            if event is None:
+                encoder, with_previous = topic.format
+                event = encoded[topic.format] = encoder.encode(change, with_previous=with_previous)
+                self._batch_bytes += len(event.body) + EVENT_OVERHEAD_BYTES
+            matches.events.append(event)
+            self._batch_bytes += _REFERENCE_BYTES
+
+    def end_batch(self, position: int) -> None:
+        self.position, self.batch, self.cursor, self._batch_bytes = position, {}, None, 0
