@@ -391,14 +391,14 @@ class Watches:
             if watch.is_ready:
                 watch.send(events, joined, revision)
                 watch.after = max(watch.after, page.revision)
-                if not (is_live or watch.is_ready):  # do not read what it cannot take
-                    self._hold(watch, len(joined))
-            elif watch.may_fall_behind or not is_live:
+            elif is_live and watch.may_fall_behind:
                 self._hold(watch, len(joined))
-            else:
+            elif is_live:
                 self._metrics.watches_cut.inc()
                 self.remove(watch)
                 watch.abort()
+            if not (is_live or watch.is_ready):  # do not read more than it can take
+                self._hold(watch, len(joined))
 
     async def _on_compacted(self, feed: Feed, oldest: int) -> None:
         """End the watches that need compacted changes. Those ahead of ``feed`` try again."""
