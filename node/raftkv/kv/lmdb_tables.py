@@ -69,7 +69,7 @@ class LmdbTables:
             database, key = _path(table, key)[-1]
         data: bytes | None = self._txn.get(key, None, self._databases[database])
         if data is None:
-            self._seek(database, key)
+            self._verify_absent(database, key)
             return None
         if crc32c(key + data):
             raise _damaged(database)
@@ -126,6 +126,12 @@ class LmdbTables:
         else:
             cursor.next()
         return cursor
+
+    def _verify_absent(self, database: int, key: bytes) -> None:
+        """Verify a failed lookup. A damaged branch page can lead it to the page before the key."""
+        cursor = self._seek(database, key)
+        if cursor is not None and cursor.key() == key:
+            raise _damaged(database)
 
     def _chunk(self, table: Table, start: bytes, end: bytes | None, limit: int) -> Chunk:
         """Read stored pairs in ascending order, without descending into links."""
@@ -228,10 +234,10 @@ class LmdbTables:
     def delete(self, table: Table, keys: Sequence[bytes]) -> None:
         delete, database = self._txn.delete, self._databases[table]
         for key in keys:
-            if len(key) < _LINK_BYTES:
-                delete(key, b"", database)
-            else:
+            if len(key) >= _LINK_BYTES:
                 self._delete_long(table, key)
+            elif not delete(key, b"", database):
+                self._verify_absent(table, key)
         self.written_bytes += _dirtied(len(keys))
 
     def _put(self, database: int, key: bytes, value: bytes, *, overwrite: bool = True) -> bool:
@@ -252,7 +258,10 @@ class LmdbTables:
     def _delete_long(self, table: Table, key: bytes) -> None:
         for database, stored in reversed(_path(table, key)):
             self.written_bytes += _PAGE_BYTES
-            if not self._txn.delete(stored, b"", self._databases[database]) or database != _LONG:
+            if not self._txn.delete(stored, b"", self._databases[database]):
+                self._verify_absent(database, stored)
+                break
+            if database != _LONG:
                 break
             digest = stored[:_DIGEST_BYTES]
             sibling = self._seek(_LONG, digest)
