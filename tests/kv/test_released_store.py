@@ -1,0 +1,114 @@
+"""This store and the last released one apply the same logs, and install each other's copies."""
+
+import io
+import os
+import subprocess
+import sys
+from contextlib import closing
+
+import msgspec
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from raftkv.kv.lmdb_environment import LmdbEngineFactory
+from raftkv.kv.store import Store
+from tests.kv.random_logs import apply_entry, random_log
+from tests.kv.support import DETERMINISTIC, all_commands, dump, entry, open_engine
+from tests.process.released import check_out
+
+pytestmark = pytest.mark.long
+
+# For each log: apply it, take a copy in the middle, then install our copy and apply the rest again.
+RELEASED = """
+import io, os, sys
+import msgspec
+from raftkv.kv import records
+from raftkv.kv.lmdb_environment import LmdbEngineFactory
+from raftkv.kv.store import Store
+from raftkv.raft.messages import Entry, EntryType
+
+assert records.FORMAT == 3
+
+def hashes(store, batches):
+    for data in batches:
+        store.apply([Entry(1, store.applied_index + 1, EntryType.NORMAL, data)])
+        yield store.chain_hash
+
+factory = LmdbEngineFactory(os.path.abspath("theirs"), os.getcwd())
+results = []
+for first, second, our_copy in msgspec.msgpack.decode(sys.stdin.buffer.read()):
+    store = Store(factory.rebuild("the next log"))
+    own = list(hashes(store, first))
+    copy, file = store.engine.begin_copy(), io.BytesIO()
+    copy.write_to(file)
+    copy.close()
+    own += hashes(store, second)
+    install = factory.begin_install()
+    install.read_from(io.BytesIO(our_copy), len(our_copy))
+    results.append((own, file.getvalue(), list(hashes(Store(install.finish()), second))))
+sys.stdout.buffer.write(msgspec.msgpack.encode(results))
+"""
+
+
+def hashes(store, log):
+    found = []
+    for next_entry in log:
+        apply_entry(store, next_entry)
+        found.append(store.chain_hash)
+    return found
+
+
+def logs_from_strategies(count):
+    logs = []
+
+    @settings(DETERMINISTIC, max_examples=count, suppress_health_check=list(HealthCheck))
+    @given(st.lists(all_commands, min_size=30, max_size=30))
+    def collect(commands):
+        logs.append([entry(index, command) for index, command in enumerate(commands, start=1)])
+
+    collect()
+    return logs
+
+
+def test_hashes_and_copies_agree_with_the_released_store(tmp_path):
+    check_out("5fe8548", tmp_path / "released")
+    logs = [random_log(seed, 300) for seed in range(20)] + logs_from_strategies(20)
+    requests, ours = [], []
+    for log in logs:
+        first, second = log[: len(log) // 2], log[len(log) // 2 :]
+        with open_engine("lmdb") as engine:
+            store, file = Store(engine), io.BytesIO()
+            expected = hashes(store, first)
+            with closing(engine.start_copy(in_format_3=True)) as copy:
+                copy.write_to(file)
+            in_the_middle = dump(engine)
+            expected += hashes(store, second)
+            ours.append((second, expected, in_the_middle, dump(engine)))
+        with open_engine("lmdb") as engine:
+            assert hashes(Store(engine, chunk_keys=1), log) == expected
+        requests.append(([e.data for e in first], [e.data for e in second], file.getvalue()))
+
+    done = subprocess.run(
+        [sys.executable, "-c", RELEASED],
+        input=msgspec.msgpack.encode(requests),
+        stdout=subprocess.PIPE,
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(tmp_path / "released" / "node")},
+        check=True,
+    )
+
+    factory = LmdbEngineFactory(str(tmp_path / "ours"), str(tmp_path))
+    factory.open()
+    for (second, expected, in_the_middle, at_the_end), (theirs, their_copy, from_our_copy) in zip(
+        ours, msgspec.msgpack.decode(done.stdout), strict=True
+    ):
+        assert theirs == expected
+        assert from_our_copy == expected[-len(second) :]
+        install = factory.start_install()
+        install.read_from(io.BytesIO(their_copy), len(their_copy))
+        engine = install.finish()
+        assert dump(engine) == in_the_middle
+        assert hashes(Store(engine), second) == expected[-len(second) :]
+        assert dump(engine) == at_the_end
+    factory.close_clean(engine)
