@@ -20,7 +20,8 @@ async def test_history_fills_the_quota_until_a_client_compacts_it(tmp_path: Path
 
         async def fill() -> None:
             for _ in range(14):
-                revisions.append((await client.put(b"a", bytes(4096))).header.revision)
+                response = await client.put(b"a", bytes(4096))
+                revisions.append(response.header.revision)
 
         with pytest.raises(aetcd.ClientError, match="database space exceeded"):
             await fill()

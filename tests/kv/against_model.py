@@ -44,7 +44,7 @@ def state_of(store: Store) -> tuple[object, ...]:
         store.key_count,
         store.logical_bytes,
     )
-    return (*properties, dump(store.engine, KEYS))
+    return (*properties, dump(store.engine))
 
 
 def check_against_model(

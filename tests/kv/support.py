@@ -68,7 +68,10 @@ def entry(index: int, *commands: Command, term: int = 1) -> Entry:
 
 def run(store: Store, *requested: Command) -> list[Outcome]:
     """Apply the commands as one entry."""
-    (applied,) = store.apply([entry(store.applied_index + 1, *requested)])
+    entries = [entry(store.applied_index + 1, *requested)]
+    while not (done := store.apply(entries)):
+        assert store.is_paused
+    (applied,) = done
     assert applied.outcomes is not None
     return list(applied.outcomes)
 
@@ -79,7 +82,8 @@ def one(store: Store, requested: Command) -> Outcome:
     return outcome
 
 
-COUNTED_TABLES = tuple(table for table in Table if table not in (Table.META, Table.CUR))
+INDEX_TABLES = (Table.CUR, Table.REPLACED, Table.DELETED)
+COUNTED_TABLES = tuple(table for table in Table if table not in (Table.META, *INDEX_TABLES))
 
 
 def counted_bytes(engine: Engine, tables: Sequence[Table] = COUNTED_TABLES) -> int:
@@ -101,20 +105,10 @@ def open_engine(kind: str) -> Iterator[Engine]:
         engine.close()
 
 
-def dump(engine: Engine, keys: Sequence[bytes]) -> tuple[list[list[Pair]], list[list[bytes]]]:
-    """Return an engine's tables, and the histories of ``keys``, newest first."""
+def dump(engine: Engine) -> list[list[Pair]]:
+    """Return an engine's tables."""
     with engine.read() as reader:
-        tables = [list(reader.scan(table, b"", None)) for table in Table]
-        histories = []
-        for key in keys:
-            history: list[bytes] = []
-            value = reader.hist_floor(key, b"\xff" * 10)
-            while value is not None and len(history) < 1000:
-                history.append(value)
-                below = (int.from_bytes(value, "big") - 1).to_bytes(10, "big")
-                value = reader.hist_floor(key, below)
-            histories.append(history)
-    return tables, histories
+        return [list(reader.scan(table, b"", None)) for table in Table]
 
 
 KEYS = (b"a", b"b", b"\x00", b"a\x00", b"\xff" * 511)

@@ -114,15 +114,13 @@ class FailingWriter:
         self.engine.call()
         return self.writer.scan(table, start, end, reverse=reverse)
 
-    def hist_floor(self, key: bytes, value: bytes) -> bytes | None:
+    def chunk(self, *arguments, **options):
         self.engine.call()
-        return self.writer.hist_floor(key, value)
+        return self.writer.chunk(*arguments, **options)
 
-    def hist_keys(
-        self, start: bytes, end: bytes | None, *, reverse: bool = False
-    ) -> Iterator[bytes]:
+    def skim(self, *arguments):
         self.engine.call()
-        return self.writer.hist_keys(start, end, reverse=reverse)
+        return self.writer.skim(*arguments)
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         self.engine.call()
@@ -139,18 +137,10 @@ class FailingWriter:
             self.engine.call()
             self.writer.append(table, [pair])
 
-    def delete(self, table: Table, key: bytes) -> bool:
-        self.engine.call()
-        return self.writer.delete(table, key)
-
-    def hist_add(self, pairs: Sequence[Pair]) -> None:
-        for pair in pairs:
+    def delete(self, table: Table, keys: Sequence[bytes]) -> None:
+        for key in keys:
             self.engine.call()
-            self.writer.hist_add([pair])
-
-    def hist_delete(self, key: bytes, value: bytes) -> bool:
-        self.engine.call()
-        return self.writer.hist_delete(key, value)
+            self.writer.delete(table, [key])
 
 
 @pytest.mark.parametrize("kind", ENGINES)

@@ -138,9 +138,9 @@ def test_corrupted_command_raises_only_decode_errors(command: Command, data: st.
         decode_command(bytes(encoded))
 
 
-@pytest.mark.parametrize("key", [b"", b"k" * 512])
+@pytest.mark.parametrize("key", [b"", b"k" * 8193])
 @pytest.mark.parametrize("make", [lambda k: Put(k, b""), Delete, lambda k: Append(k, b"", 1)])
-def test_a_key_that_no_engine_could_store_does_not_decode(key: bytes, make: type[Delete]) -> None:
+def test_empty_or_oversized_key_does_not_decode(key: bytes, make: type[Delete]) -> None:
     with pytest.raises(msgspec.ValidationError, match="length"):
         decode_command(encode_command(make(key)))
 

@@ -61,7 +61,7 @@ def test_copy_holds_the_state_from_when_it_was_started(kind: str, tmp_path: Path
     with factory_of(kind, tmp_path / "1") as source, factory_of(kind, tmp_path / "2") as target:
         store = Store(source.open())
         store.apply(LOG)
-        expected = dump(store.engine, KEYS)
+        expected = dump(store.engine)
         chain_hash = store.chain_hash
         copy = store.engine.start_copy()
         store.apply([entry(4, Put(b"later", b""), Put(b"a", b"3"))])
@@ -80,7 +80,7 @@ def test_copy_holds_the_state_from_when_it_was_started(kind: str, tmp_path: Path
         started.read_from(file, len(file.getvalue()) - 6)
         assert old.get(b"of another history") is not None, "the open engine is served until finish"
         installed = Store(started.finish())
-        assert dump(installed.engine, KEYS) == expected
+        assert dump(installed.engine) == expected
         assert (installed.applied_index, installed.chain_hash) == (3, chain_hash)
         with pytest.raises(EngineError):
             old.get(b"a")
@@ -135,7 +135,7 @@ def test_copy_in_another_thread_does_not_block_apply(tmp_path: Path) -> None:
     with factory_of("lmdb", tmp_path / "1") as source, factory_of("lmdb", tmp_path / "2") as target:
         store = Store(source.open())
         store.apply(LOG)
-        expected = dump(store.engine, KEYS)
+        expected = dump(store.engine)
         copy = store.engine.start_copy()
         path = tmp_path / "blob"
         failures: list[BaseException] = []
@@ -171,7 +171,7 @@ def test_copy_in_another_thread_does_not_block_apply(tmp_path: Path) -> None:
         with path.open("rb", buffering=0) as file:
             started = target.start_install()
             started.read_from(file, path.stat().st_size)
-        assert dump(started.finish(), KEYS) == expected
+        assert dump(started.finish()) == expected
         assert Store(source.open()).applied_index == index
 
 

@@ -25,30 +25,29 @@ from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.memory_engine import MemoryEngine, MemoryEngineFactory
 from tests.kv.support import DETERMINISTIC, dump, open_engine
 
-KEYS = (b"\x00", b"a", b"a\x00", b"a\x00\x00\x01", b"ab", b"b", b"\xff", b"\xff" * 511)
+KEYS = (b"\x00", b"a", b"a\x00", b"a\x00\x00\x01", b"ab", b"b", b"\xff", b"z" * 510)
+LONG_KEYS = (b"z" * 511, b"z" * 511 + b"a", b"z" * 1100)
 
 tables = st.sampled_from(Table)
-keys = st.sampled_from(KEYS)
-bounds = st.sampled_from((b"", *KEYS))
+ALL_KEYS = KEYS + LONG_KEYS
+# By position, because Hypothesis would print the long keys in every strategy's description.
+keys = st.sampled_from(range(len(ALL_KEYS))).map(lambda position: ALL_KEYS[position])
+bounds = st.just(b"") | keys
 values = st.binary(max_size=8)
-hist_values = st.integers(1, 7).map(lambda n: n.to_bytes(10, "big"))
 pairs = st.lists(st.tuples(keys, values), max_size=5)
-hist_pairs = st.lists(st.tuples(keys, hist_values), max_size=5)
+short_pairs = st.lists(st.tuples(st.sampled_from(KEYS), values), max_size=5)
 
 queries = st.one_of(
     st.tuples(st.just("get"), tables, keys),
     st.tuples(st.just("scan"), tables, bounds, st.none() | bounds, st.booleans()),
-    st.tuples(st.just("hist_floor"), keys, hist_values),
-    st.tuples(st.just("hist_keys"), bounds, st.none() | bounds, st.booleans()),
+    st.tuples(st.just("chunk"), tables, bounds, st.none() | bounds, st.booleans()),
 )
 changes = st.one_of(
     st.tuples(st.just("put"), tables, keys, values),
     st.tuples(st.just("putmulti"), tables, pairs),
-    st.tuples(st.just("append"), tables, pairs),
-    st.tuples(st.just("append"), tables, pairs.map(sorted)),
-    st.tuples(st.just("delete"), tables, keys),
-    st.tuples(st.just("hist_add"), hist_pairs),
-    st.tuples(st.just("hist_delete"), keys, hist_values),
+    st.tuples(st.just("append"), tables, short_pairs),
+    st.tuples(st.just("append"), tables, short_pairs.map(sorted)),
+    st.tuples(st.just("delete"), tables, st.lists(keys, max_size=3)),
 )
 Operation = tuple[Any, ...]
 
@@ -62,9 +61,9 @@ def perform(target: EngineReader | EngineWriter, operation: Operation) -> object
     if name == "scan":
         table, start, end, is_reverse = arguments
         return list(target.scan(table, start, end, reverse=is_reverse))
-    if name == "hist_keys":
-        start, end, is_reverse = arguments
-        return list(target.hist_keys(start, end, reverse=is_reverse))
+    if name == "chunk":
+        table, start, end, is_reverse = arguments
+        return target.chunk(table, start, end, 100, reverse=is_reverse)
     return getattr(target, name)(*arguments)
 
 
@@ -147,7 +146,7 @@ class EnginesMachine(RuleBasedStateMachine):
 
     @invariant()
     def both_hold_the_same(self) -> None:
-        memory, lmdb = (dump(engine, KEYS) for engine in self.engines)
+        memory, lmdb = (dump(engine) for engine in self.engines)
         assert memory == lmdb
 
     @override
@@ -166,20 +165,17 @@ def test_engines_are_equal() -> None:
 
 
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
-@pytest.mark.parametrize("key", [b"", b"k" * 512])
-def test_invalid_key_raises_engine_error_and_changes_nothing(kind: str, key: bytes) -> None:
+def test_empty_key_raises_engine_error_and_changes_nothing(kind: str) -> None:
     with open_engine(kind) as engine:
         with pytest.raises(EngineError), engine.write() as writer:
-            writer.putmulti(Table.CUR, [(b"before", b""), (key, b"")])
-        with pytest.raises(EngineError), engine.write() as writer:
-            writer.hist_add([(key, bytes(10))])
-        assert dump(engine, ()) == ([[] for _ in Table], [])
+            writer.putmulti(Table.CUR, [(b"before", b""), (b"", b"")])
+        assert dump(engine) == [[] for _ in Table]
 
 
 def write_once(engine: Engine, number: int) -> None:
     with engine.write() as writer:
         writer.putmulti(Table.CUR, [(b"%d" % number, b""), (b"last", b"%d" % number)])
-        writer.hist_add([(b"last", number.to_bytes(10, "big"))])
+        writer.put(Table.REPLACED, number.to_bytes(10, "big"), b"last")
 
 
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
@@ -198,7 +194,7 @@ def test_killed_process_keeps_only_committed_writes(kind: str, tmp_path: Path) -
     expected = MemoryEngine()
     for number in range(1, left + 1):
         write_once(expected, number)
-    assert dump(opened, [b"last"]) == dump(expected, [b"last"])
+    assert dump(opened) == dump(expected)
 
 
 @pytest.mark.parametrize("kind", ["memory", "lmdb"])
@@ -241,7 +237,7 @@ def test_lmdb_map_full_in_one_transaction_rolls_back(tmp_path: Path) -> None:
     engine = LmdbEngine(str(tmp_path / "env"), map_bytes=1 << 20)
     with pytest.raises(EngineError, match="MAP_FULL"), engine.write() as writer:
         writer.putmulti(Table.REV, [(b"small", b""), (b"large", bytes(2 << 20))])
-    assert dump(engine, ()) == ([[] for _ in Table], [])
+    assert dump(engine) == [[] for _ in Table]
     engine.close()
 
 

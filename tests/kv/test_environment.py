@@ -223,7 +223,7 @@ class Scene:
         if store.applied_index:
             expected.apply(LOG)
         assert store.chain_hash == expected.chain_hash, "not what was ever committed"
-        assert dump(engine, [b"a"]) == dump(expected.engine, [b"a"])
+        assert dump(engine) == dump(expected.engine)
         engine.close()
         return store.applied_index
 
@@ -477,9 +477,8 @@ def test_sigkill_during_transactions_keeps_index_and_data_consistent(
         while expected.applied_index < store.applied_index:
             missing = range(expected.applied_index + 1, store.applied_index + 1)
             expected.apply([kill_child.entry_number(index) for index in missing[:1000]])
-        keys = [b"index", *(b"key/%d" % number for number in range(kill_child.KEY_COUNT))]
         assert store.chain_hash == expected.chain_hash
-        assert dump(engine, keys) == dump(expected.engine, keys)
+        assert dump(engine) == dump(expected.engine)
         factory._close()
     assert expected.applied_index > 0
 

@@ -35,6 +35,7 @@ from raftkv.kv.commands import (
     Target,
     Txn,
 )
+from raftkv.kv.history import last_deletion
 from raftkv.kv.listing import find_lease
 from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import (
@@ -279,11 +280,11 @@ def test_changes_at_the_compacted_revision_are_kept(store: Store) -> None:
     assert one(store, EtcdSweep(SWEEP_RECORDS)) == Swept(5, 1)
     assert store.due(0, 9) == []
     with store.engine.read() as reader:
-        assert reader.hist_floor(b"k", b"\xff" * 10) is not None
+        assert last_deletion(reader, b"k", b"\xff") == 4
     run(store, Compact(5), EtcdSweep(SWEEP_RECORDS))
     assert store.due(0, 9) == []
     with store.engine.read() as reader:
-        assert reader.hist_floor(b"k", b"\xff" * 10) is None
+        assert last_deletion(reader, b"k", b"\xff") == 0
 
 
 def test_the_first_compactions_leave_nothing_to_sweep(store: Store) -> None:

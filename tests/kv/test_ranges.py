@@ -103,7 +103,7 @@ def test_page_scans_no_more_keys_than_its_limit() -> None:
     puts = [Put(key, b"") for key in keys]
     store.apply([entry(1, Put(b"zz", b""), *puts, *map(Delete, keys), Put(b"zz", b""))])
     page = read_range(engine, store.revision, Range(revision=1, scan_max=10))
-    assert page == Page(1, resume=b"010")
+    assert page == Page(1, resume=b"009\0")
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.kv.commands import Append, Command, Condition, Delete, DeleteRange, Put
+from raftkv.kv.engine import Engine, Table
 from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import ConditionFailed, Deleted, Item, TooLarge, Written
-from raftkv.kv.records import rev_key
-from raftkv.kv.store import SLICE_BYTES_MAX, SLICE_RECORDS_MAX, Store
+from raftkv.kv.records import history_key, rev_key
+from raftkv.kv.store import SLICE_BYTES_MAX, SLICE_WORK_MAX, Store
 from raftkv.raft.messages import Entry, EntryType
 from tests.kv.against_model import check_against_model, logs, state_of
 from tests.kv.support import DETERMINISTIC, dump, entry, open_engine, run
@@ -53,18 +54,24 @@ def test_entries_are_applied_without_gap_or_repetition(index: int) -> None:
 
 @pytest.mark.parametrize("kind", ENGINES)
 def test_slice_ends_when_it_reaches_its_work_limit(kind: str) -> None:
-    count = SLICE_RECORDS_MAX + 1
+    count = SLICE_WORK_MAX + 1
     with open_engine(kind) as engine:
         store = Store(engine)
         run(store, *(Put(b"a%d" % number, b"") for number in range(count)))
         delete = DeleteRange(b"a", b"b", 10_000)
         rest = [entry(2, Put(b"b", b"")), entry(3, delete), entry(4, Put(b"c", b""))]
-        assert [each.index for each in store.apply(rest)] == [2, 3]
+        assert [each.index for each in store.apply(rest)] == [2]
+        assert store.apply(rest[1:]) == []
+        assert (store.is_paused, store.applied_index, store.revision) == (True, 2, count + 1)
+        assert [each.index for each in store.apply(rest[1:2])] == [3]
         assert (store.applied_index, store.get(b"c")) == (3, None)
         large = bytes(SLICE_BYTES_MAX)
         rest = [rest[2], entry(5, Put(b"d", large)), entry(6, Put(b"e", b""))]
         assert [each.index for each in store.apply(rest)] == [4, 5]
         assert store.applied_index == Store(engine).applied_index == 5
+        many = entry(7, *(Put(b"a%d" % number, b"") for number in range(count)))
+        rest = [rest[2], many, entry(8, Put(b"f", b""))]
+        assert [each.index for each in store.apply(rest)] == [6, 7]
 
 
 # ---- revisions ------------------------------------------------------------------------------
@@ -139,22 +146,27 @@ def test_records_of_a_key_after_write_overwrite_and_delete(kind: str) -> None:
     with open_engine(kind) as engine:
         store = Store(engine)
         run(store, Put(b"a", b"1"))
-        (_, cur, rev, *_), (history,) = dump(engine, [b"a"])
-        assert [key for key, _ in cur] == [b"a"]
-        assert [key for key, _ in rev] == [rev_key(1, 0)]
-        assert history == [], "written only when a key is overwritten or deleted"
+        assert keys_of(engine) == {Table.CUR: [b"a"], Table.REV: [rev_key(1, 0)]}
 
         run(store, Put(b"a", b"2"))
-        (_, cur, rev, *_), (history,) = dump(engine, [b"a"])
-        assert [key for key, _ in cur] == [b"a"]
-        assert [key for key, _ in rev] == [rev_key(1, 0), rev_key(2, 0)]
-        assert history == [rev_key(1, 0)]
+        replaced = [history_key(b"a", rev_key(2, 0))]
+        assert keys_of(engine) == {
+            Table.CUR: [b"a"],
+            Table.REV: [rev_key(1, 0), rev_key(2, 0)],
+            Table.REPLACED: replaced,
+        }
 
         run(store, Delete(b"a"))
-        (_, cur, rev, *_), (history,) = dump(engine, [b"a"])
-        assert cur == []
-        assert [key for key, _ in rev] == [rev_key(1, 0), rev_key(2, 0), rev_key(3, 0)]
-        assert history == [rev_key(3, 0), rev_key(2, 0), rev_key(1, 0)]
+        assert keys_of(engine) == {
+            Table.REV: [rev_key(1, 0), rev_key(2, 0), rev_key(3, 0)],
+            Table.REPLACED: replaced,
+            Table.DELETED: [history_key(b"a", rev_key(3, 0))],
+        }
+
+
+def keys_of(engine: Engine) -> dict[Table, list[bytes]]:
+    tables = zip(Table, dump(engine), strict=True)
+    return {t: [key for key, _ in pairs] for t, pairs in tables if pairs and t is not Table.META}
 
 
 def test_no_reader_outlives_a_call() -> None:

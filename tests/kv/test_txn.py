@@ -16,6 +16,7 @@ from raftkv.kv.commands import (
     Txn,
     TxnOp,
 )
+from raftkv.kv.engine import Table
 from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import (
     ConditionFailed,
@@ -160,7 +161,7 @@ def test_failed_operation_rolls_back_the_transaction(last: TxnOp, reason: object
     engine = MemoryEngine()
     store = Store(engine)
     run(store, Put(b"text", b"text"), Put(b"large", bytes(100)))
-    before = dump(engine, [b"text", b"large", b"new"])
+    before = dump(engine)
     counts = (store.revision, store.key_count, store.logical_bytes, store.lease_count)
     tried = txn(
         Put(b"text", b"other"),
@@ -179,10 +180,11 @@ def test_failed_operation_rolls_back_the_transaction(last: TxnOp, reason: object
     # Only the key written after the transaction remains.
     assert counts == (2, store.key_count, counts[2], store.lease_count)
     assert store.logical_bytes == counted_bytes(engine)
-    tables, histories = dump(engine, [b"text", b"large", b"new"])
-    assert histories == before[1]
-    assert tables[1] == before[0][1]
-    assert tables[3:] == before[0][3:]
+    tables = dump(engine)
+    deleted = tables[Table.DELETED].pop()
+    assert deleted[0].startswith(b"after")
+    assert tables[Table.CUR] == before[Table.CUR]
+    assert tables[Table.LEASE :] == before[Table.LEASE :]
 
 
 def test_transaction_key_limit_is_enforced() -> None:

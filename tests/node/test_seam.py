@@ -94,6 +94,8 @@ def test_files_are_opened_by_the_adapters_only() -> None:
     assert openers == {
         "kv/lmdb_engine.py",
         "kv/lmdb_environment.py",
+        "kv/lmdb_format3.py",
+        "kv/lmdb_tables.py",
         "storage/os_disk.py",
     }
 

@@ -174,7 +174,7 @@ def test_apply_runs_in_slices_that_give_the_loop_back() -> None:
     assert (status.revision, status.keys) == (1000, 1000)
 
 
-def test_heavy_requests_that_come_together_are_slices_of_their_own() -> None:
+def test_large_delete_is_applied_over_several_turns() -> None:
     alone = Alone()
     alone.handle(*[_write(number) for number in range(1, 2001)])
     alone.settle()
@@ -192,8 +192,8 @@ def test_heavy_requests_that_come_together_are_slices_of_their_own() -> None:
             break
         alone.effects.clear()
         alone.handle()
-    # The first deletes two thousand keys, the next one.
-    assert completed == [[3000], [3001, 3002, 3003]]
+    # The first deletes two thousand keys, 512 in each turn. The next deletes one.
+    assert completed == [[], [], [], [3000, 3001, 3002, 3003]]
 
 
 @pytest.mark.parametrize("consistency", [Consistency.LINEARIZABLE, Consistency.LOCAL])

@@ -7,7 +7,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from raftkv.client import Client
+from raftkv.client import Client, RequestFailedError
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.process.cluster import COMMAND, Cluster, NodeProcess, wait_until
 from tests.process.released import check_out
@@ -17,6 +17,8 @@ pytestmark = [pytest.mark.long, pytest.mark.process]
 
 # Leadership moves only by transfer, even on a busy machine.
 FLAGS = ("--election-ms", "2000")
+# Megabytes of writes that exceed even the longer log that a leader keeps for a lagging follower.
+_BEYOND_THE_LOG = 100
 
 
 def released_cluster(commit: str, directory: Path) -> Cluster:
@@ -162,3 +164,39 @@ async def test_users_and_both_protocols(tmp_path: Path) -> None:
         await roll(cluster, use, root)
         async with connected(old.port) as etcd:
             assert (await etcd.get(b"app/etcd/1", token=await log_in(old, "app"))).count == 1
+
+
+@pytest.mark.parametrize("commit", ["e7c7c86", "5fe8548"])
+async def test_snapshots_cross_versions_and_long_keys_wait_for_the_last_member(
+    tmp_path: Path, commit: str
+) -> None:
+    long_key, value = b"k" * 8192, bytes(1 << 20)
+    async with released_cluster(commit, tmp_path) as cluster:
+        first, second, third = cluster.nodes
+
+        async def catch_up_by_snapshot(node: NodeProcess, command: tuple[str, ...]) -> None:
+            node.kill()
+            others = [each.url for each in cluster.nodes if each is not node]
+            async with Client(others, timeout_seconds=60) as client:
+                await client.put(b"deleted", b"1")
+                await client.delete(b"deleted")
+                for _ in range(_BEYOND_THE_LOG):
+                    await client.put(b"large", value)
+            node.command = command
+            node.start()
+            await cluster.wait_ready()
+            await assert_same_state(cluster)
+            assert list((tmp_path / node.name).rglob("snapshots/*"))
+
+        await catch_up_by_snapshot(first, COMMAND)
+        await upgrade(cluster, second)
+        await catch_up_by_snapshot(third, third.command)
+        async with Client([first.url], timeout_seconds=30) as client:
+            with pytest.raises(RequestFailedError, match="until every member has been upgraded"):
+                await client.put(long_key, b"v")
+        await upgrade(cluster, third)
+        async with Client(cluster.urls, timeout_seconds=60) as client:
+            await client.put(long_key, b"v")
+            assert (await client.get(long_key)).value == b"v"
+            assert (await client.get(b"large")).version == 2 * _BEYOND_THE_LOG
+        await assert_same_state(cluster)

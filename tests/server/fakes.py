@@ -56,6 +56,10 @@ class FakeIdentity:
     member_id: int = 1
     cluster_id: str | None = "c1"
 
+    @property
+    def disk_id(self) -> int:
+        return self.member_id
+
 
 @dataclass
 class FakeNode:

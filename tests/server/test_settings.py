@@ -200,6 +200,8 @@ def test_bare_peers_name_the_node_after_its_address() -> None:
         ({"auth_token": "jwt,pub-key=k,sign-method=HS256"}, "needs priv-key=FILE"),
         ({"auth_token": "jwt,pubkey=k,sign-method=RS256"}, "with the options"),
         ({"auth_token": ""}, "must be 'simple'"),
+        ({"watch_progress_notify_interval": "soon"}, "--watch-progress-notify-interval: 'soon'"),
+        ({"watch_progress_notify_interval": "1ms"}, "--watch-progress-notify-interval"),
         ({"history_keep": "8d"}, "--history-keep"),
         ({"history_keep": "-1m"}, "--history-keep"),
         ({"tls_cert": Path("c")}, "with --tls-key"),

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import click
 from msgspec.structs import replace
 
-from raftkv.kv import etcd, idempotency, leases, locks
+from raftkv.kv import etcd, execution, idempotency, leases, locks
 from raftkv.kv.changes import Changes, ChangesAfter, read_changes
 from raftkv.kv.commands import ChangeUsers
 from raftkv.kv.engine import Engine, Table
@@ -195,7 +195,6 @@ def snapshot_without_idempotency_records() -> Iterator[None]:
         for table in Table:
             if table not in (Table.ONCE, Table.ONCE_END):
                 without.tables[table].update(self.tables[table])
-        without.history.update(self.history)
         return original(without)
 
     with patch.object(Tables, "encode", encode):
@@ -422,7 +421,7 @@ def last_change_of_users_wins() -> Iterator[None]:
     def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
         return original(slice_, replace(command, revision=slice_.users.revision))
 
-    with patch.object(etcd, "change_users", change_users):
+    with patch.dict(execution._IN_ONE_STEP, {ChangeUsers: change_users}):
         yield
 
 

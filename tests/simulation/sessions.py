@@ -397,7 +397,7 @@ def check_tables(store: Store) -> None:
     counted = sum(
         len(key) + len(value)
         for table in Table
-        if table not in (Table.META, Table.CUR)
+        if table not in (Table.META, Table.CUR, Table.REPLACED, Table.DELETED)
         for key, value in tables[table].items()
     )
     assert store.logical_bytes == counted

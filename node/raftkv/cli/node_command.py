@@ -287,6 +287,13 @@ def _effective(
     is_flag=True,
     help="Fail etcd calls that etcd would fail: on a learner, and reads during a leader change.",
 )
+@_flag(
+    "--watch-progress-notify-interval",
+    metavar="TIME",
+    default="5s",
+    show_default=True,
+    help="How often an idle etcd watch gets a progress notification, if it requests them.",
+)
 @_flag("--rebuild", is_flag=True, help="Discard the store and rebuild it from the log.")
 @_flag(
     "--runtime-dir",

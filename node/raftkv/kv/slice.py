@@ -141,14 +141,16 @@ class Slice:
     def release(self) -> Steps[None]:
         """Keep the changes since the savepoint."""
         self._savepoint = None
-        return self.buffer.end_savepoint(keeps_changes=True)
+        for size_bytes in self.buffer.end_savepoint(keeps_changes=True):
+            self.work += 1 + (size_bytes >> 12)
+            yield
 
     def roll_back(self) -> Steps[None]:
         """Undo the changes since the savepoint."""
         assert self._savepoint is not None, "there is no savepoint"
         (saved, mark), self._savepoint = self._savepoint, None
-        for _ in self.buffer.end_savepoint(keeps_changes=False):
-            self.work += self.chunk_keys
+        for size_bytes in self.buffer.end_savepoint(keeps_changes=False):
+            self.work += size_bytes >> 6
             yield
         for name, value in zip(_SAVED, saved, strict=True):
             setattr(self, name, value)

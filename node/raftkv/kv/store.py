@@ -255,7 +255,7 @@ class Store:
             slice_, steps = self._paused or (self._start_slice(writer, self.command_level), None)
             slice_.buffer.writer, slice_.work = writer, 0
             for entry in entries:
-                assert entry.index == index + 1, f"entry {entry.index} is applied after {index}"
+                assert entry.index == index + 1, f"{entry.index} is applied as entry {index + 1}"
                 if steps is None:
                     slice_.effects.is_folded = slice_.command_level >= 2
                     steps = _start_entry(slice_, entry)

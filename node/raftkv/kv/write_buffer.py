@@ -6,7 +6,7 @@ then each flush also stores what it overwrites in the table UNDO.
 """
 
 from collections import defaultdict
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from typing import Final, TypeVar
 
 import msgspec
@@ -54,20 +54,23 @@ class WriteBuffer:
         self.flush()
         self._undo_count = 0
 
-    def end_savepoint(self, *, keeps_changes: bool) -> Steps[None]:
-        """Keep or undo the changes since the savepoint. Each step leaves the tables consistent."""
+    def end_savepoint(self, *, keeps_changes: bool) -> Iterator[int]:
+        """Keep or undo the changes since the savepoint, one flush at a time.
+
+        Each step leaves the tables consistent, and yields the bytes of undo data that it handled.
+        """
         count, self._undo_count = self._undo_count, None
         assert count is not None, "there is no savepoint"
         if not keeps_changes:
             self.changes.clear()
         for number in reversed(range(count)):
             key = encode_number(number)
+            record = self.writer.get(Table.UNDO, key)
+            assert record is not None, "every flush has an undo record"
             if not keeps_changes:
-                record = self.writer.get(Table.UNDO, key)
-                assert record is not None, "every flush has an undo record"
                 self._write(_UNDO_DECODER.decode(record))
             self.writer.delete(Table.UNDO, (key,))
-            yield
+            yield len(record)
 
     def _undo_record(self) -> bytes:
         get = self.writer.get

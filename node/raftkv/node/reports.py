@@ -36,7 +36,7 @@ _TOGETHER_SECONDS: Final = 1.0
 # The interval between probes of a member, before and after its first response.
 _FIRST_PROBE_SECONDS: Final = 0.2
 _PROBE_SECONDS: Final = 1.0
-_LEVEL_SECONDS_MAX: Final = 0.5  # how long a reported command level is relied on
+_LEVEL_SECONDS_MAX: Final = 1.5  # how long a reported command level is relied on
 _PROBE_ID: Final = -1  # the `poll_id` of a probe
 # How long members get to respond to a poll, before their responses to probes count instead.
 _SILENT_SECONDS: Final = 0.5

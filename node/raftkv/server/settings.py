@@ -101,6 +101,7 @@ class Flags:
     auth_token_ttl: str | None = None
     strict_reconfig_check: bool = False
     strict_etcd: bool = False
+    watch_progress_notify_interval: str = "5s"
     rebuild: bool = False
     runtime_dir: Path | None = None
     stop_at_eof: bool = False
@@ -152,6 +153,7 @@ class ServerSettings:
     token_ttl_seconds: float | None  # for etcd user tokens; None means no expiry
     strict_reconfig_check: bool
     strict_etcd: bool
+    etcd_progress_seconds: float
     peers: PeerList | None  # None: wait for bootstrap, or to be added
     data: Path
     runtime_dir: Path | None  # None: the system's temporary directory
@@ -235,6 +237,7 @@ class ServerSettings:
             token_ttl_seconds=self.token_ttl_seconds,
             strict_reconfig_check=self.strict_reconfig_check,
             strict_etcd=self.strict_etcd,
+            etcd_progress_seconds=self.etcd_progress_seconds,
             warnings=self.warnings,
             insecure_listeners=self.insecure_listeners,
             serves_both_schemes=self.ca_dir is not None,
@@ -294,6 +297,7 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
         audits_writes=flags.audit == "writes",
         strict_reconfig_check=flags.strict_reconfig_check,
         strict_etcd=flags.strict_etcd,
+        etcd_progress_seconds=_progress_seconds(flags.watch_progress_notify_interval),
         peers=peers,
         data=flags.data,
         runtime_dir=flags.runtime_dir,
@@ -389,6 +393,16 @@ def _token_ttl_seconds(text: str | None) -> float | None:
         raise SettingsError(f"--auth-token-ttl: {error}") from None
     if seconds < 1:
         raise SettingsError(f"--auth-token-ttl must be at least 1s, not {text}")
+    return seconds
+
+
+def _progress_seconds(text: str) -> float:
+    try:
+        seconds = parse_seconds(text)
+    except ValueError as error:
+        raise SettingsError(f"--watch-progress-notify-interval: {error}") from None
+    if not 0.1 <= seconds <= 3600:
+        raise SettingsError("--watch-progress-notify-interval must be between 100ms and 1h")
     return seconds
 
 

@@ -6,7 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.raft.configuration import AddLearner, PromoteLearner, RemoveMember, ReserveMember, UpdateMember
+from raftkv.raft.configuration import (
+    AddLearner,
+    PromoteLearner,
+    RemoveMember,
+    ReserveMember,
+    UpdateMember,
+)
 from raftkv.raft.messages import Member, Reservation
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import members, service
@@ -147,7 +153,7 @@ async def test_the_address_of_a_removed_member_that_still_runs_can_be_added(clie
         ("Remove", REMOVE, "would_lose_quorum", "unhealthy cluster"),
     ],
 )
-async def test_unsafe_change_has_etcds_error(client, nodes, method, message, reason, text):
+async def test_unsafe_change_has_etcds_error(client, nodes, *, method, message, reason, text):
     client.driver.failure = Failure(FailureCode.REFUSED, "because", reason)
     with pytest.raises(RpcError, match=text):
         await client.call(f"Cluster/Member{method}", message)

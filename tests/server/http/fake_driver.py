@@ -180,7 +180,9 @@ class FakeDriver:
         index = self.store.applied_index + 1
         entry = Entry(1, index, EntryType.NORMAL, join_batch(commands))
         before, users = self.revision, self.users
-        (applied,) = self.store.apply([entry])
+        while not (done := self.store.apply([entry])):
+            assert self.store.is_paused
+        (applied,) = done
         for notify in self.on_users if self.users is not users else ():
             notify(self.users)
         if self.revision > before:
@@ -283,6 +285,10 @@ class FakeDriver:
     @property
     def alarms(self):
         return self.store.alarms
+
+    @property
+    def command_level(self) -> int:
+        return self.store.command_level
 
     def all_know_commands(self) -> bool:
         return self.knows_commands

@@ -46,6 +46,7 @@ class ApiSettings:
     strict_reconfig_check: bool = False  # see `raftkv.server.etcd.members`
     strict_etcd: bool = False  # see `raftkv.server.etcd.strict`
     watch_progress_seconds: float = 8.0  # the API guarantees at most 10 s
+    etcd_progress_seconds: float = 5.0  # for etcd watches that request progress notifications
     # Warnings for `/v1/status`: the permanent ones, and a callback for transient ones.
     warnings: tuple[str, ...] = ()
     more_warnings: Callable[[], tuple[str, ...]] = tuple

@@ -48,6 +48,7 @@ PAGE_BYTES_MAX: Final = 4 << 20  # keys, values and prefixes; the last chunk may
 
 # How much one chunk may return and scan, so that it blocks the event loop for only about 2 ms.
 _CHUNK_BYTES_MAX: Final = 256 << 10
+_COUNTED_KEYS: Final = 8000
 _CHUNK_SCAN_MAX: Final = 500
 
 _READ_PARAMETERS: Final = (
@@ -186,6 +187,7 @@ def parse_range(query: str, accept: list[str]) -> RangeRead:
     as_lines = prefers(LINES, JSON, accept)
     is_descending = _order(text.get("order")) == "desc"
     with_values = not take.flag("keys_only", text.get("keys_only"))
+    count_only = take.flag("count_only", text.get("count_only"))
     first = kv.Range(
         start=start,
         end=end,
@@ -193,9 +195,9 @@ def parse_range(query: str, accept: list[str]) -> RangeRead:
         is_descending=is_descending,
         limit=_limit(text.get("limit"), _UNLIMITED if as_lines else LIMIT_DEFAULT),
         bytes_max=_CHUNK_BYTES_MAX,
-        scan_max=_CHUNK_SCAN_MAX,
+        scan_max=_COUNTED_KEYS if count_only else _CHUNK_SCAN_MAX,
         with_values=with_values,
-        count_only=take.flag("count_only", text.get("count_only")),
+        count_only=count_only,
         delimiter=delimiter,
         prefix_bytes=len(prefix),
     )
@@ -340,7 +342,7 @@ def parse_bounds(
 ) -> tuple[bytes, bytes | None]:
     """Return the half-open interval that prefix, start and end describe."""
     for name in sorted(_BYTES & given.keys()):
-        if len(given[name]) > KEY_BYTES_MAX:
+        if len(given[name]) > KEY_BYTES_MAX + (name != "prefix"):
             raise Refused(kind, f"{name} is longer than the key limit of {KEY_BYTES_MAX} bytes")
     start, end = given.get("start", b""), given.get("end") or None
     if end is not None and start > end:

@@ -1,0 +1,42 @@
+"""A node with a damaged store serves nothing from it, and rebuilds it without a supervisor."""
+
+import signal
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from raftkv.client import Client
+from tests.process.cluster import Cluster, wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.process]
+
+
+@pytest.mark.parametrize("finder", ["scrub", "/v1/kv/account", "/v1/backup"])
+async def test_damaged_value_is_repaired(tmp_path: Path, finder: str) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        async with Client(cluster.urls) as client:
+            await client.put(b"account", b"balance=1000")
+        node.send_signal(signal.SIGINT)
+        assert node.process is not None
+        assert node.process.wait(60) == 0
+        store = tmp_path / node.name / "store" / "env" / "data.mdb"
+        content = store.read_bytes()
+        assert b"balance=1000" in content
+        store.write_bytes(content.replace(b"balance=1000", b"balance=9000"))
+        node.start()
+
+        async def repaired() -> bool | None:
+            if finder != "scrub":
+                try:
+                    async with aiohttp.request("GET", node.url + finder) as response:
+                        assert b"balance=9000" not in await response.read()
+                except aiohttp.ClientError:
+                    pass
+            return "was rebuilt" in node.log_tail() or None
+
+        await wait_until("the store is rebuilt", repaired, 60)
+        await cluster.wait_ready()
+        async with Client(cluster.urls) as client:
+            assert (await client.get(b"account")).value == b"balance=1000"

@@ -1,0 +1,118 @@
+"""Ranges and transactions whose results are too large to gather in one turn."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.kv.commands import Put, RaiseLevel, encode_command
+from raftkv.kv.outcomes import Item
+from raftkv.server.etcd import keys, ranges
+from raftkv.server.etcd import rpc_pb2 as rpc
+from raftkv.server.etcd.messages import key_value
+from raftkv.server.etcd.wire import encode_items
+from tests.kv.support import DETERMINISTIC
+from tests.server.etcd.client import RpcError, etcd
+from tests.server.http.fake_driver import FakeDriver
+
+ALL = {"key": b"k", "range_end": b"l"}
+numbers = st.integers(1, 2**63 - 1) | st.integers(1, 40_000)
+items = st.builds(
+    Item, st.binary(min_size=1), st.binary(), numbers, numbers, numbers, st.integers(0, 2**64 - 1)
+)
+
+
+@DETERMINISTIC
+@given(st.lists(items, max_size=3))
+def test_items_are_encoded_as_the_library_encodes_them(found: list[Item]) -> None:
+    expected = rpc.RangeResponse(kvs=map(key_value, found)).SerializeToString()
+    assert encode_items(2, found) == expected
+
+
+def filled(count: int) -> FakeDriver:
+    driver = FakeDriver()
+    driver.apply(encode_command(RaiseLevel(2)))
+    driver.apply(*(encode_command(Put(b"k%04d" % n, b"%d" % (n % 7))) for n in range(count)))
+    return driver
+
+
+def read(**options: object) -> rpc.RequestOp:
+    return rpc.RequestOp(request_range=rpc.RangeRequest(**ALL, **options))
+
+
+def put(key: bytes) -> rpc.RequestOp:
+    return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=b"new", prev_kv=True))
+
+
+def delete(start: bytes, end: bytes) -> rpc.RequestOp:
+    request = rpc.DeleteRangeRequest(key=start, range_end=end, prev_kv=True)
+    return rpc.RequestOp(request_delete_range=request)
+
+
+READS = (
+    read(),
+    read(limit=1),
+    read(count_only=True),
+    read(keys_only=True, limit=4, sort_order=rpc.RangeRequest.DESCEND),
+    read(limit=5, sort_order=rpc.RangeRequest.DESCEND, sort_target=rpc.RangeRequest.VALUE),
+    read(min_mod_revision=20, limit=30),
+)
+TRANSACTION = rpc.TxnRequest(
+    success=[
+        *READS,
+        put(b"k0001"),
+        delete(b"k0010", b"k0020"),
+        rpc.RequestOp(request_txn=rpc.TxnRequest(success=[*READS, put(b"k0002")])),
+        delete(b"k0020", b"k0030"),
+        *READS,
+    ]
+)
+
+
+@pytest.mark.parametrize("buffered_bytes", [100, 1 << 20])
+async def test_deferred_results_equal_gathered_ones(
+    monkeypatch: pytest.MonkeyPatch, buffered_bytes: int
+) -> None:
+    async def responses(driver: FakeDriver) -> list[object]:
+        async with etcd(driver) as client:
+            return [
+                await client.call("KV/Txn", rpc.TxnRequest(success=READS)),
+                await client.call("KV/Txn", TRANSACTION),
+                await client.call("KV/DeleteRange", rpc.DeleteRangeRequest(**ALL, prev_kv=True)),
+            ]
+
+    gathered = await responses(filled(40))
+    assert len(gathered[-1].prev_kvs) == 20
+    monkeypatch.setattr(keys, "_GATHERED_KEYS_MAX", 3)
+    monkeypatch.setattr(ranges, "_PAGE_KEYS", 6)
+    monkeypatch.setattr(ranges, "_BUFFERED_BYTES_MAX", buffered_bytes)
+    assert await responses(filled(40)) == gathered
+
+
+async def test_read_only_transaction_compares_any_number_of_keys() -> None:
+    compare = rpc.Compare(**ALL, target=rpc.Compare.VERSION, version=1)
+    async with etcd(filled(3000)) as client:
+        done = await client.call(
+            "KV/Txn", rpc.TxnRequest(compare=[compare], success=[read(limit=1)])
+        )
+    assert done.succeeded
+    assert done.responses[0].response_range.count == 3000
+
+
+async def test_lost_results_are_not_reported_as_a_failed_write(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(keys, "_GATHERED_KEYS_MAX", 3)
+    monkeypatch.setattr(ranges, "_MESSAGE_BYTES_MAX", 50)
+    driver = filled(40)
+    async with etcd(driver) as client:
+        with pytest.raises(RpcError, match=r"applied at revision \d+, but the results are lost"):
+            await client.call("KV/DeleteRange", rpc.DeleteRangeRequest(**ALL, prev_kv=True))
+    assert not driver.items
+
+
+async def test_nested_operations_have_a_total_limit() -> None:
+    inner = rpc.RequestOp(request_txn=rpc.TxnRequest(success=[read(limit=1)] * 20))
+    middle = rpc.RequestOp(request_txn=rpc.TxnRequest(success=[inner] * 20))
+    async with etcd(filled(1)) as client:
+        with pytest.raises(RpcError, match="too many operations"):
+            await client.call("KV/Txn", rpc.TxnRequest(success=[middle] * 20))
