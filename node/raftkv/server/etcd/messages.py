@@ -153,10 +153,9 @@ def delete_of(request: DeleteRangeRequest) -> EtcdDelete:
 
 def branch_of(request: TxnRequest, ops_max: int = TXN_OPS_DEFAULT) -> EtcdBranch:
     branch = _branch(request, ops_max, [ops_max * _NESTED_OPS_FACTOR])
-    if len(branch.success) == 1 and isinstance(branch.success[0], EtcdPut) and not branch.failure:
-        return branch  # fast path: a single put cannot conflict
-    _check_writes(branch.success)
-    _check_writes(branch.failure)
+    for ops in (branch.success, branch.failure):
+        if len(ops) > 1 or (ops and isinstance(ops[0], EtcdBranch)):  # one cannot conflict
+            _check_writes(ops)
     return branch
 
 
