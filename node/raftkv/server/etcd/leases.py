@@ -122,14 +122,17 @@ class Leases:
         # As in etcd, every user may see the TTL of a lease; only its keys are protected.
         if request.keys or known.lock or caller.user is None:
             caller.must_be_allowed(ReadLease(known.names))
-        return LeaseTimeToLiveResponse(
+        response = LeaseTimeToLiveResponse(
             header=header,
             ID=request.ID,
             # Log time may not have advanced since the grant, but as in etcd some time has passed.
             TTL=max(0, known.remaining_ms - 1) // 1000,
             grantedTTL=math.ceil(known.ttl_ms / 1000),
-            keys=sorted(known.keys) if request.keys else (),
         )
+        if request.keys:
+            async for batch in _in_order(known.keys):
+                response.keys.extend(batch)
+        return response
 
     async def list_leases(
         self, caller: Caller, _request: LeaseLeasesRequest

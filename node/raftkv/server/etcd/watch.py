@@ -21,7 +21,7 @@ from raftkv.server.api.watches import UNREAD_BYTES_MAX
 from raftkv.server.auth.access import Caller, ReadKey, ReadRange
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import status_of_problem
-from raftkv.server.etcd.messages import field, key_value
+from raftkv.server.etcd.messages import key_value
 from raftkv.server.etcd.rpc_pb2 import (
     Event,
     KeyValue,
@@ -30,6 +30,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     WatchResponse,
 )
 from raftkv.server.etcd.service import EtcdService
+from raftkv.server.etcd.wire import field
 from raftkv.server.grpc.call import Call
 
 #: The watch ID of a response that concerns no watch, or all of them.

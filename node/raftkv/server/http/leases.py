@@ -30,6 +30,7 @@ from raftkv.server.http.bodies import (
     Duration,
     decode_body,
     duration_text,
+    elements,
     hex_id,
     text_of,
 )
@@ -174,9 +175,10 @@ async def read_lease(service: Service, request: Request) -> Response:
         return not_found(reading, p.LEASE_NOT_FOUND, "the lease does not exist")
     request.must_be_allowed(ReadLease(lease.names))
     listed = _listed(lease)
-    keys = [KeyName(*text_of(key)) for key in lease.keys]
-    body = LeaseBody(listed.id, listed.ttl, listed.remaining, keys, reading.found.revision)
-    return found_response(reading, body)
+    body = LeaseBody(listed.id, listed.ttl, listed.remaining, [], reading.found.revision)
+    names = elements(lease.keys, lambda key: KeyName(*text_of(key)))
+    keys = [msgspec.Raw(text) async for text in names]
+    return found_response(reading, msgspec.structs.asdict(body) | {"keys": keys})
 
 
 async def list_leases(service: Service, request: Request) -> Response:
