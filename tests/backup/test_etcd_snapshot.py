@@ -76,11 +76,12 @@ def fill(etcd: str) -> str:
     etcdctl(etcd, "put", "large", stdin=Random(1).randbytes(1_000_000))
     etcdctl(etcd, "compact", "3")
     lease = etcdctl(etcd, "lease", "grant", "600").split()[1]
-    for key in ("leased", "detached", "/app/10", "k" * 600):
+    for key in ("leased", "detached", "/app/10", "k" * 9000):
         etcdctl(etcd, "put", key, "", "--lease", lease)
     etcdctl(etcd, "put", "detached", "1")
+    etcdctl(etcd, "put", "k" * 8192, "the longest key")
     etcdctl(etcd, "del", "/app/1", "--prefix")
-    etcdctl(etcd, "del", "k" * 600)
+    etcdctl(etcd, "del", "k" * 9000)
     return lease
 
 
@@ -139,11 +140,11 @@ async def test_a_snapshot_that_cannot_be_imported_is_refused(etcd: str, tmp_path
     assert Store(engine).logical_bytes == counted_bytes(engine)
     assert f"{everything(etcd)['count']} keys" in restore(file, tmp_path / "good").stdout
 
-    etcdctl(etcd, "put", "long" * 200, "")
+    etcdctl(etcd, "put", "long" * 2100, "")
     etcdctl(etcd, "snapshot", "save", str(file))
     truncated = content[:16384]
     for damaged, reason in (
-        (file.read_bytes(), "a key of 800 bytes"),
+        (file.read_bytes(), "a key of 8400 bytes"),
         (content[:-32], "has no checksum"),
         (content[:9000] + b"!" + content[9001:], "checksum does not match"),
         (truncated + hashlib.sha256(truncated).digest(), "truncated"),

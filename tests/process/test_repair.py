@@ -25,6 +25,7 @@ async def test_damaged_value_is_repaired(tmp_path: Path, finder: str) -> None:
         content = store.read_bytes()
         assert b"balance=1000" in content
         store.write_bytes(content.replace(b"balance=1000", b"balance=9000"))
+        node.is_forked = False  # it restarts with its own command line
         node.start()
 
         async def repaired() -> bool | None:

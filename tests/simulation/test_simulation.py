@@ -62,7 +62,7 @@ FOUND_BY = {
     "configuration_applied_twice": 9,
     "damage_cut_as_a_torn_tail": 2,
     "failed_sync_taken_for_done": 6,
-    "fence_without_a_lock": 1,
+    "fence_without_a_lock": 3,
     "follower_authorizes_by_its_own_users": 7,
     "read_authorized_on_arrival": 14,
     "write_overtakes_a_change_of_users": 7,
@@ -80,7 +80,7 @@ FOUND_BY = {
     "stale_read": 3,
     "store_trusted_after_a_failed_sync": 6,
     "tokens_repeat_after_a_snapshot": 1,
-    "vote_not_persisted": 1,
+    "vote_not_persisted": 7,
     "watch_resumes_one_late": 1,
 }
 

@@ -115,7 +115,9 @@ def keepalives(client, numbers, **metadata):
 
 
 @pytest.mark.long
-async def test_keepalives_are_batched_with_backpressure(client):
+async def test_keepalives_are_batched_with_backpressure(client, monkeypatch):
+    # On a slow machine, a turn could end before the first batch is full.
+    monkeypatch.setattr("raftkv.server.grpc.connection._TURN_SECONDS", 3600)
     numbers = [GREATEST - count % 600 for count in range(12_000)]
     await grant(client, 60, GREATEST)
     gate = client.driver.gate = asyncio.Event()
