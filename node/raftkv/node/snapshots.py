@@ -17,7 +17,7 @@ new snapshot.
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.kv.engine import Engine, EngineCopy
+from raftkv.kv.engine import DamagedError, Engine, EngineCopy
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.records import FORMAT, OLD_FORMAT
 from raftkv.kv.scrub import Scrub
@@ -227,6 +227,7 @@ class Snapshots:
 
         def refused(refusal: Refusal) -> None:
             copy.close()
+            _raise_if_damaged(refusal)
             self._is_creating = False
             self._not_before = self._clock() + RETRY_SECONDS
             self.last_refusal = str(refusal)
@@ -490,6 +491,15 @@ def _is_any_catching_up(raft: RawNode) -> bool:
         for peer, each in raft.progress.items()
         if peer != raft.id and each.next <= raft.commit_index
     )
+
+
+def _raise_if_damaged(refusal: Refusal) -> None:
+    """Raise the `DamagedError` behind a refusal, if any. Writing format 3 reads every record."""
+    cause = refusal.__cause__
+    while cause is not None:
+        if isinstance(cause, DamagedError):
+            raise DamagedError(str(cause)) from refusal
+        cause = cause.__cause__
 
 
 def _taken(info: SnapshotInfo) -> SnapshotTaken:
