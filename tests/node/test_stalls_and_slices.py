@@ -5,6 +5,7 @@ from collections.abc import Iterable
 import pytest
 
 from raftkv.kv.commands import DeleteRange, Put, encode_command
+from raftkv.kv.environment import EngineFactory
 from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.node.events import (
     Advanced,
@@ -47,12 +48,12 @@ SETTINGS = NodeSettings(
 class Alone:
     """A single-node cluster whose disk operations complete only on demand."""
 
-    def __init__(self, seed: int = 1) -> None:
+    def __init__(self, seed: int = 1, engines: EngineFactory | None = None) -> None:
         self.disk = SimDisk()
         self.now = 0.0
         self.waiting: list[SubmitDisk] = []
         self.effects: list[Effect] = []
-        self.node = Node(SETTINGS, MemoryEngineFactory(), World(seed).rng)
+        self.node = Node(SETTINGS, engines or MemoryEngineFactory(), World(seed).rng)
         self._take(self.node.start(self.now))
         self.settle()
         identity = self.node.identity
@@ -74,7 +75,11 @@ class Alone:
     def complete(self) -> None:
         """Complete the oldest pending submission."""
         submission = self.waiting.pop(0)
-        self.handle(DiskDone(submission.submission, self.disk.perform(submission.ops)))
+        try:
+            results = self.disk.perform(submission.ops)
+        except DiskError as error:
+            results = error
+        self.handle(DiskDone(submission.submission, results))
 
     def _take(self, effects: Iterable[Effect]) -> None:
         effects = list(effects)

@@ -1,0 +1,144 @@
+"""A node whose store is paused within a large command, and writes that need command level 2."""
+
+import pytest
+
+from raftkv.kv.commands import (
+    SHORT_KEY_BYTES_MAX,
+    AcquireLock,
+    DeleteRange,
+    GrantLease,
+    Put,
+    RevokeLease,
+    Txn,
+    encode_command,
+)
+from raftkv.kv.outcomes import Deleted, LeaseRevoked, LockHeld, Written
+from raftkv.node.events import (
+    CancelRequest,
+    Consistency,
+    Get,
+    GetLease,
+    ListLeases,
+    LockRequest,
+    ReadRequest,
+    Reply,
+    Tick,
+    WriteRequest,
+)
+from raftkv.node.messages import FailureCode
+from tests.node.test_stalls_and_slices import SETTINGS, Alone
+
+KEY_COUNT = 200
+LEASE = 1  # the revision that grants it
+LONG_KEY = b"k" * (SHORT_KEY_BYTES_MAX + 1)
+
+
+class Stepped(Alone):
+    """A leader that pauses a command after every other key, and takes turns only on demand."""
+
+    def __init__(self, engines=None):
+        super().__init__(engines=engines)
+        self.store = self.node.core.store
+        self.store.chunk_keys = 1
+        while self.store.applied_index < 2:
+            self.tick()
+
+    def tick(self, *, probes=False):
+        self.now += SETTINGS.tick_seconds
+        self.handle(Tick(probes_members=probes))
+        self.settle()
+
+    def write(self, number, command, seconds=100.0):
+        self.handle(WriteRequest(number, encode_command(command), self.now + seconds))
+        self.settle()
+
+    def finish_entry(self):
+        while self.store.is_paused:
+            self.handle()
+
+    def raise_level(self):
+        for _ in range(3):
+            self.tick(probes=True)
+        assert self.store.command_level == 2
+
+    @property
+    def replies(self):
+        return {effect.id: effect.result for effect in self.effects if isinstance(effect, Reply)}
+
+
+@pytest.fixture
+def filled():
+    """A leader with many keys under one lease."""
+    alone = Stepped()
+    alone.write(1, GrantLease(1000, KEY_COUNT))
+    puts = tuple(Put(b"k%03d" % number, b"v", None, LEASE) for number in range(KEY_COUNT))
+    alone.write(2, Txn((), puts, (), KEY_COUNT, 0))
+    alone.finish_entry()
+    assert alone.store.key_count == KEY_COUNT
+    alone.effects.clear()
+    return alone
+
+
+def test_log_time_stands_still_while_an_entry_is_paused(filled):
+    before_ms, began = filled.store.log_time_ms, filled.now
+    filled.write(3, DeleteRange(b"k", b"l", KEY_COUNT))
+    while filled.store.is_paused:
+        filled.tick()
+    assert filled.now - began > 1.5  # longer than the lease's TTL
+    for number in range(4, 7):
+        filled.tick()
+        filled.write(number, Put(b"other", b"v"))
+    assert 0 < filled.store.log_time_ms - before_ms < 200
+    assert filled.store.lease_count == 1
+
+
+def test_lease_reads_wait_for_a_paused_entry_while_key_reads_are_served(filled):
+    filled.write(3, RevokeLease(LEASE))
+    queries = {4: Get(b"k000"), 5: GetLease(LEASE), 6: ListLeases()}
+    filled.handle(*(ReadRequest(n, q, Consistency.LOCAL, 0, 100.0) for n, q in queries.items()))
+    assert filled.store.is_paused
+    assert list(filled.replies) == [4]
+    read = filled.replies[4].found
+    assert (read.item.value, read.revision) == (b"v", 2)
+    filled.finish_entry()
+    assert filled.replies[3] == LeaseRevoked(3, KEY_COUNT)
+    assert (filled.replies[5].found.lease, filled.replies[5].found.revision) == (None, 3)
+    assert filled.replies[6].found.leases == ()
+
+
+def test_only_a_large_write_outlives_its_deadline_while_an_entry_is_paused(filled):
+    filled.write(3, DeleteRange(b"k", b"l", KEY_COUNT), seconds=0.1)
+    filled.write(4, Put(b"other", b"v"), seconds=0.1)
+    for _ in range(10):
+        filled.tick()
+    assert filled.store.is_paused
+    assert list(filled.replies) == [4]
+    assert filled.replies[4].code is FailureCode.UNKNOWN
+    filled.finish_entry()
+    assert filled.replies[3] == Deleted(3, KEY_COUNT)
+
+
+def test_long_keys_wait_for_the_command_level():
+    alone = Stepped()
+    alone.write(1, Put(LONG_KEY, b"v"))
+    alone.write(2, Put(LONG_KEY[:-1], b"v"))
+    alone.write(3, Put(LONG_KEY + b"canceled", b"v"))
+    acquire = encode_command(AcquireLock(LONG_KEY, b"owner", 60_000, 0, 1))
+    alone.handle(LockRequest(4, acquire, LONG_KEY, 100.0, 100.0), CancelRequest(3))
+    alone.tick()
+    assert alone.replies == {2: Written(1, 1)}
+    alone.raise_level()
+    assert alone.replies == {2: Written(1, 1), 1: Written(2, 1), 4: LockHeld(3, 3, 60_000)}
+    assert alone.store.get(LONG_KEY).value == b"v"
+
+
+def test_long_key_is_refused_at_its_deadline_if_the_level_is_not_raised():
+    alone = Stepped()
+    alone.write(1, Put(LONG_KEY, b"v"), seconds=1.5 * SETTINGS.tick_seconds)
+    alone.tick()
+    assert alone.replies == {}
+    alone.tick()
+    assert alone.replies[1].code is FailureCode.INVALID
+    assert "until every member has been upgraded" in alone.replies[1].detail
+    alone.raise_level()
+    assert alone.store.revision == 0
