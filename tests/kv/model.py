@@ -36,6 +36,7 @@ from raftkv.kv.commands import (
     LeaveLock,
     Once,
     Put,
+    RaiseLevel,
     ReadKey,
     ReleaseLock,
     ReturnPrevious,
@@ -133,6 +134,7 @@ class Model:
         self.once: dict[bytes, ModelOnce] = {}
         self.grants: list[LockGrant] = []
         self.etcd_enabled = False
+        self.command_level = 0
         self.users = (1, False, {}, {})
         self._has_changed = False
         self._leases_created = 0
@@ -144,6 +146,10 @@ class Model:
     @property
     def items(self) -> dict[bytes, Item]:
         return self.states[-1]
+
+    def _exceeds(self, count: int, keys_max: int) -> bool:
+        """Return whether a limit on keys is exceeded. Command level 2 ignores them."""
+        return self.command_level < 2 and count > keys_max
 
     def execute(self, command: Command) -> Outcome:
         self._has_changed = False
@@ -192,7 +198,7 @@ class Model:
                 return self._delete_range(command, command.keys_max)
             case EtcdTxn() | EtcdGrant() | EtcdCompact() | ChangeUsers() | EnableEtcd():
                 return self._etcd_command(command)
-            case Compact() | Stamp() | Sweep() | EtcdSweep():
+            case Compact() | Stamp() | Sweep() | EtcdSweep() | RaiseLevel():
                 return self._keep_house(command)
             case GrantLease() | KeepLeaseAlive() | RevokeLease() | Expire():
                 return self._lease_command(command)
@@ -203,13 +209,18 @@ class Model:
             case Once():
                 raise AssertionError
 
-    def _keep_house(self, command: Compact | Stamp | Sweep | EtcdSweep) -> PlainOutcome:
+    def _keep_house(
+        self, command: Compact | Stamp | Sweep | EtcdSweep | RaiseLevel
+    ) -> PlainOutcome:
         """Count only idempotency records: the model has no history to sweep."""
         if isinstance(command, Compact):
             if command.revision > self.revision:
                 return NotYetReached(self.revision)
             self.compacted_revision = max(self.compacted_revision, command.revision)
             return Compacted(self.revision, self.compacted_revision)
+        if isinstance(command, RaiseLevel):
+            self.command_level = max(self.command_level, command.level)
+            return Swept(self.revision, 0)
         if isinstance(command, Stamp):
             self.log_time_ms += command.elapsed_ms
             return Swept(self.revision, 0)
@@ -267,8 +278,7 @@ class Model:
         if lease:
             if lease not in self.leases:
                 return LeaseNotFound(self.revision)
-            keys = self._attached(lease)
-            if command.key not in keys and len(keys) >= self.leases[lease].keys_max:
+            if command.key not in self._attached(lease) and self._is_full(lease):
                 return LeaseFull(self.revision)
         elif command.ttl_ms:
             lease = self._add_lease(command.ttl_ms, 1, is_private=True)
@@ -277,7 +287,7 @@ class Model:
     def _delete_range(self, command: DeleteRange, keys_max: int) -> Deleted | TooManyKeys:
         start, end = command.start, command.end
         keys = [k for k in self.items if start <= k and (end is None or k < end)]
-        if len(keys) > keys_max:
+        if self._exceeds(len(keys), keys_max):
             return TooManyKeys(self.revision)
         self._remove(keys)
         return Deleted(self.revision, len(keys))
@@ -347,7 +357,7 @@ class Model:
             elif isinstance(outcome, Written | Incremented):
                 assert before is None or before.version < outcome.version
                 changes += 1
-            if changes > txn.keys_max and not isinstance(outcome, Got | TooLarge):
+            if self._exceeds(changes, txn.keys_max) and not isinstance(outcome, Got | TooLarge):
                 outcome = TooManyKeys(0)
             if not isinstance(outcome, Written | Deleted | Incremented | Got):
                 assert isinstance(outcome, msgspec.Struct)
@@ -458,7 +468,7 @@ class Model:
         if op.lease and op.lease not in self.leases:
             return EtcdReason.LEASE_NOT_FOUND
         is_new = op.lease and (old is None or old.lease != op.lease)
-        if is_new and len(self._attached(op.lease or 0)) >= self.leases[op.lease or 0].keys_max:
+        if is_new and self._is_full(op.lease or 0):
             return EtcdReason.LEASE_FULL
         value = old.value if op.value is None and old else op.value
         lease = old.lease if op.lease is None and old else op.lease
@@ -506,6 +516,10 @@ class Model:
 
     def _attached(self, lease: int) -> list[bytes]:
         return [key for key, item in self.items.items() if item.lease == lease]
+
+    def _is_full(self, lease: int) -> bool:
+        known = self.leases[lease]
+        return known.is_private or self._exceeds(len(self._attached(lease)) + 1, known.keys_max)
 
     def _add_lease(
         self, ttl_ms: int, keys_max: int, *, is_private: bool = False, lock: bytes = b""

@@ -11,6 +11,7 @@ from random import Random
 
 from typing_extensions import override
 
+from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.node.events import (
     Advanced,
     BootstrapRequest,
@@ -64,6 +65,7 @@ class Climate:
     append_bytes_max: int = 1 << 20  # if tiny, every entry is sent separately
     snapshot_bytes_min: int = 1 << 40  # if tiny, a snapshot follows every few writes
     log_bytes_max: int = 1 << 40  # if tiny, any lagging follower needs a snapshot
+    chunk_keys: int = CHUNK_KEYS  # if tiny, any command on several keys is paused
 
 
 class SimulatedNode(Node):
@@ -157,6 +159,8 @@ class Cluster:
         self._versions = Random(world.seed + 17) if is_mixed else None
         # Once etcd's API is used or requested, no machine is downgraded any more.
         self.is_etcd_wanted = False
+        # Whether nodes probe each other, and raise the command level once all support it.
+        self.probes_members = False
 
     def _make_machine(self, number: int) -> Machine:
         skew = self.world.rng.uniform(-self.climate.tick_skew, self.climate.tick_skew)
@@ -187,6 +191,7 @@ class Cluster:
             append_bytes_max=self.climate.append_bytes_max,
             snapshot_bytes_min=self.climate.snapshot_bytes_min,
             log_bytes_max=self.climate.log_bytes_max,
+            chunk_keys=self.climate.chunk_keys,
             check_invariants=True,
         )
         node = SimulatedNode(settings, machine.engines, self.world.rng)
@@ -349,8 +354,14 @@ class Cluster:
         inbox = process.inbox
         if not inbox or not any(isinstance(event, Tick) for event in inbox):
             # A late tick counts once.
-            self.deliver(machine, process, Tick(is_watched=machine is self.machines[0]))
+            tick = Tick(machine is self.machines[0], self.may_probe(process))
+            self.deliver(machine, process, tick)
         self.world.after(machine.tick_seconds, partial(self._tick, machine, process))
+
+    def may_probe(self, process: Process) -> bool:
+        """Raising the level rules out downgrades, so probes start only after the last one."""
+        may_downgrade = self._versions is not None and not self.is_etcd_wanted
+        return self.probes_members and not may_downgrade and not process.is_older
 
     def _perform(self, machine: Machine, process: Process, effect: Effect) -> None:
         match effect:

@@ -12,17 +12,19 @@ from typing import Any
 from unittest.mock import patch
 
 import click
+from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftkv.kv import etcd, execution, idempotency, leases, locks
+from raftkv.kv import etcd, execution, idempotency, leases, locks, ranges
 from raftkv.kv.changes import Changes, ChangesAfter, read_changes
 from raftkv.kv.commands import ChangeUsers
 from raftkv.kv.engine import Engine, Table
 from raftkv.kv.memory_engine import Tables
 from raftkv.kv.outcomes import EtcdRefused, LockGrant, Swept
-from raftkv.kv.records import META_KEY, decode_meta, encode_meta
+from raftkv.kv.records import META_KEY, PAUSED_KEY, decode_meta, encode_meta
 from raftkv.kv.slice import Slice
 from raftkv.kv.store import AppliedEntry, Store
+from raftkv.kv.write_buffer import WriteBuffer
 from raftkv.node import reads, snapshots
 from raftkv.node.admin import AdminRequests, _RunningChange
 from raftkv.node.authorization import UserTracker
@@ -446,6 +448,65 @@ def read_authorized_on_arrival() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def range_sees_an_incomplete_revision() -> Iterator[None]:
+    """A range read does not notice that the store is paused."""
+    with patch.object(ranges, "PAUSED_KEY", b"another key"):
+        yield
+
+
+@contextmanager
+def lease_read_while_paused() -> Iterator[None]:
+    """Reads of leases do not wait for a paused entry."""
+    with patch.object(Reads, "_postpone", lambda _self, ready, _queue: ready):
+        yield
+
+
+@contextmanager
+def paused_store_reused() -> Iterator[None]:
+    """A restarted node reuses a store that holds part of an entry."""
+    original = Store.__init__
+
+    def init(self: Store, engine: Engine, *arguments: int) -> None:
+        with engine.write() as writer:
+            writer.delete(Table.META, (PAUSED_KEY,))
+        original(self, engine, *arguments)
+
+    with patch.object(Store, "__init__", init):
+        yield
+
+
+@contextmanager
+def snapshot_while_paused() -> Iterator[None]:
+    """A snapshot is started in the middle of an entry."""
+    original = snapshots.Snapshots._create
+
+    def create(self: snapshots.Snapshots, core: Core) -> None:
+        with patch.object(Store, "is_paused", new=False):
+            original(self, core)
+
+    with patch.object(snapshots.Snapshots, "_create", create):
+        yield
+
+
+@contextmanager
+def level_before_all_support_it() -> Iterator[None]:
+    """A leader raises the command level as soon as any member supports it."""
+
+    def can_raise_level(self: Reports, _raft: RawNode, _now: float) -> bool:
+        return any(level >= 2 for _, level in self._levels.values())
+
+    with patch.object(Reports, "can_raise_level", can_raise_level):
+        yield
+
+
+@contextmanager
+def rollback_keeps_flushed_changes() -> Iterator[None]:
+    """A failed transaction discards only the changes that are still buffered."""
+    with patch.object(WriteBuffer, "_undo_record", lambda _: msgpack.encode({})):
+        yield
+
+
 MUTANTS: dict[str, Mutant] = {
     mutant.__name__: mutant
     for mutant in (
@@ -479,6 +540,12 @@ MUTANTS: dict[str, Mutant] = {
         log_time_runs_ahead,
         change_confirmed_when_appended,
         follower_read_skips_the_round,
+        range_sees_an_incomplete_revision,
+        lease_read_while_paused,
+        paused_store_reused,
+        snapshot_while_paused,
+        level_before_all_support_it,
+        rollback_keeps_flushed_changes,
     )
 } | {
     "learner_counts_in_the_quorum": _quorum_of(

@@ -2,7 +2,7 @@
 
 Its arrays lack the fields that were added later (docs/file-formats.md). One log can therefore hold
 records of several versions, written by successive processes or leaders. It does not support etcd's
-API, and stops at an entry with such a command.
+API or command levels, and stops at an entry with such a command.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from unittest.mock import patch
 import msgspec
 
 from raftkv.kv import store
-from raftkv.kv.commands import Command, EnableEtcd, EtcdCommand, EtcdSweep, decode_batch
+from raftkv.kv.commands import Command, EnableEtcd, EtcdCommand, EtcdSweep, RaiseLevel, decode_batch
 from raftkv.node import reports
 from raftkv.node.messages import ReportRequest
 from raftkv.raft import ConfState
@@ -52,7 +52,8 @@ def _shortened(value: object) -> Any:
 
 def _decode_batch(data: bytes) -> tuple[Command, ...]:
     commands = decode_batch(data)
-    if any(isinstance(command, EtcdCommand | EtcdSweep | EnableEtcd) for command in commands):
+    unknown = EtcdCommand | EtcdSweep | EnableEtcd | RaiseLevel
+    if any(isinstance(command, unknown) for command in commands):
         raise ValueError("a command that this version does not know")
     return commands
 
@@ -72,6 +73,7 @@ def older_version() -> Iterator[None]:
     with (
         patch.object(store, "decode_batch", _decode_batch),
         patch.object(reports.Reports, "received", _received_by_older),
+        patch.object(reports, "COMMAND_LEVEL", 0),
         patch.object(raft_messages, "_conf_state_encoder", OlderEncoder()),
         patch.object(wal_records, "_ENCODER", OlderEncoder()),
     ):

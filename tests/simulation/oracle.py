@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from raftkv.kv.changes import KeyChange
-from raftkv.kv.commands import Command, EtcdSweep, Sweep, decode_batch, encode_command
+from raftkv.kv.commands import Command, EtcdSweep, RaiseLevel, Sweep, decode_batch, encode_command
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import Item, Outcome, Returned
 from raftkv.kv.ranges import Page, Range
@@ -56,6 +56,8 @@ class Oracle:
             self._outcomes[encode_command(command)].append(outcome)
             if isinstance(command, Sweep | EtcdSweep) and len(self.model.once) < once_count:
                 self.reached["idempotency record expired"] += 1
+            elif isinstance(command, RaiseLevel):
+                self.reached["command level raised"] += 1
 
     # ---- what clients did -------------------------------------------------------------------
 
@@ -148,6 +150,7 @@ class Oracle:
             "equal stores: the revision differs from the model"
         )
         assert store.log_time_ms == self.model.log_time_ms
+        assert store.command_level == self.model.command_level
         assert store.users == Users(*self.model.users), (
             "equal stores: the users differ from the model"
         )

@@ -29,6 +29,7 @@ from tests.simulation.cluster import Climate, Cluster, Machine
 from tests.simulation.copies import Copies
 from tests.simulation.faults import Faults
 from tests.simulation.followers import Followers
+from tests.simulation.large_commands import LargeCommands, chunk_keys_of
 from tests.simulation.network import Weather
 from tests.simulation.sessions import Sessions, check_tables
 from tests.simulation.tenants import Tenants
@@ -146,6 +147,7 @@ class _Run:
         self.tenants = Tenants(self.cluster, oracle)
         self.faults = Faults(self.cluster, self.invariants, can_replace=self.has_changes)
         self.copies = Copies(self.cluster, always=copies)
+        self.large_commands = LargeCommands(self.cluster, oracle)
         self.cluster.on_turn = self._after_turn
         if lmdb_directory is not None:
             self.reached["LMDB"] += 1
@@ -169,11 +171,13 @@ class _Run:
             append_bytes_max=rng.choice((1, 1 << 20)),
             snapshot_bytes_min=rng.choice((1 << 12, 1 << 14, 1 << 40)),
             log_bytes_max=rng.choice((1 << 8, 1 << 12, 1 << 40)),
+            chunk_keys=chunk_keys_of(self.world.seed),
         )
 
     def _after_turn(self, machine: Machine, effects: list[Effect]) -> None:
         self.invariants.after_turn(machine, effects)
         self.faults.after_turn(machine, effects)
+        self.large_commands.after_turn(machine)
 
     # ---- phases -----------------------------------------------------------------------------
 
@@ -188,6 +192,7 @@ class _Run:
         self.faults.start()
         self.copies.start()
         self.tenants.start()
+        self.large_commands.start()
         self.world.after(CHECKPOINT_SECONDS, self._checkpoint)
         self.world.run_until(self.length.seconds)
         while not self._is_long_enough():
@@ -195,6 +200,7 @@ class _Run:
         self._heal()
         check_history(self.clients.history)
         self.oracle.check()
+        self.large_commands.check()
         for store in self._stores():
             self.sessions.check(store)
             self.followers.check(store)
@@ -234,6 +240,7 @@ class _Run:
                 self.followers.reached,
                 self.copies.reached,
                 self.tenants.reached,
+                self.large_commands.reached,
             ),
             start=self.reached,
         )
@@ -276,6 +283,8 @@ class _Run:
         for machine in self.cluster.machines:
             self.invariants.check_bounds(machine)
         for core in self._running():
+            if core.store.is_paused:
+                continue
             check_tables(core.store)
             if core.store.applied_index == self.oracle.applied_index:
                 self.oracle.check_store(core.store)
@@ -291,11 +300,13 @@ class _Run:
             append_bytes_max=climate.append_bytes_max,
             snapshot_bytes_min=climate.snapshot_bytes_min,
             log_bytes_max=climate.log_bytes_max,
+            chunk_keys=climate.chunk_keys,
         )
         self.world.trace("all is healed")
         self.clients.is_stopping = self.sessions.is_stopping = True
         self.administrator.is_stopping = self.analysts.is_stopping = True
         self.copies.is_over = self.tenants.is_stopping = True
+        self.large_commands.is_stopping = True
         self.faults.end()
         self._until(
             lambda: any(core.raft.role.kind is Role.LEADER for core in self._members()),
@@ -307,6 +318,7 @@ class _Run:
                 self.clients.are_done
                 and self.sessions.are_done
                 and self.analysts.are_done
+                and self.large_commands.is_done
                 and (self.administrator.is_done or not self.has_changes)
             ),
             "all clients to finish",

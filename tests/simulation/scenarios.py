@@ -6,17 +6,24 @@ Each is a short script on the same simulated cluster, checked by the same invari
 from collections.abc import Callable
 from functools import partial
 
-from raftkv.kv.commands import Put, encode_command
+from raftkv.kv.commands import Command, Condition, DeleteRange, GrantLease, Put, Txn, encode_command
+from raftkv.kv.outcomes import TxnFailed
+from raftkv.kv.ranges import Page, Range
+from raftkv.kv.store import Store
 from raftkv.node.events import (
     Bootstrapped,
     ConfigChangeRequest,
     Consistency,
     Event,
     Get,
+    GetLease,
     PollMembers,
     ReadRequest,
     ReadResult,
     Result,
+    SnapshotRequest,
+    SnapshotTaken,
+    Stale,
     TransferRequest,
     WriteRequest,
 )
@@ -231,7 +238,7 @@ def _read_after_a_sleep(script: Script, sleepers: list[Machine], asked: Machine)
     script.only_links(sleepers, others)
     new = script.elected(others)
     script.write(new)
-    script.until(lambda: _revision(new) == 1, "the write")
+    script.until(lambda: _store(new).revision == 1, "the write")
 
     results: list[Result] = []
     deadline = script.world.now + 1.0
@@ -249,10 +256,10 @@ def _read_after_a_sleep(script: Script, sleepers: list[Machine], asked: Machine)
         )
 
 
-def _revision(machine: Machine) -> int:
+def _store(machine: Machine) -> Store:
     assert machine.process is not None
     assert machine.process.node.core is not None
-    return machine.process.node.core.store.revision
+    return machine.process.node.core.store
 
 
 def learner_that_was_away(seed: int) -> None:
@@ -379,13 +386,117 @@ def _has_applied(raft: RawNode, index: int) -> bool:
     return raft.applied_index >= index
 
 
+def older_member_holds_the_level(seed: int) -> None:
+    """The command level is raised only after the last member has been upgraded."""
+    script = Script(seed, size=3)
+    leader = script.elected(script.voters)
+    late = next(machine for machine in script.voters if machine is not leader)
+    assert late.process is not None
+    late.process.is_older = script.cluster.probes_members = True
+    script.world.run_until(script.world.now + 1.5)
+    if _store(leader).command_level:
+        raise InvariantError(f"seed {seed}: {late.name} does not support the raised level")
+    late.process.is_older = False
+    script.until(lambda: all(_store(m).command_level == 2 for m in script.voters), "level 2")
+
+
+_LEASE = 1  # the revision that grants it
+_PUTS = tuple(Put(b"k%02d" % number, b"v", None, _LEASE) for number in range(20))
+_DELETE = DeleteRange(b"k", b"l", 100)
+
+
+def _amid(seed: int, *ops: Put | DeleteRange) -> tuple[Script, Machine, list[Result]]:
+    """Fill a store, and start a transaction. Return once the leader has paused it."""
+    script = Script(seed, size=3, climate=Climate(Weather(), chunk_keys=1))
+    leader = script.elected(script.voters)
+
+    def on_stopped(machine: Machine, reason: str) -> None:
+        raise InvariantError(f"seed {seed}: {machine.name} stopped: {reason}")
+
+    def writing(command: Command) -> Callable[[RequestId, float], Event]:
+        return lambda rid, until: WriteRequest(rid, encode_command(command), until)
+
+    script.cluster.on_stopped = on_stopped
+    script.call(leader, writing(GrantLease(60_000, 100)))
+    script.call(leader, writing(Txn((), _PUTS, (), 100, 100)))
+    results = script.ask(leader, writing(Txn((), ops, (), 100, 100)))
+    script.until(lambda: _store(leader).is_paused, "the transaction to pause")
+    return script, leader, results
+
+
+def _check_all_stores(script: Script) -> None:
+    """Wait until every voter has applied all committed entries, and compare it with the model."""
+    oracle = script.invariants.oracle
+    script.until(
+        lambda: all(
+            m.is_started and _store(m).applied_index == oracle.applied_index for m in script.voters
+        ),
+        "all to agree",
+    )
+    for machine in script.voters:
+        try:
+            oracle.check_store(_store(machine))
+        except AssertionError as error:
+            raise InvariantError(f"seed {script.world.seed}: {error}") from error
+
+
+def read_amid_an_entry(seed: int) -> None:
+    """Between the steps of a large delete, a range sees none of it, and a lease's reader waits."""
+    script, leader, _ = _amid(seed, _DELETE)
+    leases = script.ask(
+        leader, lambda rid, until: ReadRequest(rid, GetLease(_LEASE), Consistency.LOCAL, 0, until)
+    )
+    result = script.call(
+        leader, lambda rid, until: ReadRequest(rid, Range(), Consistency.LOCAL, 0, until)
+    )
+    assert _store(leader).is_paused
+    assert isinstance(result, Stale)
+    assert isinstance(result.found, Page)
+    if (result.found.revision, len(result.found.items)) != (2, len(_PUTS)):
+        raise InvariantError(f"seed {seed}: a read saw part of a revision: {result}")
+    script.until(lambda: bool(leases), "the lease")
+    if (leases[0].found.revision, leases[0].found.lease.keys) != (3, ()):
+        raise InvariantError(f"seed {seed}: a read saw part of a revision: {leases[0]}")
+
+
+def crash_amid_an_entry(seed: int) -> None:
+    """A store that a killed process left with part of an entry is rebuilt."""
+    script, leader, _ = _amid(seed, _DELETE)
+    _store(leader).engine.commit()
+    script.cluster.kill(leader)
+    script.cluster.start(leader)
+    _check_all_stores(script)
+
+
+def snapshot_amid_an_entry(seed: int) -> None:
+    """A snapshot that is requested during an entry waits for it, and so can be restored."""
+    script, leader, _ = _amid(seed, _DELETE)
+    assert isinstance(script.call(leader, lambda rid, _: SnapshotRequest(rid)), SnapshotTaken)
+    script.cluster.lose_power(leader)
+    script.cluster.start(leader)
+    _check_all_stores(script)
+
+
+def rollback_after_a_pause(seed: int) -> None:
+    """A transaction that fails after its changes have reached the tables leaves none behind."""
+    script, _, results = _amid(seed, _DELETE, Put(b"k00", b"", Condition(exists=True)))
+    script.until(lambda: bool(results), "a response")
+    assert isinstance(results[0], TxnFailed)
+    _check_all_stores(script)
+
+
 SCENARIOS: dict[str, Callable[[int], None]] = {
     "change_that_is_lost": change_that_is_lost,
+    "crash_amid_an_entry": crash_amid_an_entry,
     "figure_8": figure_8,
     "learner_that_was_away": learner_that_was_away,
     "member_of_an_older_version": member_of_an_older_version,
+    "older_member_holds_the_level": older_member_holds_the_level,
     "paused_leader": paused_leader,
     "paused_minority": paused_minority,
+    "read_amid_an_entry": read_amid_an_entry,
+    "rollback_after_a_pause": rollback_after_a_pause,
+    "snapshot_amid_an_entry": snapshot_amid_an_entry,
     "two_majorities": two_majorities,
     "voter_that_leaves_leads": voter_that_leaves_leads,
 }

@@ -119,6 +119,10 @@ class Tenants:
             self.reached["read of a user served"] += 1
             if any(is_allowed(name, users) for users in self._history[since:]):
                 return
+            # The model learns of a change only after the turn in which a node has applied it.
+            newest = process.node.core.store.users
+            if newest.revision >= len(self._history) and is_allowed(name, newest):
+                return
             # A local read may be served by a member that has yet to learn that users are enabled.
             oldest = self._applied[machine.member_id]
             recovered = process.node.recovered

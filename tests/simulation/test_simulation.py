@@ -45,6 +45,14 @@ def test_duplicated_disk_violates_no_invariant(seed: int) -> None:
     assert report.crashes >= SHORT.crashes
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [60, 64, 72, 84])
+def test_seed_with_paused_entries_holds_every_invariant(seed: int) -> None:
+    reached = run(seed, SHORT).reached
+    assert reached["read amid an entry"]
+    assert reached["command level raised"]
+
+
 @pytest.mark.parametrize("name", SCENARIOS)
 @pytest.mark.parametrize("seed", sample((1, 2, 3), quick=(1,)))
 def test_scenario(name: str, seed: int) -> None:
@@ -92,6 +100,12 @@ FOUND_IN_A_SCENARIO = {
     "joint_quorum_is_ignored": "two_majorities",
     "etcd_before_all_know_it": "member_of_an_older_version",
     "follower_read_skips_the_round": "paused_minority",
+    "lease_read_while_paused": "read_amid_an_entry",
+    "level_before_all_support_it": "older_member_holds_the_level",
+    "paused_store_reused": "crash_amid_an_entry",
+    "range_sees_an_incomplete_revision": "read_amid_an_entry",
+    "rollback_keeps_flushed_changes": "rollback_after_a_pause",
+    "snapshot_while_paused": "snapshot_amid_an_entry",
     "stale_read": "paused_leader",
 }
 
