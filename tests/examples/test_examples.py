@@ -98,7 +98,7 @@ def test_flask() -> None:
     assert browser.get("/notes/today").status_code == 404
     assert browser.put("/notes/today", data="buy milk").json == {"version": 1}
     assert browser.get("/notes/today").data == b"buy milk"
-    assert browser.put(f"/notes/{'x' * 600}", data="").status_code == 503
+    assert browser.put(f"/notes/{'x' * 9000}", data="").status_code == 503
 
 
 @pytest.mark.usefixtures("client")

@@ -342,7 +342,8 @@ def parse_bounds(
 ) -> tuple[bytes, bytes | None]:
     """Return the half-open interval that prefix, start and end describe."""
     for name in sorted(_BYTES & given.keys()):
-        if len(given[name]) > KEY_BYTES_MAX + (name != "prefix"):
+        # Clients page through a range by appending a zero byte to a key.
+        if len(given[name]) > KEY_BYTES_MAX + (name in ("start", "end")):
             raise Refused(kind, f"{name} is longer than the key limit of {KEY_BYTES_MAX} bytes")
     start, end = given.get("start", b""), given.get("end") or None
     if end is not None and start > end:
