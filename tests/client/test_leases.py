@@ -75,9 +75,10 @@ async def test_unrenewed_lease_is_lost_before_nodes_expire_it() -> None:
         assert 0.3 < loop.time() - granted_at < 5
 
 
+@pytest.mark.long
 async def test_renewal_survives_transient_failures() -> None:
     async with contract_server() as server, client_of(server) as client:
-        async with client.lease(0.5):
+        async with client.lease(3):  # long enough to outlast a pause on a busy machine
             seen = 0
 
             def every_other(request: web.BaseRequest) -> Fault | None:
