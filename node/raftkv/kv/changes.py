@@ -16,10 +16,9 @@ from raftkv.kv.engine import Engine, Table
 from raftkv.kv.history import (
     check_changes_available,
     check_not_compacted,
-    item_of,
+    item_before,
     last_deletion,
     previous_item,
-    version_before,
 )
 from raftkv.kv.outcomes import Item
 from raftkv.kv.records import (
@@ -141,7 +140,6 @@ def last_change(
 ) -> LastChanged:
     before = rev_key(store_revision + 1, 0)
     with engine.read() as reader:
-        version = version_before(reader, query.key, before)
-        item = None if version is None else item_of(reader, version)
+        item = item_before(reader, query.key, before)
         changed_at = last_deletion(reader, query.key, before) if item is None else item.mod_revision
     return LastChanged(item, changed_at, store_revision, compacted_revision)

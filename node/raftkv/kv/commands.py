@@ -376,6 +376,8 @@ class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38)
 #: Reported by each member. Level 1 adds `EtcdGrantNegative` and `SetAlarm`, which may be proposed
 #: only after all members have reported it. Level 2 adds `RaiseLevel`.
 COMMAND_LEVEL: Final = 2
+#: The level from which keys may be long, and a command may touch any number of them.
+LEVEL_WITHOUT_LIMITS: Final = 2
 #: The longest key that released versions can decode.
 SHORT_KEY_BYTES_MAX: Final = 511
 

@@ -33,7 +33,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.compaction import compact as compact_history
 from raftkv.kv.engine import Table
-from raftkv.kv.history import deleted_keys, item_of, version_before
+from raftkv.kv.history import deleted_keys, item_before, item_of
 from raftkv.kv.outcomes import (
     Branched,
     Compacted,
@@ -385,8 +385,7 @@ class _Transaction:
         for scanned, key in enumerate(self._past_keys.pop(0)):
             if scanned > self._scans_left:
                 raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
-            if (version := version_before(reader, key, before)) is not None:
-                item = item_of(reader, version)
+            if (item := item_before(reader, key, before)) is not None:
                 if items and len(key) + len(item.value) > self._bytes_left + 1:
                     raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
                 items.append(self._charge(item))

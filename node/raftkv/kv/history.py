@@ -109,6 +109,12 @@ def version_before(reader: EngineReader, key: bytes, before: bytes) -> bytes | N
     return None
 
 
+def item_before(reader: EngineReader, key: bytes, before: bytes) -> Item | None:
+    """Return the item under ``key`` just before a position, if it existed."""
+    version = version_before(reader, key, before)
+    return None if version is None else item_of(reader, version)
+
+
 def last_deletion(reader: EngineReader, key: bytes, before: bytes) -> int:
     """Return the revision that last deleted ``key`` before a position, or 0 if none is known."""
     start, end = history_key(key, b""), history_key(key, before)

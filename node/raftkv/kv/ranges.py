@@ -16,8 +16,10 @@ from raftkv.kv.history import check_not_compacted, count_at, item_of, versions_b
 from raftkv.kv.outcomes import Item
 from raftkv.kv.records import PAUSED_KEY, items_without_values, rev_key
 
-__all__ = ["Page", "Range", "end_of_prefix", "read_range"]
+__all__ = ["COUNTED_KEYS", "Page", "Range", "end_of_prefix", "read_range"]
 
+#: The ``scan_max`` for a count, which handles this many keys in about two milliseconds.
+COUNTED_KEYS: Final = 8000
 # The keys to read at a time if most of them may be skipped, as part of a common prefix.
 _GROUPED_KEYS: Final = 4
 # The keys to read at a time if some of them may not have existed at the revision.

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from raftkv.kv.chain_hash import Effects, Mark
-from raftkv.kv.commands import NEGATIVE_LEASE_MIN
+from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import EngineWriter, Pair, Table
 from raftkv.kv.outcomes import Item, LockGrant, Written
 from raftkv.kv.records import (
@@ -107,7 +107,7 @@ class Slice:
     @property
     def has_key_limits(self) -> bool:
         """Whether the limits on the keys of a delete, lease and revision still apply."""
-        return self.command_level < 2
+        return self.command_level < LEVEL_WITHOUT_LIMITS
 
     @property
     def complete_revision(self) -> int:

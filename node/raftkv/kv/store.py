@@ -34,7 +34,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.compaction import is_swept
 from raftkv.kv.engine import Engine, EngineReader, EngineWriter, StoreError, Table
 from raftkv.kv.execution import execute
-from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_of, version_before
+from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_before, item_of
 from raftkv.kv.outcomes import Branched, EtcdReason, EtcdRefused, Item, LockGrant, Outcome
 from raftkv.kv.records import (
     ALARMS_KEY,
@@ -257,7 +257,7 @@ class Store:
             for entry in entries:
                 assert entry.index == index + 1, f"{entry.index} is applied as entry {index + 1}"
                 if steps is None:
-                    slice_.effects.is_folded = slice_.command_level >= 2
+                    slice_.effects.is_folded = not slice_.has_key_limits
                     steps = _start_entry(slice_, entry)
                 outcomes = None if steps is None else _run(slice_, steps, self.chunk_keys)
                 if steps is not None and outcomes is None:
@@ -356,14 +356,12 @@ class Store:
         """Return the item under ``key`` at ``revision``, or raise `RevisionCompacted`."""
         with self.engine.read() as reader:
             check_not_compacted(reader, revision)
-            version = version_before(reader, key, rev_key(revision + 1, 0))
-            return None if version is None else item_of(reader, version)
+            return item_before(reader, key, rev_key(revision + 1, 0))
 
     def _get(self, reader: EngineReader, key: bytes) -> Item | None:
-        if self._paused is None:
-            version = reader.get(Table.CUR, key)
-        else:
-            version = version_before(reader, key, rev_key(self.revision + 1, 0))
+        if self._paused is not None:
+            return item_before(reader, key, rev_key(self.revision + 1, 0))
+        version = reader.get(Table.CUR, key)
         return None if version is None else item_of(reader, version)
 
 

@@ -17,6 +17,7 @@ new snapshot.
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.kv.engine import DamagedError, Engine, EngineCopy
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.records import FORMAT, OLD_FORMAT
@@ -185,7 +186,7 @@ class Snapshots:
         assert term is not None, "the log reaches back to what is applied"
         config_index, conf = raft.log.conf_at(store.applied_index)
         # Until all members are upgraded, any of them may need this snapshot.
-        in_format_3 = store.command_level < 2
+        in_format_3 = store.command_level < LEVEL_WITHOUT_LIMITS
         meta = SnapshotMeta(
             cluster_id=core.identity.cluster_id or "",
             last=EntryId(term, store.applied_index),

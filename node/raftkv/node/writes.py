@@ -10,6 +10,7 @@ from collections.abc import Callable
 from math import inf
 
 from raftkv.kv.commands import (
+    LEVEL_WITHOUT_LIMITS,
     SHORT_KEY_BYTES_MAX,
     AcquireLock,
     Append,
@@ -206,7 +207,7 @@ class Writes:
 
     def admit_long_keys(self, now: float, command_level: int) -> None:
         """Release the writes that wait for command level 2, or fail them at their deadline."""
-        self._takes_long_keys = command_level >= 2
+        self._takes_long_keys = command_level >= LEVEL_WITHOUT_LIMITS
         for request in list(self._with_long_keys.values()):
             if self._takes_long_keys or request.deadline <= now:
                 del self._with_long_keys[request.id]

@@ -102,7 +102,7 @@ async def test_lost_results_are_not_reported_as_a_failed_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(keys, "_GATHERED_KEYS_MAX", 3)
-    monkeypatch.setattr(ranges, "_MESSAGE_BYTES_MAX", 50)
+    monkeypatch.setattr(ranges, "MESSAGE_BYTES_MAX", 50)
     driver = filled(40)
     async with etcd(driver) as client:
         with pytest.raises(RpcError, match=r"applied at revision \d+, but the results are lost"):

@@ -443,7 +443,7 @@ async def test_compaction_inside_a_response_resets_the_stream(client):
 
 @pytest.mark.usefixtures("_small_batches")
 async def test_response_over_the_message_limit_cancels_the_watch(client, monkeypatch):
-    monkeypatch.setattr(module, "_MESSAGE_BYTES_MAX", 100)
+    monkeypatch.setattr(module, "MESSAGE_BYTES_MAX", 100)
     await fill(client, 20, 1)
     watching = Watching(client)
     await watching.create(key=b"p/", range_end=b"p0")

@@ -291,6 +291,17 @@ class Service:
         local = HowToRead(Consistency.LOCAL, page.revision, seconds)
         return (await self.read(chunk, local, Page, NODE)).found
 
+    async def pages(self, first: Range, page: Page, limit: int = 0) -> AsyncIterator[Page]:
+        """Yield ``page`` and those after it, with up to ``limit`` items in all unless that is 0."""
+        count = 0
+        while True:
+            yield page
+            count += len(page.items)
+            if page.resume is None or 0 < limit <= count:
+                return
+            page_keys = min(limit - count, first.scan_max) if limit else first.scan_max
+            page = await self.next_page(first, page, page_keys, TIMEOUT_SECONDS_DEFAULT)
+
     async def backup(self) -> BackupOpened:
         """Take a snapshot and open its file. The caller must consume `backup_chunks`."""
         return unless_failed(await self.driver.ask(BackupRequest(self.driver.next_id())))
@@ -456,9 +467,9 @@ class Service:
         """
         query = GetLease(lease) if with_keys else GetLease(lease, keys_max=0)
         first = await self.read(query, how, LeaseFound, caller)
-        if first.found.resume is None:
+        page, is_complete = first.found, first.found.resume is None
+        if is_complete:
             return first
-        page: LeaseFound = msgspec.structs.replace(first.found)
         local = HowToRead(Consistency.LOCAL, page.revision, how.timeout_seconds)
         keys: dict[bytes, None] = {}  # a key that is written again appears twice
         while page.lease is not None:

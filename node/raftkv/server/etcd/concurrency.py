@@ -284,10 +284,8 @@ class Concurrency:
         consistency = Consistency.LOCAL if revision else Consistency.LINEARIZABLE
         how = HowToRead(consistency, revision, TIMEOUT_SECONDS)
         query = Range(prefix, end_of_prefix(prefix), limit=_PAGE_KEYS, with_values=with_values)
-        page = (await service.read(query, how, Page, caller)).found
-        yield page
-        while page.resume is not None:
-            page = await service.next_page(query, page, _PAGE_KEYS, TIMEOUT_SECONDS)
+        first = (await service.read(query, how, Page, caller)).found
+        async for page in service.pages(query, first):
             yield page
 
     async def _wait_until_deleted(self, item: Item) -> None:

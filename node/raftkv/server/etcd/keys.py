@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from raftkv.kv.commands import (
+    LEVEL_WITHOUT_LIMITS,
     Command,
     EtcdBranch,
     EtcdCompact,
@@ -189,7 +190,7 @@ class Keys:
             return
         scan, count = scan_of(query), 0
         first = (await self._service.read(scan, how, Page, caller)).found
-        async for page in self._ranges.pages(scan, first, query.limit):
+        async for page in self._service.pages(scan, first, query.limit):
             chunk, count = encode_items(KVS, page.items), count + len(page.items)
             if page.resume is None or 0 < query.limit <= count:
                 remaining = await self._ranges.remaining(scan, first, page, count)
@@ -236,7 +237,7 @@ class Keys:
 
     def _txn_of(self, branch: EtcdBranch, scans_max: int, *, is_local: bool = False) -> EtcdTxn:
         value_bytes = self._service.settings.etcd_request_bytes_max
-        if is_local or self._etcd.driver.command_level >= 2:
+        if is_local or self._etcd.driver.command_level >= LEVEL_WITHOUT_LIMITS:
             bytes_max = max(_GATHERED_BYTES_MAX, value_bytes)
             return EtcdTxn(branch, KEYS_MAX, _GATHERED_KEYS_MAX, bytes_max)
         return EtcdTxn(branch, KEYS_MAX, scans_max, max(_RESULT_BYTES_MAX, value_bytes))

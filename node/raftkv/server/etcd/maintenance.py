@@ -172,22 +172,19 @@ class Maintenance:
         caller.must_be_allowed(Admin())
         service = self._etcd.service
         query = Range(revision=max(request.revision, 0), limit=_HASH_PAGE_KEYS)
-        page = (await service.read(query, LINEARIZABLE, Page, caller)).found
+        first = (await service.read(query, LINEARIZABLE, Page, caller)).found
         checksum = 0
-        while True:
+        async for page in service.pages(query, first):
             for item in page.items:
                 numbers = (item.create_revision, item.mod_revision, item.version, item.lease)
                 checksum = crc32(b"%b %d %d %d %d " % (item.key, *numbers), checksum)
                 checksum = crc32(item.value, checksum)
-            if page.resume is None:
-                break
-            page = await service.next_page(query, page, _HASH_PAGE_KEYS, TIMEOUT_SECONDS)
         status = self._driver.status()
         return HashKVResponse(
             header=self._etcd.header(status.revision),
             hash=checksum,
             compact_revision=status.compacted_revision,
-            hash_revision=page.revision,
+            hash_revision=first.revision,
         )
 
     # Health needs no credentials, because probes have none.

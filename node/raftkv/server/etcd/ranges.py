@@ -18,25 +18,23 @@ from msgspec.structs import replace
 from raftkv.kv.commands import EtcdRange, SortBy
 from raftkv.kv.etcd import SORT_KEYS, items_needed, needs_full_scan, passes
 from raftkv.kv.outcomes import Item
-from raftkv.kv.ranges import Page, Range
+from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
 from raftkv.node.events import Consistency
 from raftkv.server.api.service import HowToRead, Service
 from raftkv.server.auth.access import NODE, Caller
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.service import TIMEOUT_SECONDS
-from raftkv.server.etcd.wire import encode_items, field_header
+from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, encode_items, field_header
 from raftkv.server.grpc.call import Call
 
 # The keys in a page, which takes about two milliseconds.
 _PAGE_KEYS: Final = 500
 _PAGE_KEYS_WITHOUT_VALUES: Final = 2000
-_COUNTED_KEYS: Final = 8000
 
 _BUFFERED_BYTES_MAX: Final = 64 << 20  # per response
 _SORTED_BYTES_MAX: Final = 256 << 20
 _SORTED_ITEM_BYTES: Final = 200  # the memory of an item besides its key and value
-_MESSAGE_BYTES_MAX: Final = 2**31 - 1  # protobuf's limit
 _CACHED_COUNTS_MAX: Final = 1000
 
 #: The field number of a RangeResponse's items.
@@ -92,7 +90,7 @@ class Ranges:
             return Selection(first.revision, [], total, has_more=False)
         if _needs_sorting(query):
             return await self._sort(query, scan, first, number)
-        pages = partial(self.pages, scan, first, limit)
+        pages = partial(self._service.pages, scan, first, limit)
         items: Parts = []
         size = count = 0
         async for page in pages():
@@ -101,21 +99,10 @@ class Ranges:
             items.append(chunk)
             if preceding_bytes + size > _BUFFERED_BYTES_MAX:
                 items = [_Unbuffered(size, pages, number)]
-            if size > _MESSAGE_BYTES_MAX:
+            if size > MESSAGE_BYTES_MAX:
                 raise EtcdError(errors.RESPONSE_TOO_LARGE)
         remaining = await self.remaining(scan, first, page, count)
         return Selection(first.revision, items, count + remaining, remaining > 0)
-
-    async def pages(self, scan: Range, page: Page, limit: int) -> AsyncIterator[Page]:
-        """Yield ``page`` and those after it, with up to ``limit`` items in all unless that is 0."""
-        count = 0
-        while True:
-            yield page
-            count += len(page.items)
-            if page.resume is None or 0 < limit <= count:
-                return
-            page_keys = min(limit - count, scan.scan_max) if limit else scan.scan_max
-            page = await self._service.next_page(scan, page, page_keys, TIMEOUT_SECONDS)
 
     async def remaining(self, scan: Range, first: Page, last: Page, count: int) -> int:
         """Return the number of keys after the ``count`` items from ``first`` to ``last``."""
@@ -132,11 +119,11 @@ class Ranges:
         if page.resume is None:
             return 0
         start, end = (scan.start, page.resume) if scan.is_descending else (page.resume, scan.end)
-        query = Range(start, end, page.revision, count_only=True, scan_max=_COUNTED_KEYS)
+        query = Range(start, end, page.revision, count_only=True, scan_max=COUNTED_KEYS)
         query = replace(query, changes=scan.changes)
         local = HowToRead(Consistency.LOCAL, page.revision, TIMEOUT_SECONDS)
         first = (await self._service.read(query, local, Page, NODE)).found
-        return sum([each.count async for each in self.pages(query, first, 0)])
+        return sum([each.count async for each in self._service.pages(query, first, 0)])
 
     async def _sort(self, query: EtcdRange, scan: Range, first: Page, number: int) -> Selection:
         """Filter and sort each page, then merge the pages."""
@@ -144,7 +131,7 @@ class Ranges:
         kept = query.limit + 1 if query.limit else None
         runs: list[list[Item]] = []
         size = count = matches = 0
-        async for page in self.pages(scan, first, items_needed(query) or 0):
+        async for page in self._service.pages(scan, first, items_needed(query) or 0):
             matching = (item for item in page.items if passes(item, query))
             run = sorted(matching, key=order, reverse=is_reverse)[:kept]
             runs.append(run)
@@ -154,9 +141,9 @@ class Ranges:
                 raise EtcdError(errors.SORT_TOO_LARGE)
         # Each item is freed as soon as it has been encoded.
         merged = heapq.merge(*map(_drained, runs), key=order, reverse=is_reverse)
-        chosen = islice(merged, query.limit or None)
+        chosen: Iterator[Item] = islice(merged, query.limit or None)
         if not query.with_values:
-            chosen = islice((replace(item, value=b"") for item in chosen), None)
+            chosen = (replace(item, value=b"") for item in chosen)
         items: Parts = []
         while batch := _next_batch(chosen):
             items.append(encode_items(number, batch))
@@ -177,7 +164,7 @@ def scan_of(query: EtcdRange, changes: int = 0) -> Range:
         query.revision,
         is_descending=bool(query.is_descending) and not (is_sorted or query.count_only),
         limit=min(limit or page_keys, page_keys),
-        scan_max=_COUNTED_KEYS if query.count_only else page_keys,
+        scan_max=COUNTED_KEYS if query.count_only else page_keys,
         with_values=with_values,
         count_only=query.count_only,
         changes=changes,
@@ -228,7 +215,7 @@ def nested(number: int, parts: Parts) -> Parts:
 async def send_parts(call: Call, parts: Parts) -> None:
     """Send the only response of a call, and end it. This empties ``parts``."""
     size = size_of(parts)
-    if size > _MESSAGE_BYTES_MAX:
+    if size > MESSAGE_BYTES_MAX:
         raise EtcdError(errors.RESPONSE_TOO_LARGE)
     chunks = [part for part in parts if isinstance(part, bytes)]
     if len(chunks) == len(parts):

@@ -30,7 +30,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     WatchResponse,
 )
 from raftkv.server.etcd.service import EtcdService
-from raftkv.server.etcd.wire import field
+from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, field
 from raftkv.server.grpc.call import Call
 
 #: The watch ID of a response that concerns no watch, or all of them.
@@ -39,7 +39,6 @@ NO_WATCH: Final = -1
 # Events wait for a slow client, but replies to its requests do not. This bounds them.
 _UNREAD_BYTES_MAX: Final = 16 << 20
 _FRAGMENT_BYTES_MAX: Final = 1 << 20
-_MESSAGE_BYTES_MAX: Final = (1 << 31) - 1  # protobuf's limit
 _WAITING_MAX: Final = 1000
 _READ_SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.05
@@ -154,7 +153,7 @@ class _Watch(Watch):
         size = len(header)
         async for events in pages():
             size += sum(len(event.body) for event in events)
-            if size > _MESSAGE_BYTES_MAX:
+            if size > MESSAGE_BYTES_MAX:
                 reason = "the events exceed the 2 GiB limit of a response: watch with fragment"
                 stream.cancel(self.id, cancel_reason=reason)
             if not stream.has(self):

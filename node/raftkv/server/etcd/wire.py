@@ -9,6 +9,7 @@ from typing import Final
 from raftkv.kv.commands import ETCD_LEASE
 from raftkv.kv.outcomes import Item
 
+MESSAGE_BYTES_MAX: Final = 2**31 - 1  # protobuf's limit
 _CACHED_MAX: Final = 1 << 15
 
 

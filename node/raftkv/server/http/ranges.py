@@ -48,7 +48,6 @@ PAGE_BYTES_MAX: Final = 4 << 20  # keys, values and prefixes; the last chunk may
 
 # How much one chunk may return and scan, so that it blocks the event loop for only about 2 ms.
 _CHUNK_BYTES_MAX: Final = 256 << 10
-_COUNTED_KEYS: Final = 8000
 _CHUNK_SCAN_MAX: Final = 500
 
 _READ_PARAMETERS: Final = (
@@ -195,7 +194,7 @@ def parse_range(query: str, accept: list[str]) -> RangeRead:
         is_descending=is_descending,
         limit=_limit(text.get("limit"), _UNLIMITED if as_lines else LIMIT_DEFAULT),
         bytes_max=_CHUNK_BYTES_MAX,
-        scan_max=_COUNTED_KEYS if count_only else _CHUNK_SCAN_MAX,
+        scan_max=kv.COUNTED_KEYS if count_only else _CHUNK_SCAN_MAX,
         with_values=with_values,
         count_only=count_only,
         delimiter=delimiter,
