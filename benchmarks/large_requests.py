@@ -1,6 +1,6 @@
 """Single requests over very many keys, and what each does to an otherwise idle cluster.
 
-Every request goes to the leader, and its response is checked. Meanwhile `probe` measures how long
+Every request goes to the leader, and its response is checked. During it, `probe` measures how long
 the members take to respond, until all of them have applied the request. Each request that deletes
 the keys gets a new cluster, so that no history of an earlier one counts as memory.
 

@@ -24,7 +24,7 @@ from benchmarks.samples import (
 from benchmarks.workloads import KEY_BYTES, KEYS, VALUE_BYTES
 
 PAGE: Final = results.ROOT / "docs" / "benchmarks.md"
-_BESIDE: Final = PAGE.with_suffix("")
+_ASSETS: Final = PAGE.with_suffix("")
 _THEIRS: Final = (GRPC, JSON, ETCD)
 _WIDTH: Final = 100
 #: Plots by the title of the table that they follow: the file, the caption, and which rows to draw.
@@ -77,7 +77,7 @@ def files() -> dict[Path, str]:
     saved = results.load()
     others = [
         line
-        for path in sorted(_BESIDE.glob("*.json"))
+        for path in sorted(_ASSETS.glob("*.json"))
         for line in section(path.stem, json.loads(path.read_text()))
     ]
     texts = {PAGE: markdown(saved, others)}
@@ -85,7 +85,7 @@ def files() -> dict[Path, str]:
         for title, table in _tables(result).items():
             if title in _PLOTS:
                 name, caption, is_drawn = _PLOTS[title]
-                texts[_BESIDE / name] = plots.bars(
+                texts[_ASSETS / name] = plots.bars(
                     caption, [r for r in table if is_drawn(r.metric)]
                 )
     return texts

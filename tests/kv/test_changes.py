@@ -67,8 +67,8 @@ def expected(states: Sequence[dict[bytes, Item]], requested: ChangesAfter) -> li
     for revision in range(requested.revision + 1, len(states)):
         old, new = states[revision - 1], states[revision]
         for key in sorted(old.keys() | new.keys()):
-            is_wanted = key >= requested.start and (requested.end is None or key < requested.end)
-            if is_wanted and old.get(key) != new.get(key):
+            selects_key = key >= requested.start and (requested.end is None or key < requested.end)
+            if selects_key and old.get(key) != new.get(key):
                 before = old.get(key) if requested.with_previous else None
                 changes.append(KeyChange(key, revision, new.get(key), before))
     return changes
@@ -161,7 +161,7 @@ def test_feed_continues_from_the_compacted_revision(kind: str) -> None:
 def test_split_pages_add_up_to_whole_revisions(kind: str) -> None:
     @settings(DETERMINISTIC, max_examples=100 if kind == "memory" else 30)
     @given(st.lists(commands, max_size=14), queries, st.sets(bounds), st.sets(bounds))
-    def run(content, requested, unwanted, with_previous) -> None:
+    def run(content, requested, excluded, with_previous) -> None:
         with open_engine(kind) as engine:
             store = Store(engine)
             store.apply([entry(1, *content, *(Put(key, b"") for key in KEYS))])
@@ -171,12 +171,12 @@ def test_split_pages_add_up_to_whole_revisions(kind: str) -> None:
             wanted = [
                 change if change.key in with_previous else replace(change, previous=None)
                 for change in read_changes(engine, store.revision, whole).changes
-                if change.key not in unwanted
+                if change.key not in excluded
             ]
             asked = replace(
                 asked,
                 may_split=True,
-                is_wanted=lambda key: key not in unwanted,
+                selects_key=lambda key: key not in excluded,
                 with_previous=with_previous.__contains__,
             )
             found = []

@@ -48,7 +48,7 @@ class ChangesAfter(msgspec.Struct, frozen=True):
     with_previous: bool | Callable[[bytes], bool] = False  # for all keys, or for some
     # Also accept the changes at the compacted revision itself, if they still exist.
     may_start_compacted: bool = False
-    is_wanted: Callable[[bytes], bool] = bool  # selects keys within the range; by default all
+    selects_key: Callable[[bytes], bool] = bool  # a filter within the range; by default none
     # Whether the page may end inside a revision. Otherwise it exceeds its size to complete one.
     may_split: bool = False
     # The position to start at, in the next revision. The page then ends with that revision.
@@ -101,7 +101,7 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
     records_left = query.records_max * _SCANS_PER_CHANGE
     bytes_left = query.bytes_max * _SCANS_PER_CHANGE
     start, end = query.start, query.end
-    is_wanted, with_previous = query.is_wanted, query.with_previous
+    selects_key, with_previous = query.selects_key, query.with_previous
     revision = store_revision if query.resume is None else query.revision + 1
     scanned, stop = query.resume or rev_key(query.revision + 1, 0), rev_key(revision + 1, 0)
     if query.last is not None:
@@ -119,7 +119,7 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
                     revision, resume = revision_of(at) - 1, at if is_inside else None
                     break
             scanned, key = at, decode_key(record)
-            if key < start or (end is not None and key >= end) or not is_wanted(key):
+            if key < start or (end is not None and key >= end) or not selects_key(key):
                 records_left -= 1
                 bytes_left -= len(record)
                 continue

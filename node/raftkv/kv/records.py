@@ -275,10 +275,10 @@ def encode_lease(lease: Lease) -> bytes:
 
 def decode_lease(data: bytes) -> Lease:
     ttl_ms, ends_at_ms, keys_max, count, flags = _LEASE.unpack_from(data)
-    rest = data[_LEASE.size :]
+    tail = data[_LEASE.size :]
     if flags & _HAS_LONG_COUNT:
-        count, rest = decode_number(rest), rest[8:]
-    return Lease(ttl_ms, ends_at_ms, keys_max, count, bool(flags & _IS_PRIVATE), rest)
+        count, tail = decode_number(tail), tail[8:]
+    return Lease(ttl_ms, ends_at_ms, keys_max, count, bool(flags & _IS_PRIVATE), tail)
 
 
 def encode_lock(lock: Lock) -> bytes:

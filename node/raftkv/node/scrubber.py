@@ -1,4 +1,4 @@
-"""The background scrub, which finds damage in records and snapshots that nobody reads."""
+"""The background scrub, which finds damage in records and snapshots that are rarely read."""
 
 from collections.abc import Callable
 from typing import Final

@@ -27,7 +27,7 @@ from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import until
 
 
-class Wanted(NamedTuple):
+class WatchSpec(NamedTuple):
     key: bytes
     is_prefix: bool
     with_previous: bool
@@ -35,7 +35,7 @@ class Wanted(NamedTuple):
 
 KEYS = (b"a", b"a/1", b"a/2", b"b", b"\xff")
 WANTED = tuple(
-    Wanted(key, is_prefix, with_previous)
+    WatchSpec(key, is_prefix, with_previous)
     for key in (*KEYS, b"")
     for is_prefix in (False, True)
     for with_previous in (False, True)
@@ -96,7 +96,7 @@ def a_command(rng: random.Random) -> Command:
     )
 
 
-def expected(driver: FakeDriver, subscription: Wanted, after: int) -> bytes:
+def expected(driver: FakeDriver, subscription: WatchSpec, after: int) -> bytes:
     """Return all events, concatenated."""
     engine, revision = driver.store.engine, driver.store.revision
     key = subscription.key
@@ -108,7 +108,7 @@ def expected(driver: FakeDriver, subscription: Wanted, after: int) -> bytes:
     )
 
 
-def target_of(subscription: Wanted, after: int | None) -> str:
+def target_of(subscription: WatchSpec, after: int | None) -> str:
     name = "prefix" if subscription.is_prefix else "key"
     query = f"{name}={''.join(f'%{byte:02x}' for byte in subscription.key)}"
     query += "&prev=true" * subscription.with_previous
@@ -141,7 +141,7 @@ async def run(seed: int) -> int:
     driver = SlowDriver()
     driver.rng = rng
     service = service_of(driver)
-    followed: list[tuple[Sink, Wanted]] = []
+    followed: list[tuple[Sink, WatchSpec]] = []
 
     async def follow() -> None:
         subscription, sink = rng.choice(WANTED), Sink(rng)
@@ -177,7 +177,7 @@ async def run(seed: int) -> int:
     return len(followed)
 
 
-def check(sent: bytes, subscription: Wanted, driver: FakeDriver) -> None:
+def check(sent: bytes, subscription: WatchSpec, driver: FakeDriver) -> None:
     """Assert progress first, bye last, ascending ids, and no missing change."""
     blocks = re.findall(rb"(event: (\w+)\ndata: (.*)\n(?:id: \w+:(\d+)\n)?\n)", sent)
     assert b"".join(block for block, *_ in blocks) == sent
@@ -199,7 +199,7 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "SHARED_REVISIONS_MAX", 10)
     monkeypatch.setattr(watches, "GATHERED_REVISIONS_MIN", 40)
     monkeypatch.setattr(watches, "UNREAD_BYTES_MAX", 300)
-    monkeypatch.setattr(watches, "_REST_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(watches, "_PAUSE_SECONDS_MAX", 0.0)
     monkeypatch.setattr(watches, "_RETRY_SECONDS", 0.0)
 
 
@@ -313,9 +313,9 @@ async def run_against_model(seed):
         if rng.random() < 0.4:
             start, end = sorted(rng.sample((b"", *KEYS, b"a\0", b"a0"), 2))
             flags = (rng.random() < chance for chance in (0.5, 0.8, 0.8))
-            wanted = Subscription(start, rng.choice((end, end, None)), encoder, *flags)
+            subscription = Subscription(start, rng.choice((end, end, None)), encoder, *flags)
             after = rng.choice((driver.revision, rng.randint(100, driver.revision + 3)))
-            followed.append(Recorded(wanted, after, rng, rng.choice(backlogs)))
+            followed.append(Recorded(subscription, after, rng, rng.choice(backlogs)))
             hub.add(followed[-1])
         if followed and rng.random() < 0.05:
             hub.remove(followed.pop(rng.randrange(len(followed))))
@@ -327,13 +327,13 @@ async def run_against_model(seed):
         while not all(w.oldest or w.position >= driver.revision for w in followed):  # noqa: ASYNC110
             await asyncio.sleep(0)
     for watch in followed:
-        wanted = watch.subscription
+        subscription = watch.subscription
         assert watch.events == [
-            encoder.encode(change, with_previous=wanted.with_previous)
+            encoder.encode(change, with_previous=subscription.with_previous)
             for change in history
             if watch.start < change.revision <= watch.position
-            and wanted.start <= change.key < (wanted.end or b"\xff\xff")
-            and (wanted.wants_puts if change.item else wanted.wants_deletes)
+            and subscription.start <= change.key < (subscription.end or b"\xff\xff")
+            and (subscription.wants_puts if change.item else subscription.wants_deletes)
         ]
         if watch.oldest is not None:
             assert watch.position < watch.oldest <= driver.store.compacted_revision

@@ -101,7 +101,7 @@ class Watch(ABC):
         self.subscription = subscription
         self.backlog = backlog
         self.feed: Feed | None = None
-        #: The events up to this revision are not wanted, or were sent. See also `position`.
+        #: The events up to this revision are not needed, or were sent. See also `position`.
         self.after = position
         self.progress_seconds = progress_seconds
         self.progress_at = 0.0  # the loop time from which `progress_seconds` is counted
@@ -193,29 +193,29 @@ class Feed:
 
     def add(self, watch: Watch) -> None:
         """Add a watch that is not behind the feed."""
-        wanted = watch.subscription
-        topic = self.topics.get(wanted)
+        subscription = watch.subscription
+        topic = self.topics.get(subscription)
         if topic is None:
-            topic = self.topics[wanted] = Topic(wanted)
-            self._index.add(wanted.start, wanted.end, topic)
-            if wanted.with_previous:
-                self._with_previous.add(wanted.start, wanted.end, topic)
+            topic = self.topics[subscription] = Topic(subscription)
+            self._index.add(subscription.start, subscription.end, topic)
+            if subscription.with_previous:
+                self._with_previous.add(subscription.start, subscription.end, topic)
         topic.watches[watch] = None
         watch.feed = self
 
     def remove(self, watch: Watch) -> None:
         watch.after, watch.feed = watch.position, None
         self._has_lost_watches = True
-        wanted = watch.subscription
-        topic = self.topics[wanted]
+        subscription = watch.subscription
+        topic = self.topics[subscription]
         del topic.watches[watch]
         if not topic.watches:
-            del self.topics[wanted]
-            self._index.remove(wanted.start, wanted.end, topic)
-            if wanted.with_previous:
-                self._with_previous.remove(wanted.start, wanted.end, topic)
+            del self.topics[subscription]
+            self._index.remove(subscription.start, subscription.end, topic)
+            if subscription.with_previous:
+                self._with_previous.remove(subscription.start, subscription.end, topic)
 
-    def skip_unwanted(self) -> None:
+    def skip_to_oldest_watch(self) -> None:
         """Move forward to the watch that is furthest behind, if those before it have left."""
         if self._has_lost_watches:
             self._has_lost_watches = False
@@ -234,7 +234,7 @@ class Feed:
             bytes_max=PAGE_BYTES_MAX,
             with_previous=False if self.is_full else self._with_previous.covers,
             may_start_compacted=True,
-            is_wanted=self._index.covers,
+            selects_key=self._index.covers,
             may_split=True,
             resume=resume,
         )

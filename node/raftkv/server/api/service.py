@@ -463,7 +463,7 @@ class Service:
     ) -> Reading[LeaseFound]:
         """Read a lease and its keys, least recently written first.
 
-        Many keys are read page by page, and then include those that are attached meanwhile.
+        Many keys are read page by page, and may include keys that are attached during the read.
         """
         query = GetLease(lease) if with_keys else GetLease(lease, keys_max=0)
         first = await self.read(query, how, LeaseFound, caller)

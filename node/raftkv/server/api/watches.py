@@ -67,7 +67,7 @@ SHARED_REVISIONS_MAX: Final = 10_000
 GATHERED_REVISIONS_MIN: Final = 1000
 _GATHER_SECONDS: Final = 0.003
 _GATHER_ROUNDS_MAX: Final = 20
-_REST_SECONDS_MAX: Final = 0.02
+_PAUSE_SECONDS_MAX: Final = 0.02
 _READ_SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.05
 
@@ -318,7 +318,7 @@ class Watches:
             self._behind_since = started_at if live.position < self.revision else None
         if seconds > 2 * SLICE_SECONDS:
             # After a large fan-out, leave the loop to the writers. Their changes share a batch.
-            await asyncio.sleep(min(seconds, _REST_SECONDS_MAX))
+            await asyncio.sleep(min(seconds, _PAUSE_SECONDS_MAX))
 
     async def _advance_lagging(self) -> None:
         """Advance one lagging feed by a page, and merge it into any feed that it reaches."""
@@ -331,7 +331,7 @@ class Watches:
         feed = next((feed for feed in lagging if feed.cursor is not None), None)
         if feed is None:
             feed = min(lagging, key=_position) if self._steps % 2 else lagging[0]
-            feed.skip_unwanted()
+            feed.skip_to_oldest_watch()
         before = feed.position
         await self._advance(feed, revisions_min=BATCH_REVISIONS_MIN)
         lagging.remove(feed)
@@ -447,16 +447,16 @@ class Watches:
                 await served.wait()
 
     async def _read_span(self, watch: Watch, span: Span) -> AsyncIterator[list[EncodedEvent]]:
-        wanted = watch.subscription
-        encode = partial(wanted.encoder.encode, with_previous=wanted.with_previous)
+        subscription = watch.subscription
+        encode = partial(subscription.encoder.encode, with_previous=subscription.with_previous)
         starts_inside = watch.after < revision_of(span.first)
         query = ChangesAfter(
             revision_of(span.first) - 1 if starts_inside else watch.after,
-            wanted.start,
-            wanted.end,
+            subscription.start,
+            subscription.end,
             feeds.PAGE_RECORDS_MAX,
             feeds.PAGE_BYTES_MAX,
-            wanted.with_previous,
+            subscription.with_previous,
             may_start_compacted=True,
             may_split=True,
             resume=span.first if starts_inside else None,
@@ -467,7 +467,9 @@ class Watches:
                 page = await self._read(query)
             if page is not None:
                 watch.check()
-                if events := [encode(change) for change in page.changes if wanted.wants(change)]:
+                if events := [
+                    encode(change) for change in page.changes if subscription.wants(change)
+                ]:
                     yield events
                 query = replace(query, revision=page.revision, resume=page.resume)
 

@@ -36,11 +36,11 @@ _PATHS: Final = {
     for json_path in rpc.json_paths.split()
 }
 _MESSAGES_PER_TURN: Final = 64
-# A response with more JSON than this is sent in pieces.
-_PIECE_BYTES: Final = 256 << 10
+# A response with more JSON than this is sent in chunks.
+_CHUNK_BYTES: Final = 256 << 10
 
 #: Some JSON, and whether it completes a response.
-_Piece = tuple[bytes, bool]
+_Chunk = tuple[bytes, bool]
 
 
 class _JsonCall(Call):
@@ -146,14 +146,14 @@ class _JsonCall(Call):
         if is_last and self.on_half_close is not None:
             self.on_half_close()
 
-    async def pieces(self) -> AsyncIterator[_Piece]:
+    async def chunks(self) -> AsyncIterator[_Chunk]:
         """Yield the JSON of the responses until the call ends."""
         before, after = (b'{"result":', b"}\n") if _is_streamed(self.rpc) else (b"", b"")
         while (size := await self._responses.get()) is not None:
             assert isinstance(size, int), "a message is longer than announced"
             held, held_bytes = [before], 0
             async for text in self._encoder.encode(self.rpc.response_type, size):
-                if held_bytes >= _PIECE_BYTES:
+                if held_bytes >= _CHUNK_BYTES:
                     yield b"".join(held), False
                     held, held_bytes = [], 0
                 held.append(text)
@@ -204,15 +204,15 @@ class Gateway:
         else:
             call.deliver(messages[0])
         # The HTTP status depends on whether the call fails before its first response.
-        pieces = call.pieces()
-        first = await anext(pieces, None)
+        chunks = call.chunks()
+        first = await anext(chunks, None)
         if first is None:
             return _error_response(*call.status, is_stream=_is_streamed(call.rpc))
         text, is_complete = first
         if is_complete and not _is_streamed(call.rpc):
-            await anext(pieces, None)
+            await anext(chunks, None)
             return Response(200, {"Content-Type": JSON}, text)
-        return Response(200, {"Content-Type": JSON}, stream=_body(call, text, pieces))
+        return Response(200, {"Content-Type": JSON}, stream=_body(call, text, chunks))
 
     def end_streams(self) -> None:
         """End the long-lived streams, so that clients resume them on another node."""
@@ -248,7 +248,7 @@ class Gateway:
         call.run(self._receive(socket, call))
         with suppress(ConnectionError, Refused):
             is_first = True
-            async for text, is_last in call.pieces():
+            async for text, is_last in call.chunks():
                 if is_first and is_last:
                     await socket.send_frame(text.rstrip(b"\n"), WSMsgType.TEXT)
                 else:
@@ -284,11 +284,11 @@ class Gateway:
 
 
 async def _body(
-    call: _JsonCall, first: bytes, pieces: AsyncIterator[_Piece]
+    call: _JsonCall, first: bytes, chunks: AsyncIterator[_Chunk]
 ) -> AsyncIterator[bytes]:
-    """Yield ``first``, the later pieces of ``call``, and its error if it fails."""
+    """Yield ``first``, the later chunks of ``call``, and its error if it fails."""
     yield first
-    async for text, _ in pieces:
+    async for text, _ in chunks:
         yield text
     if call.status[0] != Code.OK:
         yield _failure(call)

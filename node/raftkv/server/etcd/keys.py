@@ -90,8 +90,8 @@ from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService, Respond
 from raftkv.server.etcd.wire import encode_items, field
 from raftkv.server.grpc.call import Call, Code
 
-# A transaction gathers this much while it is applied, or one value of any size. The rest is read
-# afterwards, on this node only.
+# A transaction gathers this much while it is applied, or one value of any size. Larger results are
+# read afterward, on this node only.
 _GATHERED_KEYS_MAX: Final = 1000
 _GATHERED_BYTES_MAX: Final = 2 << 20
 # Until all members are upgraded, it cannot do that, and is refused beyond these limits instead.
@@ -365,12 +365,12 @@ class Keys:
             number=number,
             preceding_bytes=preceding_bytes,
         )
-        rest: Message = RangeResponse()
+        totals: Message = RangeResponse()
         if isinstance(result.outcome, Removed):
-            rest = DeleteRangeResponse(deleted=result.outcome.count)
+            totals = DeleteRangeResponse(deleted=result.outcome.count)
         elif isinstance(op, EtcdRange):
-            rest = RangeResponse(more=found.has_more, count=found.total)
-        return [*found.items, rest.SerializeToString()]
+            totals = RangeResponse(more=found.has_more, count=found.total)
+        return [*found.items, totals.SerializeToString()]
 
 
 def _is_deferred(result: EtcdOutcome) -> bool:

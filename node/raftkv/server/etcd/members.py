@@ -256,11 +256,11 @@ def _address(peer_urls: Sequence[str]) -> str:
     """Return the HOST:PORT of the first URL, because a member has only one peer address."""
     addresses = []
     for text in peer_urls:
-        scheme, _, rest = text.strip().partition("://")
+        scheme, _, host_port = text.strip().partition("://")
         if scheme.lower() not in ("http", "https"):
             raise EtcdError(errors.BAD_MEMBER_URLS)
         try:
-            addresses.append(str(parse_address(rest)))
+            addresses.append(str(parse_address(host_port)))
         except ValueError:
             raise EtcdError(errors.BAD_MEMBER_URLS) from None
     if not addresses:

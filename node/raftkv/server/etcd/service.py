@@ -31,7 +31,7 @@ from raftkv.server.grpc.call import Call, Code
 Request = TypeVar("Request", bound=Message)
 Expected = TypeVar("Expected", bound=PlainOutcome)
 
-#: Encodes an outcome as a response, without the header. None means that it has started a task to.
+#: Encodes an outcome as a response, without the header, or returns None if a task will respond.
 Respond = Callable[[Any], bytes | None]
 Handler = Callable[[Call, bytes], None]
 #: A handler that runs in a task and returns the response.

@@ -58,11 +58,11 @@ _REMEMBERED_MAX: Final = 100
 _WRITTEN_BYTES_MAX: Final = 512 << 10
 # How much one call sends before the next waiting call gets its turn.
 _BURST_BYTES_MAX: Final = 128 << 10
-# How long a connection's input is processed in one turn, and how much more may be read meanwhile.
+# The time for processing a connection's input in one turn, and the limit on unprocessed input.
 _TURN_SECONDS: Final = 0.003
 _INPUT_BYTES_MAX: Final = 256 << 10
-# One frame of a stream can hold thousands of messages, so it is delivered in pieces of this size.
-_PIECE_BYTES: Final = 1024
+# One frame of a stream can hold thousands of messages, so it is delivered in chunks of this size.
+_CHUNK_BYTES: Final = 1024
 _CANCELS_PER_TURN: Final = 128
 # The delay before a PING is acknowledged, far below the keepalive timeouts of clients.
 _PONG_SECONDS: Final = 0.1
@@ -251,7 +251,7 @@ class GrpcConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_blocked = True
         # Accept no more requests from a client that does not read the responses. A large response
-        # blocks again at once whenever it resumes, so it leaves room for one more read.
+        # blocks again as soon as it resumes, so one more read is allowed while it is being sent.
         if not self._waiting:
             self._set_reading(is_reading=False)
 
@@ -288,7 +288,7 @@ class GrpcConnection(asyncio.Protocol):
         self._turn_ends_at = perf_counter() + _TURN_SECONDS
         try:
             if self._undelivered is not None:
-                self._deliver_pieces(*self._undelivered)
+                self._deliver_chunks(*self._undelivered)
             self._process_frames(self._buffer + data if self._buffer else data)
         except Http2Error as error:
             self._fail(error)
@@ -358,18 +358,18 @@ class GrpcConnection(asyncio.Protocol):
         if flags & PADDED:
             payload = _unpadded(payload)
         method = call.headers.method
-        if size > _PIECE_BYTES and method is not None and method.is_stream:
-            self._deliver_pieces(call, payload, bool(flags & END_STREAM))
+        if size > _CHUNK_BYTES and method is not None and method.is_stream:
+            self._deliver_chunks(call, payload, bool(flags & END_STREAM))
         else:
             self._deliver(call, payload, is_last=bool(flags & END_STREAM))
 
-    def _deliver_pieces(self, call: GrpcCall, data: bytes, is_last: bool) -> None:
-        """Deliver ``data`` until the time is up, and keep the rest for the next turn."""
+    def _deliver_chunks(self, call: GrpcCall, data: bytes, is_last: bool) -> None:
+        """Deliver ``data`` until the time is up, and keep the remainder for the next turn."""
         self._undelivered = None
         try:
             while data and call.stream in self._calls:
-                piece, data = data[:_PIECE_BYTES], data[_PIECE_BYTES:]
-                self._deliver(call, piece, is_last=is_last and not data)
+                chunk, data = data[:_CHUNK_BYTES], data[_CHUNK_BYTES:]
+                self._deliver(call, chunk, is_last=is_last and not data)
                 if data and perf_counter() > self._turn_ends_at:
                     self._undelivered = call, data, is_last
                     return
