@@ -29,10 +29,11 @@ from raftkv.kv.environment import (
     encode_state,
 )
 from raftkv.kv.lmdb_engine import LmdbEngine
-from raftkv.kv.lmdb_environment import Files, LmdbEngineFactory, WriteBack
+from raftkv.kv.lmdb_environment import Files, LmdbEngineFactory
 from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
+from raftkv.kv.write_back import WriteBack
 from tests.kv import kill_child
 from tests.kv.support import dump, entry
 
@@ -558,14 +559,6 @@ def test_failed_write_back_is_reported_to_the_current_and_the_next_process(
     assert Store(factory.open()).applied_index == 0
     assert "Input/output error" in str(factory.rebuild_reason)
     factory._close()
-
-
-def test_healthy_file_reports_no_write_back_error(tmp_path: Path) -> None:
-    path = tmp_path / "data"
-    path.write_bytes(bytes(100_000))
-    write_back = WriteBack(path)
-    assert write_back.error() is None
-    write_back.close()
 
 
 @pytest.mark.parametrize("fault", ["SIGSEGV", "SIGBUS", "SIGABRT", "SIGKILL"])

@@ -11,8 +11,6 @@ order (data pages, then the meta page). And after a power loss the environment i
 """
 
 import contextlib
-import ctypes
-import errno
 import faulthandler
 import os
 import shutil
@@ -35,44 +33,15 @@ from raftkv.kv.environment import (
 from raftkv.kv.lmdb_engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_copied
 from raftkv.kv.lmdb_format3 import upgrade
 from raftkv.kv.records import FORMAT
+from raftkv.kv.write_back import WriteBack
 
 _DATA_FILE: Final = "data.mdb"
 _OLD_DATA_FILE: Final = "format3.mdb"
 _COPIED_BYTES: Final = 1 << 20  # per read
 _NONCE_BYTES: Final = 32  # hexadecimal digits
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-# The Linux call that reports write-back errors without waiting for any write. PyDLL keeps the GIL,
-# because the call takes only a microsecond.
-_SYNC_FILE_RANGE: Final = getattr(ctypes.PyDLL(None, use_errno=True), "sync_file_range", None)
-if _SYNC_FILE_RANGE is not None:
-    _SYNC_FILE_RANGE.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
-_WAIT_BEFORE: Final = 1
-_WRITE_ERRORS: Final = frozenset({errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 # Timeout for removing two small files from a disk that may be hung.
 _DISTRUST_SECONDS_MAX: Final = 2.0
-
-
-class WriteBack:
-    """Detects write-back errors of one file.
-
-    The kernel reports an error to every open descriptor, or to the next one opened if none saw it.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._descriptor = os.open(path, os.O_RDONLY)
-
-    def error(self) -> str | None:
-        """Return the error since the last call, or None if there was none or it is undetectable."""
-        if _SYNC_FILE_RANGE is None:
-            return None
-        # A range far beyond the end of the file has nothing to wait for.
-        if _SYNC_FILE_RANGE(self._descriptor, 1 << 50, 1, _WAIT_BEFORE) == 0:
-            return None
-        number = ctypes.get_errno()
-        return os.strerror(number) if number in _WRITE_ERRORS else None
-
-    def close(self) -> None:
-        os.close(self._descriptor)
 
 
 class Files:

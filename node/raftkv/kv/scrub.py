@@ -4,9 +4,9 @@ from typing import Final
 
 from raftkv.kv.engine import EngineReader, Table
 
-# The limits of one step, which takes about a millisecond.
+# The limits of one step. It must stay short even if each of its 4 KiB pages is read from the disk.
 _STEP_RECORDS: Final = 1024
-_STEP_BYTES: Final = 2 << 20
+_STEP_BYTES: Final = 192 << 10
 _SMALL_VALUES: Final = (Table.CUR, Table.REPLACED, Table.DELETED, Table.DEADLINE, Table.ONCE_END)
 
 

@@ -1,0 +1,62 @@
+"""Write-back of the store's file, observed in the kernel's count of dirty pages."""
+
+import ctypes
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from raftkv.kv.write_back import WriteBack
+from tests.process.cluster import wait_until
+
+CACHESTAT = 451  # the system call's number on every architecture, since Linux 6.5
+
+
+def dirty_pages(path: Path) -> int:
+    whole_file, counts = (ctypes.c_uint64 * 2)(), (ctypes.c_uint64 * 5)()
+    with path.open("rb") as file:
+        libc = ctypes.CDLL(None)
+        if sys.platform != "linux" or libc.syscall(CACHESTAT, file.fileno(), whole_file, counts, 0):
+            pytest.skip("the kernel does not report dirty pages")
+    return counts[1]
+
+
+def test_healthy_file_reports_no_write_back_error(tmp_path: Path) -> None:
+    path = tmp_path / "data"
+    path.write_bytes(bytes(100_000))
+    write_back = WriteBack(path)
+    assert write_back.error() is None
+    write_back.close()
+
+
+async def test_changed_pages_are_written_before_the_kernel_would(tmp_path: Path) -> None:
+    path = tmp_path / "data"
+    path.write_bytes(bytes(3 << 20))
+    if not dirty_pages(path):
+        pytest.skip("this file system has no write-back")
+
+    async def is_clean() -> bool | None:
+        return dirty_pages(path) == 0 or None
+
+    write_back = WriteBack(path, pause_seconds=0.02)
+    try:
+        await wait_until("the new pages are written", is_clean, 10)
+        with path.open("r+b") as file:
+            file.write(b"changed")
+        await wait_until("the changed page is written", is_clean, 10)
+    finally:
+        write_back.close()
+
+
+def test_closing_ends_the_thread(tmp_path: Path) -> None:
+    path = tmp_path / "data"
+    path.touch()
+    before = set(threading.enumerate())
+    write_back = WriteBack(path, pause_seconds=3600)
+    started = set(threading.enumerate()) - before
+    write_back.close()
+    for thread in started:
+        thread.join(10)
+    assert len(started) == (sys.platform == "linux")
+    assert not any(thread.is_alive() for thread in started)
