@@ -15,16 +15,15 @@ import click
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftkv.kv import etcd, execution, idempotency, leases, locks, ranges
+from raftkv.kv import etcd, idempotency, leases, locks, ranges
 from raftkv.kv.changes import Changes, ChangesAfter, read_changes
 from raftkv.kv.commands import ChangeUsers
 from raftkv.kv.engine import Engine, Table
 from raftkv.kv.memory_engine import Tables
 from raftkv.kv.outcomes import EtcdRefused, LockGrant, Swept
 from raftkv.kv.records import META_KEY, PAUSED_KEY, decode_meta, encode_meta
-from raftkv.kv.slice import Slice
-from raftkv.kv.store import AppliedEntry, Store
-from raftkv.kv.write_buffer import WriteBuffer
+from raftkv.kv.slice import Slice, WriteBuffer
+from raftkv.kv.store import _IN_ONE_STEP, AppliedEntry, Store
 from raftkv.node import reads, snapshots
 from raftkv.node.admin import AdminRequests, _RunningChange
 from raftkv.node.authorization import UserTracker
@@ -423,7 +422,7 @@ def last_change_of_users_wins() -> Iterator[None]:
     def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
         return original(slice_, replace(command, revision=slice_.users.revision))
 
-    with patch.dict(execution._IN_ONE_STEP, {ChangeUsers: change_users}):
+    with patch.dict(_IN_ONE_STEP, {ChangeUsers: change_users}):
         yield
 
 

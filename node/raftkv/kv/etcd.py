@@ -61,10 +61,9 @@ from raftkv.kv.records import (
     encode_number,
     rev_key,
 )
-from raftkv.kv.slice import TIME_MS_MAX, Slice
+from raftkv.kv.slice import TIME_MS_MAX, Slice, Steps
 from raftkv.kv.txn import compares, number_of
 from raftkv.kv.users import Users
-from raftkv.kv.write_buffer import Steps
 
 T = TypeVar("T")
 

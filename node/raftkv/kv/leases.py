@@ -15,8 +15,7 @@ from raftkv.kv.engine import Table, cost_of_key
 from raftkv.kv.locks import pass_on
 from raftkv.kv.outcomes import LeaseForbidden, LeaseGranted, LeaseNotFound, LeaseRevoked
 from raftkv.kv.records import attached_range
-from raftkv.kv.slice import Slice
-from raftkv.kv.write_buffer import Steps
+from raftkv.kv.slice import Slice, Steps
 
 # This affects the state, so all versions must agree on it.
 _SORTED_KEYS: Final = 0xFFFF

@@ -2,25 +2,29 @@
 
 This module maintains the invariants between tables: CUR, REV, REPLACED and DELETED agree, ATTACHED
 and the lease key counts follow CUR, and `logical_bytes` matches the tables' content. The modules
-that `raftkv.kv.execution` calls define what each command means.
+that `raftkv.kv.store` calls define what each command means.
 
 Each command sees the effects of all earlier ones, whether they are in the engine or still buffered.
 A command on many keys works a chunk at a time, and may be paused after each. The result depends
 only on the tables and the commands, not on the size of the chunks.
 """
 
-from collections.abc import Iterator
+import struct
+from collections import defaultdict
+from collections.abc import Generator, Iterator
+from hashlib import blake2b
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
+from google_crc32c import extend as crc32c
 
-from raftkv.kv.chain_hash import Effects, Mark
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import EngineWriter, Pair, Table
 from raftkv.kv.outcomes import Item, LockGrant, Written
 from raftkv.kv.records import (
+    CHAIN_HASH_BYTES,
     Current,
     Lease,
     Meta,
@@ -40,7 +44,11 @@ from raftkv.kv.records import (
     rev_key,
 )
 from raftkv.kv.users import NO_USERS, Users
-from raftkv.kv.write_buffer import Steps, WriteBuffer
+from raftkv.raft.messages import Entry
+
+T = TypeVar("T")
+#: A computation that can be suspended at each yield. Between yields, it does bounded work.
+Steps = Generator[None, None, T]
 
 _SECOND_LEASE_SHIFT: Final = 46
 TIME_MS_MAX: Final = 2**63 - 1
@@ -399,3 +407,149 @@ class Slice:
             self.once_count,
             self.once_bytes,
         )
+
+
+# ---- buffered writes ------------------------------------------------------------------------
+
+_Changes = dict[Table, dict[bytes, bytes | None]]  # None deletes the key
+# A command only adds new keys to these tables. Sweeps delete from them, but never in a savepoint.
+_ADDED_TO: Final = (Table.REV, Table.REPLACED, Table.DELETED)
+_UNDO_DECODER: Final = msgspec.msgpack.Decoder(_Changes)
+
+
+class WriteBuffer:
+    """Changes that overlay the engine's tables, and reach it in one call per table.
+
+    A savepoint starts with an empty buffer, so rolling back usually just empties it again. A
+    command that is too large for memory flushes on the way, and then each flush also stores what it
+    overwrites in the table UNDO.
+    """
+
+    __slots__ = ("_undo_count", "changes", "writer")
+
+    def __init__(self, writer: EngineWriter) -> None:
+        #: The owner replaces this whenever it continues in a new write of the engine.
+        self.writer = writer
+        self.changes: _Changes = defaultdict(dict)
+        self._undo_count: int | None = None  # the records in UNDO, or None without a savepoint
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        changed = self.changes[table]
+        return changed[key] if key in changed else self.writer.get(table, key)
+
+    def flush(self) -> EngineWriter:
+        """Write all changes, and return the writer, which now sees them."""
+        if any(self.changes.values()):
+            if self._undo_count is not None:
+                self.writer.put(Table.UNDO, encode_number(self._undo_count), self._undo_record())
+                self._undo_count += 1
+            self._write(self.changes)
+            self.changes.clear()
+        return self.writer
+
+    def set_savepoint(self) -> None:
+        assert self._undo_count is None, "savepoints do not nest"
+        self.flush()
+        self._undo_count = 0
+
+    def end_savepoint(self, *, keeps_changes: bool) -> Iterator[int]:
+        """Keep or undo the changes since the savepoint, one flush at a time.
+
+        Each step leaves the tables consistent, and yields the bytes of undo data that it handled.
+        """
+        count, self._undo_count = self._undo_count, None
+        assert count is not None, "there is no savepoint"
+        if not keeps_changes:
+            self.changes.clear()
+        for number in reversed(range(count)):
+            key = encode_number(number)
+            record = self.writer.get(Table.UNDO, key)
+            assert record is not None, "every flush has an undo record"
+            if not keeps_changes:
+                self._write(_UNDO_DECODER.decode(record))
+            self.writer.delete(Table.UNDO, (key,))
+            yield len(record)
+
+    def _undo_record(self) -> bytes:
+        get = self.writer.get
+        return msgspec.msgpack.encode(
+            {
+                table: {key: None if table in _ADDED_TO else get(table, key) for key in changed}
+                for table, changed in self.changes.items()
+            }
+        )
+
+    def _write(self, changes: _Changes) -> None:
+        writer = self.writer
+        for table, changed in changes.items():
+            pairs = [(key, value) for key, value in changed.items() if value is not None]
+            if len(pairs) < len(changed):
+                writer.delete(table, [key for key, value in changed.items() if value is None])
+            if pairs:
+                # New records are in key order, because revisions only increase.
+                (writer.append if table is Table.REV else writer.putmulti)(table, pairs)
+
+
+# ---- the chain hash -------------------------------------------------------------------------
+
+# An entry's index, term and type, and the sizes of its data and outcomes.
+_LINK: Final = struct.Struct(">QQBII")
+_MUTATION: Final = struct.Struct(">BHI")  # table, key length, value length (or deleted)
+_DELETED: Final = 0xFFFFFFFF
+_CHECKSUMS: Final = struct.Struct(">II")
+
+Mark = tuple[int, int, int, int]
+
+
+class Effects:
+    """The effects of the entry that is being applied, for the chain hash (docs/state-machine.md).
+
+    Replicas must compute the same hash, whatever their version, and however they split the work.
+    Below command level 2 the effects are hashed in full, and so must be kept until the entry ends.
+    From then on they are unbounded, and are folded into two checksums as they occur.
+    """
+
+    __slots__ = ("_checksums", "is_folded", "mutations", "records")
+
+    def __init__(self) -> None:
+        self.is_folded = False
+        self.records: list[bytes] = []  # the key and value of each new record of REV
+        self.mutations: list[bytes] = []  # all other changes
+        self._checksums = (0, 0)
+
+    def note(self, table: Table, key: bytes, value: bytes | None) -> None:
+        """Add a change other than a new record of REV."""
+        size = _DELETED if value is None else len(value)
+        self.mutations.append(_MUTATION.pack(table, len(key), size) + key + (value or b""))
+
+    def fold(self) -> None:
+        """Free the effects so far, if the command level allows it."""
+        if self.is_folded:
+            of_records, of_mutations = self._checksums
+            self._checksums = (
+                crc32c(of_records, b"".join(self.records)),
+                crc32c(of_mutations, b"".join(self.mutations)),
+            )
+            self.records.clear()
+            self.mutations.clear()
+
+    def mark(self) -> Mark:
+        """Return a point to `rewind` to."""
+        self.fold()
+        return len(self.records), len(self.mutations), *self._checksums
+
+    def rewind(self, mark: Mark) -> None:
+        del self.records[mark[0] :], self.mutations[mark[1] :]
+        self._checksums = mark[2:]
+
+    def link(self, chain_hash: bytes, entry: Entry, outcomes: bytes) -> bytes:
+        """Return the chain hash after ``entry``, and start over for the next one."""
+        header = _LINK.pack(entry.index, entry.term, entry.type, len(entry.data), len(outcomes))
+        if self.is_folded:
+            self.fold()
+            self.records.append(_CHECKSUMS.pack(*self._checksums))
+            self._checksums = (0, 0)
+        data = b"".join((chain_hash, header, entry.data, outcomes, *self.records, *self.mutations))
+        self.records.clear()
+        self.mutations.clear()
+        return blake2b(data, digest_size=CHAIN_HASH_BYTES).digest()

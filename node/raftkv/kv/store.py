@@ -15,27 +15,62 @@ store that a crash left paused cannot be opened, and is rebuilt from the snapsho
 Source: Raft paper 5.3 (apply in log order), thesis 5.1 (memory or disk state machines).
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from raftkv.kv import etcd
+from raftkv.kv import compaction, etcd, idempotency, keys, leases, locks
 from raftkv.kv.commands import (
     COMMAND_LEVEL,
+    AcquireLock,
+    Append,
+    ChangeUsers,
+    Command,
+    Compact,
+    Delete,
+    DeleteRange,
+    EnableEtcd,
+    EtcdCompact,
+    EtcdGrant,
+    EtcdGrantNegative,
     EtcdSweep,
     EtcdTxn,
     Expire,
+    Fenced,
+    GrantLease,
+    Increment,
+    KeepLeaseAlive,
+    KeepLockAlive,
     LeaderCommand,
+    LeaveLock,
+    Once,
+    Put,
+    RaiseLevel,
+    ReleaseLock,
+    ReturnPrevious,
+    RevokeLease,
+    SetAlarm,
+    Stamp,
     Sweep,
+    Txn,
     decode_batch,
 )
-from raftkv.kv.compaction import is_swept
 from raftkv.kv.engine import Engine, EngineReader, EngineWriter, StoreError, Table
-from raftkv.kv.execution import execute
-from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_before, item_of
-from raftkv.kv.outcomes import Branched, EtcdReason, EtcdRefused, Item, LockGrant, Outcome
+from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_before
+from raftkv.kv.outcomes import (
+    Branched,
+    EtcdReason,
+    EtcdRefused,
+    Item,
+    LockGrant,
+    LockLost,
+    LockReleased,
+    Outcome,
+    PlainOutcome,
+    Swept,
+)
 from raftkv.kv.records import (
     ALARMS_KEY,
     ETCD_KEY,
@@ -45,7 +80,9 @@ from raftkv.kv.records import (
     PAUSED_KEY,
     USERS_KEY,
     Meta,
+    current_rev_key,
     decode_hashes,
+    decode_item,
     decode_lease,
     decode_meta,
     decode_number,
@@ -54,9 +91,9 @@ from raftkv.kv.records import (
     encode_number,
     rev_key,
 )
-from raftkv.kv.slice import CHUNK_KEYS, Slice
+from raftkv.kv.slice import CHUNK_KEYS, Slice, Steps
+from raftkv.kv.txn import transact
 from raftkv.kv.users import NO_USERS, Users, decode_users, encode_users
-from raftkv.kv.write_buffer import Steps
 from raftkv.raft.messages import Entry, EntryType
 
 __all__ = ["AppliedEntry", "ApplyError", "RevisionCompacted", "Store", "StoreError"]
@@ -77,6 +114,7 @@ SWEEP_RECORDS: Final = 200
 _READ_WORK_MAX: Final = 2048
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
+_LOG_TIME_KEY: Final = b"log_time"
 
 
 class ApplyError(StoreError):
@@ -167,7 +205,7 @@ class Store:
     def is_swept(self) -> bool:
         """Whether all compacted history has been removed."""
         kept = 1 if self._etcd_enabled else 0  # see `EtcdSweep`
-        return is_swept(self._meta.swept, self._meta.compacted_revision - kept)
+        return compaction.is_swept(self._meta.swept, self._meta.compacted_revision - kept)
 
     @property
     def has_history(self) -> bool:
@@ -362,7 +400,15 @@ class Store:
         if self._paused is not None:
             return item_before(reader, key, rev_key(self.revision + 1, 0))
         version = reader.get(Table.CUR, key)
-        return None if version is None else item_of(reader, version)
+        if version is None:
+            return None
+        at = current_rev_key(version)
+        record = reader.get(Table.REV, at)
+        assert record is not None, "CUR refers to a record missing from REV"
+        return decode_item(at, record)
+
+
+# ---- running an entry's commands ------------------------------------------------------------
 
 
 def _start_entry(slice_: Slice, entry: Entry) -> Steps[tuple[Outcome, ...]] | None:
@@ -370,7 +416,7 @@ def _start_entry(slice_: Slice, entry: Entry) -> Steps[tuple[Outcome, ...]] | No
     if entry.type != EntryType.NORMAL:
         return None
     try:
-        return execute(slice_, decode_batch(entry.data))
+        return _execute(slice_, decode_batch(entry.data))
     except ValueError as error:
         raise ApplyError(f"entry {entry.index} cannot be decoded: {error}") from error
 
@@ -384,3 +430,98 @@ def _run(slice_: Slice, steps: Steps[T], work_max: int) -> T | None:
     except StopIteration as done:
         return cast("T", done.value)
     return None
+
+
+def _execute(slice_: Slice, commands: Iterable[Command]) -> Steps[tuple[Outcome, ...]]:
+    """Apply the commands of one entry. The changes of each share one revision."""
+    outcomes: list[Outcome] = []
+    for command in commands:
+        slice_.start_command()
+        if (do := _IN_ONE_STEP.get(type(command))) is not None:
+            outcomes.append(do(slice_, command))
+        elif isinstance(command, Once):
+            outcomes.append((yield from _do_once(slice_, command)))
+        else:
+            outcomes.append((yield from _do(slice_, command)))
+    return tuple(outcomes)
+
+
+def _do_once(slice_: Slice, command: Once) -> Steps[Outcome]:
+    recalled = idempotency.recall(slice_, command)
+    if recalled is not None:
+        return recalled
+    outcome = yield from _do(slice_, command.command)
+    idempotency.remember(slice_, command, outcome)
+    return outcome
+
+
+def _do(slice_: Slice, command: Command) -> Steps[PlainOutcome]:
+    """Apply a command. Those that may touch any number of keys do so in steps."""
+    match command:
+        case EtcdTxn():
+            return (yield from etcd.transact(slice_, command))
+        case Txn():
+            return (yield from transact(slice_, command))
+        case DeleteRange():
+            return (yield from keys.delete_range(slice_, command, command.keys_max))
+        case RevokeLease():
+            return (yield from leases.revoke(slice_, command))
+        case Expire():
+            return (yield from leases.expire(slice_, command))
+        case ReleaseLock() | LeaveLock():
+            return (yield from _release(slice_, command))
+        case Fenced():
+            if not locks.is_held(slice_, command.name, command.token):
+                return LockLost(slice_.revision)
+            return (yield from _do(slice_, command.command))
+        case _:
+            return _IN_ONE_STEP[type(command)](slice_, command)
+
+
+def _release(slice_: Slice, command: ReleaseLock | LeaveLock) -> Steps[PlainOutcome]:
+    if isinstance(command, LeaveLock):
+        token = locks.leave(slice_, command)
+        if not isinstance(token, int):
+            return token
+    elif locks.is_held(slice_, command.name, command.token):
+        token = command.token
+    else:
+        return LockLost(slice_.revision)
+    yield from leases.end(slice_, token)
+    return LockReleased(slice_.revision)
+
+
+def _stamp(slice_: Slice, command: Stamp) -> Swept:
+    slice_.log_time_ms = slice_.after(command.elapsed_ms)
+    slice_.effects.note(Table.META, _LOG_TIME_KEY, encode_number(slice_.log_time_ms))
+    return Swept(slice_.revision, 0)
+
+
+def _raise_level(slice_: Slice, command: RaiseLevel) -> Swept:
+    slice_.command_level = max(slice_.command_level, command.level)
+    slice_.effects.note(Table.META, LEVEL_KEY, bytes((slice_.command_level,)))
+    return Swept(slice_.revision, 0)
+
+
+_IN_ONE_STEP: Final[dict[type, Callable[[Slice, Any], PlainOutcome]]] = {
+    Put: keys.put,
+    Delete: keys.do_key_command,
+    Append: keys.do_key_command,
+    Increment: keys.do_key_command,
+    ReturnPrevious: keys.return_previous,
+    GrantLease: leases.grant,
+    KeepLeaseAlive: leases.keep_alive,
+    AcquireLock: locks.acquire,
+    KeepLockAlive: locks.keep_alive,
+    Stamp: _stamp,
+    Compact: compaction.compact,
+    Sweep: compaction.sweep,
+    EtcdSweep: compaction.sweep,
+    RaiseLevel: _raise_level,
+    EnableEtcd: etcd.enable_etcd_api,
+    EtcdGrant: etcd.grant,
+    EtcdGrantNegative: etcd.grant,
+    EtcdCompact: etcd.compact,
+    ChangeUsers: etcd.change_users,
+    SetAlarm: etcd.set_alarm,
+}

@@ -30,8 +30,7 @@ from raftkv.kv.outcomes import (
     TxnReason,
 )
 from raftkv.kv.records import Current
-from raftkv.kv.slice import Slice
-from raftkv.kv.write_buffer import Steps
+from raftkv.kv.slice import Slice, Steps
 
 Comparable = TypeVar("Comparable", bytes, int)
 

@@ -17,15 +17,17 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.kv.users import Users
+from raftkv.node.authorization import Authorize
 from raftkv.node.events import (
     Advanced,
     CancelRequest,
     CommitTimerExpired,
     ConfigChangeRequest,
+    Consistency,
     Continue,
     DiskDone,
     Diverged,
@@ -34,6 +36,7 @@ from raftkv.node.events import (
     Event,
     LockRequest,
     PeersChanged,
+    Query,
     ReadRequest,
     Reply,
     Request,
@@ -84,6 +87,21 @@ STUCK_SECONDS: Final = 30.0
 BULK_STUCK_SECONDS: Final = 900.0
 # How long shutdown waits for the disk. This and the drain must fit in the pod's grace period.
 DISK_SECONDS_MAX: Final = 5.0
+
+
+TIMEOUT_SECONDS_DEFAULT: Final = 5.0
+
+
+class HowToRead(NamedTuple):
+    """The consistency and timeout of a read."""
+
+    consistency: Consistency = Consistency.LINEARIZABLE
+    min_revision: int = 0
+    timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
+    max_stale_seconds: float = 0.0  # for Consistency.BOUNDED
+
+
+LINEARIZABLE: Final = HowToRead()
 
 
 class Driver:
@@ -218,6 +236,21 @@ class Driver:
     def deadline(self, seconds: float) -> float:
         """Return the time ``seconds`` from now on the node's clock."""
         return self._loop.time() + seconds
+
+    def write_request(
+        self, command: bytes, timeout_seconds: float, authorize: Authorize | None
+    ) -> WriteRequest:
+        """Build the request for an encoded command."""
+        return WriteRequest(self.next_id(), command, self.deadline(timeout_seconds), authorize)
+
+    def read_request(
+        self, query: Query, how: HowToRead, authorize: Authorize | None = None
+    ) -> ReadRequest:
+        consistency, min_revision, timeout_seconds, max_stale_seconds = how
+        deadline = self.deadline(timeout_seconds)
+        return ReadRequest(
+            self.next_id(), query, consistency, min_revision, deadline, max_stale_seconds, authorize
+        )
 
     async def ask(self, request: Request[ResultT]) -> ResultT | Failure:
         """Submit ``request`` and await its result. Canceling this cancels the request."""

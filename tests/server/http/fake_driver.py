@@ -52,7 +52,7 @@ from raftkv.node.messages import ConfigChanged, Failure, RequestId, Transferred
 from raftkv.node.status import ClusterStatus, MemberStatus, State, Status
 from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Entry, EntryType, Member, NodeId
-from raftkv.server.driver import Done, Turns
+from raftkv.server.driver import Done, Driver, Turns
 from raftkv.storage.identity import Identity
 
 NODE_ID = 0x00AB_CDEF_0123_4567
@@ -214,6 +214,9 @@ class FakeDriver:
     def next_id(self) -> RequestId:
         self.last_id += 1
         return self.last_id
+
+    write_request = Driver.write_request
+    read_request = Driver.read_request
 
     def deadline(self, seconds: float) -> float:
         return seconds

@@ -9,8 +9,9 @@ from raftkv.kv.outcomes import ConditionFailed, Deleted, Item, Outcome, TooLarge
 from raftkv.node.events import Consistency, ReadResult
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.problems import Refused, problem_of
-from raftkv.server.api.service import HowToRead, Reading, Service
+from raftkv.server.api.service import Reading, Service
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.driver import HowToRead
 from raftkv.server.http.calls import Response, problem_response
 from raftkv.server.http.conditions import parse_tags
 from raftkv.server.http.keys import Read, read_response, written_response

@@ -38,9 +38,7 @@ from raftkv.node.events import (
     LeaseFound,
     LockRequest,
     Query,
-    ReadRequest,
     Stale,
-    WriteRequest,
 )
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import ClusterStatus, State
@@ -66,7 +64,7 @@ from raftkv.server.auth.access import (
     WriteRange,
     has_every_prefix,
 )
-from raftkv.server.driver import Driver
+from raftkv.server.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, Driver, HowToRead
 from raftkv.server.metrics import Metrics
 from raftkv.server.recovery import Recovery
 
@@ -77,7 +75,6 @@ KEYS_REMOVED_MAX: Final = 10_000
 LOCK_WAITERS_MAX: Final = 1000
 TXN_RESULT_BYTES_MAX: Final = 4 << 20  # total size of the items that a transaction reads
 
-TIMEOUT_SECONDS_DEFAULT: Final = 5.0
 # How long a node waits for up-to-date user data before it relies on its own copy.
 _CATCH_UP_SECONDS: Final = 2.0
 _POLL_USERS_SECONDS: Final = 0.02
@@ -88,17 +85,6 @@ _BACKUP_CHUNK_BYTES: Final = 256 << 10
 # An empty range, for reads that only need the store's revision.
 _EMPTY_RANGE: Final = Range(b"", b"")
 
-
-class HowToRead(NamedTuple):
-    """The consistency and timeout of a read."""
-
-    consistency: Consistency = Consistency.LINEARIZABLE
-    min_revision: int = 0
-    timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
-    max_stale_seconds: float = 0.0  # for Consistency.BOUNDED
-
-
-LINEARIZABLE: Final = HowToRead()
 
 FoundT = TypeVar("FoundT", bound=Found)
 T = TypeVar("T")
@@ -187,15 +173,10 @@ class Service:
 
     async def write(self, command: Command, timeout_seconds: float, caller: Caller) -> Done:
         """Replicate and apply ``command``."""
-        request = self.write_request(encode_command(command), timeout_seconds, caller)
-        return self.done(await self.driver.ask(request))
-
-    def write_request(self, command: bytes, timeout_seconds: float, caller: Caller) -> WriteRequest:
-        """Build the node's request for an encoded command."""
-        driver = self.driver
-        return WriteRequest(
-            driver.next_id(), command, driver.deadline(timeout_seconds), caller.authorize
+        request = self.driver.write_request(
+            encode_command(command), timeout_seconds, caller.authorize
         )
+        return self.done(await self.driver.ask(request))
 
     async def take_lock(
         self,
@@ -254,22 +235,8 @@ class Service:
         self, query: Query, how: HowToRead, kind: type[FoundT], caller: Caller
     ) -> Reading[FoundT]:
         """Run ``query``, whose result has the type ``kind``."""
-        reply = await self.driver.ask(self.read_request(query, how, caller))
+        reply = await self.driver.ask(self.driver.read_request(query, how, caller.authorize))
         return reading(reply, how.consistency, kind)
-
-    def read_request(self, query: Query, how: HowToRead, caller: Caller) -> ReadRequest:
-        """Build the node's request for ``query``."""
-        driver = self.driver
-        consistency, min_revision, timeout_seconds, max_stale_seconds = how
-        return ReadRequest(
-            driver.next_id(),
-            query,
-            consistency,
-            min_revision,
-            driver.deadline(timeout_seconds),
-            max_stale_seconds,
-            caller.authorize,
-        )
 
     async def barrier(
         self, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, caller: Caller = NODE
@@ -364,8 +331,7 @@ class Service:
         if self.must_confirm_users(caller):
             # A local read with an `Authorize` callback waits for current user data.
             how = HowToRead(Consistency.LOCAL, timeout_seconds=timeout_seconds)
-            request = self.read_request(_EMPTY_RANGE, how, NODE)
-            request = msgspec.structs.replace(request, authorize=lambda _: None)
+            request = self.driver.read_request(_EMPTY_RANGE, how, authorize=lambda _: None)
             unless_failed(await self.driver.ask(request))
 
     async def authorize_on_node(self, caller: Caller) -> None:

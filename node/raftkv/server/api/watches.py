@@ -28,7 +28,7 @@ from typing_extensions import override
 from raftkv.kv.changes import Changes, ChangesAfter, KeyChange
 from raftkv.kv.history import RevisionCompacted
 from raftkv.kv.records import revision_of
-from raftkv.node.events import Consistency, ReadRequest, Stale
+from raftkv.node.events import Consistency, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State, Status
 from raftkv.server.api import feeds
@@ -45,7 +45,7 @@ from raftkv.server.api.feeds import (
 )
 from raftkv.server.api.problems import OVERLOADED, Refused
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.driver import Driver
+from raftkv.server.driver import Driver, HowToRead
 from raftkv.server.metrics import Metrics
 
 _LOG: Final = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ GATHERED_REVISIONS_MIN: Final = 1000
 _GATHER_SECONDS: Final = 0.003
 _GATHER_ROUNDS_MAX: Final = 20
 _PAUSE_SECONDS_MAX: Final = 0.02
-_READ_SECONDS_MAX: Final = 5.0
+_LOCAL: Final = HowToRead(Consistency.LOCAL)
 _RETRY_SECONDS: Final = 0.05
 
 _position: Final = attrgetter("position")
@@ -260,10 +260,7 @@ class Watches:
 
     async def _read(self, query: ChangesAfter) -> Changes | None:
         """Read a page, or return None if that must be retried. Raise `RevisionCompacted`."""
-        driver = self._driver
-        deadline = driver.deadline(_READ_SECONDS_MAX)
-        request = ReadRequest(driver.next_id(), query, Consistency.LOCAL, 0, deadline)
-        result = await driver.ask(request)
+        result = await self._driver.ask(self._driver.read_request(query, _LOCAL))
         found = result.found if isinstance(result, Stale) else result
         if isinstance(found, Changes):
             return found

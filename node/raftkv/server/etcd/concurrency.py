@@ -25,8 +25,8 @@ from raftkv.kv.outcomes import Branched, Item, Selected
 from raftkv.kv.ranges import Page, Range, end_of_prefix
 from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.server.api.problems import COMPACTED, Refused
-from raftkv.server.api.service import HowToRead
 from raftkv.server.auth.access import NODE, Caller, ReadKey, ReadRange, WriteKey, WriteLease
+from raftkv.server.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus
 from raftkv.server.etcd.keys import txn_of

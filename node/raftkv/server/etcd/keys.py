@@ -40,7 +40,7 @@ from raftkv.kv.ranges import Page
 from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, Stale, TxnFound
 from raftkv.node.messages import Failure
 from raftkv.server.api.problems import Refused
-from raftkv.server.api.service import HowToRead, reading
+from raftkv.server.api.service import reading
 from raftkv.server.auth.access import (
     NODE,
     Access,
@@ -52,6 +52,7 @@ from raftkv.server.auth.access import (
     WriteLease,
     WriteRange,
 )
+from raftkv.server.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, RpcStatus, status_of, status_of_reason
 from raftkv.server.etcd.messages import (
@@ -133,7 +134,9 @@ class Keys:
         if query.end != b"" or needs_full_scan(query):
             call.run(self._respond_with_range(call, query, how, caller))
             return
-        read = self._service.read_request(Get(query.start, query.revision), how, caller)
+        read = self._etcd.driver.read_request(
+            Get(query.start, query.revision), how, caller.authorize
+        )
         call.on_cancel = partial(self._etcd.driver.cancel, read.id)
         self._etcd.driver.submit(read, partial(self._on_read, call, query))
 

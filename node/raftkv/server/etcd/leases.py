@@ -22,7 +22,6 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import LeaseGranted, LeaseRevoked
 from raftkv.node.events import LeasesFound, ListLeases, Result
 from raftkv.server.api.problems import LEASE_NOT_FOUND, OVERLOADED, UNKNOWN, Refused
-from raftkv.server.api.service import LINEARIZABLE
 from raftkv.server.auth.access import (
     Caller,
     CreateLease,
@@ -32,6 +31,7 @@ from raftkv.server.auth.access import (
     has_every_prefix,
     prefix_to_revoke,
 )
+from raftkv.server.driver import LINEARIZABLE
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.messages import lease_from_wire, lease_to_wire
@@ -214,7 +214,7 @@ class _KeepAlives:
 
     def _submit(self, wire_leases: list[int]) -> _Batch:
         """Renew each lease once, without tasks, if the caller may renew any lease."""
-        service, driver, caller = self._etcd.service, self._etcd.driver, self._caller.fork()
+        driver, caller = self._etcd.driver, self._caller.fork()
         batch = _Batch(wire_leases, {}, asyncio.Event())
         try:
             caller.must_be_allowed(WriteRange(b"", None))
@@ -230,7 +230,7 @@ class _KeepAlives:
 
         for wire_lease in distinct:
             command = encode_command(KeepLeaseAlive(lease_from_wire(wire_lease)))
-            request = service.write_request(command, TIMEOUT_SECONDS, caller)
+            request = driver.write_request(command, TIMEOUT_SECONDS, caller.authorize)
             driver.submit(request, partial(on_result, wire_lease))
         return batch
 

@@ -11,8 +11,9 @@ from raftkv.kv.commands import SetAlarm
 from raftkv.kv.outcomes import Swept
 from raftkv.kv.ranges import Page, Range
 from raftkv.node.events import TransferRequest
-from raftkv.server.api.service import LINEARIZABLE, unless_failed
+from raftkv.server.api.service import unless_failed
 from raftkv.server.auth.access import Admin, AnyRole, Caller
+from raftkv.server.driver import LINEARIZABLE
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.rpc_pb2 import (

@@ -11,8 +11,9 @@ from urllib.parse import parse_qs
 from raftkv.kv.ranges import Page, Range
 from raftkv.node.events import Consistency
 from raftkv.server.api.problems import Refused
-from raftkv.server.api.service import HowToRead, Service
+from raftkv.server.api.service import Service
 from raftkv.server.auth.access import NODE
+from raftkv.server.driver import HowToRead
 from raftkv.server.http.calls import JSON, TEXT, Request, Response
 
 PATHS: Final = frozenset(

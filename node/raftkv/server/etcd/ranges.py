@@ -20,8 +20,9 @@ from raftkv.kv.etcd import SORT_KEYS, items_needed, needs_full_scan, passes
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
 from raftkv.node.events import Consistency
-from raftkv.server.api.service import HowToRead, Service
+from raftkv.server.api.service import Service
 from raftkv.server.auth.access import NODE, Caller
+from raftkv.server.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.service import TIMEOUT_SECONDS

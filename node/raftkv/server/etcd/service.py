@@ -18,10 +18,11 @@ from raftkv.kv.users import Users
 from raftkv.node.events import PollMembers, Result
 from raftkv.node.messages import Failure
 from raftkv.server.api.problems import UNAUTHENTICATED, Refused
-from raftkv.server.api.service import LINEARIZABLE, Service
+from raftkv.server.api.service import Service
 from raftkv.server.auth.access import ANONYMOUS, Caller
 from raftkv.server.auth.audit import Audit, AuditClass, AuditEvent
 from raftkv.server.auth.callers import Callers
+from raftkv.server.driver import LINEARIZABLE
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, status_of_reason
 from raftkv.server.etcd.rpc_pb2 import ResponseHeader
@@ -270,7 +271,9 @@ class EtcdService:
 
     def start_write(self, call: Call, command: Command, respond: Respond, caller: Caller) -> None:
         """Propose ``command``, then send the response that ``respond`` builds from its outcome."""
-        request = self.service.write_request(encode_command(command), TIMEOUT_SECONDS, caller)
+        request = self.driver.write_request(
+            encode_command(command), TIMEOUT_SECONDS, caller.authorize
+        )
         call.on_cancel = partial(self.driver.cancel, request.id)
         self.driver.submit(request, partial(self._on_write, call, respond))
 

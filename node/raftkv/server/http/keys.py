@@ -31,8 +31,9 @@ from raftkv.node.events import Consistency, Get, ReadResult
 from raftkv.node.messages import Failure
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_PARAMETER, CONDITION_FAILED, KEY_NOT_FOUND, Refused
-from raftkv.server.api.service import LINEARIZABLE, Done, HowToRead, Reading, Service
+from raftkv.server.api.service import Done, Reading, Service
 from raftkv.server.auth.access import ReadKey, WriteLease, accesses_of_write
+from raftkv.server.driver import LINEARIZABLE, HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import prefers
 from raftkv.server.http.bodies import ItemBody, item_body, lease_text, text_of
@@ -327,7 +328,7 @@ async def write_key(service: Service, request: Request) -> Response:
     elif request.method == "POST":
         await request.refuse_body()
     command = encode_command(write.complete(body))
-    proposal = service.write_request(command, write.how.timeout_seconds, request)
+    proposal = service.driver.write_request(command, write.how.timeout_seconds, request.authorize)
     return end_write(service, write, await service.driver.ask(proposal))
 
 

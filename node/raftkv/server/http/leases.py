@@ -13,7 +13,7 @@ from raftkv.node.events import (
     ListLeases,
 )
 from raftkv.server.api import problems as p
-from raftkv.server.api.service import LEASE_KEYS_MAX, Done, HowToRead, Reading, Service
+from raftkv.server.api.service import LEASE_KEYS_MAX, Done, Reading, Service
 from raftkv.server.auth.access import (
     NODE,
     AnyRole,
@@ -24,6 +24,7 @@ from raftkv.server.auth.access import (
     has_every_prefix,
     prefix_to_revoke,
 )
+from raftkv.server.driver import HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.bodies import (
     JSON_BODY_BYTES_MAX,

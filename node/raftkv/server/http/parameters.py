@@ -25,7 +25,7 @@ from raftkv.server.api.problems import (
     Refused,
     quoted,
 )
-from raftkv.server.api.service import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, HowToRead
+from raftkv.server.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, HowToRead
 
 #: The parameters common to all reads, and those common to all writes.
 READ_PARAMETERS: Final = ("consistency", "max_stale", "min_revision", "timeout")

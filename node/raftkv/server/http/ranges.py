@@ -22,8 +22,9 @@ from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
 from raftkv.server.api.problems import BAD_HEADER, BAD_PARAMETER, Kind, Refused, quoted
 from raftkv.server.api.search import Search
-from raftkv.server.api.service import KEYS_REMOVED_MAX, HowToRead, Service, resumed
+from raftkv.server.api.service import KEYS_REMOVED_MAX, Service, resumed
 from raftkv.server.auth.access import ReadRange, WriteRange
+from raftkv.server.driver import HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import prefers
 from raftkv.server.http.bodies import elements, item_body, lease_text, text_of

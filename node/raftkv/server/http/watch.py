@@ -21,9 +21,10 @@ from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
 from raftkv.server.api.feeds import Backlog, EncodedEvent, Pages, Subscription, Watch
 from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, ApiProblem, Refused
-from raftkv.server.api.service import HowToRead, Service
+from raftkv.server.api.service import Service
 from raftkv.server.api.watches import UNREAD_BYTES_MAX
 from raftkv.server.auth.access import NODE, ReadKey, ReadRange
+from raftkv.server.driver import HowToRead
 from raftkv.server.http import parameters as take
 from raftkv.server.http.accept import weight_of
 from raftkv.server.http.calls import (

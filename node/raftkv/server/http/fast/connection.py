@@ -167,7 +167,7 @@ class FastConnection(asyncio.Protocol):
         self._server.remove(self)
         for exchange in self._queue:
             if exchange.raw is None:
-                self._server.service.driver.cancel(exchange.request_id)
+                self._server.driver.cancel(exchange.request_id)
                 self._server.exchanges.record(exchange, None, self._peer)
         self._queue.clear()
 
@@ -215,7 +215,7 @@ class FastConnection(asyncio.Protocol):
             if self._deadline is not None:
                 self._expect_nothing()
             queue.append(exchange)
-            exchange.submit(server.service, data[body_at:position])
+            exchange.submit(server.driver, data[body_at:position])
         if position < size or self._buffer:
             self._keep(data[position:])
 
@@ -265,7 +265,7 @@ class FastConnection(asyncio.Protocol):
         self._awaiting = None
         self._expect_nothing()
         self._queue.append(exchange)
-        exchange.submit(self._server.service, body)
+        exchange.submit(self._server.driver, body)
         self._keep(data[missing:])
 
     def _proceed(self) -> None:
@@ -340,14 +340,14 @@ class FastConnection(asyncio.Protocol):
         if self._queue and self._queue[0].is_deferred and not self._is_blocked:
             first = self._queue[0]
             first.is_deferred = False
-            first.submit(self._server.service, b"")
+            first.submit(self._server.driver, b"")
 
     def _end_now(self, transport: asyncio.Transport) -> None:
         """Close after the last response."""
         self._is_ended = True
         self._buffer = b""
         for exchange in self._queue:
-            self._server.service.driver.cancel(exchange.request_id)
+            self._server.driver.cancel(exchange.request_id)
         self._queue.clear()
         self._write()
         transport.close()
@@ -432,8 +432,8 @@ class FastServer:
         self.preface = preface
         self.start_http2 = start_http2
         self.settings = server.settings
-        self.service = api.service
-        self.turns = api.service.driver.turns
+        self.driver = api.service.driver
+        self.turns = self.driver.turns
         self.exchanges = Exchanges(api, server.metrics)
         self.connections: set[FastConnection] = set()
         #: Connections that have a deadline.

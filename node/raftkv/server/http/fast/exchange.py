@@ -31,9 +31,10 @@ from raftkv.node.events import (
 )
 from raftkv.node.messages import Failure, RequestId
 from raftkv.server.api.problems import INTERNAL, ApiProblem, Refused
-from raftkv.server.api.service import LINEARIZABLE, Done, Reading, Service, reading
+from raftkv.server.api.service import Done, Reading, Service, reading
 from raftkv.server.auth.access import ANONYMOUS, Caller, ReadKey, WriteKey
 from raftkv.server.auth.audit import CLIENT_LEFT, AuditEvent
+from raftkv.server.driver import LINEARIZABLE, Driver
 from raftkv.server.http.bodies import lease_text
 from raftkv.server.http.calls import Request, Response, encode
 from raftkv.server.http.fast.headers import Block
@@ -87,13 +88,13 @@ class Exchange:
         #: The result was large and could not be sent yet, so the read will be repeated.
         self.is_deferred = False
 
-    def submit(self, service: Service, body: bytes) -> None:
+    def submit(self, driver: Driver, body: bytes) -> None:
         """Submit the request to the node."""
         raise NotImplementedError
 
-    def _submit(self, service: Service, request: ReadRequest | WriteRequest) -> None:
+    def _submit(self, driver: Driver, request: ReadRequest | WriteRequest) -> None:
         self.request_id = request.id
-        service.driver.submit(request, self.on_result)
+        driver.submit(request, self.on_result)
 
     def respond(self, service: Service, result: Result) -> Response:
         """Build the response from the node's result. Raises Refused."""
@@ -114,9 +115,10 @@ class PlainRead(Exchange):
     __slots__ = ()
 
     @override
-    def submit(self, service: Service, body: bytes) -> None:
+    def submit(self, driver: Driver, body: bytes) -> None:
         assert not body
-        self._submit(service, service.read_request(Get(self.key), LINEARIZABLE, self.caller))
+        request = driver.read_request(Get(self.key), LINEARIZABLE, self.caller.authorize)
+        self._submit(driver, request)
 
     @override
     def respond(self, service: Service, result: Result) -> Response:
@@ -133,12 +135,13 @@ class AnyRead(Exchange):
         self.parsed = parsed
 
     @override
-    def submit(self, service: Service, body: bytes) -> None:
+    def submit(self, driver: Driver, body: bytes) -> None:
         assert not body
         parsed = self.parsed
-        self._submit(
-            service, service.read_request(Get(parsed.key, parsed.revision), parsed.how, self.caller)
+        request = driver.read_request(
+            Get(parsed.key, parsed.revision), parsed.how, self.caller.authorize
         )
+        self._submit(driver, request)
 
     @override
     def respond(self, service: Service, result: Result) -> Response:
@@ -153,11 +156,10 @@ class PlainPut(Exchange):
     is_write = True
 
     @override
-    def submit(self, service: Service, body: bytes) -> None:
+    def submit(self, driver: Driver, body: bytes) -> None:
         command = encode_command(Put(self.key, body))
-        self._submit(
-            service, service.write_request(command, LINEARIZABLE.timeout_seconds, self.caller)
-        )
+        request = driver.write_request(command, LINEARIZABLE.timeout_seconds, self.caller.authorize)
+        self._submit(driver, request)
 
     @override
     def respond(self, service: Service, result: Result) -> Response:
@@ -178,11 +180,12 @@ class AnyWrite(Exchange):
         self.write = write
 
     @override
-    def submit(self, service: Service, body: bytes) -> None:
+    def submit(self, driver: Driver, body: bytes) -> None:
         command = encode_command(self.write.complete(body))
-        self._submit(
-            service, service.write_request(command, self.write.how.timeout_seconds, self.caller)
+        request = driver.write_request(
+            command, self.write.how.timeout_seconds, self.caller.authorize
         )
+        self._submit(driver, request)
 
     @override
     def respond(self, service: Service, result: Result) -> Response:
