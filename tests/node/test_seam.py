@@ -96,6 +96,7 @@ def test_files_are_opened_by_the_adapters_only() -> None:
         "kv/lmdb_environment.py",
         "kv/lmdb_format3.py",
         "kv/lmdb_tables.py",
+        "kv/write_back.py",
         "storage/os_disk.py",
     }
 
