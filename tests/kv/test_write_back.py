@@ -1,6 +1,7 @@
 """Write-back of the store's file, observed in the kernel's count of dirty pages."""
 
 import ctypes
+import errno
 import sys
 import threading
 from pathlib import Path
@@ -39,12 +40,33 @@ async def test_changed_pages_are_written_before_the_kernel_would(tmp_path: Path)
     async def is_clean() -> bool | None:
         return dirty_pages(path) == 0 or None
 
-    write_back = WriteBack(path, pause_seconds=0.02)
+    write_back = WriteBack(path)
+    errors = []
+    write_back.start(lambda: errors.append(1), pause_seconds=0.02)
     try:
         await wait_until("the new pages are written", is_clean, 10)
         with path.open("r+b") as file:
             file.write(b"changed")
         await wait_until("the changed page is written", is_clean, 10)
+    finally:
+        write_back.close()
+    assert not errors
+
+
+def test_an_error_that_the_thread_sees_is_passed_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_arguments: int) -> int:
+        ctypes.set_errno(errno.EIO)
+        return -1
+
+    monkeypatch.setattr("raftkv.kv.write_back._SYNC_FILE_RANGE", fail)
+    path, failed = tmp_path / "data", threading.Event()
+    path.write_bytes(b"data")
+    write_back = WriteBack(path)
+    write_back.start(failed.set, pause_seconds=0.001)
+    try:
+        assert failed.wait(10)
     finally:
         write_back.close()
 
@@ -53,7 +75,8 @@ def test_closing_ends_the_thread(tmp_path: Path) -> None:
     path = tmp_path / "data"
     path.touch()
     before = set(threading.enumerate())
-    write_back = WriteBack(path, pause_seconds=3600)
+    write_back = WriteBack(path)
+    write_back.start(lambda: None, pause_seconds=3600)
     started = set(threading.enumerate()) - before
     write_back.close()
     for thread in started:

@@ -305,6 +305,7 @@ class LmdbEngineFactory:
             if self._catches_faults:
                 self._files.invalidate_on_fault(self._nonce_file())
             self._write_back = self._files.watch(self._environment / _DATA_FILE)
+            self._write_back.start(on_error=self.distrust)
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
         # Catch write-back errors that the previous process never saw.

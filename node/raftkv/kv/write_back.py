@@ -2,7 +2,7 @@
 
 Linux writes all dirty pages of a file at once when the oldest is 30 seconds old. Under load that is
 hundreds of megabytes, and the log's fdatasync waits behind them for up to half a second. A thread
-therefore starts the write-back earlier, a little at a time.
+therefore writes them earlier, a little at a time.
 """
 
 import ctypes
@@ -17,13 +17,12 @@ from typing import Final
 # A longer pause leaves more for the kernel to write at once. A shorter one rewrites hot pages more.
 _PAUSE_SECONDS: Final = 2.0
 _STEP_BYTES: Final = 1 << 20
-# After each step, the disk gets this many times as long as it took to submit.
-_REST_FACTOR: Final = 8
 _REST_SECONDS_MIN: Final = 0.001
 
 # Flags of sync_file_range.
 _WAIT_BEFORE: Final = 1
 _WRITE: Final = 2
+_WAIT_AFTER: Final = 4
 _WRITE_ERRORS: Final = frozenset({errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 
 _SyncFileRange = Callable[[int, int, int, int], int]  # descriptor, offset, size, flags
@@ -36,7 +35,7 @@ def _load_sync_file_range(library: ctypes.CDLL) -> _SyncFileRange | None:
     return function
 
 
-_SYNC_FILE_RANGE: Final = _load_sync_file_range(ctypes.CDLL(None))
+_SYNC_FILE_RANGE: Final = _load_sync_file_range(ctypes.CDLL(None, use_errno=True))
 # PyDLL keeps the GIL, which suits a call that takes a microsecond.
 _SYNC_FILE_RANGE_WITH_GIL: Final = _load_sync_file_range(ctypes.PyDLL(None, use_errno=True))
 
@@ -47,12 +46,16 @@ class WriteBack:
     The kernel reports an error to every open descriptor, or to the next one opened if none saw it.
     """
 
-    def __init__(self, path: Path, pause_seconds: float = _PAUSE_SECONDS) -> None:
+    def __init__(self, path: Path) -> None:
+        self._path = path
         self._descriptor = os.open(path, os.O_RDONLY)
         self._closed = threading.Event()
+
+    def start(self, on_error: Callable[[], None], pause_seconds: float = _PAUSE_SECONDS) -> None:
+        """Start the thread. It calls ``on_error`` because the next process will not see that."""
         if _SYNC_FILE_RANGE is not None:
-            # The thread closes its own descriptor, so that `close` never waits for a hung disk.
-            arguments = os.dup(self._descriptor), pause_seconds
+            # With its own descriptor, the thread neither hides an error nor delays `close`.
+            arguments = os.open(self._path, os.O_RDONLY), on_error, pause_seconds
             threading.Thread(None, self._run, "write-back", arguments, daemon=True).start()
 
     def error(self) -> str | None:
@@ -69,24 +72,23 @@ class WriteBack:
         self._closed.set()
         os.close(self._descriptor)
 
-    def _run(self, descriptor: int, pause_seconds: float) -> None:
+    def _run(self, descriptor: int, on_error: Callable[[], None], pause_seconds: float) -> None:
         with os.fdopen(descriptor, "rb", buffering=0):
             modified_at = None
             while not self._closed.wait(pause_seconds):
                 status = os.fstat(descriptor)
                 if status.st_mtime_ns != modified_at:
                     modified_at = status.st_mtime_ns
-                    self._write(descriptor, status.st_size)
+                    self._write(descriptor, status.st_size, on_error)
 
-    def _write(self, descriptor: int, size_bytes: int) -> None:
+    def _write(self, descriptor: int, size_bytes: int, on_error: Callable[[], None]) -> None:
         assert _SYNC_FILE_RANGE is not None
-        rest_seconds = 0.0
         for offset in range(0, size_bytes, _STEP_BYTES):
-            started_at = time.thread_time()
-            # Waiting for the result would consume an error that only `error` may see.
-            _SYNC_FILE_RANGE(descriptor, offset, _STEP_BYTES, _WRITE)
-            rest_seconds += _REST_FACTOR * (time.thread_time() - started_at)
-            if rest_seconds >= _REST_SECONDS_MIN:
-                if self._closed.wait(rest_seconds):
-                    return
-                rest_seconds = 0.0
+            started_at = time.monotonic()
+            has_failed = _SYNC_FILE_RANGE(descriptor, offset, _STEP_BYTES, _WRITE | _WAIT_AFTER)
+            if has_failed and ctypes.get_errno() in _WRITE_ERRORS:
+                on_error()
+            seconds = time.monotonic() - started_at
+            # Leave the disk to the log for as long as the step took.
+            if seconds > _REST_SECONDS_MIN and self._closed.wait(seconds):
+                return

@@ -6,7 +6,7 @@ from typing import Final
 from raftkv.kv.scrub import Scrub
 from raftkv.kv.store import Store
 
-# About 2,500 records a second. Steps are small, because each record may need a disk read.
+# Up to 2,500 records or 2 MB a second. Steps are small, because each record may need a disk read.
 _STEP_SECONDS: Final = 0.1
 _STEP_RECORDS: Final = 256
 _PAUSE_SECONDS: Final = 30.0  # between two passes
