@@ -205,6 +205,34 @@ def test_part_of_a_revision_is_read_again_by_its_positions() -> None:
         assert read_changes(engine, 10, ChangesAfter(9)).changes == page.changes[:-1]
 
 
+@pytest.mark.parametrize("kind", ENGINES)
+def test_quiet_ranges_skip_the_changes_of_other_keys(kind: str) -> None:
+    noise = [Put(b"m%d" % n, b"") for n in range(500)]
+    quiet = [Put(b"a", b"1"), Put(b"z", b"1"), Put(b"a", b"2"), Delete(b"z")]
+    with open_engine(kind) as engine:
+        store = Store(engine)
+        for index, command in enumerate(quiet, start=1):
+            store.apply([entry(index, *noise, command)])
+        store.apply([entry(5, *noise)])
+        asked = ChangesAfter(
+            0,
+            records_max=2,
+            selects_key=lambda key: key in (b"a", b"z"),
+            ranges=((b"a", b"b"), (b"z", None)),
+        )
+        pages = feed_of(engine, store.revision, asked)
+    revisions = [[change.revision for change in page.changes] for page in pages]
+    assert revisions == [[501], [1002], [1503], [2004], []]
+
+
+def test_a_range_with_many_versions_is_scanned() -> None:
+    with open_engine("memory") as engine:
+        store = Store(engine)
+        store.apply([entry(1, *(Put(b"k%03d" % (999 - n), b"") for n in range(600)))])
+        pages = feed_of(engine, store.revision, ChangesAfter(0, b"k", b"l", records_max=50))
+    assert [change.revision for page in pages for change in page.changes] == [*range(1, 601)]
+
+
 def test_revision_is_never_split() -> None:
     with open_engine("memory") as engine:
         store = Store(engine)

@@ -15,13 +15,13 @@ import click
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftkv.kv import etcd, idempotency, leases, locks, ranges
+from raftkv.kv import changes, etcd, idempotency, leases, locks, ranges
 from raftkv.kv.changes import Changes, ChangesAfter, read_changes
 from raftkv.kv.commands import ChangeUsers
-from raftkv.kv.engine import Engine, Table
+from raftkv.kv.engine import Engine, EngineReader, Table
 from raftkv.kv.memory_engine import Tables
 from raftkv.kv.outcomes import EtcdRefused, LockGrant, Swept
-from raftkv.kv.records import META_KEY, PAUSED_KEY, decode_meta, encode_meta
+from raftkv.kv.records import META_KEY, PAUSED_KEY, current_rev_key, decode_meta, encode_meta
 from raftkv.kv.slice import Slice, WriteBuffer
 from raftkv.kv.store import _IN_ONE_STEP, AppliedEntry, Store
 from raftkv.node import reads, snapshots
@@ -254,6 +254,18 @@ def watch_resumes_one_late() -> Iterator[None]:
         return read_changes(engine, store_revision, replace(query, revision=after))
 
     with patch.object(reads, "read_changes", read):
+        yield
+
+
+@contextmanager
+def watch_skips_overwritten_versions() -> Iterator[None]:
+    """A watch on a few keys looks for its next change only among their latest versions."""
+
+    def first_change(reader: EngineReader, ranges, at: bytes, _limit: int) -> bytes:
+        versions = (value for bounds in ranges for _, value in reader.scan(Table.CUR, *bounds))
+        return min((each for each in map(current_rev_key, versions) if each >= at), default=b"\xff")
+
+    with patch.object(changes, "first_change", first_change):
         yield
 
 
@@ -528,6 +540,7 @@ MUTANTS: dict[str, Mutant] = {
         stale_read,
         read_before_it_is_applied,
         watch_resumes_one_late,
+        watch_skips_overwritten_versions,
         lease_ends_early_after_an_election,
         failed_sync_taken_for_done,
         store_trusted_after_a_failed_sync,

@@ -90,6 +90,7 @@ FOUND_BY = {
     "tokens_repeat_after_a_snapshot": 1,
     "vote_not_persisted": 7,
     "watch_resumes_one_late": 1,
+    "watch_skips_overwritten_versions": 3,
 }
 
 

@@ -4,6 +4,9 @@ REV stores every change under its revision, so a page of the feed is one bounded
 transaction. A revision can have any number of changes, so a server lets pages end inside one. The
 *position* of a change is its key in REV.
 
+A few keys that rarely change need no such scan, however far back a watch starts: their versions
+show where their next change is.
+
 Revisions consumed by leases and locks change no key, and are skipped.
 """
 
@@ -16,6 +19,7 @@ from raftkv.kv.engine import Engine, Table
 from raftkv.kv.history import (
     check_changes_available,
     check_not_compacted,
+    first_change,
     item_before,
     last_deletion,
     previous_item,
@@ -30,6 +34,9 @@ from raftkv.kv.records import (
 
 # A record that is only scanned costs this fraction of one that is returned.
 _SCANS_PER_CHANGE: Final = 4
+#: The next change is looked up for at most this many ranges, with this many versions in all.
+LOOKED_UP_RANGES_MAX: Final = 64
+_LOOKED_UP_VERSIONS_MAX: Final = 256
 
 
 class ChangesAfter(msgspec.Struct, frozen=True):
@@ -49,6 +56,7 @@ class ChangesAfter(msgspec.Struct, frozen=True):
     # Also accept the changes at the compacted revision itself, if they still exist.
     may_start_compacted: bool = False
     selects_key: Callable[[bytes], bool] = bool  # a filter within the range; by default none
+    ranges: tuple[tuple[bytes, bytes | None], ...] = ()  # if given, they cover all selected keys
     # Whether the page may end inside a revision. Otherwise it exceeds its size to complete one.
     may_split: bool = False
     # The position to start at, in the next revision. The page then ends with that revision.
@@ -112,6 +120,9 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
             check_changes_available(reader, query.revision)
         else:
             check_not_compacted(reader, query.revision)
+        if revision - query.revision > query.records_max:
+            ranges = query.ranges or ((start, end),)
+            scanned = min(first_change(reader, ranges, scanned, _LOOKED_UP_VERSIONS_MAX), stop)
         for at, record in reader.scan(Table.REV, scanned, stop):
             if records_left <= 0 or bytes_left <= 0:
                 is_inside = revision_of(at) == revision_of(scanned)

@@ -9,7 +9,7 @@ Most keys have not changed since then, so a historical read costs little more th
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raftkv.kv.engine import Chunk, EngineReader, StoreError, Table
@@ -177,6 +177,28 @@ def versions_before(
             keys.append(key)
             versions.append(found)
     return Chunk(keys, versions, resume)
+
+
+def first_change(
+    reader: EngineReader, ranges: Iterable[tuple[bytes, bytes | None]], at: bytes, limit: int
+) -> bytes:
+    """Return a position, from ``at`` on, before which no key of ``ranges`` changes.
+
+    If the ranges have up to ``limit`` versions, that is their next change, or `_AFTER_ALL`. This
+    takes the same time however long the history is. Otherwise it is ``at``.
+    """
+    positions = [_AFTER_ALL]
+    for start, end in ranges:
+        for table in (Table.CUR, Table.REPLACED, Table.DELETED):
+            bounds = (start, end) if table is Table.CUR else history_range(start, end)
+            entries, versions, resume = reader.chunk(table, *bounds, max(limit, 1))
+            if resume is not None:
+                return at
+            limit -= len(entries)
+            positions += map(current_rev_key, versions)
+            if table is Table.DELETED:
+                positions += [split_history_key(entry)[1] for entry in entries]
+    return min(position for position in positions if position >= at)
 
 
 def count_at(

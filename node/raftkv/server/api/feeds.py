@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
-from raftkv.kv.changes import ChangesAfter, KeyChange
+from raftkv.kv.changes import LOOKED_UP_RANGES_MAX, ChangesAfter, KeyChange
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.range_index import RangeIndex
 
@@ -228,6 +228,7 @@ class Feed:
     def next_page(self) -> ChangesAfter:
         """Return the query that starts or continues the batch."""
         revision, resume = self.cursor or (self.position, None)
+        subscriptions = self.topics if len(self.topics) <= LOOKED_UP_RANGES_MAX else ()
         return ChangesAfter(
             revision,
             records_max=max(1, PAGE_RECORDS_MAX // (1 + self._index.depth // _LAYERS_PER_RECORD)),
@@ -235,6 +236,7 @@ class Feed:
             with_previous=False if self.is_full else self._with_previous.covers,
             may_start_compacted=True,
             selects_key=self._index.covers,
+            ranges=tuple({(each.start, each.end) for each in subscriptions}),
             may_split=True,
             resume=resume,
         )
