@@ -142,7 +142,8 @@ def test_the_hash_is_kept_at_every_1024th_index(slice_size: int) -> None:
     one, other = Store(MemoryEngine()), Store(MemoryEngine())
     hashes = []
     for start in range(0, count, 1024):
-        one.apply(entries[start : start + 1024])
+        while remaining := entries[one.applied_index : start + 1024]:
+            one.apply(remaining)
         hashes.append((one.applied_index, one.chain_hash))
     while other.applied_index < count:
         other.apply(entries[other.applied_index :][:slice_size])

@@ -9,6 +9,7 @@ from raftkv.kv.engine import Engine, Table
 from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import ConditionFailed, Deleted, Item, TooLarge, Written
 from raftkv.kv.records import history_key, rev_key
+from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.kv.store import SLICE_BYTES_MAX, SLICE_WORK_MAX, Store
 from raftkv.raft.messages import Entry, EntryType
 from tests.kv.against_model import check_against_model, logs, state_of
@@ -54,7 +55,7 @@ def test_entries_are_applied_without_gap_or_repetition(index: int) -> None:
 
 @pytest.mark.parametrize("kind", ENGINES)
 def test_slice_ends_when_it_reaches_its_work_limit(kind: str) -> None:
-    count = SLICE_WORK_MAX + 1
+    count = SLICE_WORK_MAX + CHUNK_KEYS + 1
     with open_engine(kind) as engine:
         store = Store(engine)
         run(store, *(Put(b"a%d" % number, b"") for number in range(count)))

@@ -17,7 +17,7 @@ from raftkv.backup import bbolt
 from raftkv.kv import records
 from raftkv.kv.commands import ETCD_LEASE, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import KEY_BYTES_MAX, Engine, EngineWriter, Table
-from raftkv.kv.records import Current, Lease, Meta
+from raftkv.kv.records import Lease, Meta
 from raftkv.kv.users import Permission, User, Users, encode_users, user_of_bcrypt_hash
 
 _DIGEST_BYTES: Final = 32
@@ -153,9 +153,9 @@ class _Importer:
         lease = _lease_id(fields.get(6, 0))
         lease = lease if lease in self._ttls else 0
         at = records.rev_key(revision, self._sub_revision)
-        current = Current(at, fields.get(2, 0), fields.get(4, 0), lease)
-        record = records.encode_stored(key, value, current.create_revision, current.version, lease)
-        writer.put(Table.CUR, key, records.encode_current(current))
+        metadata = fields.get(2, 0), fields.get(4, 0), lease
+        record = records.encode_stored(key, value, *metadata)
+        writer.put(Table.CUR, key, records.encode_current(at, *metadata))
         writer.append(Table.REV, [(at, record)])
         self._logical_bytes += len(at) + len(record)
         if lease:

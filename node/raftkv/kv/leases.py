@@ -86,7 +86,7 @@ def end(slice_: Slice, lease: int) -> Steps[LeaseRevoked]:
 def _attached(slice_: Slice, lease: int) -> Iterator[list[bytes]]:
     """Yield the keys of a lease in chunks, least recently written first."""
     for _, keys in slice_.chunks(Table.ATTACHED, *attached_range(lease)):
-        slice_.work += 1 + (sum(map(len, keys)) >> 8)
+        slice_.work += 1 + len(keys) // 4 + (sum(map(len, keys)) >> 8)
         yield keys
 
 

@@ -17,7 +17,8 @@ import struct
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
-from itertools import chain, islice
+from itertools import islice
+from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 import lmdb
@@ -43,6 +44,7 @@ _LINK_BYTES: Final = 511
 _DIGEST_BYTES: Final = 16
 _CRC_ZERO: Final = 0x9BE09BAB  # the four bytes, little-endian, whose CRC32C is zero
 _pack_crc: Final = struct.Struct("<I").pack
+_value: Final = itemgetter(1)
 # A chunk is read in growing batches, because each may extend beyond the end of the range.
 _FIRST_BATCH: Final = 8
 _BATCH_MAX: Final = 256
@@ -129,8 +131,12 @@ class LmdbTables:
 
     def _verify_absent(self, database: int, key: bytes) -> None:
         """Verify a failed lookup. A damaged branch page can lead it to the page before the key."""
-        cursor = self._seek(database, key)
-        if cursor is not None and cursor.key() == key:
+        cursor = self._txn.cursor(self._databases[database])
+        has_next = cursor.set_range(key)
+        if has_next and _verified_key(database, cursor) <= key:
+            raise _damaged(database)
+        has_previous = cursor.prev() if has_next else cursor.last()
+        if has_previous and _verified_key(database, cursor) >= key:
             raise _damaged(database)
 
     def _chunk(self, table: Table, start: bytes, end: bytes | None, limit: int) -> Chunk:
@@ -154,7 +160,9 @@ class LmdbTables:
             size = min(4 * size, _BATCH_MAX)
         if len(values) < len(keys):
             raise _damaged(table)
-        if crc32c(b"".join(chain.from_iterable(zip(keys, values, strict=True)))):
+        interleaved = keys + values
+        interleaved[::2], interleaved[1::2] = keys, values
+        if crc32c(b"".join(interleaved)):
             raise _damaged(table)
         if end is not None:
             del keys[bisect_left(keys, end) :]
@@ -215,9 +223,9 @@ class LmdbTables:
             self._put(table, key, value)
 
     def putmulti(self, table: Table, pairs: Sequence[Pair]) -> None:
-        short = [(key, _sealed(key, value)) for key, value in pairs if len(key) < _LINK_BYTES]
+        short = _sealed(pairs)
         self._txn.cursor(self._databases[table]).putmulti(short)
-        self.written_bytes += _dirtied(len(short)) + sum([len(value) for _, value in short])
+        self.written_bytes += _dirtied(len(short)) + sum(map(len, map(_value, short)))
         if len(short) < len(pairs):
             for key, value in pairs:
                 if len(key) >= _LINK_BYTES:
@@ -225,11 +233,11 @@ class LmdbTables:
 
     def append(self, table: Table, pairs: Sequence[Pair]) -> None:
         # LMDB splits a full page in half, so with ascending keys every page would stay half full.
-        sealed = [(key, _sealed(key, value)) for key, value in pairs]
+        sealed = _sealed(pairs)
         _, added = self._txn.cursor(self._databases[table]).putmulti(sealed, append=True)
         if added != len(pairs):
             raise EngineError("LMDB: the keys are not in ascending order")
-        self.written_bytes += _PAGE_BYTES + sum([len(value) for _, value in sealed])
+        self.written_bytes += _PAGE_BYTES + sum(map(len, map(_value, sealed)))
 
     def delete(self, table: Table, keys: Sequence[bytes]) -> None:
         delete, database = self._txn.delete, self._databases[table]
@@ -242,8 +250,9 @@ class LmdbTables:
 
     def _put(self, database: int, key: bytes, value: bytes, *, overwrite: bool = True) -> bool:
         self.written_bytes += _PAGE_BYTES + len(value)
+        data = value + _pack_crc(crc32c(key + value) ^ _CRC_ZERO)
         is_written: bool = self._txn.put(
-            key, _sealed(key, value), overwrite=overwrite, db=self._databases[database]
+            key, data, overwrite=overwrite, db=self._databases[database]
         )
         return is_written
 
@@ -286,8 +295,13 @@ def _has_link(keys: list[bytes]) -> bool:
     return max(map(len, keys), default=0) == _LINK_BYTES
 
 
-def _sealed(key: bytes, value: bytes) -> bytes:
-    return value + _pack_crc(crc32c(key + value) ^ _CRC_ZERO)
+def _sealed(pairs: Sequence[Pair]) -> list[Pair]:
+    """Return the pairs that have short keys, with their checksums."""
+    return [
+        (key, value + _pack_crc(crc32c(key + value) ^ _CRC_ZERO))
+        for key, value in pairs
+        if len(key) < _LINK_BYTES
+    ]
 
 
 def _verified_key(database: int, cursor: _Cursor) -> bytes:

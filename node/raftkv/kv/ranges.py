@@ -6,15 +6,16 @@ scans at most ``scan_max`` keys, so it is fast whatever the range's size. The ca
 """
 
 from bisect import bisect_right
+from collections.abc import Sequence
 from itertools import accumulate
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, end_of_prefix
-from raftkv.kv.history import check_not_compacted, count_at, item_of, versions_before
+from raftkv.kv.history import check_not_compacted, count_at, versions_before
 from raftkv.kv.outcomes import Item
-from raftkv.kv.records import PAUSED_KEY, items_without_values, rev_key
+from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_key, decode_items, rev_key
 
 __all__ = ["COUNTED_KEYS", "Page", "Range", "end_of_prefix", "read_range"]
 
@@ -37,12 +38,21 @@ class Range(msgspec.Struct, frozen=True):
     bytes_max: int = 1 << 20  # counts keys and values; the first item is always returned
     scan_max: int = 500  # keys to scan, which bounds the time
     with_values: bool = True
+    is_packed: bool = False  # return `Page.packed` instead of `Page.items`
     count_only: bool = False  # return no items, and ignore ``limit`` and ``delimiter``
     # Keys that contain the delimiter after their first ``prefix_bytes`` are grouped into a prefix.
     delimiter: bytes = b""
     prefix_bytes: int = 0
     # Include this many changes of the next revision, to see what an operation within it saw.
     changes: int = 0
+
+
+class Packed(NamedTuple):
+    """Items as they are stored, for a caller that encodes them in bulk."""
+
+    keys: Sequence[bytes] = ()
+    records: Sequence[bytes] = ()  # of CUR
+    values: Sequence[bytes] = ()  # empty if they were not requested
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -54,6 +64,7 @@ class Page(msgspec.Struct, frozen=True):
     count: int = 0  # the key count if ``count_only``, otherwise items plus prefixes
     # The next page's ``start`` (its ``end`` if descending), or None if this is the last page.
     resume: bytes | None = None
+    packed: Packed = Packed()
 
 
 def read_range(engine: Engine, store_revision: int, query: Range) -> Page:
@@ -78,8 +89,10 @@ class _PageReader:
         self._is_past = is_past
         self._start, self._end = query.start, query.end  # the unread part of the range
         self._is_complete = False
-        self._items: list[Item] = []
         self._prefixes: list[bytes] = []
+        self._keys: list[bytes] = []
+        self._records: list[bytes] = []
+        self._values: list[bytes] = []
         self._count = 0
         self._limit = query.limit if query.limit > 0 else 2 * query.scan_max
         self._bytes_left = query.bytes_max
@@ -91,7 +104,10 @@ class _PageReader:
         else:
             self._collect()
         resume = None if self._is_complete else self._end if query.is_descending else self._start
-        return Page(self._revision, tuple(self._items), tuple(self._prefixes), self._count, resume)
+        packed, prefixes = Packed(self._keys, self._records, self._values), tuple(self._prefixes)
+        if query.is_packed:
+            return Page(self._revision, (), prefixes, self._count, resume, packed)
+        return Page(self._revision, tuple(decode_items(*packed)), prefixes, self._count, resume)
 
     def _count_keys(self) -> None:
         query, bounds = self._query, (self._start, self._end)
@@ -164,22 +180,27 @@ class _PageReader:
     def _take_items(self, keys: list[bytes], versions: list[bytes]) -> int:
         """Add as many items as fit, and return their number."""
         count = min(len(keys), self._limit - self._count)
-        items: list[Item] = []
         if self._query.with_values:
-            reader, bytes_left = self._reader, self._bytes_left
-            for version in versions[:count]:
-                item = item_of(reader, version)
-                size = len(item.key) + len(item.value)
-                if size > bytes_left and (items or self._count):
-                    break
-                bytes_left -= size
-                items.append(item)
-            self._bytes_left = bytes_left
+            count = self._take_values(keys[:count], versions)
         elif count:
             sizes = list(accumulate(map(len, keys[:count]), initial=0))
             count = max(bisect_right(sizes, self._bytes_left) - 1, 0 if self._count else 1)
             self._bytes_left -= sizes[count]
-            items = items_without_values(keys[:count], versions[:count])
-        self._items += items
-        self._count += len(items)
-        return len(items)
+        self._keys += keys[:count]
+        self._records += versions[:count]
+        self._count += count
+        return count
+
+    def _take_values(self, keys: list[bytes], versions: list[bytes]) -> int:
+        get, table, values = self._reader.get, Table.REV, self._values
+        bytes_left, count_before = self._bytes_left, len(values)
+        for key, at in zip(keys, map(current_rev_key, versions), strict=False):
+            record = get(table, at)
+            assert record is not None, "a version refers to a record missing from REV"
+            size = len(record) - REV_HEADER_BYTES
+            if size > bytes_left and (values or self._count):
+                break
+            bytes_left -= size
+            values.append(record[REV_HEADER_BYTES + len(key) :])
+        self._bytes_left = bytes_left
+        return len(values) - count_before

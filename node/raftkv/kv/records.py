@@ -7,6 +7,7 @@ Fixed layouts use struct, which packs twice as fast as msgpack and gives each fi
 """
 
 import struct
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -43,6 +44,7 @@ _CUR: Final = struct.Struct(f">{REV_KEY_BYTES}sQQQ")
 _CUR_BYTES: Final = _CUR.size
 _CUR_NUMBERS: Final = struct.Struct(">Q2xQQQ")  # the same, without the sub-revision
 _REV: Final = struct.Struct(">BQQQH")
+REV_HEADER_BYTES: Final = _REV.size  # followed by the key and the value
 _LEASE: Final = struct.Struct(">QQHHB")
 _ONCE: Final = struct.Struct(">Q16s")
 _HASH: Final = struct.Struct(f">Q{CHAIN_HASH_BYTES}s")
@@ -84,6 +86,7 @@ class Current(msgspec.Struct, frozen=True, gc=False):
     create_revision: int
     version: int
     lease: int
+    encoded: bytes
 
     @property
     def mod_revision(self) -> int:
@@ -119,15 +122,13 @@ def decode_meta(data: bytes) -> Meta:
     return meta
 
 
-def encode_current(current: Current) -> bytes:
-    at = current.rev_key
-    fixed = _CUR.pack(at, current.create_revision, current.version, current.lease)
-    return fixed + at[REV_KEY_BYTES:]
+def encode_current(at: bytes, create_revision: int, version: int, lease: int) -> bytes:
+    return _CUR.pack(at, create_revision, version, lease) + at[REV_KEY_BYTES:]
 
 
 def decode_current(data: bytes) -> Current:
     at, create_revision, version, lease = _CUR.unpack_from(data)
-    return Current(at + data[_CUR_BYTES:], create_revision, version, lease)
+    return Current(at + data[_CUR_BYTES:], create_revision, version, lease, data)
 
 
 def current_rev_key(data: bytes) -> bytes:
@@ -145,16 +146,36 @@ def current_leases(records: list[bytes]) -> list[int]:
 
 def current_of_record(at: bytes, record: bytes) -> bytes:
     """Return the encoded CUR record that describes the REV record of a write."""
-    return encode_current(Current(at, *_REV.unpack_from(record)[1:4]))
+    return encode_current(at, *_REV.unpack_from(record)[1:4])
 
 
-def items_without_values(keys: list[bytes], records: list[bytes]) -> list[Item]:
-    """Decode CUR records, in bulk."""
+def decode_items(
+    keys: Sequence[bytes], records: Sequence[bytes], values: Sequence[bytes]
+) -> list[Item]:
+    """Decode CUR records in bulk. ``values`` is empty if the items are to have none."""
     numbers = map(_CUR_NUMBERS.unpack_from, records)
     return [
-        Item(key, b"", created, modified, version, lease)
-        for key, (modified, created, version, lease) in zip(keys, numbers, strict=True)
+        Item(key, value, created, modified, version, lease)
+        for key, value, (modified, created, version, lease) in zip(
+            keys, values or [b""] * len(keys), numbers, strict=True
+        )
     ]
+
+
+def number_columns(records: Sequence[bytes]) -> tuple[list[bytes], ...] | None:
+    """Transpose the create revisions, mod revisions and versions of CUR records, at C speed.
+
+    Each of the three becomes eight columns, least significant first, with one byte per record.
+    Return None unless all records have the usual size and no lease.
+    """
+    data = b"".join(records)
+    if len(data) != len(records) * _CUR_BYTES:
+        return None
+    modified, created, versions, leases = (
+        [data[start + at :: _CUR_BYTES] for at in reversed(range(8))]
+        for start in (0, *range(REV_KEY_BYTES, _CUR_BYTES, 8))
+    )
+    return (created, modified, versions) if leases == [bytes(len(records))] * 8 else None
 
 
 def history_key(key: bytes, at: bytes) -> bytes:

@@ -15,7 +15,7 @@ from collections.abc import Generator, Iterator
 from hashlib import blake2b
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 import msgspec
 from google_crc32c import extend as crc32c
@@ -197,7 +197,7 @@ class Slice:
             self.key_count += 1
         else:
             create_revision, version = current.create_revision, current.version + 1
-            changes[Table.REPLACED][history_key(key, at)] = encode_current(current)
+            changes[Table.REPLACED][history_key(key, at)] = current.encoded
         record = changes[Table.REV][at] = encode_stored(key, value, create_revision, version, lease)
         self.effects.records += at, record
         self.changes += 1
@@ -205,13 +205,13 @@ class Slice:
         self.logical_bytes += len(at) + len(record)
         if lease or (current is not None and current.lease):
             self._move(key, current, at, lease)
-        stored = self._current[key] = Current(at, create_revision, version, lease)
-        changes[Table.CUR][key] = encode_current(stored)
+        encoded = changes[Table.CUR][key] = encode_current(at, create_revision, version, lease)
+        self._current[key] = Current(at, create_revision, version, lease, encoded)
         return Written(revision, version)
 
     def remove(self, key: bytes, current: Current) -> None:
         """Remove ``key``, whose record is ``current``."""
-        self.remove_all([key], [encode_current(current)])
+        self.remove_all([key], [current.encoded])
 
     def remove_all(self, keys: list[bytes], versions: list[bytes], ended_lease: int = 0) -> None:
         """Remove ``keys``, given their encoded CUR records. ``ended_lease`` no longer exists."""
@@ -307,10 +307,11 @@ class Slice:
         """Renew ``lease`` for its full TTL."""
         ends_at_ms = self.after(known.ttl_ms)
         if ends_at_ms != known.ends_at_ms:
-            renewed = msgspec.structs.replace(known, ends_at_ms=ends_at_ms)
-            self.set(Table.DEADLINE, deadline_key(known.ends_at_ms, lease), None)
-            self.set(Table.LEASE, encode_number(lease), encode_lease(renewed))
-            self.set(Table.DEADLINE, deadline_key(ends_at_ms, lease), b"")
+            renewed = encode_lease(msgspec.structs.replace(known, ends_at_ms=ends_at_ms))
+            self._replace(Table.DEADLINE, deadline_key(known.ends_at_ms, lease), b"", None)
+            # Only the size of the former record matters, and that is the same.
+            self._replace(Table.LEASE, encode_number(lease), renewed, renewed)
+            self._replace(Table.DEADLINE, deadline_key(ends_at_ms, lease), None, b"")
 
     def drop_lease(self, lease: int, known: Lease) -> None:
         """Remove ``lease``. The caller handles its keys and its lock."""
@@ -482,8 +483,9 @@ class WriteBuffer:
     def _write(self, changes: _Changes) -> None:
         writer = self.writer
         for table, changed in changes.items():
-            pairs = [(key, value) for key, value in changed.items() if value is not None]
-            if len(pairs) < len(changed):
+            pairs = cast("list[Pair]", [*changed.items()])
+            if not all(changed.values()):
+                pairs = [(key, value) for key, value in changed.items() if value is not None]
                 writer.delete(table, [key for key, value in changed.items() if value is None])
             if pairs:
                 # New records are in key order, because revisions only increase.

@@ -105,7 +105,7 @@ HASH_INTERVAL: Final = 1024
 _HASHES_KEPT: Final = 8
 # A slice ends after the entry that exceeds these limits, which allow a few milliseconds of work.
 SLICE_BYTES_MAX: Final = 2 << 20
-SLICE_WORK_MAX: Final = 1024
+SLICE_WORK_MAX: Final = 512
 #: Stop adding leases to one expiry batch at this many keys. A single lease may have more.
 KEYS_EXPIRED_TOGETHER: Final = 1000
 #: Records that one `Sweep` may scan: few enough for one turn of the event loop.

@@ -415,9 +415,8 @@ def _cost_bytes(found: Found | Failure) -> int:
     match found:
         case ReadResult(item=item):
             return _ITEM_BYTES + (0 if item is None else len(item.value))
-        case Page(items=items, count=count):
-            values_bytes = sum(len(item.value) for item in items)
-            return values_bytes + _ITEM_BYTES * len(items) + _COUNTED_KEY_BYTES * count
+        case Page():
+            return _cost_of_page(found)
         case Changes(changes=changes):
             items = tuple(item for c in changes for item in (c.item, c.previous) if item)
             return sum(len(item.value) for item in items) + _ITEM_BYTES * len(changes)
@@ -429,6 +428,13 @@ def _cost_bytes(found: Found | Failure) -> int:
             return _ITEM_BYTES * len(listed)
         case _:
             return _ITEM_BYTES
+
+
+def _cost_of_page(page: Page) -> int:
+    keys, _, values = page.packed
+    values = values or [item.value for item in page.items]
+    keys_bytes = _COUNTED_KEY_BYTES * (page.count + 3 * len(keys))
+    return keys_bytes + sum(map(len, values)) + _ITEM_BYTES * len(values)
 
 
 def run_query(store: Store, query: Query) -> Found | Failure:

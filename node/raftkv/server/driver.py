@@ -340,6 +340,11 @@ class Driver:
         return self.users is not None and self._node.knows_users()
 
     @property
+    def is_caught_up(self) -> bool:
+        """Whether the store has everything that was committed before this process started."""
+        return self._node.reads.is_caught_up
+
+    @property
     def is_swept(self) -> bool:
         """Whether the disk space of all compacted history has been freed."""
         return self._node.core is not None and self._node.core.store.is_swept

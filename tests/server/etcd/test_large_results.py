@@ -3,13 +3,16 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from raftkv.kv.commands import Put, RaiseLevel, encode_command
 from raftkv.kv.outcomes import Item
+from raftkv.kv.ranges import Packed
+from raftkv.kv.records import encode_current, rev_key
 from raftkv.server.etcd import keys, ranges
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.messages import key_value
-from raftkv.server.etcd.wire import encode_items
+from raftkv.server.etcd.wire import encode_items, encode_packed
 from tests.kv.support import DETERMINISTIC
 from tests.server.etcd.client import RpcError, etcd
 from tests.server.http.fake_driver import FakeDriver
@@ -26,6 +29,39 @@ items = st.builds(
 def test_items_are_encoded_as_the_library_encodes_them(found: list[Item]) -> None:
     expected = rpc.RangeResponse(kvs=map(key_value, found)).SerializeToString()
     assert encode_items(2, found) == expected
+
+
+@DETERMINISTIC
+@given(st.lists(items, min_size=1, max_size=4), st.booleans(), st.sampled_from((0, 0, 0, 70_000)))
+def test_packed_items_are_decoded_by_the_library(
+    samples: list[Item], with_values: bool, sub_revision: int
+) -> None:
+    for has_leases in (False, True):
+        found = [
+            replace(item, value=item.value * with_values, lease=item.lease * has_leases)
+            for item in samples * 64
+        ]
+        records = [
+            encode_current(
+                rev_key(i.mod_revision, sub_revision), i.create_revision, i.version, i.lease
+            )
+            for i in found
+        ]
+        values = [item.value for item in found if with_values]
+        encoded = encode_packed(2, Packed([item.key for item in found], records, values))
+        assert rpc.RangeResponse.FromString(encoded) == rpc.RangeResponse(kvs=map(key_value, found))
+
+
+@pytest.mark.parametrize("keys_only", [False, True])
+async def test_a_long_list_has_every_item(keys_only: bool) -> None:
+    driver = filled(700)
+    driver.apply(encode_command(Put(b"k0003" + b"x" * 8000, b"y" * 70_000)))
+    driver.apply(encode_command(Put(b"k0004", b"")))
+    async with etcd(driver) as client:
+        response = await client.call("KV/Range", rpc.RangeRequest(**ALL, keys_only=keys_only))
+    stored = [driver.items[key] for key in sorted(driver.items)]
+    expected = [key_value(replace(item, value=b"") if keys_only else item) for item in stored]
+    assert (list(response.kvs), response.count) == (expected, 701)
 
 
 def filled(count: int) -> FakeDriver:

@@ -218,6 +218,10 @@ class FakeDriver:
     write_request = Driver.write_request
     read_request = Driver.read_request
 
+    @property
+    def is_caught_up(self) -> bool:
+        return self.status().caught_up
+
     def deadline(self, seconds: float) -> float:
         return seconds
 

@@ -42,6 +42,7 @@ from raftkv.node.events import (
 )
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import ClusterStatus, State
+from raftkv.server.api.counts import Counts
 from raftkv.server.api.problems import (
     DEADLINE,
     FORBIDDEN,
@@ -123,6 +124,7 @@ class Service:
         self.driver = driver
         self.settings = settings
         self.metrics = metrics
+        self.counts = Counts(driver)
         self.started_at = time.monotonic()
         #: The newest revision that this listener has acknowledged to a writer. On a follower, it
         #: can be ahead of the store.
@@ -263,7 +265,7 @@ class Service:
         count = 0
         while True:
             yield page
-            count += len(page.items)
+            count += page.count
             if page.resume is None or 0 < limit <= count:
                 return
             page_keys = min(limit - count, first.scan_max) if limit else first.scan_max

@@ -88,7 +88,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     TxnResponse,
 )
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService, Respond
-from raftkv.server.etcd.wire import encode_items, field
+from raftkv.server.etcd.wire import encode_items, encode_packed, field
 from raftkv.server.grpc.call import Call, Code
 
 # A transaction gathers this much while it is applied, or one value of any size. Larger results are
@@ -108,6 +108,7 @@ _RESPONSES: Final = 3
 _PREVIOUS_ITEMS: Final = 3
 _RESPONSE_FIELDS: Final = {EtcdRange: 1, EtcdPut: 2, EtcdDelete: 3, EtcdBranch: 4}
 
+_WRITES: Final = frozenset({EtcdPut, EtcdDelete})
 _COUNT_ONE: Final = RangeResponse(count=1).SerializeToString()
 
 _LINEARIZABLE: Final = HowToRead(timeout_seconds=TIMEOUT_SECONDS)
@@ -194,10 +195,10 @@ class Keys:
         scan, count = scan_of(query), 0
         first = (await self._service.read(scan, how, Page, caller)).found
         async for page in self._service.pages(scan, first, query.limit):
-            chunk, count = encode_items(KVS, page.items), count + len(page.items)
+            chunk, count = encode_packed(KVS, page.packed), count + page.count
             if page.resume is None or 0 < query.limit <= count:
-                remaining = await self._ranges.remaining(scan, first, page, count)
-                chunk += self._range_end(query, page.revision, count + remaining, remaining > 0)
+                total = await self._ranges.total(scan, page, count)
+                chunk += self._range_end(query, page.revision, total, total > count)
             try:
                 caller.recheck()
             except Refused as refused:  # handled here, because a retry would restart the stream
@@ -230,7 +231,7 @@ class Keys:
         put = _plain_put(branch)
         if put is not None:
             self._start_write(call, caller, branch, put, single_put_response)
-        elif any(isinstance(op, EtcdPut | EtcdDelete) for op in _each_op(branch)):
+        elif not _WRITES.isdisjoint(map(type, _each_op(branch))):
             respond = partial(self._txn_response, call, branch)
             self._start_write(call, caller, branch, self._txn_of(branch, _SCANS_MAX), respond)
         else:
@@ -310,6 +311,8 @@ class Keys:
     # ---- deferred results -------------------------------------------------------------------
 
     def _txn_response(self, call: Call, branch: EtcdBranch, done: Branched) -> bytes | None:
+        if done.succeeded and len(done.results) == 1 and type(done.results[0]) is Written:
+            return single_put_response(done.results[0])
         if not _is_deferred(done):
             return txn_response(done).SerializeToString()
         read = partial(self._read_branch, branch, done, 0)
@@ -407,11 +410,12 @@ def _empty_put_response(_done: Written) -> bytes:
     return b""
 
 
-def _each_op(branch: EtcdBranch) -> Iterator[EtcdOp]:
-    for op in (*branch.success, *branch.failure):
-        yield op
-        if isinstance(op, EtcdBranch):
-            yield from _each_op(op)
+def _each_op(branch: EtcdBranch) -> tuple[EtcdOp, ...]:
+    ops = branch.success + branch.failure
+    for op in ops:
+        if type(op) is EtcdBranch:
+            ops += _each_op(op)
+    return ops
 
 
 def _reads(start: bytes, end: bytes | None) -> Access:

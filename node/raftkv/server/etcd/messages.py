@@ -48,7 +48,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from raftkv.server.etcd.wire import field
+from raftkv.server.etcd.wire import field, varint
 
 # Nested transactions may have this many times the operations of one level, in all.
 _NESTED_OPS_FACTOR: Final = 32
@@ -70,6 +70,7 @@ _TARGETS: Final = {
     Compare.LEASE: Target.LEASE,
 }
 _FIRST_FIELD: Final = 1 << 3 | 2  # the tag of a length-delimited field 1
+_REVISION_FIELD: Final = varint(3 << 3)  # the tag of a header's revision
 _SUCCEEDED: Final = TxnResponse(succeeded=True).SerializeToString()
 _ORDERS: Final = {RangeRequest.NONE: None, RangeRequest.ASCEND: False, RangeRequest.DESCEND: True}
 
@@ -115,6 +116,8 @@ def parse_range(message: bytes) -> tuple[EtcdRange, bool]:
 
 def range_of(request: RangeRequest) -> EtcdRange:
     start, end = bounds(request.key, request.range_end)
+    if len(start) < 128 and request.ByteSize() == 2 + len(start):  # no other field is set
+        return EtcdRange(start)
     if request.sort_order not in _ORDERS or not 0 <= request.sort_target <= SortBy.VALUE:
         raise EtcdError(errors.BAD_SORT)
     return EtcdRange(
@@ -293,7 +296,7 @@ def txn_response(outcome: Branched, header: ResponseHeader | None = None) -> Txn
 
 def single_put_response(outcome: Written) -> bytes:
     """Encode `txn_response` for a single put, a fast path for kube-apiserver's writes."""
-    put = field(1, ResponseHeader(revision=outcome.revision).SerializeToString())
+    put = field(1, _REVISION_FIELD + varint(outcome.revision))
     return _SUCCEEDED + field(3, field(2, put))
 
 

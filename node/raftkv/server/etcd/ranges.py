@@ -7,7 +7,6 @@ measure it and to send it, which keeps memory flat.
 
 import asyncio
 import heapq
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from itertools import islice
@@ -19,24 +18,22 @@ from raftkv.kv.commands import EtcdRange, SortBy
 from raftkv.kv.etcd import SORT_KEYS, items_needed, needs_full_scan, passes
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
-from raftkv.node.events import Consistency
 from raftkv.server.api.service import Service
-from raftkv.server.auth.access import NODE, Caller
+from raftkv.server.auth.access import Caller
 from raftkv.server.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
-from raftkv.server.etcd.service import TIMEOUT_SECONDS
-from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, encode_items, field_header
+from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, encode_items, encode_packed, field_header
 from raftkv.server.grpc.call import Call
 
 # The keys in a page, which takes about two milliseconds.
 _PAGE_KEYS: Final = 500
-_PAGE_KEYS_WITHOUT_VALUES: Final = 2000
+_PAGE_KEYS_WITHOUT_VALUES: Final = 3000
 
 _BUFFERED_BYTES_MAX: Final = 64 << 20  # per response
 _SORTED_BYTES_MAX: Final = 256 << 20
 _SORTED_ITEM_BYTES: Final = 200  # the memory of an item besides its key and value
-_CACHED_COUNTS_MAX: Final = 1000
+_COUNT_SECONDS_MAX: Final = 60.0
 
 #: The field number of a RangeResponse's items.
 KVS: Final = 2
@@ -66,9 +63,6 @@ class Selection(NamedTuple):
 class Ranges:
     def __init__(self, service: Service) -> None:
         self._service = service
-        # Keys remaining, by revision, range end and next key. Every page of a list reports
-        # that count, so without this cache a list would take quadratic time.
-        self._remaining: OrderedDict[tuple[int, bytes | None, bytes], int] = OrderedDict()
 
     async def select(
         self,
@@ -87,7 +81,7 @@ class Ranges:
         scan, limit = scan_of(query, changes), query.limit
         first = (await self._service.read(scan, how, Page, caller)).found
         if query.count_only:
-            total = first.count + await self._count_after(scan, first)
+            total = await self.total(scan, first, first.count)
             return Selection(first.revision, [], total, has_more=False)
         if _needs_sorting(query):
             return await self._sort(query, scan, first, number)
@@ -95,36 +89,18 @@ class Ranges:
         items: Parts = []
         size = count = 0
         async for page in pages():
-            chunk = encode_items(number, page.items)
-            size, count = size + len(chunk), count + len(page.items)
+            chunk = encode_packed(number, page.packed)
+            size, count = size + len(chunk), count + page.count
             items.append(chunk)
             if preceding_bytes + size > _BUFFERED_BYTES_MAX:
                 items = [_Unbuffered(size, pages, number)]
             if size > MESSAGE_BYTES_MAX:
                 raise EtcdError(errors.RESPONSE_TOO_LARGE)
-        remaining = await self.remaining(scan, first, page, count)
-        return Selection(first.revision, items, count + remaining, remaining > 0)
+        total = await self.total(scan, page, count)
+        return Selection(first.revision, items, total, total > count)
 
-    async def remaining(self, scan: Range, first: Page, last: Page, count: int) -> int:
-        """Return the number of keys after the ``count`` items from ``first`` to ``last``."""
-        if last.resume is None or scan.is_descending or scan.changes or not first.items:
-            return await self._count_after(scan, last)
-        total = self._remaining.get((first.revision, scan.end, first.items[0].key))
-        remaining = await self._count_after(scan, last) if total is None else total - count
-        self._remaining[first.revision, scan.end, last.resume] = remaining
-        if len(self._remaining) > _CACHED_COUNTS_MAX:
-            self._remaining.popitem(last=False)
-        return remaining
-
-    async def _count_after(self, scan: Range, page: Page) -> int:
-        if page.resume is None:
-            return 0
-        start, end = (scan.start, page.resume) if scan.is_descending else (page.resume, scan.end)
-        query = Range(start, end, page.revision, count_only=True, scan_max=COUNTED_KEYS)
-        query = replace(query, changes=scan.changes)
-        local = HowToRead(Consistency.LOCAL, page.revision, TIMEOUT_SECONDS)
-        first = (await self._service.read(query, local, Page, NODE)).found
-        return sum([each.count async for each in self._service.pages(query, first, 0)])
+    async def total(self, scan: Range, last: Page, seen: int) -> int:
+        return await self._service.counts.total(scan, last, seen, _COUNT_SECONDS_MAX)
 
     async def _sort(self, query: EtcdRange, scan: Range, first: Page, number: int) -> Selection:
         """Filter and sort each page, then merge the pages."""
@@ -149,7 +125,7 @@ class Ranges:
         while batch := _next_batch(chosen):
             items.append(encode_items(number, batch))
             await asyncio.sleep(0)
-        total = count + await self._count_after(scan, page)
+        total = await self.total(scan, page, count)
         return Selection(first.revision, items, total, 0 < query.limit < matches)
 
 
@@ -167,6 +143,7 @@ def scan_of(query: EtcdRange, changes: int = 0) -> Range:
         limit=min(limit or page_keys, page_keys),
         scan_max=COUNTED_KEYS if query.count_only else page_keys,
         with_values=with_values,
+        is_packed=not is_sorted,
         count_only=query.count_only,
         changes=changes,
     )
@@ -229,6 +206,6 @@ async def send_parts(call: Call, parts: Parts) -> None:
             call.send_part(part)
             continue
         async for page in part.pages():
-            call.send_part(encode_items(part.number, page.items))
+            call.send_part(encode_packed(part.number, page.packed))
             await call.drain()
     call.end()

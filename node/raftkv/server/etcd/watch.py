@@ -21,16 +21,14 @@ from raftkv.server.api.watches import UNREAD_BYTES_MAX
 from raftkv.server.auth.access import Caller, ReadKey, ReadRange
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import status_of_problem
-from raftkv.server.etcd.messages import key_value
 from raftkv.server.etcd.rpc_pb2 import (
     Event,
-    KeyValue,
     WatchCreateRequest,
     WatchRequest,
     WatchResponse,
 )
 from raftkv.server.etcd.service import EtcdService
-from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, field
+from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, encode_items, field, varint
 from raftkv.server.grpc.call import Call
 
 #: The watch ID of a response that concerns no watch, or all of them.
@@ -44,6 +42,7 @@ _READ_SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.05
 
 _DELETE: Final = Event(type=Event.DELETE).SerializeToString()
+_MOD_REVISION: Final = varint(3 << 3)  # the tag of that field in a KeyValue
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
@@ -59,12 +58,12 @@ class _Encoder:
 
     def encode(self, change: KeyChange, *, with_previous: bool) -> EncodedEvent:
         if change.item is None:
-            deleted = KeyValue(key=change.key, mod_revision=change.revision)
-            event = _DELETE + field(2, deleted.SerializeToString())
+            deleted = field(1, change.key) + _MOD_REVISION + varint(change.revision)
+            event = _DELETE + field(2, deleted)
         else:
-            event = field(2, key_value(change.item).SerializeToString())
+            event = encode_items(2, (change.item,))
         if with_previous and change.previous is not None and change.revision != self._compacted:
-            event += field(3, key_value(change.previous).SerializeToString())
+            event += encode_items(3, (change.previous,))
         return EncodedEvent(change.revision, field(11, event))
 
     def join(self, events: Sequence[EncodedEvent]) -> bytes:
@@ -345,7 +344,7 @@ class Watches:
         stream = call.state
         # A watch without a start revision starts where this node is when the request arrives, so
         # that it sees every write sent after it. The revision of a starting node is meaningless.
-        revision = self._current_revision() if self._driver.status().caught_up else None
+        revision = self._current_revision() if self._driver.is_caught_up else None
         is_ready = self._driver.etcd_enabled and not self._must_confirm_users(stream, request)
         if is_ready and not stream.waiting and not _needs_revision(request, revision):
             self._handle(stream, request, revision)

@@ -3,14 +3,18 @@
 The library takes about two microseconds to build each message, which would dominate a list.
 """
 
+import struct
 from collections.abc import Iterable
 from typing import Final
 
 from raftkv.kv.commands import ETCD_LEASE
 from raftkv.kv.outcomes import Item
+from raftkv.kv.ranges import Packed
+from raftkv.kv.records import decode_items, number_columns
 
 MESSAGE_BYTES_MAX: Final = 2**31 - 1  # protobuf's limit
 _CACHED_MAX: Final = 1 << 15
+_COLUMNAR_ITEMS_MIN: Final = 64  # fewer are encoded faster one by one
 
 
 def varint(number: int) -> bytes:
@@ -34,6 +38,7 @@ class _Varints(dict[int, bytes]):
 _VARINTS: Final = _Varints()
 # Revisions rarely recur, but their high bits do. These are the two bytes for the low 14 bits.
 _LOW_BITS: Final = [bytes((low | 128, high | 128)) for high in range(128) for low in range(128)]
+_TAGS: Final = [varint(number << 3 | 2) for number in range(16)]  # of length-delimited fields
 
 
 def field_header(number: int, size: int) -> bytes:
@@ -48,7 +53,7 @@ def field(number: int, message: bytes) -> bytes:
 
 def encode_items(number: int, items: Iterable[Item]) -> bytes:
     """Encode items as a repeated field of KeyValue messages."""
-    tag, known, low = b"%c" % (number << 3 | 2), _VARINTS, _LOW_BITS
+    tag, known, low = _TAGS[number], _VARINTS, _LOW_BITS
     parts: list[bytes] = []
     for item in items:
         key, value, at = item.key, item.value, item.create_revision
@@ -65,3 +70,62 @@ def encode_items(number: int, items: Iterable[Item]) -> bytes:
             value += b"\x30" + known[item.lease ^ ETCD_LEASE or ETCD_LEASE]
         parts += tag, known[len(fields) + len(value)], fields, value
     return b"".join(parts)
+
+
+def encode_packed(number: int, packed: Packed) -> bytes:
+    """Like `encode_items`, but for many items without a step of Python for each.
+
+    A varint may have leading zeros. If all are as wide as the widest, the numbers of each item have
+    a fixed size, and can be filled in column by column.
+    """
+    keys, records, values = packed
+    count = len(keys)
+    numbers = number_columns(records) if count >= _COLUMNAR_ITEMS_MIN else None
+    if numbers is None:
+        return encode_items(number, decode_items(*packed))
+    columns: list[bytes] = []
+    for tag, each in zip((b"\x10", b"\x18", b"\x20"), numbers, strict=True):
+        columns += tag * count, *_varint_columns(each)
+    width = len(columns)
+    rows = bytearray(width * count)
+    for at, column in enumerate(columns):
+        rows[at::width] = column
+    # The headers depend only on the sizes of key and value, which share one integer here.
+    sizes = list(map(len, keys))
+    if values:
+        sizes = [len(value) << 16 | size for size, value in zip(sizes, values, strict=True)]
+    headers, value_headers = {}, {}
+    for size in set(sizes):
+        value_size, key_size = divmod(size, 1 << 16)
+        first = field_header(1, key_size)
+        last = value_headers[size] = field_header(5, value_size) if value_size else b""
+        item_size = len(first) + key_size + width + len(last) + value_size
+        headers[size] = field_header(number, item_size) + first
+    fields: list[Iterable[bytes]] = [
+        map(headers.__getitem__, sizes),
+        keys,
+        struct.Struct(f"{width}s" * count).unpack(rows),
+    ]
+    if values:
+        fields += map(value_headers.__getitem__, sizes), values
+    parts = [b""] * (len(fields) * count)
+    for at, each_field in enumerate(fields):
+        parts[at :: len(fields)] = each_field
+    return b"".join(parts)
+
+
+def _varint_columns(columns: list[bytes]) -> list[bytes]:
+    """Regroup columns of eight bits into the columns of seven bits that varints consist of."""
+    count = len(columns[0])
+    # Each column becomes one large integer, so that one operation shifts or masks all of its bytes.
+    ones, lanes = int.from_bytes(b"\x01" * count), [*map(int.from_bytes, columns), 0]
+    groups: list[int] = []
+    for bit in range(0, 64, 7):
+        at, shift = divmod(bit, 8)
+        low_bits = 0xFF >> shift & 0x7F
+        low = lanes[at] >> shift & ones * low_bits
+        groups.append(low | lanes[at + 1] << 8 - shift & ones * (0x7F ^ low_bits))
+    while len(groups) > 1 and not groups[-1]:
+        groups.pop()
+    continued = [group | ones << 7 for group in groups[:-1]]
+    return [group.to_bytes(count) for group in (*continued, groups[-1])]

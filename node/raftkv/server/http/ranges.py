@@ -147,11 +147,12 @@ async def read_range(service: Service, request: Request) -> Response:
         page = await parsed.search.find(service, first, page, parsed.match_limit, deadline)
         request.recheck()
         return found_response(reading, await _page_body(parsed, [page]))
+    if first.count_only:
+        total = await service.counts.total(first, page, page.count, deadline - time.monotonic())
+        return found_response(reading, {"revision": page.revision, "count": total})
     pages, count, size = [page], page.count, _size_of(page)
-    while page.resume is not None and (
-        first.count_only or (count < first.limit and size < PAGE_BYTES_MAX)
-    ):
-        left = first.limit if first.count_only else first.limit - count
+    while page.resume is not None and count < first.limit and size < PAGE_BYTES_MAX:
+        left = first.limit - count
         page = await service.next_page(first, page, left, deadline - time.monotonic())
         pages.append(page)
         count += page.count
@@ -271,8 +272,6 @@ def _at_cursor(first: kv.Range, cursor: _Cursor, checksum: int) -> kv.Range:
 async def _page_body(parsed: RangeRead, pages: list[kv.Page]) -> dict[str, object]:
     """Combine chunks into the body of a `Page`."""
     revision = pages[0].revision
-    if parsed.first.count_only:
-        return {"revision": revision, "count": sum(page.count for page in pages)}
     items = [item for page in pages for item in page.items]
     prefixes = [prefix for page in pages for prefix in page.prefixes]
     return {

@@ -321,7 +321,7 @@ class FastConnection(asyncio.Protocol):
         self._idle_since = exchanges.now
         if self._buffer or self._must_hand_over:
             self._proceed()
-        else:
+        elif queue:
             self._resubmit()
 
     def _send(self, raw: bytes) -> None:
