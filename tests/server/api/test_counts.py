@@ -79,6 +79,17 @@ async def test_a_range_is_counted_once_for_all_pages_and_nearby_revisions() -> N
     assert [type(query) for query in driver.queries] == [ChangesAfter]
 
 
+async def test_a_range_is_counted_again_after_large_writes() -> None:
+    driver = filled()
+    counts = Counts(driver)
+    await total(counts, driver, Range(end=b"a", limit=10))
+    for _ in range(30):
+        apply(driver, Put(b"other", bytes(1 << 20)))
+    driver.queries.clear()
+    assert await total(counts, driver, Range(end=b"a", limit=10)) == 1000
+    assert [type(query) for query in driver.queries] == [ChangesAfter, Range]
+
+
 async def test_a_count_ends_at_its_deadline() -> None:
     driver = filled()
     with pytest.raises(Refused) as raised:

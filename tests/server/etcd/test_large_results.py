@@ -59,7 +59,7 @@ async def test_a_long_list_has_every_item(keys_only: bool) -> None:
     driver.apply(encode_command(Put(b"k0004", b"")))
     async with etcd(driver) as client:
         response = await client.call("KV/Range", rpc.RangeRequest(**ALL, keys_only=keys_only))
-    stored = [driver.items[key] for key in sorted(driver.items)]
+    stored = [item for _, item in sorted(driver.items.items())]
     expected = [key_value(replace(item, value=b"") if keys_only else item) for item in stored]
     assert (list(response.kvs), response.count) == (expected, 701)
 
@@ -122,6 +122,28 @@ async def test_deferred_results_equal_gathered_ones(
     monkeypatch.setattr(ranges, "_PAGE_KEYS", 6)
     monkeypatch.setattr(ranges, "_BUFFERED_BYTES_MAX", buffered_bytes)
     assert await responses(filled(40)) == gathered
+
+
+async def test_an_unbuffered_range_keeps_its_size_if_keys_are_added(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """New keys move the page boundaries of the second pass, and those determine the padding."""
+    monkeypatch.setattr(ranges, "_PAGE_KEYS", 100)
+    monkeypatch.setattr(ranges, "_BUFFERED_BYTES_MAX", 100)
+    driver = filled(450)
+    driver.apply(*(encode_command(Put(b"k0120", b"")) for _ in range(200)))  # a wider version
+    expected = [key_value(item) for _, item in sorted(driver.items.items())]
+    total = ranges.Ranges.total
+
+    async def total_and_add_keys(*arguments):
+        driver.apply(*(encode_command(Put(b"k0150/%d" % n, b"")) for n in range(60)))
+        driver.apply(encode_command(Put(b"k0020/", b"")))
+        return await total(*arguments)
+
+    monkeypatch.setattr(ranges.Ranges, "total", total_and_add_keys)
+    async with etcd(driver) as client:
+        response = await client.call("KV/Range", rpc.RangeRequest(**ALL))
+    assert list(response.kvs) == expected
 
 
 async def test_read_only_transaction_compares_any_number_of_keys() -> None:

@@ -57,18 +57,19 @@ class Counts:
     async def _recall(self, scan: Range, revision: int, deadline: float) -> int | None:
         """Derive the count from an earlier one, or return None if counting again is faster."""
         known_at, count = self._known.get((scan.start, scan.end), (revision + 1, 0))
-        changes_left = count // _KEYS_PER_CHANGE
-        if not 0 <= revision - known_at <= changes_left:
+        if not 0 <= revision - known_at <= count // _KEYS_PER_CHANGE:
             return None
         last = rev_key_last(revision)
         query = ChangesAfter(known_at, scan.start, scan.end, may_split=True, last=last)
+        # Revisions may be large, so give up after as many reads as a new count would take.
+        reads_left = 1 + count // COUNTED_KEYS
         while query.revision < revision:
-            page = await self._read(query, revision, deadline)
-            if not isinstance(page, Changes) or changes_left < 0:  # compacted, or too many
+            page = await self._read(query, revision, deadline) if reads_left else None
+            if not isinstance(page, Changes):  # compacted, or too many
                 return None
             for change in page.changes:
                 count += -1 if change.item is None else change.item.version == 1
-            changes_left -= len(page.changes) if page.resume is None else query.records_max
+            reads_left -= 1
             query = replace(query, revision=page.revision, resume=page.resume)
         return count
 

@@ -7,6 +7,7 @@ measure it and to send it, which keeps memory flat.
 
 import asyncio
 import heapq
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from itertools import islice
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 from raftkv.kv.commands import EtcdRange, SortBy
 from raftkv.kv.etcd import SORT_KEYS, items_needed, needs_full_scan, passes
 from raftkv.kv.outcomes import Item
-from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
+from raftkv.kv.ranges import COUNTED_KEYS, Packed, Page, Range
 from raftkv.server.api.service import Service
 from raftkv.server.auth.access import Caller
 from raftkv.server.driver import HowToRead
@@ -29,6 +30,7 @@ from raftkv.server.grpc.call import Call
 # The keys in a page, which takes about two milliseconds.
 _PAGE_KEYS: Final = 500
 _PAGE_KEYS_WITHOUT_VALUES: Final = 3000
+_PAGE_BYTES: Final = 400 << 10  # about 15 ms if none of it is in the page cache
 
 _BUFFERED_BYTES_MAX: Final = 64 << 20  # per response
 _SORTED_BYTES_MAX: Final = 256 << 20
@@ -45,6 +47,24 @@ class _Unbuffered(NamedTuple):
     size: int
     pages: Callable[[], AsyncIterator[Page]]
     number: int
+    counts: list[int]  # the items of each page that was measured
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Encode the items in the same groups as before, because those determine the size.
+
+        The pages themselves may end elsewhere now, if keys were created in the range.
+        """
+        counts, size = deque(self.counts), 0
+        columns: tuple[list[bytes], ...] = ([], [], [])
+        async for page in self.pages():
+            for column, more in zip(columns, page.packed, strict=True):
+                column.extend(more)
+            while counts and counts[0] <= len(columns[0]):
+                count = counts.popleft()
+                chunk = encode_packed(self.number, Packed(*(each[:count] for each in columns)))
+                columns, size = tuple(each[count:] for each in columns), size + len(chunk)
+                yield chunk
+        assert size == self.size, "the range has changed at a fixed revision"
 
 
 #: A message, as the concatenation of its parts.
@@ -88,12 +108,14 @@ class Ranges:
         pages = partial(self._service.pages, scan, first, limit)
         items: Parts = []
         size = count = 0
+        counts: list[int] = []
         async for page in pages():
             chunk = encode_packed(number, page.packed)
             size, count = size + len(chunk), count + page.count
             items.append(chunk)
+            counts.append(page.count)
             if preceding_bytes + size > _BUFFERED_BYTES_MAX:
-                items = [_Unbuffered(size, pages, number)]
+                items = [_Unbuffered(size, pages, number, counts)]
             if size > MESSAGE_BYTES_MAX:
                 raise EtcdError(errors.RESPONSE_TOO_LARGE)
         total = await self.total(scan, page, count)
@@ -141,6 +163,7 @@ def scan_of(query: EtcdRange, changes: int = 0) -> Range:
         query.revision,
         is_descending=bool(query.is_descending) and not (is_sorted or query.count_only),
         limit=min(limit or page_keys, page_keys),
+        bytes_max=_PAGE_BYTES,
         scan_max=COUNTED_KEYS if query.count_only else page_keys,
         with_values=with_values,
         is_packed=not is_sorted,
@@ -205,7 +228,7 @@ async def send_parts(call: Call, parts: Parts) -> None:
         if isinstance(part, bytes):
             call.send_part(part)
             continue
-        async for page in part.pages():
-            call.send_part(encode_packed(part.number, page.packed))
+        async for chunk in part.chunks():
+            call.send_part(chunk)
             await call.drain()
     call.end()
