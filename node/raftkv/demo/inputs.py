@@ -143,7 +143,7 @@ class Inputs(CommandSet):
 
     @command(_MEMBERS, "leave N")
     def leave(self, node: str) -> None:
-        """Ask the leader N to leave a joint configuration. It also does this automatically."""
+        """Ask leader N to leave the joint configuration. Leaders also do this automatically."""
         self._change(node, LeaveJoint())
 
     @command(_MEMBERS, "promotable N")

@@ -53,7 +53,7 @@ def _upgrade(
     def record_at(at: bytes) -> bytes:
         record: bytes | None = txn.get(at, db=databases[Table.REV])
         if record is None:
-            raise EngineError("the copy's history refers to a record that it lacks")
+            raise EngineError("the snapshot's history refers to a missing record")
         return record
 
     for key, pairs in groupby(txn.cursor(history), itemgetter(0)):

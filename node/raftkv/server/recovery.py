@@ -37,7 +37,7 @@ class Recovery:
         self._is_busy = False
 
     async def force_new_cluster(self, cluster_id: str) -> None:
-        """Schedule a new cluster with this member's data, or raise `Refused`."""
+        """Schedule the creation of a new cluster from this member's data, or raise `Refused`."""
         status = self._driver.status()
         if status.cluster_id is None:
             raise Refused(CONFLICT, "this node is not in a cluster, so it has no data to recover")

@@ -85,7 +85,7 @@ def find_offer(cluster: Cluster, observed: Observed) -> Offer | None:
 
 
 def recovery_status(cluster: Cluster, observed: Observed, *, is_led: bool) -> RecoveryStatus | None:
-    """Describe the possible recovery. The text changes only when the offer changes."""
+    """Describe the available recovery option. The text changes only when that option does."""
     offer = None if is_led else find_offer(cluster, observed)
     if offer is None:
         return None

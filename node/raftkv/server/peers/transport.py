@@ -378,7 +378,7 @@ class Incoming(Connection):
         self._owner.closed(self)
 
     def count_silence(self) -> None:
-        """Count a sweep, and close the connection after too many without data."""
+        """Record one idle check, and close the connection after too many in a row."""
         self._silent_sweeps += 1
         if self._silent_sweeps <= SILENT_SWEEPS_MAX:
             return

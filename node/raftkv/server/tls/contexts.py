@@ -270,7 +270,7 @@ class PeerTls:
                 # only if the current certificate passes it.
                 error = self._self_test(pem, cas)
                 if error is not None and self._self_test(old_pem, old_cas) is None:
-                    raise ValueError(f"{files.cert}: peers would reject it: {error}")
+                    raise ValueError(f"{files.cert}: peers would reject this certificate: {error}")
         self.set_certificate(pem, cas)
 
     def set_certificate(self, pem: str, cas: str) -> None:
