@@ -1,6 +1,7 @@
 """The blocking client."""
 
 import asyncio
+import contextlib
 import gc
 import inspect
 import signal
@@ -30,6 +31,7 @@ from raftkv.client import (
     op,
     sync,
 )
+from raftkv.client.loop_thread import ClosedError, HeldBlock, LoopThread
 from tests.addresses import REFUSED
 from tests.cli.conftest import in_a_thread
 from tests.client.contract_server import ContractServer, Fault, contract_server
@@ -280,6 +282,22 @@ def test_close_releases_locks_and_interrupts_calls(
         lock.__exit__(None, None, None)
     assert loop_threads() == 0
     assert client.increment("n") == 1  # opens it again
+
+
+def test_close_interrupts_a_block_that_is_being_entered(server: ContractServer) -> None:
+    entering = threading.Event()
+
+    @contextlib.asynccontextmanager
+    async def never_entered():
+        entering.set()
+        yield await asyncio.Event().wait()
+
+    thread = LoopThread(Client([server.url]))
+    with ThreadPoolExecutor(1) as pool:
+        entered = pool.submit(HeldBlock(thread, never_entered()).enter)
+        assert entering.wait(10)
+        thread.close()
+        assert isinstance(entered.exception(10), ClosedError)
 
 
 # ---- threads, processes, loops -------------------------------------------------------------

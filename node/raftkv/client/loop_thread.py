@@ -239,7 +239,8 @@ class HeldBlock(Generic[Entered]):
         except BaseException as error:
             if self._entered.done():
                 raise
-            self._entered.set_exception(error)
+            is_canceled = isinstance(error, asyncio.CancelledError)
+            self._entered.set_exception(ClosedError() if is_canceled else error)
 
     def _propagate_failure(self) -> None:
         if self._has_failed:
