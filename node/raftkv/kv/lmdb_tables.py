@@ -131,12 +131,8 @@ class LmdbTables:
 
     def _verify_absent(self, database: int, key: bytes) -> None:
         """Verify a failed lookup. A damaged branch page can lead it to the page before the key."""
-        cursor = self._txn.cursor(self._databases[database])
-        has_next = cursor.set_range(key)
-        if has_next and _verified_key(database, cursor) <= key:
-            raise _damaged(database)
-        has_previous = cursor.prev() if has_next else cursor.last()
-        if has_previous and _verified_key(database, cursor) >= key:
+        cursor = self._seek(database, key)
+        if cursor is not None and cursor.key() == key:
             raise _damaged(database)
 
     def _chunk(self, table: Table, start: bytes, end: bytes | None, limit: int) -> Chunk:

@@ -38,7 +38,6 @@ class _Varints(dict[int, bytes]):
 _VARINTS: Final = _Varints()
 # Revisions rarely recur, but their high bits do. These are the two bytes for the low 14 bits.
 _LOW_BITS: Final = [bytes((low | 128, high | 128)) for high in range(128) for low in range(128)]
-_TAGS: Final = [varint(number << 3 | 2) for number in range(16)]  # of length-delimited fields
 
 
 def field_header(number: int, size: int) -> bytes:
@@ -53,7 +52,7 @@ def field(number: int, message: bytes) -> bytes:
 
 def encode_items(number: int, items: Iterable[Item]) -> bytes:
     """Encode items as a repeated field of KeyValue messages."""
-    tag, known, low = _TAGS[number], _VARINTS, _LOW_BITS
+    tag, known, low = b"%c" % (number << 3 | 2), _VARINTS, _LOW_BITS
     parts: list[bytes] = []
     for item in items:
         key, value, at = item.key, item.value, item.create_revision
