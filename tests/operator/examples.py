@@ -3,16 +3,7 @@
 from typing import Any
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import (
-    BootstrapMember,
-    BootstrapRecord,
-    CaRecord,
-    Cluster,
-    ClusterStatus,
-    TlsMode,
-    TlsStatus,
-    parse_cluster,
-)
+from raftkv_operator.model.cluster import Cluster, parse_cluster
 from raftkv_operator.model.objects import JsonObject, ObjectKey, key_of
 from raftkv_operator.model.observed import (
     NodeCluster,
@@ -20,6 +11,14 @@ from raftkv_operator.model.observed import (
     NodeStatus,
     Observed,
     PodView,
+)
+from raftkv_operator.model.spec import TlsMode
+from raftkv_operator.model.status import (
+    BootstrapMember,
+    BootstrapRecord,
+    CaRecord,
+    ClusterStatus,
+    TlsStatus,
 )
 from raftkv_operator.planner.plan import Plan, plan
 from raftkv_operator.resources import Targets, desired_objects

@@ -9,10 +9,10 @@ import json
 from itertools import permutations
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import CaRecord
 from raftkv_operator.model.errors import NodeError, NodeRefusedError, NodeWithoutTlsError
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.observed import NodeTls
+from raftkv_operator.model.status import CaRecord
 from raftkv_operator.nodes.client import Channel
 from raftkv_operator.nodes.credentials import claims_of
 from raftkv_operator.planner.encryption import fingerprint

@@ -28,8 +28,7 @@ _DIGEST_MARK = "# Digest of the chart's sources: "
 def crd_yaml() -> str:
     text = yaml.safe_dump(build_crd(), sort_keys=False, width=100)
     return (
-        "# Generated from operator/raftkv_operator/model/api.py by `make manifests`. Do not edit.\n"
-        + text
+        "# Generated from operator/raftkv_operator/model by `make manifests`. Do not edit.\n" + text
     )
 
 

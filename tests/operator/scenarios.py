@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkv_operator.model.api import CaRecord
 from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.status import CaRecord
 from raftkv_operator.planner.encryption import fingerprint
 from tests.operator.world import CrashError, Operator, World
 

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from raftkv_operator.controller.metrics import Metrics
-from raftkv_operator.model.api import ConditionType
 from raftkv_operator.model.crd import PRINTER_COLUMNS, build_crd
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import ConditionType
 
 ROOT = Path(__file__).parent.parent.parent
 PAGE = (ROOT / "docs" / "kubernetes.md").read_text()

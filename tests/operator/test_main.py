@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from raftkv_operator.controller.failpoints import Failpoints, crash_points
 from raftkv_operator.controller.metrics import Metrics, build_app
 from raftkv_operator.main import main
-from raftkv_operator.model.api import ClusterStatus, ReplacementRecord
+from raftkv_operator.model.status import ClusterStatus, ReplacementRecord
 from raftkv_operator.planner.actions import (
     Action,
     AddLearner,

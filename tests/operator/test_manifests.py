@@ -11,8 +11,10 @@ import pytest
 import yaml
 
 from raftkv.server.settings import Flags, resolve
-from raftkv_operator.model.api import ClusterStatus, Spec, parse_cluster
+from raftkv_operator.model.cluster import parse_cluster
 from raftkv_operator.model.crd import build_crd
+from raftkv_operator.model.spec import Spec
+from raftkv_operator.model.status import ClusterStatus
 from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS, config_map
 from tests.operator import render_manifests as rendered
 from tests.operator.examples import cluster

@@ -1,4 +1,4 @@
-# Generated from operator/raftkv_operator/model/api.py by `make manifests`. Do not edit.
+# Generated from operator/raftkv_operator/model by `make manifests`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

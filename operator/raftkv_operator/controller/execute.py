@@ -19,7 +19,7 @@ from raftkv_operator.kube.lease import Gate
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names
-from raftkv_operator.model.api import parse_cluster, parse_status, to_json
+from raftkv_operator.model.cluster import parse_cluster, parse_status, to_json
 from raftkv_operator.model.errors import (
     ConflictError,
     ForbiddenError,

@@ -15,8 +15,9 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.process_collector import ProcessCollector
 
 from raftkv_operator.kube.clusters import ClusterKey
-from raftkv_operator.model.api import Cluster, ClusterStatus, ConditionStatus, ConditionType
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import seconds_of
+from raftkv_operator.model.status import ClusterStatus, ConditionStatus, ConditionType
 from raftkv_operator.planner.backups import Freshness
 
 _LABELS = ("namespace", "name")

@@ -19,10 +19,11 @@ from raftkv_operator.kube.pod_failures import PodFailures
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names
-from raftkv_operator.model.api import ClusterStatus, parse_cluster, parse_status, to_json
+from raftkv_operator.model.cluster import parse_cluster, parse_status, to_json
 from raftkv_operator.model.errors import InvalidSpecError, NotFoundError
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import ClusterStatus
 from raftkv_operator.nodes.ca import Secrets, generate_ca
 from raftkv_operator.nodes.client import Nodes
 from raftkv_operator.nodes.credentials import Identity

@@ -1,4 +1,4 @@
-"""Generate the CustomResourceDefinition from the types in `api.py` (`make manifests`).
+"""Generate the CustomResourceDefinition from the spec and status types (`make manifests`).
 
 Nested defaults are repeated in the enclosing default: with `default: {}`, a rule that reads a
 nested default makes the whole CRD invalid.
@@ -13,8 +13,10 @@ import msgspec
 from msgspec import inspect
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import ROOT_RULES, ClusterStatus, Rule, Spec
+from raftkv_operator.model.cluster import ROOT_RULES
 from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.spec import Rule, Spec
+from raftkv_operator.model.status import ClusterStatus
 
 _READY = '.status.conditions[?(@.type=="Ready")]'
 # Name, type, JSON path, and whether the column is shown only with `-o wide`.

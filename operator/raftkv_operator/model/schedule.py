@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 from cronsim import CronSim, CronSimError
 
-from raftkv_operator.model.api import DURATION_PATTERN, duration_seconds
+from raftkv_operator.model.spec import DURATION_PATTERN, duration_seconds
 
 _MACROS = {
     "@hourly": "0 * * * *",

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.errors import KubeError
 from raftkv_operator.planner.actions import CreateCa
 from raftkv_operator.resources import SECRET

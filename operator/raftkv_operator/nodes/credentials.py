@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.errors import ForbiddenError, KubeError, NotFoundError, RejectedError
 from raftkv_operator.model.objects import JsonObject, seconds_of
 from raftkv_operator.model.observed import TokenKeys

@@ -5,7 +5,7 @@ which can take over a minute, so the cluster is not Ready until every node repor
 """
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, annotations_of, seconds_of
 from raftkv_operator.model.observed import Observed, PodView
 from raftkv_operator.model.reasons import Reason

@@ -9,15 +9,15 @@ from typing import ClassVar, assert_never, get_args
 from msgspec import Struct
 from typing_extensions import override
 
-from raftkv_operator.model.api import (
+from raftkv_operator.model.cluster import to_json
+from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.status import (
     BootstrapMember,
     BootstrapRecord,
     ClusterStatus,
     ReplacementRecord,
     TlsStatus,
-    to_json,
 )
-from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.resources import OWNED_KINDS, SWITCHED_KINDS
 
 

@@ -10,13 +10,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct, structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import (
-    ArchiveGap,
-    BackupFailure,
-    BackupStatus,
-    Cluster,
-    VerifiedBackup,
-)
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import (
     JsonObject,
     is_deleting,
@@ -27,6 +21,7 @@ from raftkv_operator.model.objects import (
 from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.pod_status import describe_exit, down_reason, is_ready, termination
 from raftkv_operator.model.schedule import due_times, schedule_error
+from raftkv_operator.model.status import ArchiveGap, BackupFailure, BackupStatus, VerifiedBackup
 from raftkv_operator.planner.actions import CleanUp
 from raftkv_operator.resources import backup_job
 

@@ -13,10 +13,11 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import BootstrapMember, BootstrapRecord, Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import is_controlled_by
 from raftkv_operator.model.observed import UNINITIALISED, NodeCluster, NodeStatus, Observed, PodView
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import BootstrapMember, BootstrapRecord
 
 
 class Waiting(Struct, frozen=True):

@@ -24,10 +24,12 @@ import msgspec
 from msgspec import structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import CaRecord, Cluster, TlsMode, TlsStatus
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import annotations_of, seconds_of, time_text
 from raftkv_operator.model.observed import NodeTls, Observed, PodView
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.spec import TlsMode
+from raftkv_operator.model.status import CaRecord, TlsStatus
 from raftkv_operator.planner.actions import Action, CreateCa, RecordTls
 from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, waiting
 from raftkv_operator.resources.stateful_set import template_hash

@@ -10,10 +10,11 @@ rely on the leader and the API server, never on the operator's own connectivity.
 """
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import ReplacementRecord, duration_seconds
 from raftkv_operator.model.objects import is_deleting, seconds_of, time_text
 from raftkv_operator.model.observed import UNINITIALISED, NodeMember, PodView
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.spec import duration_seconds
+from raftkv_operator.model.status import ReplacementRecord
 from raftkv_operator.planner.actions import (
     Action,
     DeleteClaim,

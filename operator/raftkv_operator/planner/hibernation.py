@@ -4,9 +4,10 @@ The members are recorded first, which needs a leader. Without that record the op
 know which pods to start again.
 """
 
-from raftkv_operator.model.api import BootstrapMember, Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import BootstrapMember
 from raftkv_operator.planner.actions import RecordHibernation
 from raftkv_operator.planner.led_cluster import LedCluster, Operation, Step, acting, waiting
 

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from msgspec import Struct
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import RUNNING, NodeCluster, NodeMember, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import (

@@ -11,10 +11,11 @@ starts in a pass that repairs the StatefulSet.
 from msgspec import Struct, structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import BootstrapRecord, Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import ObjectKey, is_controlled_by, key_of, time_text
 from raftkv_operator.model.observed import NodeCluster, NodeMember, Observed
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import BootstrapRecord
 from raftkv_operator.planner.access import access_problems, not_enforced, refreshes
 from raftkv_operator.planner.actions import (
     Action,

@@ -15,16 +15,16 @@ The new cluster has a different ID. Old members that return therefore cannot joi
 from msgspec import Struct
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import (
-    BootstrapMember,
-    BootstrapRecord,
-    Cluster,
-    RecoveryStatus,
-    ReplacementRecord,
-)
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import is_deleting, time_text
 from raftkv_operator.model.observed import NodeCluster, NodeMember, NodeStatus, Observed, PodView
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import (
+    BootstrapMember,
+    BootstrapRecord,
+    RecoveryStatus,
+    ReplacementRecord,
+)
 from raftkv_operator.planner.actions import (
     Action,
     DeleteClaim,

@@ -6,7 +6,7 @@ missing fields, different values and longer lists are.
 """
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import (
     JsonObject,
     annotations_of,

@@ -7,11 +7,12 @@ cluster starts empty only if `spec.restore` is removed, or is optional and finds
 from msgspec import structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import BootstrapRecord, Cluster, RestoreStatus
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, is_controlled_by, is_deleting
 from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.pod_status import termination
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import BootstrapRecord, RestoreStatus
 from raftkv_operator.planner.actions import Action, CleanUp, RecordBootstrap, StartRestore
 from raftkv_operator.planner.backups import failure_message, last_termination, read_report
 from raftkv_operator.planner.led_cluster import Fault

@@ -8,7 +8,7 @@ that starts on a removed member's claim rejoins under the same ID and only has t
 """
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import NodeMember, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import Apply, PromoteLearner

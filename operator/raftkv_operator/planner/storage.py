@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from decimal import Decimal
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster, Retention
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import (
     JsonObject,
     annotations_of,
@@ -18,6 +18,7 @@ from raftkv_operator.model.objects import (
 )
 from raftkv_operator.model.observed import UNINITIALISED, Observed
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.spec import Retention
 from raftkv_operator.planner.actions import (
     Action,
     DeleteClaim,

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from msgspec import Struct, structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, ObjectKey, ResourceKind
 from raftkv_operator.model.observed import TokenKeys
 from raftkv_operator.resources import (

@@ -13,9 +13,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster, Grant, GrantRole, TlsMode, TlsStatus
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, annotations_of
 from raftkv_operator.model.observed import TokenKeys
+from raftkv_operator.model.spec import Grant, GrantRole, TlsMode
+from raftkv_operator.model.status import TlsStatus
 from raftkv_operator.resources import backup_job
 
 FILE = "access.json"

@@ -12,14 +12,10 @@ import msgspec
 from msgspec import structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import (
-    BackupSpec,
-    BootstrapRecord,
-    Cluster,
-    RestoreSpec,
-    StoreAccess,
-)
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, annotations_of
+from raftkv_operator.model.spec import BackupSpec, RestoreSpec, StoreAccess
+from raftkv_operator.model.status import BootstrapRecord
 
 # A hung Job would otherwise block all later ones.
 _SECONDS_MAX = 4 * 3600

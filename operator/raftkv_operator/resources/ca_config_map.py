@@ -1,8 +1,8 @@
 """The ConfigMap with the CA bundle for clients."""
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import TlsStatus
 from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.status import TlsStatus
 
 
 def build(cluster: str, tls: TlsStatus) -> JsonObject:

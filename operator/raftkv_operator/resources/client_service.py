@@ -1,8 +1,9 @@
 """The client Service, which routes the client port to ready nodes."""
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster, TlsMode
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.spec import TlsMode
 
 
 def build(cluster: Cluster) -> JsonObject:

@@ -6,8 +6,9 @@ The pod template references each key by name, so keys added by others never reac
 from msgspec import structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Audit, Cluster, duration_seconds
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, quantity
+from raftkv_operator.model.spec import Audit, duration_seconds
 
 # How long a draining node keeps serving, while clients are routed away from it.
 DRAIN_SECONDS = 8

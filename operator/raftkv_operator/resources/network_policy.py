@@ -4,7 +4,7 @@ Probes need no rule, because network policies never block the kubelet.
 """
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 
 

@@ -4,7 +4,7 @@ It includes unready pods: a node becomes ready only after it has found a leader.
 """
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 
 

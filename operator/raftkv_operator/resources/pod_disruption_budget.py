@@ -5,7 +5,7 @@ eviction only delays requests until the pod is back.
 """
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 
 

@@ -1,7 +1,7 @@
 """The PodMonitor, for clusters that run the Prometheus operator."""
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 
 

@@ -1,7 +1,7 @@
 """The pods' ServiceAccount. It has no permissions, and its token is not mounted."""
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 
 

@@ -14,8 +14,9 @@ from typing import Any
 import msgspec
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster, PodTemplateSpec, TlsMode
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.spec import PodTemplateSpec, TlsMode
 from raftkv_operator.resources import access_config_map, config_map
 
 TERMINATION_GRACE_SECONDS = 60  # covers the 8 s drain and requests in flight

@@ -3,10 +3,12 @@
 from msgspec import Struct
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import Cluster, ConditionStatus, ConditionType, TlsMode
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import seconds_of
 from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.spec import TlsMode
+from raftkv_operator.model.status import ConditionStatus, ConditionType
 from raftkv_operator.planner.access import not_enforced
 from raftkv_operator.planner.actions import Apply, describe
 from raftkv_operator.planner.backups import (

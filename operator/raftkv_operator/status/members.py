@@ -7,8 +7,9 @@ majority check matters because a bootstrapped node leads even before any peer ca
 from msgspec import Struct
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import BootstrapRecord, Cluster, MemberRole, MemberStatus
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import NodeCluster, NodeMember, Observed
+from raftkv_operator.model.status import BootstrapRecord, MemberRole, MemberStatus
 from raftkv_operator.planner.bootstrap import is_quorum, newest_view
 
 _ROLES = {

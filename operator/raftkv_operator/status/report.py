@@ -9,10 +9,12 @@ import hashlib
 from msgspec import structs
 
 from raftkv_operator.model import names
-from raftkv_operator.model.api import (
+from raftkv_operator.model.cluster import Cluster
+from raftkv_operator.model.observed import Observed
+from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import (
     BackupStatus,
     BootstrapMember,
-    Cluster,
     ClusterStatus,
     Condition,
     ConditionStatus,
@@ -21,8 +23,6 @@ from raftkv_operator.model.api import (
     OperationStatus,
     TlsStatus,
 )
-from raftkv_operator.model.observed import Observed
-from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import PostEvent
 from raftkv_operator.planner.backups import backup_status
 from raftkv_operator.planner.bootstrap import Formed

@@ -15,7 +15,7 @@ import pytest_asyncio
 from raftkv_operator.kube.api_client import load_api_client
 from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
-from raftkv_operator.model.api import to_json
+from raftkv_operator.model.cluster import to_json
 from raftkv_operator.model.crd import build_crd
 from raftkv_operator.model.errors import KubeError, RejectedError
 from raftkv_operator.model.objects import JsonObject, ResourceKind

@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from raftkv_operator.model.api import CaRecord
 from raftkv_operator.model.errors import NodeError, NodeRefusedError, NodeWithoutTlsError
+from raftkv_operator.model.status import CaRecord
 from raftkv_operator.nodes.ca import generate_ca
 from raftkv_operator.nodes.client import Channel, HttpNodes
 from raftkv_operator.planner.actions import CreateCa, describe

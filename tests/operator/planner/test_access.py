@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 from msgspec import structs
 
-from raftkv_operator.model.api import BackupSpec, RestoreSpec
 from raftkv_operator.model.observed import NodeCertificate
+from raftkv_operator.model.spec import BackupSpec, RestoreSpec
 from raftkv_operator.resources import backup_job, stateful_set
 from raftkv_operator.status.report import build_status, events_between
 from tests.operator.examples import (

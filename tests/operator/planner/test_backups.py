@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from raftkv_operator.model.api import BackupSpec
 from raftkv_operator.model.objects import JsonObject, seconds_of, time_text
 from raftkv_operator.model.schedule import due_times, schedule_error
+from raftkv_operator.model.spec import BackupSpec
 from raftkv_operator.resources import backup_job, network_policy
 from tests.operator.examples import cluster
 from tests.operator.scenarios import formed

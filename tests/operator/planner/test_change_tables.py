@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.observed import NodeCluster, NodeMember, Observed, PodView
 from raftkv_operator.planner.actions import (
     MEMBERSHIP_ACTIONS,

@@ -6,9 +6,10 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from raftkv_operator.model.api import BootstrapMember, BootstrapRecord, Cluster, ClusterStatus
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, ObjectKey
 from raftkv_operator.model.observed import PodView
+from raftkv_operator.model.status import BootstrapMember, BootstrapRecord, ClusterStatus
 from raftkv_operator.planner.actions import (
     Apply,
     Bootstrap,

@@ -10,8 +10,8 @@ from msgspec import structs
 
 from raftkv.server.auth.access_file import parse_access
 from raftkv.server.settings import Flags, resolve
-from raftkv_operator.model.api import NodeSettings
 from raftkv_operator.model.crd import schema_of
+from raftkv_operator.model.spec import NodeSettings
 from raftkv_operator.resources import access_config_map, backup_job, client_service, config_map
 from raftkv_operator.resources.stateful_set import pod_template, template_hash
 from tests.certificates import Authority

@@ -13,7 +13,7 @@ import yaml
 from msgspec import structs
 
 from raftkv.server.settings import Flags, resolve
-from raftkv_operator.model.api import Cluster
+from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, key_of
 from raftkv_operator.model.observed import TokenKeys
 from raftkv_operator.resources import (

@@ -7,20 +7,18 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from raftkv_operator.model.api import (
-    Cluster,
+from raftkv_operator.model.cluster import Cluster, parse_status, to_json
+from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.observed import Observed, PodView
+from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import (
     ClusterStatus,
     ConditionStatus,
     ConditionType,
     MemberRole,
     MemberStatus,
     OperationStatus,
-    parse_status,
-    to_json,
 )
-from raftkv_operator.model.objects import JsonObject
-from raftkv_operator.model.observed import Observed, PodView
-from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.status.members import lag_bucket
 from raftkv_operator.status.report import build_status, events_between, invalid_status

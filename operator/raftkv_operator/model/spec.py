@@ -1,19 +1,16 @@
-"""The custom resource as Python types, from which `crd.py` generates the CRD.
+"""The spec of the custom resource as Python types, from which `crd.py` generates the CRD.
 
 Class docstrings and field descriptions appear in `kubectl explain`. Each CEL rule belongs to the
 class that it validates.
 """
 
 import re
-from collections.abc import Mapping
 from enum import StrEnum
 from typing import Annotated, ClassVar, NamedTuple
 
-import msgspec
 from msgspec import Meta, Struct, field
 
-from raftkv_operator.model.errors import InvalidSpecError
-from raftkv_operator.model.objects import JsonObject, is_deleting
+from raftkv_operator.model.objects import JsonObject
 
 
 class Rule(NamedTuple):
@@ -30,13 +27,10 @@ Size = Annotated[str, Meta(pattern=QUANTITY_PATTERN, max_length=32)]
 Quantity = int | str  # as in Kubernetes: `cpu: 1` and `cpu: 100m`
 
 
-class _Value(Struct, frozen=True, kw_only=True, rename="camel"):
+class Value(Struct, frozen=True, kw_only=True, rename="camel"):
     """Base class of the API types: immutable, camelCase in JSON."""
 
     rules: ClassVar[tuple[Rule, ...]] = ()
-
-
-# ---- spec -----------------------------------------------------------------------------------
 
 
 class Retention(StrEnum):
@@ -51,7 +45,7 @@ def _validated_by(*rules: Rule) -> dict[str, object]:
     return {"x-kubernetes-validations": [rule._asdict() for rule in rules]}
 
 
-class StorageSpec(_Value, frozen=True, kw_only=True):
+class StorageSpec(Value, frozen=True, kw_only=True):
     """Persistent storage of the nodes."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
@@ -118,7 +112,7 @@ class StorageSpec(_Value, frozen=True, kw_only=True):
     ] = None
 
 
-class ResourcesSpec(_Value, frozen=True, kw_only=True):
+class ResourcesSpec(Value, frozen=True, kw_only=True):
     """Container resources. There is no default CPU limit, because throttling causes elections."""
 
     requests: dict[str, Quantity] = field(
@@ -127,7 +121,7 @@ class ResourcesSpec(_Value, frozen=True, kw_only=True):
     limits: dict[str, Quantity] = field(default_factory=dict)
 
 
-class RaftSpec(_Value, frozen=True, kw_only=True):
+class RaftSpec(Value, frozen=True, kw_only=True):
     """Raft timing and snapshot settings."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
@@ -155,14 +149,14 @@ class ServiceType(StrEnum):
     LOAD_BALANCER = "LoadBalancer"
 
 
-class ServiceSpec(_Value, frozen=True, kw_only=True):
+class ServiceSpec(Value, frozen=True, kw_only=True):
     """The client Service."""
 
     type: ServiceType = ServiceType.CLUSTER_IP
     annotations: dict[str, str] = field(default_factory=dict)
 
 
-class PodTemplateSpec(_Value, frozen=True, kw_only=True):
+class PodTemplateSpec(Value, frozen=True, kw_only=True):
     """Additions to the pods. Affinity and spread constraints replace the defaults."""
 
     labels: dict[str, str] = field(default_factory=dict)
@@ -174,7 +168,7 @@ class PodTemplateSpec(_Value, frozen=True, kw_only=True):
     priority_class_name: str = ""
 
 
-class InheritedMetadata(_Value, frozen=True, kw_only=True):
+class InheritedMetadata(Value, frozen=True, kw_only=True):
     """Added to every object, pod and claim of the cluster. A change triggers a rolling restart."""
 
     labels: dict[str, str] = field(default_factory=dict)
@@ -193,7 +187,7 @@ class LogFormat(StrEnum):
     JSON = "json"
 
 
-class NodeSettings(_Value, frozen=True, kw_only=True):
+class NodeSettings(Value, frozen=True, kw_only=True):
     """Sets the `raftkv node` flags of the same names. A change triggers a rolling restart."""
 
     max_value_bytes: Annotated[
@@ -220,13 +214,13 @@ class NodeSettings(_Value, frozen=True, kw_only=True):
     log_format: LogFormat | None = None
 
 
-class PodDisruptionBudgetSpec(_Value, frozen=True, kw_only=True):
+class PodDisruptionBudgetSpec(Value, frozen=True, kw_only=True):
     """Limits evictions so that the cluster keeps its quorum."""
 
     enabled: bool = True
 
 
-class NodeFailureSpec(_Value, frozen=True, kw_only=True):
+class NodeFailureSpec(Value, frozen=True, kw_only=True):
     """How to handle a pod whose machine has failed."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
@@ -253,7 +247,7 @@ def duration_seconds(text: str) -> float:
     )
 
 
-class NetworkPolicySpec(_Value, frozen=True, kw_only=True):
+class NetworkPolicySpec(Value, frozen=True, kw_only=True):
     """Ingress rules. An empty list allows all sources. Peer and admin ports are always limited."""
 
     enabled: bool = True
@@ -271,7 +265,7 @@ class ImagePullPolicy(StrEnum):
     NEVER = "Never"
 
 
-class LocalObjectReference(_Value, frozen=True, kw_only=True):
+class LocalObjectReference(Value, frozen=True, kw_only=True):
     """A Secret in the same namespace."""
 
     name: str
@@ -292,7 +286,7 @@ _STORE_URL = Annotated[
 ]
 
 
-class StoreAccess(_Value, frozen=True, kw_only=True):
+class StoreAccess(Value, frozen=True, kw_only=True):
     """Settings of the pods that use the backup storage."""
 
     secret_name: Annotated[
@@ -395,7 +389,7 @@ class RestoreSpec(StoreAccess, frozen=True, kw_only=True):
     ] = None
 
 
-class MonitoringSpec(_Value, frozen=True, kw_only=True):
+class MonitoringSpec(Value, frozen=True, kw_only=True):
     """Objects for the Prometheus operator."""
 
     pod_monitor: bool = False
@@ -409,7 +403,7 @@ class TlsMode(StrEnum):
     DISABLED = "Disabled"
 
 
-class TlsSpec(_Value, frozen=True, kw_only=True):
+class TlsSpec(Value, frozen=True, kw_only=True):
     """TLS settings. The operator creates a CA, and the nodes renew their own certificates."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
@@ -473,7 +467,7 @@ class GrantRole(StrEnum):
     ADMIN = "admin"
 
 
-class Grant(_Value, frozen=True, kw_only=True):
+class Grant(Value, frozen=True, kw_only=True):
     """The permissions of one ServiceAccount, static token or client certificate."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
@@ -525,7 +519,7 @@ class Audit(StrEnum):
     WRITES = "Writes"
 
 
-class Spec(_Value, frozen=True, kw_only=True):
+class Spec(Value, frozen=True, kw_only=True):
     """The desired state of the cluster."""
 
     rules: ClassVar[tuple[Rule, ...]] = (
@@ -605,408 +599,3 @@ class Spec(_Value, frozen=True, kw_only=True):
         ),
     ] = None
     paused: Annotated[bool, Meta(description="Update the status, but change nothing.")] = False
-
-
-# ---- status ---------------------------------------------------------------------------------
-
-
-class _StatusValue(_Value, frozen=True, kw_only=True, omit_defaults=True):
-    """Base class of the status types, which omit default values."""
-
-
-class BootstrapMember(_StatusValue, frozen=True, kw_only=True):
-    """A member, identified by its pod and the member ID stored on its volume."""
-
-    pod: str
-    member_id: str = field(name="memberID")
-
-
-class ReplacementRecord(_StatusValue, frozen=True, kw_only=True):
-    """A member that is being replaced, with the UIDs of the pod and claim to delete."""
-
-    pod: str
-    member_id: str = field(name="memberID")
-    pod_uid: str | None = field(default=None, name="podUID")
-    claim_uid: str | None = field(default=None, name="claimUID")
-    at: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
-
-
-class BootstrapRecord(_StatusValue, frozen=True, kw_only=True):
-    """Recorded before bootstrapping, which makes the bootstrap request idempotent."""
-
-    cluster_id: str = field(name="clusterID")
-    members: tuple[BootstrapMember, ...]
-    adopted: Annotated[bool, Meta(description="The cluster already existed on the volumes.")] = (
-        False
-    )
-    restored: Annotated[bool, Meta(description="The cluster is restored from a backup.")] = False
-    recovered_from: Annotated[
-        str | None,
-        Meta(description="ID of the cluster that this one replaced after a loss of quorum."),
-    ] = None
-    given_up: Annotated[
-        tuple[ReplacementRecord, ...], Meta(description="The other members of that cluster.")
-    ] = ()
-
-
-class CaRecord(_StatusValue, frozen=True, kw_only=True):
-    """A CA that clients trust. Its key is in a Secret that only the nodes read."""
-
-    secret: str
-    certificate: str
-    at: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
-    retained: Annotated[bool, Meta(description="The Secret outlives the cluster.")] = False
-    short_names: Annotated[
-        bool, Meta(description="The CA may also issue for POD.NAME-peers[.NAMESPACE].")
-    ] = False
-    retired_at: Annotated[
-        str | None,
-        Meta(
-            description="When members stopped trusting this CA.",
-            extra_json_schema={"format": "date-time"},
-        ),
-    ] = None
-
-
-class TlsStatus(_StatusValue, frozen=True, kw_only=True):
-    """The progress of the TLS rollout."""
-
-    mode: TlsMode
-    step: Annotated[
-        int,
-        Meta(
-            description="Peer connections. 0: plain text. 1: accept both, connect in plain text. "
-            "2: accept both, connect with TLS. 3: TLS only."
-        ),
-    ]
-    since: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
-    secret: Annotated[
-        str | None, Meta(description="The Secret of the CA that issues certificates.")
-    ] = None
-    authorities: tuple[CaRecord, ...] = ()
-    rotated_at: Annotated[
-        str | None, Meta(description="The last tls.rotateAt that was handled.")
-    ] = None
-    plain_clients: Annotated[
-        int | None,
-        Meta(
-            description="Clients without TLS in the last 10 minutes, rounded up to 0, 1, 10, 100 "
-            "and so on."
-        ),
-    ] = None
-
-
-class MemberRole(StrEnum):
-    """A member's Raft role; Unknown while there is no leader."""
-
-    LEADER = "Leader"
-    FOLLOWER = "Follower"
-    LEARNER = "Learner"
-    UNKNOWN = "Unknown"
-
-
-class MemberStatus(_StatusValue, frozen=True, kw_only=True):
-    """One member of the cluster."""
-
-    name: str
-    id: str
-    role: MemberRole
-    voter: bool
-    healthy: bool
-    lag: Annotated[
-        int | None,
-        Meta(
-            description="Entries behind the leader, rounded up to 0, 100, 10000 or 1000000, so "
-            "that traffic alone does not change the status."
-        ),
-    ] = None
-    version: str | None = None
-
-
-class OperationStatus(_StatusValue, frozen=True, kw_only=True):
-    """A multi-step operation in progress."""
-
-    type: str
-    step: str
-    target: str | None = None
-    started_at: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
-
-
-class VerifiedBackup(_StatusValue, frozen=True, kw_only=True):
-    """A backup that passed a test restore."""
-
-    at: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
-    url: str
-    revision: int
-    size_bytes: int
-
-
-class BackupFailure(_StatusValue, frozen=True, kw_only=True):
-    """A failed backup."""
-
-    at: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
-    message: str
-
-
-class ArchiveGap(_StatusValue, frozen=True, kw_only=True):
-    """An interruption of continuous archiving."""
-
-    since: Annotated[
-        str,
-        Meta(
-            description="The time up to which the archive is complete.",
-            extra_json_schema={"format": "date-time"},
-        ),
-    ]
-    message: str
-
-
-class BackupStatus(_StatusValue, frozen=True, kw_only=True):
-    """The state of backups and continuous archiving."""
-
-    last_verified: VerifiedBackup | None = None
-    last_failure: BackupFailure | None = None
-    archive_gap: ArchiveGap | None = None
-    restorable_from: Annotated[
-        str | None, Meta(description="The earliest time that is known to be restorable.")
-    ] = None
-    restorable_until: Annotated[
-        str | None,
-        Meta(description="The latest restorable time. Absent while archiving is up to date."),
-    ] = None
-
-
-class RestoreStatus(_StatusValue, frozen=True, kw_only=True):
-    """The backup that the cluster was restored from, or why the last attempt failed."""
-
-    url: str | None = None
-    source_cluster_id: str | None = field(default=None, name="sourceClusterID")
-    source_revision: int | None = None
-    restored_to: str | None = None
-    failure: str | None = None
-
-
-class RecoveryStatus(_StatusValue, frozen=True, kw_only=True):
-    """The recovery that is possible after a loss of quorum."""
-
-    source: Annotated[str, Meta(description="The pod with the most recent log.")] = field(
-        name="from"
-    )
-    lost: tuple[str, ...] = ()
-    accept: Annotated[str, Meta(description="The value to set in spec.acceptLoss.")]
-    message: str
-
-
-class ConditionType(StrEnum):
-    READY = "Ready"
-    AVAILABLE = "Available"
-    PROGRESSING = "Progressing"
-    DEGRADED = "Degraded"
-    QUORUM_AT_RISK = "QuorumAtRisk"
-    STORAGE_RESIZE = "StorageResize"
-    EVEN_VOTERS = "EvenVoters"
-    ENCRYPTED = "Encrypted"
-    PAUSED = "Paused"
-    BACKED_UP = "BackedUp"
-    CERTIFICATE_EXPIRING = "CertificateExpiring"
-
-
-class ConditionStatus(StrEnum):
-    TRUE = "True"
-    FALSE = "False"
-    UNKNOWN = "Unknown"
-
-
-class Condition(_StatusValue, frozen=True, kw_only=True):
-    """A standard Kubernetes condition."""
-
-    type: str
-    status: ConditionStatus
-    reason: str
-    message: str
-    last_transition_time: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
-    observed_generation: int | None = None
-
-
-class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
-    """The observed state of the cluster.
-
-    The planner reads `bootstrap`, `clusterID`, `hibernated`, `replacements` and `tls` back as its
-    persistent state, and `members` while there is no leader.
-    """
-
-    observed_generation: int | None = None
-    cluster_id: str | None = field(default=None, name="clusterID")
-    bootstrap: BootstrapRecord | None = None
-    leader: str | None = None
-    term: int | None = None
-    replicas: int | None = None
-    ready_replicas: int | None = None
-    selector: str | None = None
-    fault_tolerance: Annotated[
-        int | None, Meta(description="How many more voters can fail. Absent if unknown.")
-    ] = None
-    storage_size: Annotated[
-        Annotated[str, Meta(max_length=64)] | None,
-        Meta(description="Provisioned size of the largest claim, or 0 if none is bound."),
-    ] = None
-    members: tuple[MemberStatus, ...] = ()
-    hibernated: Annotated[
-        tuple[BootstrapMember, ...],
-        Meta(description="The members to start when the cluster wakes up."),
-    ] = ()
-    replacements: Annotated[
-        tuple[ReplacementRecord, ...],
-        Meta(description="Members replaced after a machine failure in the last hour."),
-    ] = ()
-    backup: BackupStatus | None = None
-    restore: RestoreStatus | None = None
-    recovery: RecoveryStatus | None = None
-    tls: TlsStatus | None = None
-    operation: OperationStatus | None = None
-    plan: Annotated[tuple[str, ...], Meta(description="The operator's next steps.")] = ()
-    blocked_by: Annotated[str | None, Meta(description="What the plan is waiting for.")] = None
-    conditions: tuple[Condition, ...] = ()
-
-    def condition(self, kind: ConditionType) -> Condition | None:
-        return next((item for item in self.conditions if item.type == kind), None)
-
-
-# ---- the object -----------------------------------------------------------------------------
-
-# Validated on the whole object, where metadata.name is visible.
-ROOT_RULES = (
-    Rule(
-        "self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$') && "
-        "size(self.metadata.name) <= 40",
-        "the name must be a DNS label of at most 40 characters that starts with a letter: pods, "
-        "services and labels are named after it",
-    ),
-    Rule(
-        "!self.metadata.name.endsWith('-peers')",
-        "the name must not end in '-peers': it could collide with a headless Service",
-    ),
-    Rule(
-        "!has(oldSelf.status) || !has(oldSelf.status.clusterID) || (has(self.status) && "
-        "has(self.status.clusterID) && (self.status.clusterID == oldSelf.status.clusterID || "
-        "(has(self.status.bootstrap) && has(self.status.bootstrap.recoveredFrom) && "
-        "self.status.bootstrap.recoveredFrom == oldSelf.status.clusterID)))",
-        "status.clusterID cannot be changed once it is set",
-    ),
-    # Size and class can be corrected until a volume has been provisioned with them.
-    Rule(
-        "quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 || "
-        "(has(oldSelf.status) && has(oldSelf.status.storageSize) && "
-        "quantity(self.spec.storage.size).compareTo(quantity(oldSelf.status.storageSize)) >= 0)",
-        "storage.size may only grow: a volume cannot be made smaller",
-    ),
-    Rule(
-        "(has(oldSelf.status) && has(oldSelf.status.storageSize) && "
-        "oldSelf.status.storageSize == '0') || "
-        "(has(self.spec.storage.storageClassName) == has(oldSelf.spec.storage.storageClassName) && "
-        "(!has(self.spec.storage.storageClassName) || "
-        "self.spec.storage.storageClassName == oldSelf.spec.storage.storageClassName))",
-        "storage.storageClassName cannot be changed: existing volumes cannot be moved",
-    ),
-)
-
-
-class Cluster(Struct, frozen=True, kw_only=True):
-    """A parsed RaftKVCluster."""
-
-    name: str
-    namespace: str
-    uid: str
-    generation: int
-    is_deleting: bool
-    spec: Spec
-    status: ClusterStatus
-
-    def metadata(
-        self, labels: Mapping[str, str], annotations: Mapping[str, str] | None = None
-    ) -> JsonObject:
-        """Merge ``labels`` and ``annotations`` over the inherited ones, omitting empty maps."""
-        inherited = self.spec.inherited_metadata
-        merged = {
-            "labels": {**inherited.labels, **labels},
-            "annotations": {**inherited.annotations, **(annotations or {})},
-        }
-        return {name: values for name, values in merged.items() if values}
-
-    @property
-    def retains_data(self) -> bool:
-        return self.spec.storage.when_deleted is Retention.RETAIN
-
-    @property
-    def issuing_ca(self) -> CaRecord | None:
-        """The CA whose Secret the pod template mounts."""
-        tls = self.tls
-        if tls is None:
-            return None
-        return next((item for item in tls.authorities if item.secret == tls.secret), None)
-
-    @property
-    def tls_mode(self) -> TlsMode:
-        """The effective TLS mode.
-
-        If the spec has none, a new cluster uses Optional and an existing one keeps its mode.
-        """
-        if self.spec.tls.mode is not None:
-            return self.spec.tls.mode
-        if self.status.tls is not None:
-            return self.status.tls.mode
-        return TlsMode.OPTIONAL if self.status.bootstrap is None else TlsMode.DISABLED
-
-    @property
-    def tls(self) -> TlsStatus | None:
-        """The TLS state for the pods, or None if they have no CA."""
-        recorded = self.status.tls
-        return None if recorded is None or recorded.secret is None else recorded
-
-    @property
-    def is_plain(self) -> bool:
-        """Whether the pods run without a CA. False for a new cluster that is waiting for one."""
-        is_new = self.status.bootstrap is None and self.tls_mode is not TlsMode.DISABLED
-        return self.tls is None and not is_new
-
-    @property
-    def uses_tls(self) -> bool:
-        """Whether every member accepts TLS, so that it can be required of clients."""
-        return self.tls is not None and self.tls.step > 1
-
-
-def parse_cluster(body: JsonObject) -> Cluster:
-    """Parse a RaftKVCluster object.
-
-    Raises:
-        InvalidSpecError: The spec does not match the types, which means that the installed CRD
-            is outdated or was edited.
-    """
-    metadata = body["metadata"]
-    try:
-        spec = msgspec.convert(body.get("spec") or {}, Spec)
-    except msgspec.ValidationError as error:
-        raise InvalidSpecError(f"spec is not valid for this operator version: {error}") from error
-    return Cluster(
-        name=metadata["name"],
-        namespace=metadata["namespace"],
-        uid=metadata["uid"],
-        generation=metadata.get("generation", 0),
-        is_deleting=is_deleting(body),
-        spec=spec,
-        status=parse_status(body),
-    )
-
-
-def parse_status(body: JsonObject) -> ClusterStatus:
-    """Parse the status, which may be absent. Raise InvalidSpecError if it is malformed."""
-    try:
-        return msgspec.convert(body.get("status") or {}, ClusterStatus)
-    except msgspec.ValidationError as error:
-        raise InvalidSpecError(f"status is not valid for this operator version: {error}") from error
-
-
-def to_json(value: Struct) -> JsonObject:
-    """Convert an API value to JSON that compares equal to what the API server returns."""
-    # `to_builtins` would keep tuples, which never equal the lists in a response.
-    return msgspec.json.decode(msgspec.json.encode(value), type=JsonObject)
