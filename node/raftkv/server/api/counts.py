@@ -20,6 +20,7 @@ from raftkv.server.api.problems import Refused, problem_of
 from raftkv.server.driver import Driver, HowToRead
 
 _CACHED_MAX: Final = 1000
+_SECONDS_MAX: Final = 60.0
 # Reading one change takes as long as counting this many keys.
 _KEYS_PER_CHANGE: Final = 16
 _LATE: Final = Failure(FailureCode.DEADLINE, "the deadline passed while counting the range")
@@ -31,7 +32,7 @@ class Counts:
         # The revision and the count, by range. The least recently used comes first.
         self._known: OrderedDict[tuple[bytes, bytes | None], tuple[int, int]] = OrderedDict()
 
-    async def total(self, scan: Range, last: Page, seen: int, seconds: float) -> int:
+    async def total(self, scan: Range, last: Page, seen: int, seconds: float = _SECONDS_MAX) -> int:
         """Count the range ``scan``, whose pages up to ``last`` had ``seen`` keys."""
         if last.resume is None:
             return seen

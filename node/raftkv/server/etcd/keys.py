@@ -197,7 +197,7 @@ class Keys:
         async for page in self._service.pages(scan, first, query.limit):
             chunk, count = encode_packed(KVS, page.packed), count + page.count
             if page.resume is None or 0 < query.limit <= count:
-                total = await self._ranges.total(scan, page, count)
+                total = await self._service.counts.total(scan, page, count)
                 chunk += self._range_end(query, page.revision, total, total > count)
             try:
                 caller.recheck()
@@ -412,10 +412,7 @@ def _empty_put_response(_done: Written) -> bytes:
 
 def _each_op(branch: EtcdBranch) -> tuple[EtcdOp, ...]:
     ops = branch.success + branch.failure
-    for op in ops:
-        if type(op) is EtcdBranch:
-            ops += _each_op(op)
-    return ops
+    return ops + tuple(inner for op in ops if type(op) is EtcdBranch for inner in _each_op(op))
 
 
 def _reads(start: bytes, end: bytes | None) -> Access:

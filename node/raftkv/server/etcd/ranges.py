@@ -35,7 +35,6 @@ _PAGE_BYTES: Final = 400 << 10  # about 15 ms if none of it is in the page cache
 _BUFFERED_BYTES_MAX: Final = 64 << 20  # per response
 _SORTED_BYTES_MAX: Final = 256 << 20
 _SORTED_ITEM_BYTES: Final = 200  # the memory of an item besides its key and value
-_COUNT_SECONDS_MAX: Final = 60.0
 
 #: The field number of a RangeResponse's items.
 KVS: Final = 2
@@ -101,7 +100,7 @@ class Ranges:
         scan, limit = scan_of(query, changes), query.limit
         first = (await self._service.read(scan, how, Page, caller)).found
         if query.count_only:
-            total = await self.total(scan, first, first.count)
+            total = await self._service.counts.total(scan, first, first.count)
             return Selection(first.revision, [], total, has_more=False)
         if _needs_sorting(query):
             return await self._sort(query, scan, first, number)
@@ -118,11 +117,8 @@ class Ranges:
                 items = [_Unbuffered(size, pages, number, counts)]
             if size > MESSAGE_BYTES_MAX:
                 raise EtcdError(errors.RESPONSE_TOO_LARGE)
-        total = await self.total(scan, page, count)
+        total = await self._service.counts.total(scan, page, count)
         return Selection(first.revision, items, total, total > count)
-
-    async def total(self, scan: Range, last: Page, seen: int) -> int:
-        return await self._service.counts.total(scan, last, seen, _COUNT_SECONDS_MAX)
 
     async def _sort(self, query: EtcdRange, scan: Range, first: Page, number: int) -> Selection:
         """Filter and sort each page, then merge the pages."""
@@ -147,7 +143,7 @@ class Ranges:
         while batch := _next_batch(chosen):
             items.append(encode_items(number, batch))
             await asyncio.sleep(0)
-        total = await self.total(scan, page, count)
+        total = await self._service.counts.total(scan, page, count)
         return Selection(first.revision, items, total, 0 < query.limit < matches)
 
 
