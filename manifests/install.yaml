@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 7c1e92fa8983fece94b3652fb157406ffe40944fe32e5896787728b4fd6639cf
+# Digest of the chart's sources: 80e7ba33a17a0a4e37125f621cb8ea5a5e027136f2e78e35e2b6c7ceed2a019c
 ---
 apiVersion: v1
 kind: Namespace
