@@ -9,6 +9,7 @@ from raftkv.kv.commands import Put, RaiseLevel, encode_command
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Packed
 from raftkv.kv.records import encode_current, rev_key
+from raftkv.server.api.counts import Counts
 from raftkv.server.etcd import keys, ranges
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.messages import key_value
@@ -133,14 +134,14 @@ async def test_an_unbuffered_range_keeps_its_size_if_keys_are_added(
     driver = filled(450)
     driver.apply(*(encode_command(Put(b"k0120", b"")) for _ in range(200)))  # a wider version
     expected = [key_value(item) for _, item in sorted(driver.items.items())]
-    total = ranges.Ranges.total
+    total = Counts.total
 
     async def total_and_add_keys(*arguments):
         driver.apply(*(encode_command(Put(b"k0150/%d" % n, b"")) for n in range(60)))
         driver.apply(encode_command(Put(b"k0020/", b"")))
         return await total(*arguments)
 
-    monkeypatch.setattr(ranges.Ranges, "total", total_and_add_keys)
+    monkeypatch.setattr(Counts, "total", total_and_add_keys)
     async with etcd(driver) as client:
         response = await client.call("KV/Range", rpc.RangeRequest(**ALL))
     assert list(response.kvs) == expected
