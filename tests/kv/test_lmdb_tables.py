@@ -132,6 +132,7 @@ def check_right_or_damaged(reader, table, model, keys):
         check(pairs, reader.scan, table, start, end)
         check(pairs[::-1], reader.scan, table, start, end, reverse=True)
         check(pairs, chunks, reader, table, start, end, 50)
+        check(pairs[::-1], chunks, reader, table, start, end, 50, reverse=True)
         check(len(pairs), lambda *bounds: len(skimmed(reader, table, *bounds, 999)), start, end)
 
 

@@ -87,8 +87,8 @@ class LmdbTables:
     def chunk(
         self, table: Table, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False
     ) -> Chunk:
-        if not reverse and len(start) < _LINK_BYTES:
-            chunk = self._chunk(table, start, end, limit)
+        if len(start) < _LINK_BYTES and not (reverse and len(end or b"") >= _LINK_BYTES):
+            chunk = self._chunk(table, start, end, limit, is_reverse=reverse)
             if not (self._has_long_keys and _has_link(chunk.keys)):
                 return chunk
         return chunk_of(self.scan(table, start, end, reverse=reverse), limit, reverse=reverse)
@@ -129,25 +129,39 @@ class LmdbTables:
             cursor.next()
         return cursor
 
+    def _seek_before(self, database: int, key: bytes | None) -> _Cursor | None:
+        """Return a cursor on the last pair before ``key``, or None if there is none."""
+        if key is not None and (cursor := self._seek(database, key)) is not None:
+            return cursor if cursor.prev() else None
+        cursor = self._txn.cursor(self._databases[database])
+        return cursor if cursor.last() else None
+
     def _verify_absent(self, database: int, key: bytes) -> None:
         """Verify a failed lookup. A damaged branch page can lead it to the page before the key."""
         cursor = self._seek(database, key)
         if cursor is not None and cursor.key() == key:
             raise _damaged(database)
 
-    def _chunk(self, table: Table, start: bytes, end: bytes | None, limit: int) -> Chunk:
-        """Read stored pairs in ascending order, without descending into links."""
+    def _chunk(
+        self, table: Table, start: bytes, end: bytes | None, limit: int, *, is_reverse: bool
+    ) -> Chunk:
+        """Read stored pairs, without descending into links."""
+
+        def is_beyond(key: bytes) -> bool:
+            return key < start if is_reverse else end is not None and key >= end
+
         keys: list[bytes] = []
         values: list[bytes] = []
-        cursor = self._seek(table, start)
+        cursor = self._seek_before(table, end) if is_reverse else self._seek(table, start)
         if cursor is None:
             return Chunk(keys, values, None)
         # Two iterators are faster than one that builds tuples.
         twin = self._txn.cursor(self._databases[table])
         twin.set_key(cursor.key())
-        next_keys, next_values = cursor.iternext(values=False), twin.iternext(keys=False)
+        next_keys = (cursor.iterprev if is_reverse else cursor.iternext)(values=False)
+        next_values = (twin.iterprev if is_reverse else twin.iternext)(keys=False)
         size = _FIRST_BATCH
-        while len(keys) <= limit and not (keys and end is not None and keys[-1] >= end):
+        while len(keys) <= limit and not (keys and is_beyond(keys[-1])):
             count = len(keys)
             keys += islice(next_keys, min(size, limit + 1 - count))
             if len(keys) == count:
@@ -160,23 +174,19 @@ class LmdbTables:
         interleaved[::2], interleaved[1::2] = keys, values
         if crc32c(b"".join(interleaved)):
             raise _damaged(table)
-        if end is not None:
-            del keys[bisect_left(keys, end) :]
-        resume = keys.pop() if len(keys) > limit else None
+        del keys[bisect_left(keys, True, key=is_beyond) :]
+        resume = keys[limit - is_reverse] if len(keys) > limit else None
+        del keys[limit:]
         return Chunk(keys, [value[:-4] for value in values[: len(keys)]], resume)
 
     def _scan(
         self, database: int, start: bytes, end: bytes | None, is_reverse: bool
     ) -> Iterator[Pair]:
         """Yield stored pairs, without descending into links."""
-        if not is_reverse:
-            cursor = self._seek(database, start)
-            pairs = () if cursor is None else cursor.iternext()
-        elif end is not None and (cursor := self._seek(database, end)) is not None:
-            pairs = cursor.iterprev() if cursor.prev() else ()
-        else:
-            pairs = self._txn.cursor(self._databases[database]).iterprev()
-        for key, data in pairs:
+        cursor = self._seek_before(database, end) if is_reverse else self._seek(database, start)
+        if cursor is None:
+            return
+        for key, data in cursor.iterprev() if is_reverse else cursor.iternext():
             if crc32c(key + data):
                 raise _damaged(database)
             if key < start or (end is not None and key >= end):
