@@ -163,10 +163,10 @@ def decode_items(
 
 
 def number_columns(records: Sequence[bytes]) -> tuple[list[bytes], ...] | None:
-    """Transpose the create revisions, mod revisions and versions of CUR records, at C speed.
+    """Transpose the create revisions, mod revisions, versions and leases of CUR records in bulk.
 
-    Each of the three becomes eight columns, least significant first, with one byte per record.
-    Return None unless all records have the usual size and no lease.
+    Each of the four becomes eight columns, least significant first, with one byte per record.
+    Return None unless all records have the usual size.
     """
     data = b"".join(records)
     if len(data) != len(records) * _CUR_BYTES:
@@ -175,7 +175,7 @@ def number_columns(records: Sequence[bytes]) -> tuple[list[bytes], ...] | None:
         [data[start + at :: _CUR_BYTES] for at in reversed(range(8))]
         for start in (0, *range(REV_KEY_BYTES, _CUR_BYTES, 8))
     )
-    return (created, modified, versions) if leases == [bytes(len(records))] * 8 else None
+    return created, modified, versions, leases
 
 
 def history_key(key: bytes, at: bytes) -> bytes:

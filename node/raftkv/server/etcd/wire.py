@@ -5,6 +5,8 @@ The library takes about two microseconds to build each message, which would domi
 
 import struct
 from collections.abc import Iterable
+from functools import reduce
+from operator import or_
 from typing import Final
 
 from raftkv.kv.commands import ETCD_LEASE
@@ -83,8 +85,11 @@ def encode_packed(number: int, packed: Packed) -> bytes:
     if numbers is None:
         return encode_items(number, decode_items(*packed))
     columns: list[bytes] = []
-    for tag, each in zip((b"\x10", b"\x18", b"\x20"), numbers, strict=True):
+    *revisions, leases = numbers
+    for tag, each in zip((b"\x10", b"\x18", b"\x20"), revisions, strict=True):
         columns += tag * count, *_varint_columns(each)
+    if leases != [bytes(count)] * 8:
+        columns += b"\x30" * count, *_varint_columns(_wire_leases(leases))
     width = len(columns)
     rows = bytearray(width * count)
     for at, column in enumerate(columns):
@@ -111,6 +116,15 @@ def encode_packed(number: int, packed: Packed) -> bytes:
     for at, each_field in enumerate(fields):
         parts[at :: len(fields)] = each_field
     return b"".join(parts)
+
+
+def _wire_leases(columns: list[bytes]) -> list[bytes]:
+    """Like `lease_to_wire`, for columns: invert the highest bit, unless all others are zero."""
+    count, low = len(columns[0]), [*map(int.from_bytes, columns)]
+    high = low.pop()
+    others = reduce(or_, low, high & int.from_bytes(b"\x7f" * count))
+    inverted = int.from_bytes(others.to_bytes(count).translate(b"\x00" + b"\x80" * 255))
+    return [*columns[:-1], (high ^ inverted).to_bytes(count)]
 
 
 def _varint_columns(columns: list[bytes]) -> list[bytes]:
