@@ -9,6 +9,8 @@ compacted is an error.
 import heapq
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby, islice
+from math import inf
+from operator import attrgetter
 from typing import Final, TypeVar
 
 import msgspec
@@ -70,11 +72,11 @@ T = TypeVar("T")
 _LEASE_KEYS_MAX: Final = 0xFFFF  # below command level 2
 
 SORT_KEYS: Final[dict[SortBy, Callable[[Item], bytes | int]]] = {
-    SortBy.KEY: lambda item: item.key,
-    SortBy.VERSION: lambda item: item.version,
-    SortBy.CREATE_REVISION: lambda item: item.create_revision,
-    SortBy.MOD_REVISION: lambda item: item.mod_revision,
-    SortBy.VALUE: lambda item: item.value,
+    SortBy.KEY: attrgetter("key"),
+    SortBy.VERSION: attrgetter("version"),
+    SortBy.CREATE_REVISION: attrgetter("create_revision"),
+    SortBy.MOD_REVISION: attrgetter("mod_revision"),
+    SortBy.VALUE: attrgetter("value"),
 }
 
 
@@ -402,7 +404,11 @@ def needs_full_scan(query: EtcdRange) -> bool:
 
     As in etcd, a sort target without a sort order takes the first keys and only then sorts them.
     """
-    return query.is_descending is not None or bool(
+    return query.is_descending is not None or has_filter(query)
+
+
+def has_filter(query: EtcdRange) -> bool:
+    return bool(
         query.min_mod_revision
         or query.max_mod_revision
         or query.min_create_revision
@@ -422,7 +428,7 @@ def select(items: Sequence[Item], query: EtcdRange) -> tuple[tuple[Item, ...], b
     """
     if query.count_only:
         return (), False
-    chosen = [item for item in items if passes(item, query)] if needs_full_scan(query) else [*items]
+    chosen = filtered(items, query)
     if query.sort_by is not SortBy.KEY or query.is_descending:
         chosen.sort(key=SORT_KEYS[query.sort_by], reverse=bool(query.is_descending))
     is_truncated = 0 < query.limit < len(chosen)
@@ -433,10 +439,14 @@ def select(items: Sequence[Item], query: EtcdRange) -> tuple[tuple[Item, ...], b
     return tuple(chosen), is_truncated
 
 
-def passes(item: Item, query: EtcdRange) -> bool:
-    return (
-        query.min_mod_revision <= item.mod_revision
-        and (not query.max_mod_revision or item.mod_revision <= query.max_mod_revision)
-        and query.min_create_revision <= item.create_revision
-        and (not query.max_create_revision or item.create_revision <= query.max_create_revision)
-    )
+def filtered(items: Sequence[Item], query: EtcdRange) -> list[Item]:
+    if not has_filter(query):
+        return [*items]
+    modified_min, modified_max = query.min_mod_revision, query.max_mod_revision or inf
+    created_min, created_max = query.min_create_revision, query.max_create_revision or inf
+    return [
+        item
+        for item in items
+        if modified_min <= item.mod_revision <= modified_max
+        and created_min <= item.create_revision <= created_max
+    ]

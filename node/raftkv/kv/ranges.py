@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, end_of_prefix
-from raftkv.kv.history import check_not_compacted, count_at, versions_before
+from raftkv.kv.history import check_not_compacted, count_at, item_before, versions_before
 from raftkv.kv.outcomes import Item
 from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_key, decode_items, rev_key
 
-__all__ = ["COUNTED_KEYS", "Page", "Range", "end_of_prefix", "read_range"]
+__all__ = ["COUNTED_KEYS", "GetEach", "Page", "Range", "end_of_prefix", "get_each", "read_range"]
 
 #: The ``scan_max`` for a count, which handles this many keys in about two milliseconds.
 COUNTED_KEYS: Final = 8000
@@ -45,6 +45,15 @@ class Range(msgspec.Struct, frozen=True):
     prefix_bytes: int = 0
     # Include this many changes of the next revision, to see what an operation within it saw.
     changes: int = 0
+
+
+class GetEach(msgspec.Struct, frozen=True):
+    """A query for the items under ``keys``, which a `Range` at the same point has found."""
+
+    keys: Sequence[bytes]
+    revision: int
+    changes: int
+    bytes_max: int  # the page ends after the value that exceeds this
 
 
 class Packed(NamedTuple):
@@ -77,6 +86,22 @@ def read_range(engine: Engine, store_revision: int, query: Range) -> Page:
             check_not_compacted(reader, revision)
         is_past = revision < store_revision or reader.get(Table.META, PAUSED_KEY) is not None
         return _PageReader(reader, query, revision, is_past=is_past).read()
+
+
+def get_each(engine: Engine, query: GetEach) -> Page:
+    """Return the first items of ``query``. Raise `RevisionCompacted` if its revision is too old."""
+    items: list[Item] = []
+    before, bytes_left = rev_key(query.revision + 1, query.changes), query.bytes_max
+    with engine.read() as reader:
+        check_not_compacted(reader, query.revision)
+        for key in query.keys:
+            item = item_before(reader, key, before)
+            assert item is not None, "the range has changed at a fixed revision"
+            items.append(item)
+            bytes_left -= len(item.value)
+            if bytes_left < 0:
+                break
+    return Page(query.revision, tuple(items), count=len(items))
 
 
 class _PageReader:

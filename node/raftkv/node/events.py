@@ -14,7 +14,7 @@ from raftkv.kv.changes import Changes, ChangesAfter, LastChange, LastChanged
 from raftkv.kv.commands import EtcdTxn
 from raftkv.kv.listing import LEASE_KEYS_PER_PAGE
 from raftkv.kv.outcomes import Branched, EtcdRefused, Item, Outcome
-from raftkv.kv.ranges import Page, Range
+from raftkv.kv.ranges import GetEach, Page, Range
 from raftkv.kv.users import Users
 from raftkv.node.authorization import Authorize
 from raftkv.node.messages import Channel, ConfigChanged, Failure, PeerFrame, RequestId, Transferred
@@ -211,7 +211,16 @@ class ReadTxn(msgspec.Struct, frozen=True):
 
 
 Query = (
-    Get | Range | ChangesAfter | LastChange | GetLease | ListLeases | GetLock | ListLocks | ReadTxn
+    Get
+    | GetEach
+    | Range
+    | ChangesAfter
+    | LastChange
+    | GetLease
+    | ListLeases
+    | GetLock
+    | ListLocks
+    | ReadTxn
 )
 
 

@@ -17,7 +17,7 @@ import msgspec
 from raftkv.kv.changes import Changes, ChangesAfter, LastChange, last_change, read_changes
 from raftkv.kv.listing import HeldLock, find_lease, find_lock, list_leases, list_locks
 from raftkv.kv.outcomes import encode_outcome
-from raftkv.kv.ranges import Page, Range, read_range
+from raftkv.kv.ranges import GetEach, Page, Range, get_each, read_range
 from raftkv.kv.records import Lease
 from raftkv.kv.store import RevisionCompacted, Store
 from raftkv.kv.users import NO_USERS
@@ -55,7 +55,7 @@ _LAGGING: Final = Failure(
 )
 
 # Queries that read at a revision. Leases and locks have only a current state.
-_VERSIONED: Final = (Get, Range, ChangesAfter, LastChange)
+_VERSIONED: Final = (Get, GetEach, Range, ChangesAfter, LastChange)
 
 # A queue of reads in arrival order, with removal by id.
 _Queue = dict[RequestId, ReadRequest]
@@ -440,7 +440,7 @@ def _cost_of_page(page: Page) -> int:
 def run_query(store: Store, query: Query) -> Found | Failure:
     """Run ``query``. Return a failure if its revision is compacted or in the future."""
     match query:
-        case Get() | Range() | ChangesAfter():
+        case Get() | GetEach() | Range() | ChangesAfter():
             return _read_at_revision(store, query)
         case LastChange():
             return last_change(store.engine, store.revision, store.compacted_revision, query)
@@ -467,7 +467,7 @@ def run_query(store: Store, query: Query) -> Found | Failure:
             return LocksFound(held, store.revision, next_name)
 
 
-def _read_at_revision(store: Store, query: Get | Range | ChangesAfter) -> Found | Failure:
+def _read_at_revision(store: Store, query: Get | GetEach | Range | ChangesAfter) -> Found | Failure:
     at = query.revision
     if at > store.revision:
         detail = f"revision {at} is in the future: the store is at {store.revision}"
@@ -477,6 +477,8 @@ def _read_at_revision(store: Store, query: Get | Range | ChangesAfter) -> Found 
             return read_range(store.engine, store.revision, query)
         if isinstance(query, ChangesAfter):
             return read_changes(store.engine, store.revision, query)
+        if isinstance(query, GetEach):
+            return get_each(store.engine, query)
         item = store.get_at(query.key, at) if at else store.get(query.key)
         return ReadResult(item, store.revision)
     except RevisionCompacted as gone:

@@ -9,6 +9,7 @@ from raftkv.kv.commands import Put, RaiseLevel, encode_command
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Packed
 from raftkv.kv.records import encode_current, rev_key
+from raftkv.node import reads
 from raftkv.server.api.counts import Counts
 from raftkv.server.etcd import keys, ranges
 from raftkv.server.etcd import rpc_pb2 as rpc
@@ -20,9 +21,8 @@ from tests.server.http.fake_driver import FakeDriver
 
 ALL = {"key": b"k", "range_end": b"l"}
 numbers = st.integers(1, 2**63 - 1) | st.integers(1, 40_000)
-items = st.builds(
-    Item, st.binary(min_size=1), st.binary(), numbers, numbers, numbers, st.integers(0, 2**64 - 1)
-)
+leases = st.integers(0, 2**64 - 1) | st.sampled_from((0, 1, 1 << 56, 1 << 63, (1 << 63) + 1))
+items = st.builds(Item, st.binary(min_size=1), st.binary(), numbers, numbers, numbers, leases)
 
 
 @DETERMINISTIC
@@ -92,6 +92,9 @@ READS = (
     read(keys_only=True, limit=4, sort_order=rpc.RangeRequest.DESCEND),
     read(limit=5, sort_order=rpc.RangeRequest.DESCEND, sort_target=rpc.RangeRequest.VALUE),
     read(min_mod_revision=20, limit=30),
+    read(limit=9, sort_order=rpc.RangeRequest.DESCEND, sort_target=rpc.RangeRequest.MOD),
+    read(sort_order=rpc.RangeRequest.DESCEND, sort_target=rpc.RangeRequest.VERSION),
+    read(limit=8, sort_target=rpc.RangeRequest.CREATE),
 )
 TRANSACTION = rpc.TxnRequest(
     success=[
@@ -121,6 +124,8 @@ async def test_deferred_results_equal_gathered_ones(
     assert len(gathered[-1].prev_kvs) == 20
     monkeypatch.setattr(keys, "_GATHERED_KEYS_MAX", 3)
     monkeypatch.setattr(ranges, "_PAGE_KEYS", 6)
+    monkeypatch.setattr(ranges, "_PAGE_KEYS_SORTED", 7)
+    monkeypatch.setattr(ranges, "_PAGE_BYTES", 30)
     monkeypatch.setattr(ranges, "_BUFFERED_BYTES_MAX", buffered_bytes)
     assert await responses(filled(40)) == gathered
 
@@ -145,6 +150,41 @@ async def test_an_unbuffered_range_keeps_its_size_if_keys_are_added(
     async with etcd(driver) as client:
         response = await client.call("KV/Range", rpc.RangeRequest(**ALL))
     assert list(response.kvs) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "found"),
+    [
+        ({"limit": 2, "sort_order": "DESCEND", "sort_target": "MOD"}, [2999, 2998]),
+        ({"min_create_revision": 3099}, [2998, 2999]),
+    ],
+)
+async def test_sorting_reads_only_the_values_of_one_page_and_of_the_result(
+    monkeypatch: pytest.MonkeyPatch, options: dict[str, object], found: list[int]
+) -> None:
+    driver, values_read, run_query = filled(3000), [], reads.run_query
+
+    def record_values(store, query):
+        page = run_query(store, query)
+        values_read.extend(item.value for item in page.items if item.value)
+        return page
+
+    monkeypatch.setattr(reads, "run_query", record_values)
+    async with etcd(driver) as client:
+        response = await client.call("KV/Range", rpc.RangeRequest(**ALL, **options))
+    assert list(response.kvs) == [key_value(driver.items[b"k%04d" % n]) for n in found]
+    assert len(values_read) == ranges._PAGE_KEYS + len(found)
+
+
+async def test_the_values_of_a_sorted_result_count_toward_its_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(ranges, "_SORTED_BYTES_MAX", 100_000)
+    driver = filled(600)
+    driver.apply(*(encode_command(Put(b"k9%d" % n, b"x" * 60_000)) for n in range(2)))
+    async with etcd(driver) as client:
+        with pytest.raises(RpcError, match="sort"):
+            await client.call("KV/Range", rpc.RangeRequest(**ALL, min_mod_revision=601))
 
 
 async def test_read_only_transaction_compares_any_number_of_keys() -> None:

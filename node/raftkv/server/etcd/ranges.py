@@ -8,7 +8,7 @@ measure it and to send it, which keeps memory flat.
 import asyncio
 import heapq
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
@@ -16,11 +16,12 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from raftkv.kv.commands import EtcdRange, SortBy
-from raftkv.kv.etcd import SORT_KEYS, items_needed, needs_full_scan, passes
+from raftkv.kv.etcd import SORT_KEYS, filtered, has_filter, items_needed
 from raftkv.kv.outcomes import Item
-from raftkv.kv.ranges import COUNTED_KEYS, Packed, Page, Range
+from raftkv.kv.ranges import COUNTED_KEYS, GetEach, Packed, Page, Range
+from raftkv.node.events import Consistency
 from raftkv.server.api.service import Service
-from raftkv.server.auth.access import Caller
+from raftkv.server.auth.access import NODE, Caller
 from raftkv.server.driver import HowToRead
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError
@@ -30,6 +31,7 @@ from raftkv.server.grpc.call import Call
 # The keys in a page, which takes about two milliseconds.
 _PAGE_KEYS: Final = 500
 _PAGE_KEYS_WITHOUT_VALUES: Final = 3000
+_PAGE_KEYS_SORTED: Final = 1500
 _PAGE_BYTES: Final = 400 << 10  # about 15 ms if none of it is in the page cache
 
 _BUFFERED_BYTES_MAX: Final = 64 << 20  # per response
@@ -121,14 +123,18 @@ class Ranges:
         return Selection(first.revision, items, total, total > count)
 
     async def _sort(self, query: EtcdRange, scan: Range, first: Page, number: int) -> Selection:
-        """Filter and sort each page, then merge the pages."""
+        """Filter and sort each page, then merge the pages.
+
+        Most values may not be in the result, so beyond the first page they are read afterward.
+        """
+        if first.resume is not None and query.sort_by is not SortBy.VALUE:
+            scan = replace(scan, with_values=False, scan_max=_PAGE_KEYS_SORTED)
         order, is_reverse = SORT_KEYS[query.sort_by], bool(query.is_descending)
         kept = query.limit + 1 if query.limit else None
         runs: list[list[Item]] = []
         size = count = matches = 0
         async for page in self._service.pages(scan, first, items_needed(query) or 0):
-            matching = (item for item in page.items if passes(item, query))
-            run = sorted(matching, key=order, reverse=is_reverse)[:kept]
+            run = sorted(filtered(page.items, query), key=order, reverse=is_reverse)[:kept]
             runs.append(run)
             count, matches = count + len(page.items), matches + len(run)
             size += sum(len(item.key) + len(item.value) + _SORTED_ITEM_BYTES for item in run)
@@ -137,14 +143,33 @@ class Ranges:
         # Each item is freed as soon as it has been encoded.
         merged = heapq.merge(*map(_drained, runs), key=order, reverse=is_reverse)
         chosen: Iterator[Item] = islice(merged, query.limit or None)
-        if not query.with_values:
+        if scan.with_values and not query.with_values:
             chosen = (replace(item, value=b"") for item in chosen)
         items: Parts = []
-        while batch := _next_batch(chosen):
-            items.append(encode_items(number, batch))
-            await asyncio.sleep(0)
+        size = 0
+        async for batch in self._batches(chosen, replace(scan, revision=first.revision), query):
+            items.append(chunk := encode_items(number, batch))
+            if (size := size + len(chunk)) > _SORTED_BYTES_MAX:
+                raise EtcdError(errors.SORT_TOO_LARGE)
         total = await self._service.counts.total(scan, page, count)
         return Selection(first.revision, items, total, 0 < query.limit < matches)
+
+    async def _batches(
+        self, items: Iterator[Item], scan: Range, query: EtcdRange
+    ) -> AsyncIterator[Sequence[Item]]:
+        """Yield ``items`` in one batch per turn, adding the values that ``scan`` has omitted."""
+        local = HowToRead(Consistency.LOCAL, scan.revision)
+        while batch := _next_batch(items):
+            if scan.with_values or not query.with_values:
+                yield batch
+                await asyncio.sleep(0)
+                continue
+            keys = [item.key for item in batch]
+            while keys:
+                each = GetEach(keys, scan.revision, scan.changes, _PAGE_BYTES)
+                page = (await self._service.read(each, local, Page, NODE)).found
+                keys = keys[page.count :]
+                yield page.items
 
 
 def scan_of(query: EtcdRange, changes: int = 0) -> Range:
@@ -177,7 +202,7 @@ def simplified(query: EtcdRange) -> EtcdRange:
 
 def _needs_sorting(query: EtcdRange) -> bool:
     """Return whether the items must be filtered, or sorted by something other than their keys."""
-    return bool(query.sort_by) or needs_full_scan(replace(query, is_descending=None))
+    return bool(query.sort_by) or has_filter(query)
 
 
 def _drained(items: list[Item]) -> Iterator[Item]:
