@@ -65,6 +65,15 @@ async def test_a_long_list_has_every_item(keys_only: bool) -> None:
     assert (list(response.kvs), response.count) == (expected, 701)
 
 
+async def test_pages_of_large_values_do_not_read_many_more_keys_than_fit() -> None:
+    driver = filled(0)
+    driver.apply(*(encode_command(Put(b"k%04d" % n, bytes(4000))) for n in range(600)))
+    async with etcd(driver) as client:
+        response = await client.call("KV/Range", rpc.RangeRequest(**ALL))
+    assert len(response.kvs) == 600
+    assert sum(query.limit for query in driver.queries[1:]) < 2 * 600
+
+
 def filled(count: int) -> FakeDriver:
     driver = FakeDriver()
     driver.apply(encode_command(RaiseLevel(2)))

@@ -82,6 +82,7 @@ _POLL_USERS_SECONDS: Final = 0.02
 # How often waiting requests are checked against the token files.
 _RECHECK_SECONDS: Final = 1.0
 _QUEUE_GRACE_MS: Final = 1000  # how long a lock waiter stays queued after its timeout
+_EXTRA_PAGE_KEYS: Final = 16
 _BACKUP_CHUNK_BYTES: Final = 256 << 10
 # An empty range, for reads that only need the store's revision.
 _EMPTY_RANGE: Final = Range(b"", b"")
@@ -268,7 +269,9 @@ class Service:
             count += page.count
             if page.resume is None or 0 < limit <= count:
                 return
-            page_keys = min(limit - count, first.scan_max) if limit else first.scan_max
+            # Large values end a page early, and the keys that were read beyond it are wasted.
+            page_keys = min(page.count * 9 // 8 + _EXTRA_PAGE_KEYS, first.scan_max)
+            page_keys = min(page_keys, limit - count) if limit else page_keys
             page = await self.next_page(first, page, page_keys, TIMEOUT_SECONDS_DEFAULT)
 
     async def backup(self) -> BackupOpened:
