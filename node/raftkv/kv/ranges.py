@@ -17,7 +17,7 @@ from raftkv.kv.history import check_not_compacted, count_at, item_before, versio
 from raftkv.kv.outcomes import Item
 from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_key, decode_items, rev_key
 
-__all__ = ["COUNTED_KEYS", "GetEach", "Page", "Range", "end_of_prefix", "get_each", "read_range"]
+__all__ = ["COUNTED_KEYS", "GetEach", "Page", "Range", "end_of_prefix", "read_each", "read_range"]
 
 #: The ``scan_max`` for a count, which handles this many keys in about two milliseconds.
 COUNTED_KEYS: Final = 8000
@@ -88,7 +88,7 @@ def read_range(engine: Engine, store_revision: int, query: Range) -> Page:
         return _PageReader(reader, query, revision, is_past=is_past).read()
 
 
-def get_each(engine: Engine, query: GetEach) -> Page:
+def read_each(engine: Engine, query: GetEach) -> Page:
     """Return the first items of ``query``. Raise `RevisionCompacted` if its revision is too old."""
     items: list[Item] = []
     before, bytes_left = rev_key(query.revision + 1, query.changes), query.bytes_max

@@ -17,7 +17,7 @@ import msgspec
 from raftkv.kv.changes import Changes, ChangesAfter, LastChange, last_change, read_changes
 from raftkv.kv.listing import HeldLock, find_lease, find_lock, list_leases, list_locks
 from raftkv.kv.outcomes import encode_outcome
-from raftkv.kv.ranges import GetEach, Page, Range, get_each, read_range
+from raftkv.kv.ranges import GetEach, Page, Range, read_each, read_range
 from raftkv.kv.records import Lease
 from raftkv.kv.store import RevisionCompacted, Store
 from raftkv.kv.users import NO_USERS
@@ -478,7 +478,7 @@ def _read_at_revision(store: Store, query: Get | GetEach | Range | ChangesAfter)
         if isinstance(query, ChangesAfter):
             return read_changes(store.engine, store.revision, query)
         if isinstance(query, GetEach):
-            return get_each(store.engine, query)
+            return read_each(store.engine, query)
         item = store.get_at(query.key, at) if at else store.get(query.key)
         return ReadResult(item, store.revision)
     except RevisionCompacted as gone:

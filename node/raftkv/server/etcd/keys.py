@@ -411,8 +411,11 @@ def _empty_put_response(_done: Written) -> bytes:
 
 
 def _each_op(branch: EtcdBranch) -> tuple[EtcdOp, ...]:
-    ops = branch.success + branch.failure
-    return ops + tuple(inner for op in ops if type(op) is EtcdBranch for inner in _each_op(op))
+    ops = own = branch.success + branch.failure
+    for op in own:
+        if type(op) is EtcdBranch:
+            ops += _each_op(op)
+    return ops
 
 
 def _reads(start: bytes, end: bytes | None) -> Access:
