@@ -42,7 +42,7 @@ run: $(RUNTIME) ## run a three-node cluster on loopback; Ctrl-C stops it
 	@$(BIN)/raftkv local --nodes $(NODES) $(RUN_ARGS)
 
 test-quick: $(DEV) ## test consensus, store and node class: under 30 seconds
-	$(BIN)/python $(PYTEST) -q -m "$(DEFAULT_TESTS) and not process" tests/raft tests/kv tests/node
+	$(BIN)/python $(PYTEST) -q -m "$(DEFAULT_TESTS) and not process" tests/raft tests/kv tests/lmdb_store tests/node
 
 test: lint ## lint, then run the tests that need no Kubernetes: three minutes
 	$(BIN)/python $(PYTEST) --durations=20 -m "$(DEFAULT_TESTS)" tests
@@ -69,9 +69,9 @@ test-long: $(DEV) ## run the slower tests: crashes, real processes, real etcd cl
 test-lowest: $(VENV)-lowest/.installed ## test with the oldest supported version of each dependency
 	$(VENV)-lowest/bin/python $(PYTEST) -m "$(DEFAULT_TESTS)" \
 	  --deselect tests/server/http/test_reference.py::test_the_page_is_current \
-	  tests/backup tests/cli tests/client tests/examples tests/kv tests/operator tests/server tests/storage
+	  tests/backup tests/cli tests/client tests/examples tests/kv tests/lmdb_store tests/operator tests/server tests/storage
 	$(VENV)-lowest/bin/python $(PYTEST) -m long \
-	  tests/cli tests/client tests/kv tests/operator/test_process.py tests/server
+	  tests/cli tests/client tests/kv tests/lmdb_store tests/operator/test_process.py tests/server
 
 e2e: $(DEV) ## test on a real Kubernetes: the one in KUBECONFIG, or a new kind cluster
 	$(BIN)/python -m tests.e2e --report build/e2e.md

@@ -17,13 +17,13 @@ from raftkv.backup.source import open_source
 from raftkv.backup.times import parse_time
 from raftkv.kv.archive import Segment
 from raftkv.kv.commands import Delete, GrantLease, Put, Txn
-from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.kv.restoring import restore
 from raftkv.kv.store import Store
 from raftkv.raft.messages import ConfState, EntryId
 from raftkv.storage.disk import Mkdir, run_task
 from raftkv.storage.layout import SNAPSHOTS
 from raftkv.storage.snapshots import SnapshotMeta, write_snapshot
+from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import run
 from tests.kv.test_restoring import archived
 from tests.simulation.disk import SimDisk

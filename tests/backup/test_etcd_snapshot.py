@@ -16,9 +16,9 @@ import pytest_asyncio
 
 from raftkv.backup import etcd_snapshot
 from raftkv.backup.bucket import Bucket
-from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.kv.store import Store
 from tests.cli.test_backup_run import bucket  # noqa: F401 - a fixture
+from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import counted_bytes
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.ports import free_port

@@ -15,7 +15,6 @@ from raftkv.backup.restore import (
     restore,
 )
 from raftkv.kv.commands import AcquireLock, GrantLease, Put, encode_command, join_batch
-from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.kv.outcomes import LeaseGranted
 from raftkv.kv.restoring import first_revision
 from raftkv.kv.store import Store
@@ -27,6 +26,7 @@ from raftkv.storage.disk import Listdir, Mkdir, run_task
 from raftkv.storage.errors import SnapshotRefusedError, StorageError
 from raftkv.storage.layout import SNAPSHOTS
 from raftkv.storage.snapshots import SnapshotInfo, SnapshotMeta, write_snapshot
+from tests.kv.memory_engine import MemoryEngineFactory
 from tests.simulation.disk import Crash, SimDisk
 
 NOW_MS = 1_800_000_000_000

@@ -32,8 +32,8 @@ from raftkv.backup.times import parse_time
 from raftkv.cli.main import main
 from raftkv.kv.archive import Revision, Segment, read_segments
 from raftkv.kv.commands import Put, encode_command, join_batch
-from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.store import Store
+from raftkv.lmdb_store.environment import LmdbEngineFactory
 from raftkv.node.status import State
 from raftkv.raft.messages import ConfState, Entry, EntryId, EntryType
 from raftkv.storage.disk import Mkdir, run_task

@@ -8,9 +8,9 @@ from random import Random
 
 from raftkv.kv import commands as c
 from raftkv.kv.listing import list_leases, list_locks
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.store import Store
 from raftkv.raft.messages import Entry
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import entry
 
 SHORT_KEYS = (

@@ -51,12 +51,12 @@ from raftkv.kv.commands import (
     join_batch,
 )
 from raftkv.kv.engine import Engine, Pair, Table
-from raftkv.kv.lmdb_engine import LmdbEngine
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import Outcome
 from raftkv.kv.store import Store
 from raftkv.kv.users import Permission, User
+from raftkv.lmdb_store.engine import LmdbEngine
 from raftkv.raft.messages import Entry, EntryType
+from tests.kv.memory_engine import MemoryEngine
 
 DETERMINISTIC = settings(derandomize=True, deadline=None, database=None)
 

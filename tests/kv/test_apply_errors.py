@@ -28,11 +28,11 @@ from raftkv.kv.engine import (
     Pair,
     Table,
 )
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import Item, TooLarge, Written
 from raftkv.kv.store import ApplyError, Store, StoreError
 from raftkv.raft.messages import Entry, EntryType
 from tests.kv.against_model import state_of
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import entry, open_engine, run
 
 ENGINES = ["memory", "lmdb"]

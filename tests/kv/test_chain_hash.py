@@ -22,7 +22,6 @@ from raftkv.kv.commands import (
     Sweep,
 )
 from raftkv.kv.engine import Table
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.records import (
     META_KEY,
     decode_lease,
@@ -37,6 +36,7 @@ from raftkv.kv.records import (
 from raftkv.kv.store import Store
 from raftkv.raft.messages import Entry, EntryType
 from tests.kv.against_model import entries_of, logs, slices_of, state_of
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import DETERMINISTIC, entry, open_engine, run
 
 

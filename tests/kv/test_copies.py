@@ -16,10 +16,10 @@ from raftkv.kv.commands import Delete, Put
 from raftkv.kv.copies import PREAMBLE_BYTES, encode_preamble
 from raftkv.kv.engine import Engine, EngineError, Table
 from raftkv.kv.environment import EngineFactory
-from raftkv.kv.lmdb_engine import LmdbEngine
-from raftkv.kv.lmdb_environment import LmdbEngineFactory
-from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.kv.store import Store
+from raftkv.lmdb_store.engine import LmdbEngine
+from raftkv.lmdb_store.environment import LmdbEngineFactory
+from tests.kv.memory_engine import MemoryEngineFactory
 from tests.kv.support import dump, entry
 
 ENGINES: Final = ("memory", "lmdb")

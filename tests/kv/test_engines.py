@@ -20,9 +20,9 @@ from typing_extensions import override
 
 from raftkv.kv.engine import Engine, EngineError, EngineReader, EngineWriter, Table
 from raftkv.kv.environment import EngineFactory
-from raftkv.kv.lmdb_engine import LmdbEngine
-from raftkv.kv.lmdb_environment import LmdbEngineFactory
-from raftkv.kv.memory_engine import MemoryEngine, MemoryEngineFactory
+from raftkv.lmdb_store.engine import LmdbEngine
+from raftkv.lmdb_store.environment import LmdbEngineFactory
+from tests.kv.memory_engine import MemoryEngine, MemoryEngineFactory
 from tests.kv.support import DETERMINISTIC, dump, open_engine
 
 KEYS = (b"\x00", b"a", b"a\x00", b"a\x00\x00\x01", b"ab", b"b", b"\xff", b"z" * 510)

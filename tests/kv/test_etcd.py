@@ -37,7 +37,6 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.history import last_deletion
 from raftkv.kv.listing import find_lease
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import (
     Branched,
     Compacted,
@@ -55,6 +54,7 @@ from raftkv.kv.outcomes import (
 )
 from raftkv.kv.store import SWEEP_RECORDS, Store
 from raftkv.kv.users import Permission, User, Users
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import one, run
 
 LEASE = ETCD_LEASE | 0x1234

@@ -6,11 +6,11 @@ from hypothesis import strategies as st
 
 from raftkv.kv.commands import Command, Compact, Delete, Put, Stamp, Sweep
 from raftkv.kv.engine import Table
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import Compacted, NotYetReached, Swept, Written
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import rev_key
 from raftkv.kv.store import SWEEP_RECORDS, RevisionCompacted, Store
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.model import Model
 from tests.kv.support import DETERMINISTIC, KEYS, all_commands, counted_bytes, one, open_engine, run
 

@@ -21,7 +21,6 @@ from raftkv.kv.commands import (
     Txn,
 )
 from raftkv.kv.engine import Table
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import (
     ConditionFailed,
     Deleted,
@@ -47,6 +46,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.kv.store import SWEEP_RECORDS, Store
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import counted_bytes, one, run
 
 PRINT, OTHER = b"f" * 16, b"g" * 16

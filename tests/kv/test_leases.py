@@ -17,7 +17,6 @@ from raftkv.kv.commands import (
     Txn,
 )
 from raftkv.kv.engine import Table
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import (
     Deleted,
     Item,
@@ -32,6 +31,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.kv.store import KEYS_EXPIRED_TOGETHER, Store
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import counted_bytes, one, run
 
 

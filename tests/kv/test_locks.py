@@ -16,7 +16,6 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.engine import Table
 from raftkv.kv.listing import find_lock
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import (
     LeaseGranted,
     LeaseRevoked,
@@ -32,6 +31,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.kv.store import Store
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import counted_bytes, entry, run
 
 LOCK = b"l"

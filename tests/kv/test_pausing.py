@@ -11,9 +11,9 @@ from raftkv.kv import outcomes as o
 from raftkv.kv.changes import ChangesAfter, LastChange, last_change, read_changes
 from raftkv.kv.engine import Table
 from raftkv.kv.etcd import items_needed, select
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.store import Store, StoreError
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.random_logs import LONG_KEYS, Generator, apply_entry, random_log
 from tests.kv.support import counted_bytes, dump, entry, open_engine
 

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from raftkv.kv.commands import Command, Delete, Put
 from raftkv.kv.engine import Engine
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Page, Range, end_of_prefix, read_range
 from raftkv.kv.store import Store
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.model import Model
 from tests.kv.support import DETERMINISTIC, KEYS, commands, entry, open_engine
 

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.store import Store
+from raftkv.lmdb_store.environment import LmdbEngineFactory
 from tests.kv.random_logs import apply_entry, random_log
 from tests.kv.support import DETERMINISTIC, all_commands, dump, entry, open_engine
 from tests.process.released import check_out

@@ -38,7 +38,6 @@ from raftkv.kv.commands import (
     decode_command,
     encode_command,
 )
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import (
     LeaseRevoked,
     Outcome,
@@ -49,6 +48,7 @@ from raftkv.kv.outcomes import (
 )
 from raftkv.kv.store import Store
 from tests.kv.against_model import check_against_model, entries_of, slices_of, state_of
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.model import Model
 from tests.kv.support import KEYS, open_engine
 

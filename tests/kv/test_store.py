@@ -6,13 +6,13 @@ from hypothesis import strategies as st
 
 from raftkv.kv.commands import Append, Command, Condition, Delete, DeleteRange, Put
 from raftkv.kv.engine import Engine, Table
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import ConditionFailed, Deleted, Item, TooLarge, Written
 from raftkv.kv.records import history_key, rev_key
 from raftkv.kv.slice import CHUNK_KEYS
 from raftkv.kv.store import SLICE_BYTES_MAX, SLICE_WORK_MAX, Store
 from raftkv.raft.messages import Entry, EntryType
 from tests.kv.against_model import check_against_model, logs, state_of
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import DETERMINISTIC, dump, entry, open_engine, run
 
 ENGINES = ["memory", "lmdb"]

@@ -17,7 +17,6 @@ from raftkv.kv.commands import (
     TxnOp,
 )
 from raftkv.kv.engine import Table
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import (
     ConditionFailed,
     Deleted,
@@ -33,6 +32,7 @@ from raftkv.kv.outcomes import (
     Written,
 )
 from raftkv.kv.store import Store
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import counted_bytes, dump, one, run
 
 

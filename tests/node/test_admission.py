@@ -26,12 +26,12 @@ from raftkv.kv.commands import (
     encode_command,
     join_batch,
 )
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.store import Store
 from raftkv.node.messages import FailureCode
 from raftkv.node.settings import NodeSettings
 from raftkv.node.writes import Admission
 from raftkv.raft import Entry, EntryType
+from tests.kv.memory_engine import MemoryEngine
 
 PUT, DELETE = Put(b"k", b"v"), Delete(b"k")
 FINGERPRINT = bytes(16)

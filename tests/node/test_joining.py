@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable
 
-from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.node.bootstrap import initial_configuration
 from raftkv.node.events import (
     Bootstrapped,
@@ -21,6 +20,7 @@ from raftkv.node.messages import Failure, FailureCode, PeerFrame, PeerMessage
 from raftkv.node.node import Node
 from raftkv.raft import Append, AppendResp, Entry, EntryType, Heartbeat, Vote, VoteResp
 from raftkv.raft.messages import Member, encode_conf_state
+from tests.kv.memory_engine import MemoryEngineFactory
 from tests.node.test_stalls_and_slices import SETTINGS
 from tests.simulation.disk import SimDisk
 from tests.simulation.world import World

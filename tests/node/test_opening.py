@@ -5,7 +5,6 @@ from typing_extensions import override
 
 from raftkv.kv.commands import Put
 from raftkv.kv.engine import EngineError
-from raftkv.kv.memory_engine import MemoryEngine, MemoryEngineFactory
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
 from raftkv.node.opening import open_store
@@ -13,6 +12,7 @@ from raftkv.raft.messages import ConfState, EntryId, HardState
 from raftkv.storage.disk import run_task
 from raftkv.storage.recovery import Recovered
 from raftkv.storage.snapshots import SnapshotMeta, write_snapshot
+from tests.kv.memory_engine import MemoryEngine, MemoryEngineFactory
 from tests.kv.support import entry
 from tests.simulation.disk import SimDisk
 from tests.storage.support import found_on, open_on

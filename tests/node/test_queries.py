@@ -2,7 +2,6 @@
 
 from raftkv.kv.changes import ChangesAfter
 from raftkv.kv.commands import AcquireLock, Compact, GrantLease, Put, Stamp
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
 from raftkv.node.events import (
@@ -22,6 +21,7 @@ from raftkv.node.events import (
 )
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.reads import TURN_BYTES_MAX, TURN_QUERIES_MAX, run_queries, run_query
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import run
 
 

@@ -4,12 +4,12 @@ import itertools
 
 from typing_extensions import override
 
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.store import Store
 from raftkv.node.events import Consistency, Get, ReadRequest, ReadResult, Stale
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.pending import NO_LEADER
 from raftkv.node.reads import Reads
+from tests.kv.memory_engine import MemoryEngine
 
 
 def _no_answer(*_):

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import raftkv
 from raftkv.kv.commands import Put, encode_command
-from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.node.events import DiskDone, Effect, Event, SubmitDisk, Tick, WriteRequest
 from raftkv.node.node import Node
+from tests.kv.memory_engine import MemoryEngineFactory
 from tests.node.test_stalls_and_slices import SETTINGS, Alone
 from tests.simulation.disk import SimDisk
 from tests.simulation.world import World
@@ -91,14 +91,7 @@ def test_files_are_opened_by_the_adapters_only() -> None:
     modules = [path for part in PURE for path in (PACKAGE / part).rglob("*.py")]
     assert len(modules) > 40
     openers = {str(path.relative_to(PACKAGE)) for path in modules if ways_to_files(path)}
-    assert openers == {
-        "kv/lmdb_engine.py",
-        "kv/lmdb_environment.py",
-        "kv/lmdb_format3.py",
-        "kv/lmdb_tables.py",
-        "kv/write_back.py",
-        "storage/os_disk.py",
-    }
+    assert openers == {"storage/os_disk.py"}
 
 
 def first_turns(seed: int) -> tuple[int, int, list[Effect]]:

@@ -6,7 +6,6 @@ import pytest
 
 from raftkv.kv.commands import DeleteRange, Put, encode_command
 from raftkv.kv.environment import EngineFactory
-from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.node.events import (
     Advanced,
     BootstrapRequest,
@@ -30,6 +29,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.node.status import status_of
 from raftkv.raft.messages import Member
 from raftkv.storage.disk import DiskError, Fdatasync
+from tests.kv.memory_engine import MemoryEngineFactory
 from tests.simulation.cluster import Machine, Process
 from tests.simulation.disk import SimDisk
 from tests.simulation.scenarios import Script

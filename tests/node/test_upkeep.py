@@ -16,11 +16,11 @@ from raftkv.kv.commands import (
     encode_command,
     join_batch,
 )
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.store import Store
 from raftkv.node.settings import NodeSettings
 from raftkv.node.upkeep import IN_FLIGHT_MAX, REVISIONS_MAX, Housekeeping, Upkeep
 from raftkv.raft import Entry, EntryType
+from tests.kv.memory_engine import MemoryEngine
 
 TICK = 0.02
 LEASE_TTL_MS = 1000

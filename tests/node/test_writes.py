@@ -4,7 +4,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftkv.kv.commands import Command, Delete, Once, Put, Stamp, decode_batch, encode_command
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import Replayed, Written, encode_outcome
 from raftkv.kv.store import Store
 from raftkv.node.events import (
@@ -23,6 +22,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.node.writes import Writes
 from raftkv.raft import Entry, EntryType, NodeId, Role
 from raftkv.raft.messages import EntryId
+from tests.kv.memory_engine import MemoryEngine
 
 LEADER, FOLLOWER = 7, 8
 COMMAND = encode_command(Put(b"k", b"v"))

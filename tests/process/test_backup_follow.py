@@ -26,8 +26,8 @@ from raftkv.cli.main import main
 from raftkv.client import Client, Watch, op
 from raftkv.kv.archive import read_segments
 from raftkv.kv.engine import Table
-from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.store import Store
+from raftkv.lmdb_store.environment import LmdbEngineFactory
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.ports import free_port
 

@@ -3,8 +3,8 @@
 import pytest
 
 from raftkv.kv.engine import Table
-from raftkv.kv.memory_engine import MemoryEngineFactory
 from raftkv.server.metrics import TimedEngineFactory
+from tests.kv.memory_engine import MemoryEngineFactory
 
 
 def test_a_committed_transaction_is_measured_once() -> None:

@@ -14,9 +14,9 @@ from typing_extensions import override
 
 from raftkv.kv.engine import EngineError, Table
 from raftkv.kv.environment import EngineFactory
-from raftkv.kv.lmdb_environment import Files, LmdbEngineFactory
-from raftkv.kv.memory_engine import MemoryEngine, MemoryEngineFactory, Tables
 from raftkv.kv.records import CHAIN_HASH_BYTES, META_KEY, decode_meta, encode_meta
+from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
+from tests.kv.memory_engine import MemoryEngine, MemoryEngineFactory, Tables
 
 
 class SimulatedEngines(EngineFactory, Protocol):

@@ -19,7 +19,6 @@ from raftkv.kv import changes, etcd, idempotency, leases, locks, ranges
 from raftkv.kv.changes import Changes, ChangesAfter, read_changes
 from raftkv.kv.commands import ChangeUsers
 from raftkv.kv.engine import Engine, EngineReader, Table
-from raftkv.kv.memory_engine import Tables
 from raftkv.kv.outcomes import EtcdRefused, LockGrant, Swept
 from raftkv.kv.records import META_KEY, PAUSED_KEY, current_rev_key, decode_meta, encode_meta
 from raftkv.kv.slice import Slice, WriteBuffer
@@ -50,6 +49,7 @@ from raftkv.storage.disk import DiskError, DiskTask, Fdatasync
 from raftkv.storage.frame_reader import FrameReader
 from raftkv.storage.snapshots import SnapshotMeta
 from raftkv.storage.wal import Wal
+from tests.kv.memory_engine import Tables
 from tests.simulation import sessions
 from tests.simulation.checkers import InvariantError
 from tests.simulation.engines import MemoryEngines

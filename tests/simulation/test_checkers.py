@@ -16,7 +16,6 @@ from raftkv.kv.commands import (
     encode_command,
     join_batch,
 )
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import Item, Replayed, Written
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
@@ -25,6 +24,7 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.opening import Core
 from raftkv.raft.messages import AppendResp, Entry, EntryType, NodeId, VoteResp
 from raftkv.raft.rawnode import RawNode
+from tests.kv.memory_engine import MemoryEngine
 from tests.simulation.checkers import InvariantError, Invariants
 from tests.simulation.cluster import Machine, Process
 from tests.simulation.damage import Harm

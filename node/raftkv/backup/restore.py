@@ -32,10 +32,10 @@ from raftkv.kv import restoring
 from raftkv.kv.archive import MAGIC, Segment, read_segments
 from raftkv.kv.engine import Engine, EngineCopy, StoreError
 from raftkv.kv.environment import EngineFactory
-from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
+from raftkv.lmdb_store.environment import LmdbEngineFactory
 from raftkv.node.bootstrap import initial_configuration
 from raftkv.node.opening import open_store
 from raftkv.node.settings import NodeSettings

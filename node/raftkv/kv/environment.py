@@ -12,7 +12,7 @@ others, and later reads return their old content. So the node checks for write-b
 invalidates ``env.state`` whenever it exits because of a failure.
 
 In every other case the environment is discarded and rebuilt from the snapshot and the log.
-`raftkv.kv.lmdb_environment` gathers the facts and does the I/O.
+`raftkv.lmdb_store.environment` gathers the facts and does the I/O.
 """
 
 from typing import BinaryIO, Final, Protocol

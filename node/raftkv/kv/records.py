@@ -15,7 +15,7 @@ import msgspec
 from raftkv.kv.outcomes import Item
 
 FORMAT: Final = 4
-#: The format of released versions (`raftkv.kv.lmdb_format3`).
+#: The format of released versions (`raftkv.lmdb_store.format3`).
 OLD_FORMAT: Final = 3
 
 META_KEY: Final = b"state"

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.backup import restore
-from raftkv.kv.lmdb_environment import LmdbEngineFactory
+from raftkv.lmdb_store.environment import LmdbEngineFactory
 from raftkv.node.events import RoleChanged
 from raftkv.node.node import Node
 from raftkv.raft.messages import NodeId

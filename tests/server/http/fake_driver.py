@@ -17,7 +17,6 @@ from raftkv.kv.commands import (
     join_batch,
 )
 from raftkv.kv.engine import Table
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.outcomes import Item, Outcome
 from raftkv.kv.records import META_KEY, Meta, encode_meta
 from raftkv.kv.store import Store
@@ -54,6 +53,7 @@ from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Entry, EntryType, Member, NodeId
 from raftkv.server.driver import Done, Driver, Turns
 from raftkv.storage.identity import Identity
+from tests.kv.memory_engine import MemoryEngine
 
 NODE_ID = 0x00AB_CDEF_0123_4567
 LEADER_ID = 0xFFFF_0000_0000_0001

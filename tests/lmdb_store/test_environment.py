@@ -28,13 +28,13 @@ from raftkv.kv.environment import (
     decode_state,
     encode_state,
 )
-from raftkv.kv.lmdb_engine import LmdbEngine
-from raftkv.kv.lmdb_environment import Files, LmdbEngineFactory
-from raftkv.kv.memory_engine import MemoryEngine
 from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
-from raftkv.kv.write_back import WriteBack
+from raftkv.lmdb_store.engine import LmdbEngine
+from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
+from raftkv.lmdb_store.write_back import WriteBack
 from tests.kv import kill_child
+from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import dump, entry
 
 # ---- the decision ---------------------------------------------------------------------------
@@ -457,7 +457,7 @@ def test_sigkill_during_transactions_keeps_index_and_data_consistent(
     expected = Store(MemoryEngine())
     # Kill once early, then at later stages of the file's growth.
     for slices_before_kill in (1, 40, 7, 150):
-        command = [sys.executable, "-m", "tests.kv.kill_child", path, runtime_dir]
+        command = [sys.executable, "-m", "tests.lmdb_store.kill_child", path, runtime_dir]
         root = Path(__file__).parents[2]
         with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=root) as child:
             assert child.stdout is not None
@@ -568,9 +568,9 @@ def test_a_fault_within_the_store_makes_the_next_process_rebuild_it(
     """A kill does not cause a rebuild, because committed data is still in the page cache."""
     program = (
         "import os, signal, sys\n"
-        "from raftkv.kv.lmdb_environment import LmdbEngineFactory\n"
+        "from raftkv.lmdb_store.environment import LmdbEngineFactory\n"
         "from raftkv.kv.store import Store\n"
-        "from tests.kv.test_environment import LOG\n"
+        "from tests.lmdb_store.test_environment import LOG\n"
         "factory = LmdbEngineFactory(sys.argv[1], sys.argv[2], catches_faults=True)\n"
         "engine = factory.open()\n"
         "Store(engine).apply(LOG)\n"

@@ -1,6 +1,6 @@
 """Opening, rebuilding, replacing and cleanly closing a node's LMDB environment.
 
-This is the only module of the state machine that manages files. Its directory contains:
+The store's directory contains:
 
     env/          the environment in use: data.mdb, lock.mdb
     env.new/      an environment being built by a rebuild or an install
@@ -30,10 +30,10 @@ from raftkv.kv.environment import (
     decode_state,
     encode_state,
 )
-from raftkv.kv.lmdb_engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_copied
-from raftkv.kv.lmdb_format3 import upgrade
 from raftkv.kv.records import FORMAT
-from raftkv.kv.write_back import WriteBack
+from raftkv.lmdb_store.engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_copied
+from raftkv.lmdb_store.format3 import upgrade
+from raftkv.lmdb_store.write_back import WriteBack
 
 _DATA_FILE: Final = "data.mdb"
 _OLD_DATA_FILE: Final = "format3.mdb"

@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from raftkv.kv.engine import DamagedError, Table
-from raftkv.kv.lmdb_engine import LmdbEngine
 from raftkv.kv.scrub import Scrub
+from raftkv.lmdb_store.engine import LmdbEngine
 from tests.kv.support import open_engine
 
 # Links end after 511 bytes, and then after every 495.

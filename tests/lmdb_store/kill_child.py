@@ -1,14 +1,14 @@
 """A process that applies entries and reports its progress until it is killed.
 
-`python -m tests.kv.kill_child PATH RUNTIME_DIR` opens the store there, continues after its last
-entry, and prints the index of each applied slice. Entry ``n`` is `entry_number` of n.
+`python -m tests.lmdb_store.kill_child PATH RUNTIME_DIR` opens the store there, continues after its
+last entry, and prints the index of each applied slice. Entry ``n`` is `entry_number` of n.
 """
 
 import sys
 
 from raftkv.kv.commands import Append, Delete, Put
-from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.store import Store
+from raftkv.lmdb_store.environment import LmdbEngineFactory
 from raftkv.raft.messages import Entry
 from tests.kv.support import entry
 

@@ -1,8 +1,5 @@
 """The production engine: LMDB, without any syncing.
 
-`raftkv.kv.lmdb_tables` reads and writes the tables, and `raftkv.kv.lmdb_environment` manages the
-surrounding files.
-
 One write transaction is always open. Readers use it too, so they see everything written. A commit
 costs more than a put, so a few hundred puts share one; a killed process loses the uncommitted ones
 and replays them from the log. LMDB must not be used across a fork, nor the transaction from another
@@ -23,9 +20,9 @@ import lmdb
 
 from raftkv.kv.copies import encode_preamble
 from raftkv.kv.engine import DamagedError, EngineCopy, EngineError, EngineReader, EngineWriter
-from raftkv.kv.lmdb_format3 import downgraded
-from raftkv.kv.lmdb_tables import DATABASES, LmdbTables
 from raftkv.kv.records import FORMAT, OLD_FORMAT
+from raftkv.lmdb_store.format3 import downgraded
+from raftkv.lmdb_store.tables import DATABASES, LmdbTables
 
 # This reserves address space, not memory or disk space: the file grows on demand.
 MAP_BYTES_DEFAULT: Final = 64 << 30

@@ -1,0 +1,10 @@
+"""The files under the state machine: `raftkv.kv.engine` implemented with LMDB.
+
+`raftkv.kv` decides what is stored and does no I/O. This package stores it:
+
+    tables.py        records within one transaction, with checksums and long keys
+    engine.py        transactions, commits and copies of one LMDB environment
+    environment.py   the directory: reusing, rebuilding and replacing the environment
+    write_back.py    when the kernel writes the store's pages to the disk
+    format3.py       conversion of the snapshots of earlier releases
+"""
