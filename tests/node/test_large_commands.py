@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.kv.commands import (
+    COMMAND_LEVEL,
     SHORT_KEY_BYTES_MAX,
     AcquireLock,
     DeleteRange,
@@ -59,7 +60,7 @@ class Stepped(Alone):
     def raise_level(self):
         for _ in range(3):
             self.tick(probes=True)
-        assert self.store.command_level == 2
+        assert self.store.command_level == COMMAND_LEVEL
 
     @property
     def replies(self):

@@ -6,7 +6,16 @@ Each is a short script on the same simulated cluster, checked by the same invari
 from collections.abc import Callable
 from functools import partial
 
-from raftkv.kv.commands import Command, Condition, DeleteRange, GrantLease, Put, Txn, encode_command
+from raftkv.kv.commands import (
+    COMMAND_LEVEL,
+    Command,
+    Condition,
+    DeleteRange,
+    GrantLease,
+    Put,
+    Txn,
+    encode_command,
+)
 from raftkv.kv.outcomes import TxnFailed
 from raftkv.kv.ranges import Page, Range
 from raftkv.kv.store import Store
@@ -397,7 +406,9 @@ def older_member_holds_the_level(seed: int) -> None:
     if _store(leader).command_level:
         raise InvariantError(f"seed {seed}: {late.name} does not support the raised level")
     late.process.is_older = False
-    script.until(lambda: all(_store(m).command_level == 2 for m in script.voters), "level 2")
+    script.until(
+        lambda: all(_store(m).command_level == COMMAND_LEVEL for m in script.voters), "the level"
+    )
 
 
 _LEASE = 1  # the revision that grants it

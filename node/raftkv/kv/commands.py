@@ -364,18 +364,19 @@ class SetAlarm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
-    """Raise the store's command level. The leader proposes this once all members support it.
+    """Raise the store's command level. Releases that support only lower levels then cannot run."""
 
-    At level 2, keys may exceed `SHORT_KEY_BYTES_MAX`, and a delete, lease or revision may have any
-    number of keys. The chain hash is computed incrementally, and snapshots have format 4.
-    """
-
-    level: Annotated[int, msgspec.Meta(ge=2, le=2)]
+    level: Annotated[int, msgspec.Meta(ge=2, le=3)]
 
 
-#: Reported by each member. Level 1 adds `EtcdGrantNegative` and `SetAlarm`, which may be proposed
-#: only after all members have reported it. Level 2 adds `RaiseLevel`.
-COMMAND_LEVEL: Final = 2
+#: The highest level that this release supports. A store's level is 0 until it is first raised.
+#:
+#: Level 2 (release 0.2) adds `EtcdGrantNegative`, `SetAlarm` and member reservations. Keys may
+#: exceed `SHORT_KEY_BYTES_MAX`, and a delete, lease or revision may have any number of keys. The
+#: chain hash is computed incrementally, and snapshots have format 4. No release had level 1.
+COMMAND_LEVEL: Final = 3
+#: The level of everything that release 0.2 cannot decode, or would apply differently.
+LEVEL_3: Final = 3
 #: The level from which keys may be long, and a command may touch any number of them.
 LEVEL_WITHOUT_LIMITS: Final = 2
 #: The longest key that released versions can decode.

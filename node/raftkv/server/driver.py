@@ -19,7 +19,7 @@ from itertools import count
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
-from raftkv.kv.commands import COMMAND_LEVEL
+from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.kv.users import Users
 from raftkv.node.authorization import Authorize
 from raftkv.node.events import (
@@ -358,7 +358,7 @@ class Driver:
         """Return whether every member is known to support the newest commands."""
         core = self._node.core
         return core is not None and (
-            core.store.command_level >= COMMAND_LEVEL
+            core.store.command_level >= LEVEL_WITHOUT_LIMITS
             or self._node.reports.all_know_commands(core.raft, self._loop.time())
         )
 
