@@ -14,6 +14,7 @@ SIMULATE_ARGS ?=
 FUZZ_SECONDS ?= 600
 CHAOS_SECONDS ?= 300
 CHAOS_SEED ?= 1
+ENDURANCE_SECONDS ?= 3600
 RUN_ARGS ?=
 # A version of pip to use instead of the bundled one, such as 22.3.
 PIP ?=
@@ -93,6 +94,9 @@ test-disk: $(DEV) ## test full, hanging and failing disks (needs root): three mi
 
 test-stable: $(DEV) ## check that CPU and disk load cause no election (needs root): STABLE_SECONDS=600
 	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m slow tests/process/test_stable.py
+
+endurance: $(DEV) ## drive three nodes to their quota and back (needs root): ENDURANCE_SECONDS=3600
+	ENDURANCE_SECONDS=$(ENDURANCE_SECONDS) $(UNSHARE) $(BIN)/python -m pytest --some-must-run -s -m slow tests/endurance
 
 test-operator: $(DEV) ## crash the operator before and after each action of each change
 	$(BIN)/python -m pytest -n auto -m slow tests/operator

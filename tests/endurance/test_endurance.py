@@ -1,0 +1,210 @@
+"""Three nodes with default settings are driven to their quota and back (`make endurance`).
+
+Each cycle uses other sizes of keys and values:
+
+1. Write new keys until the cluster refuses.
+2. At the quota, read everything back and take a backup.
+3. Delete half of the keys, and overwrite the others. Meanwhile a member is restarted, killed or
+   replaced, and must catch up.
+4. Delete everything. Writes must resume without an administrator.
+
+The clients in `observers.py` check leases, watches, lists and resources all the time.
+"""
+
+import asyncio
+import os
+import signal
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count, cycle
+from pathlib import Path
+from time import monotonic
+
+import pytest
+
+from raftkv.server.etcd import rpc_pb2 as rpc
+from tests.endurance.members import MIB, PATIENCE_SECONDS, Members, NoSpaceError, running_members
+from tests.endurance.observers import Observers, Usage, prefix
+from tests.process.cluster import wait_until
+
+SECONDS = float(os.environ.get("ENDURANCE_SECONDS", "3600"))
+SEED = int(os.environ.get("ENDURANCE_SEED", "1"))
+BATCH_KEYS_MAX = 128
+BATCH_BYTES_MAX = 512 << 10
+RESUME_SECONDS_MAX = 30.0
+# Whatever the sizes are, this much of the quota can be used for keys, values and their metadata.
+USABLE_PART_MIN = 0.25
+
+pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(SECONDS + 900)]
+
+
+@dataclass(frozen=True)
+class Shape:
+    key_bytes: int
+    value_bytes: int
+
+    @property
+    def batch_keys(self) -> int:
+        return max(1, min(BATCH_KEYS_MAX, BATCH_BYTES_MAX // (self.key_bytes + self.value_bytes)))
+
+    def key(self, number: int) -> bytes:
+        return (b"load/%09d" % number).ljust(self.key_bytes, b"k")
+
+    def value(self, key: bytes) -> bytes:
+        return key[:14].ljust(self.value_bytes, b"v")
+
+    def batch(self, number: int) -> rpc.TxnRequest:
+        keys = map(self.key, range(number * self.batch_keys, (number + 1) * self.batch_keys))
+        puts = (rpc.PutRequest(key=key, value=self.value(key)) for key in keys)
+        return rpc.TxnRequest(success=[rpc.RequestOp(request_put=put) for put in puts])
+
+
+# Values just above half a page or a whole page, and long keys, waste the most space in the store.
+SHAPES = (
+    Shape(16, 2100),
+    Shape(16, 1_000_000),
+    Shape(600, 100),
+    Shape(16, 4100),
+    Shape(16, 256),
+    Shape(5000, 16),
+    Shape(40, 1400),
+    Shape(16, 70_000),
+)
+
+
+async def fill(members: Members, shape: Shape) -> int:
+    """Write batches until one is refused, and return how many were stored."""
+    for number in count():
+        try:
+            await members.call("KV/Txn", shape.batch(number))
+        except NoSpaceError:
+            break
+    status = await members.status(members.oldest)
+    assert status["logical_bytes"] > USABLE_PART_MIN * status["quota_bytes"], status
+    return number
+
+
+async def read_back(members: Members, shape: Shape, batches: int) -> None:
+    request = rpc.RangeRequest(**prefix(b"load"), limit=8 * shape.batch_keys)
+    for first in range(0, batches * shape.batch_keys, request.limit):
+        last = min(first + request.limit, batches * shape.batch_keys)
+        request.key, request.range_end = shape.key(first), shape.key(last)
+        found = (await members.call("KV/Range", request)).kvs
+        assert [item.key for item in found] == [shape.key(each) for each in range(first, last)]
+        assert all(item.value == shape.value(item.key) for item in found)
+
+
+async def delete_from(members: Members, shape: Shape, batch: int) -> None:
+    """Delete the keys from this batch on, and wait until the cluster accepts writes again."""
+    request = rpc.DeleteRangeRequest(**prefix(b"load"))
+    request.key = shape.key(batch * shape.batch_keys)
+    await members.call("KV/DeleteRange", request)
+
+    async def write():
+        with suppress(NoSpaceError):
+            return await members.call("KV/Txn", shape.batch(0))
+
+    await wait_until("writes resume", write, RESUME_SECONDS_MAX)
+
+
+async def overwrite(members: Members, shape: Shape, batches: int, written: list[int]) -> None:
+    """Overwrite random batches until canceled, and count the bytes in ``written``."""
+    while True:
+        request = shape.batch(members.random.randrange(batches))
+        try:
+            await members.call("KV/Txn", request)
+            written[0] += request.ByteSize()
+        except NoSpaceError:
+            await asyncio.sleep(0.1)
+
+
+async def disrupt(members: Members, disruption: str, written: list[int]) -> None:
+    """Take a member away until it has missed much of the load, and bring it or another one back."""
+    member = await members.stop(signal.SIGTERM if disruption == "restart" else signal.SIGKILL)
+    goal = written[0] + 8 * MIB
+
+    async def has_missed_enough() -> bool | None:
+        return written[0] > goal or None
+
+    await wait_until("writes continue", has_missed_enough, PATIENCE_SECONDS)
+    await (members.replace if disruption == "replace" else members.start)(member)
+
+
+async def defragment(members: Members) -> None:
+    """Follow etcd's procedure on a store that is almost empty. Each member's file must shrink."""
+    response = await members.call("KV/DeleteRange", rpc.DeleteRangeRequest(**prefix(b"load")))
+    await members.command("compact", str(response.header.revision))
+    for member in members.all:
+
+        async def has_shrunk(member=member) -> bool | None:
+            await member.call("Maintenance/Defragment", rpc.DefragmentRequest())
+            return (await members.status(member))["db_bytes"] < 8 * MIB or None
+
+        await wait_until(f"the store of {member.node.name} shrinks", has_shrunk, PATIENCE_SECONDS)
+
+
+async def run_cycle(members: Members, shape: Shape, disruption: str, backup: Path) -> None:
+    batches = await fill(members, shape)
+    await read_back(members, shape, batches)
+    await members.command("backup", str(backup))
+    await asyncio.to_thread(backup.unlink)
+
+    await delete_from(members, shape, batches // 2)
+    written = [0]
+    async with asyncio.TaskGroup() as tasks:
+        writer = tasks.create_task(overwrite(members, shape, batches // 2, written))
+        await disrupt(members, disruption, written)
+        writer.cancel()
+    await read_back(members, shape, batches // 2)
+
+    await delete_from(members, shape, 0)
+    await members.call("KV/DeleteRange", rpc.DeleteRangeRequest(**prefix(b"load")))
+
+
+def check_usage_levels_off(peaks: Sequence[Usage]) -> None:
+    """Compare the last round through all shapes with the cycles in the first half of the run."""
+    if len(peaks) < 2 * len(SHAPES):
+        return
+    early = late = Usage()
+    for peak in peaks[: len(peaks) // 2]:
+        early = early.peak(peak)
+    for peak in peaks[-len(SHAPES) :]:
+        late = late.peak(peak)
+    print(f"n1 in the first half: {describe(early)}; at the end: {describe(late)}")  # noqa: T201
+    assert late.disk_bytes <= 1.2 * early.disk_bytes
+    assert late.memory_bytes <= 1.2 * early.memory_bytes
+    assert late.descriptors <= early.descriptors + 10
+
+
+def describe(usage: Usage) -> str:
+    disk, memory = usage.disk_bytes // MIB, usage.memory_bytes // MIB
+    return f"disk {disk} MiB, memory {memory} MiB, {usage.descriptors} descriptors"
+
+
+async def test_the_cluster_keeps_working_at_its_limits(tmp_path: Path) -> None:
+    peaks: list[Usage] = []
+    async with running_members(tmp_path, SEED) as members, asyncio.TaskGroup() as tasks:
+        observers = Observers(members)
+        observing = [tasks.create_task(each) for each in observers.all()]
+        started_at = monotonic()
+        for shape, disruption in zip(cycle(SHAPES), cycle(("replace", "kill", "restart"))):
+            await run_cycle(members, shape, disruption, tmp_path / "backup")
+            if len(peaks) % 5 == 1:
+                await defragment(members)
+            peaks.append(observers.peak_of_oldest)
+            observers.peak_of_oldest = Usage()
+            elapsed = monotonic() - started_at
+            print(  # noqa: T201
+                f"{elapsed:5.0f} s: {shape}, {disruption}; n1: {describe(peaks[-1])}; worst delay"
+                f" of a lease {observers.lease_delay_seconds:.1f} s,"
+                f" of a watch {observers.watch_delay_seconds:.1f} s"
+            )
+            if elapsed > SECONDS:
+                break
+        for task in observing:
+            task.cancel()
+    print(f"peak of any member: {describe(observers.peak)}; {dict(observers.counts)}")  # noqa: T201
+    checked = ("renewals", "expired leases", "quiet events", "events of the load", "lists")
+    assert all(observers.counts[name] for name in checked)
+    check_usage_levels_off(peaks)
