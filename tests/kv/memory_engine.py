@@ -17,6 +17,7 @@ from sortedcontainers import SortedDict
 
 from raftkv.kv.copies import encode_preamble, read_preamble
 from raftkv.kv.engine import (
+    NO_TIME_LIMIT,
     Chunk,
     Engine,
     EngineCopy,
@@ -234,6 +235,7 @@ class MemoryEngine:
 
     def __init__(self, tables: Tables | None = None) -> None:
         self.tables = tables if tables is not None else Tables()
+        self.time_limit = NO_TIME_LIMIT
         self.is_writing = False  # a write transaction is open
         self.reader_count = 0  # the number of open readers
         self._is_open = True

@@ -62,6 +62,24 @@ class Chunk(NamedTuple):
     resume: bytes | None
 
 
+class TimeLimit:
+    """Ends a piece of work early if it waits for the disk. This default never does.
+
+    Counts bound the work of a turn, but not its time: any record may be on a page that is not in
+    memory. The limit affects only how work is split among turns, never a result.
+    """
+
+    def start(self) -> None:
+        """Start timing a new piece of work."""
+
+    def is_exceeded(self) -> bool:
+        """Return whether the work should continue in a later turn. It stays so until `start`."""
+        return False
+
+
+NO_TIME_LIMIT: Final = TimeLimit()
+
+
 class EngineReader(Protocol):
     """A view of everything written so far, committed or not. Reads may raise `DamagedError`."""
 
@@ -82,7 +100,8 @@ class EngineReader(Protocol):
     ) -> Chunk:
         """Return up to ``limit`` pairs, faster than `scan`. Use it only if the values are small.
 
-        The chunk is shorter if the keys are long, but it is empty only if the range is.
+        The chunk is shorter if the keys are long or the engine's `TimeLimit` is exceeded, but it is
+        empty only if the range is.
         """
         ...
 
@@ -149,6 +168,8 @@ class EngineCopy(Protocol):
 
 class Engine(Protocol):
     """An open store. After an `EngineError` it may only be closed."""
+
+    time_limit: TimeLimit
 
     def write(self) -> AbstractContextManager[EngineWriter]:
         """Open an atomic write, which is committed when it ends or with a later write.

@@ -1,8 +1,8 @@
 """Range reads at one revision, a bounded page at a time.
 
 A cursor pins a revision and a key, never a transaction. Each page opens its own transaction and
-scans at most ``scan_max`` keys, so it is fast whatever the range's size. The caller continues at
-`Page.resume`.
+scans at most ``scan_max`` keys, or fewer if it has to wait for the disk, so it is fast whatever the
+range's size. The caller continues at `Page.resume`.
 """
 
 from bisect import bisect_right
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, end_of_prefix
+from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, TimeLimit, end_of_prefix
 from raftkv.kv.history import check_not_compacted, count_at, item_before, versions_before
 from raftkv.kv.outcomes import Item
 from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_key, decode_items, rev_key
@@ -25,6 +25,7 @@ COUNTED_KEYS: Final = 8000
 _GROUPED_KEYS: Final = 4
 # The keys to read at a time if some of them may not have existed at the revision.
 _PAST_KEYS_MIN: Final = 16
+_VALUES_PER_CHECK: Final = 8  # of the time limit
 
 
 class Range(msgspec.Struct, frozen=True):
@@ -85,7 +86,7 @@ def read_range(engine: Engine, store_revision: int, query: Range) -> Page:
         if revision < store_revision:
             check_not_compacted(reader, revision)
         is_past = revision < store_revision or reader.get(Table.META, PAUSED_KEY) is not None
-        return _PageReader(reader, query, revision, is_past=is_past).read()
+        return _PageReader(reader, query, revision, engine.time_limit, is_past=is_past).read()
 
 
 def read_each(engine: Engine, query: GetEach) -> Page:
@@ -99,7 +100,7 @@ def read_each(engine: Engine, query: GetEach) -> Page:
             assert item is not None, "the range has changed at a fixed revision"
             items.append(item)
             bytes_left -= len(item.value)
-            if bytes_left < 0:
+            if bytes_left < 0 or engine.time_limit.is_exceeded():
                 break
     return Page(query.revision, tuple(items), count=len(items))
 
@@ -107,8 +108,17 @@ def read_each(engine: Engine, query: GetEach) -> Page:
 class _PageReader:
     """Collects one page of a range."""
 
-    def __init__(self, reader: EngineReader, query: Range, revision: int, *, is_past: bool) -> None:
+    def __init__(
+        self,
+        reader: EngineReader,
+        query: Range,
+        revision: int,
+        time_limit: TimeLimit,
+        *,
+        is_past: bool,
+    ) -> None:
         self._reader = reader
+        self._is_late = time_limit.is_exceeded
         self._query = query
         self._revision = revision
         self._is_past = is_past
@@ -167,6 +177,8 @@ class _PageReader:
             else:
                 scans_left -= size
                 self._advance(resume)
+            if self._is_late():
+                return
 
     def _next_chunk(self, size: int) -> Chunk:
         reader, is_reverse = self._reader, self._query.is_descending
@@ -227,5 +239,7 @@ class _PageReader:
                 break
             bytes_left -= size
             values.append(record[REV_HEADER_BYTES + len(key) :])
+            if not len(values) % _VALUES_PER_CHECK and self._is_late():
+                break
         self._bytes_left = bytes_left
         return len(values) - count_before

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from raftkv.kv.engine import EngineReader, Table
+from raftkv.kv.engine import NO_TIME_LIMIT, EngineReader, Table, TimeLimit
 
-# The limits of one step. It must stay short even if each of its 4 KiB pages is read from the disk.
+# The limits of one step, which takes about a millisecond if its pages are in memory.
 _STEP_RECORDS: Final = 1024
 _STEP_BYTES: Final = 192 << 10
 _SMALL_VALUES: Final = (Table.CUR, Table.REPLACED, Table.DELETED, Table.DEADLINE, Table.ONCE_END)
@@ -14,31 +14,39 @@ class Scrub:
     """One pass over all tables. The store may change between steps."""
 
     def __init__(self) -> None:
-        self._tables = list(Table)
+        self._tables = tuple(Table)  # immutable, so that a copy can step ahead
         self._start = b""
 
-    def step(self, reader: EngineReader, records_max: int = _STEP_RECORDS) -> bool:
+    def step(
+        self,
+        reader: EngineReader,
+        records_max: int = _STEP_RECORDS,
+        time_limit: TimeLimit = NO_TIME_LIMIT,
+    ) -> bool:
         """Verify the next records, and return whether the pass is complete.
 
         Raises:
             DamagedError: A record is damaged.
         """
+        time_limit.start()
         while self._tables:
-            resume = _verify(reader, self._tables[-1], self._start, records_max)
+            resume = _verify(reader, self._tables[-1], self._start, records_max, time_limit)
             self._start = resume or b""
             if resume is not None:
                 return False
-            self._tables.pop()
+            self._tables = self._tables[:-1]
         return True
 
 
-def _verify(reader: EngineReader, table: Table, start: bytes, records_max: int) -> bytes | None:
+def _verify(
+    reader: EngineReader, table: Table, start: bytes, records_max: int, time_limit: TimeLimit
+) -> bytes | None:
     """Verify records from ``start``, and return the key to resume at, if any."""
     if table in _SMALL_VALUES:
         return reader.chunk(table, start, None, records_max).resume
     bytes_left = _STEP_BYTES
     for count, (key, value) in enumerate(reader.scan(table, start, None), start=1):
         bytes_left -= len(value)
-        if count == records_max or bytes_left <= 0:
+        if count == records_max or bytes_left <= 0 or time_limit.is_exceeded():
             return key + b"\0"
     return None

@@ -12,6 +12,7 @@ thread, so both are deferred until the copy is closed.
 import io
 import shutil
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import BinaryIO, Final
@@ -19,7 +20,15 @@ from typing import BinaryIO, Final
 import lmdb
 
 from raftkv.kv.copies import encode_preamble
-from raftkv.kv.engine import DamagedError, EngineCopy, EngineError, EngineReader, EngineWriter
+from raftkv.kv.engine import (
+    NO_TIME_LIMIT,
+    DamagedError,
+    EngineCopy,
+    EngineError,
+    EngineReader,
+    EngineWriter,
+    TimeLimit,
+)
 from raftkv.kv.records import FORMAT, OLD_FORMAT
 from raftkv.lmdb_store.format3 import downgraded
 from raftkv.lmdb_store.tables import DATABASES, LmdbTables
@@ -108,6 +117,33 @@ class _Reading:
             raise _converted(error, f"LMDB: {error}") from error
 
 
+class _OtherThreads:
+    """Counts the threads in `LmdbEngine.read_committed`, whose memory must stay mapped."""
+
+    def __init__(self) -> None:
+        self._entrance = threading.Lock()
+        self._changed = threading.Condition()
+        self._count = 0
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        with self._entrance, self._changed:
+            self._count += 1
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._count -= 1
+                self._changed.notify()
+
+    @contextmanager
+    def excluded(self) -> Iterator[None]:
+        """Wait for the readers, and keep new ones out."""
+        with self._entrance, self._changed:
+            self._changed.wait_for(lambda: self._count == 0)
+            yield
+
+
 def _converted(error: lmdb.Error, message: str) -> EngineError:
     is_damage = isinstance(error, lmdb.CorruptedError | lmdb.PageNotFoundError)
     return DamagedError(message) if is_damage else EngineError(message)
@@ -122,6 +158,8 @@ class LmdbEngine:
     """
 
     def __init__(self, path: str, *, map_bytes: int = MAP_BYTES_DEFAULT) -> None:
+        self.time_limit: TimeLimit = NO_TIME_LIMIT
+        self._other_threads = _OtherThreads()
         try:
             self.env = lmdb.open(
                 path,
@@ -146,9 +184,21 @@ class LmdbEngine:
         self._is_open = True
         self._open_transaction()
 
+    def limit_time(self, time_limit: TimeLimit) -> None:
+        self.time_limit = time_limit
+        self.commit()  # the next transaction uses it
+
     def read(self) -> AbstractContextManager[EngineReader]:
         self._check_open()
         return _Reading(self._transaction)
+
+    @contextmanager
+    def read_committed(self) -> Iterator[EngineReader]:
+        """Open a brief view of the last commit, in any thread. It may raise LMDB's errors."""
+        with self._other_threads.reading():
+            self._check_open()
+            with self.env.begin() as txn:
+                yield LmdbTables(txn, self.databases)
 
     @contextmanager
     def write(self) -> Iterator[EngineWriter]:
@@ -177,9 +227,10 @@ class LmdbEngine:
         try:
             if self.size_bytes() > self.map_bytes // 2 and not self._copies:
                 self.map_bytes *= 2
-                self.env.set_mapsize(self.map_bytes)
+                with self._other_threads.excluded():
+                    self.env.set_mapsize(self.map_bytes)
             self._txn = self.env.begin(write=True)
-            self._transaction = LmdbTables(self._txn, self.databases)
+            self._transaction = LmdbTables(self._txn, self.databases, self.time_limit)
         except lmdb.Error as error:
             raise EngineError(f"LMDB: {error}") from error
 
@@ -209,7 +260,7 @@ class LmdbEngine:
             if self._is_open:
                 self.commit()  # the map may grow again
             else:
-                self.env.close()
+                self._close_environment()
 
     def size_bytes(self) -> int:
         """Return the committed size of the data file, including pages that are free for reuse."""
@@ -229,6 +280,10 @@ class LmdbEngine:
             self._txn.abort()
         self._is_open = False
         if not self._copies:
+            self._close_environment()
+
+    def _close_environment(self) -> None:
+        with self._other_threads.excluded():
             self.env.close()
 
     def _check_open(self) -> None:

@@ -33,6 +33,7 @@ from raftkv.kv.environment import (
 from raftkv.kv.records import FORMAT
 from raftkv.lmdb_store.engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_copied
 from raftkv.lmdb_store.format3 import upgrade
+from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.lmdb_store.write_back import WriteBack
 
 _DATA_FILE: Final = "data.mdb"
@@ -148,6 +149,7 @@ class LmdbEngineFactory:
         map_bytes: See `LmdbEngine`.
         catches_faults: Make the next process rebuild after a SIGSEGV or SIGBUS in this one. Only
             one factory per process may set this.
+        page_cache: Warms and prefetches each engine, and limits the time of its work.
         files: The file system access, replaceable in tests.
     """
 
@@ -159,6 +161,7 @@ class LmdbEngineFactory:
         force_rebuild: bool = False,
         map_bytes: int = MAP_BYTES_DEFAULT,
         catches_faults: bool = False,
+        page_cache: PageCache | None = None,
         files: Files | None = None,
     ) -> None:
         self._path = Path(path)
@@ -169,6 +172,7 @@ class LmdbEngineFactory:
         self._force_rebuild = force_rebuild
         self._map_bytes = map_bytes
         self._catches_faults = catches_faults
+        self._page_cache = page_cache
         self._files = files or Files()
         self._engine: LmdbEngine | None = None
         self._write_back: WriteBack | None = None  # monitors the data file of ``_engine``
@@ -311,6 +315,8 @@ class LmdbEngineFactory:
         # Catch write-back errors that the previous process never saw.
         self.check_written()
         self._engine = LmdbEngine(str(self._environment), map_bytes=self._map_bytes)
+        if self._page_cache is not None:
+            self._page_cache.attach(self._environment / _DATA_FILE, self._engine)
         self.rebuild_reason = rebuild_reason
         return self._engine
 

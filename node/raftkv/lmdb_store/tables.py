@@ -25,11 +25,13 @@ import lmdb
 from google_crc32c import value as crc32c
 
 from raftkv.kv.engine import (
+    NO_TIME_LIMIT,
     Chunk,
     DamagedError,
     EngineError,
     Pair,
     Table,
+    TimeLimit,
     chunk_of,
     end_of_prefix,
 )
@@ -54,9 +56,12 @@ _PAGE_BYTES: Final = 4096
 class LmdbTables:
     """An `EngineWriter`, or an `EngineReader` if the transaction is read-only."""
 
-    __slots__ = ("_databases", "_has_long_keys", "_txn", "written_bytes")
+    __slots__ = ("_databases", "_has_long_keys", "_time_limit", "_txn", "written_bytes")
 
-    def __init__(self, txn: lmdb.Transaction, databases: Sequence[Any]) -> None:
+    def __init__(
+        self, txn: lmdb.Transaction, databases: Sequence[Any], time_limit: TimeLimit = NO_TIME_LIMIT
+    ) -> None:
+        self._time_limit = time_limit
         self._txn: Any = txn  # its type hints allow for buffers, which are not used here
         self._databases = databases
         self._has_long_keys: bool = txn.cursor(databases[_LONG]).first()
@@ -109,6 +114,8 @@ class LmdbTables:
                 break
             found += values[:-1]
             start = key
+            if self._time_limit.is_exceeded():
+                return found, start
         _, values, resume = self.chunk(table, start, end, min(limit - len(found), _BATCH_MAX))
         return found + values, resume
 
@@ -163,6 +170,9 @@ class LmdbTables:
         size = _FIRST_BATCH
         while len(keys) <= limit and not (keys and is_beyond(keys[-1])):
             count = len(keys)
+            if count > 1 and self._time_limit.is_exceeded():
+                limit = count - 1
+                break
             keys += islice(next_keys, min(size, limit + 1 - count))
             if len(keys) == count:
                 break

@@ -518,6 +518,7 @@ class TimedEngine:
         self.start_copy: Callable[..., EngineCopy] = engine.start_copy
         self.size_bytes: Callable[[], int] = engine.size_bytes
         self.close: Callable[[], None] = engine.close
+        self.time_limit = engine.time_limit
 
     def write(self) -> AbstractContextManager[EngineWriter]:
         return _TimedWrite(self.engine.write(), self._observe)

@@ -1,0 +1,227 @@
+"""Keeps the event loop from waiting for pages of the store that are not in memory.
+
+LMDB reads its file through a memory map, so a missing page blocks the thread that touches it, for a
+millisecond or more on a cloud volume. There are three defenses:
+
+1. *Warming.* A thread reads the whole file sequentially at startup, and again if pages were
+   evicted, unless the file is larger than the memory.
+2. *Prefetching.* While page faults show that the store is cold, the node has threads read the
+   records of each request before the loop does (`raftkv.node.prefetches`).
+3. *A time limit.* Pages can be evicted at any moment, so work on the loop that does run into page
+   faults is cut short, and continues in the next turn.
+"""
+
+import itertools
+import logging
+import os
+import resource
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from queue import PriorityQueue
+from time import monotonic
+from typing import Final
+
+from typing_extensions import override
+
+from raftkv.kv.engine import TimeLimit
+from raftkv.kv.prefetch import Fetch, Residency, Urgency
+from raftkv.lmdb_store.engine import LmdbEngine
+from raftkv.pacing import STEP_BYTES, Pacer
+
+_LOG: Final = logging.getLogger(__name__)
+
+_TURN_SECONDS: Final = 0.005  # for each of: applying, reading, the scrub
+
+# Each tick keeps this share of the page faults so far, and the store is cold above a threshold. So
+# it becomes cold after five faults at once or ten per second, and warm again a second or two later.
+_FAULTS_KEPT: Final = 0.95
+_COLD_FAULTS: Final = 4
+_PARTIAL_SECONDS: Final = 10.0  # after any fault
+_REWARM_SECONDS: Final = 30.0  # the least time between two passes of warming
+
+# Enough reads in flight to saturate a volume, and few enough that the log waits only briefly.
+_THREADS: Final = 8
+_READ_AHEAD_BYTES: Final = 8 * STEP_BYTES
+# Fetches run in the order of their arrival plus this delay. Each further fetch of the same parent
+# is delayed a little more, so that a long read does not hold up the short ones.
+_DELAY_SECONDS: Final = {Urgency.APPLY: 0.0, Urgency.READ: 0.5, Urgency.SCRUB: 1.0}
+_SIBLING_DELAY_SECONDS: Final = 0.002
+_JOB_SECONDS_MAX: Final = 3.0  # the node has stopped waiting by then
+
+_OF_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # Linux only
+
+
+def _page_faults() -> int:
+    """Return how often the calling thread has waited for a page from the disk."""
+    return resource.getrusage(_OF_THREAD).ru_majflt
+
+
+class FaultTimeLimit(TimeLimit):
+    """Exceeded only if there were page faults, so a busy CPU does not change how work is split."""
+
+    def __init__(self) -> None:
+        self._ends_at = 0.0
+        self._is_exceeded = False
+        self._faults_before = _page_faults()
+
+    def take_faults(self) -> int:
+        """Return the page faults of the event loop since the last call."""
+        before, self._faults_before = self._faults_before, _page_faults()
+        return self._faults_before - before
+
+    @override
+    def start(self) -> None:
+        self._ends_at, self._is_exceeded = monotonic() + _TURN_SECONDS, False
+
+    @override
+    def is_exceeded(self) -> bool:
+        if monotonic() < self._ends_at:
+            return False
+        if not self._is_exceeded:
+            self._is_exceeded = _page_faults() > self._faults_before
+            if not self._is_exceeded:
+                self.start()
+        return self._is_exceeded
+
+
+@dataclass(slots=True)
+class _Job:
+    """A fetch and those that it yields."""
+
+    urgency: Urgency
+    done: Callable[[], None]
+    ends_at: float
+    unfinished: int = 1
+
+
+class PageCache:
+    """Warms and prefetches the pages of the open store. Call its methods from the event loop.
+
+    ``memory_bytes`` is the size of the largest store that is worth warming.
+    """
+
+    def __init__(self, memory_bytes: int, pacer: Pacer) -> None:
+        self.time_limit = FaultTimeLimit()
+        self.pacer = pacer
+        self._memory_bytes = memory_bytes
+        self._store: tuple[Path, LmdbEngine] | None = None
+        self._warming: threading.Thread | None = None
+        self._warmed_at: float | None = None  # when the latest pass ended
+        self._faults = 0.0  # on behalf of requests, decaying
+        self._faulted_at = float("-inf")
+        self._queue: PriorityQueue[tuple[float, int, _Job, Fetch]] = PriorityQueue()
+        self._next_number = itertools.count().__next__
+        self._lock = threading.Lock()  # for `_faults` and the jobs' counts
+        self._has_threads = False
+
+    def attach(self, path: Path, engine: LmdbEngine) -> None:
+        """Start to serve the store whose data file is ``path``, instead of any previous one."""
+        engine.limit_time(self.time_limit)
+        self._store = path, engine
+        self._start_warming()
+
+    @property
+    def is_warming(self) -> bool:
+        """Whether the pass at startup is still running."""
+        return self._warmed_at is None and self._warming is not None
+
+    def residency(self) -> Residency:
+        """Judge the store by the recent page faults. Call this once per tick."""
+        now, faults = monotonic(), self.time_limit.take_faults()
+        with self._lock:
+            self._faults = self._faults * _FAULTS_KEPT + faults
+        if faults:
+            self._faulted_at = now
+        if self._warmed_at is None:
+            return Residency.COLD if self.is_warming else Residency.WARM
+        if self._faults > _COLD_FAULTS:
+            if now - self._warmed_at > _REWARM_SECONDS:
+                self._start_warming()
+            return Residency.COLD
+        return Residency.PARTIAL if now - self._faulted_at < _PARTIAL_SECONDS else Residency.WARM
+
+    # ---- warming ----------------------------------------------------------------------------
+
+    def _start_warming(self) -> None:
+        if self._warming is None or not self._warming.is_alive():
+            self._warming = threading.Thread(target=self._warm, name="warming", daemon=True)
+            self._warming.start()
+
+    def _warm(self) -> None:
+        assert self._store is not None, "there is no store to warm"
+        is_first, started_at = self._warmed_at is None, monotonic()
+        # A page that cannot be read is reported when the store needs it.
+        with suppress(OSError), self._store[0].open("rb", buffering=0) as file:
+            size_bytes = os.fstat(file.fileno()).st_size
+            if size_bytes <= self._memory_bytes:
+                # At startup no client is waiting for this node's log, so it takes the whole disk.
+                _read_file(file.fileno(), size_bytes, None if is_first else self.pacer)
+                seconds = monotonic() - started_at
+                level = logging.INFO if is_first and seconds > 1 else logging.DEBUG
+                _LOG.log(level, "read the store's %d MiB in %.1f s", size_bytes >> 20, seconds)
+            elif is_first:
+                _LOG.warning(
+                    "the store's %d MiB exceed the %d MiB of memory that can cache them, so some "
+                    "requests will wait for the disk",
+                    size_bytes >> 20,
+                    self._memory_bytes >> 20,
+                )
+        self._warmed_at = monotonic()
+
+    # ---- prefetching ------------------------------------------------------------------------
+
+    def prefetch(self, fetch: Fetch, urgency: Urgency, done: Callable[[], None]) -> None:
+        """Run ``fetch`` and all that it yields, and then call ``done`` from another thread."""
+        if not self._has_threads:
+            self._has_threads = True
+            for _ in range(_THREADS):
+                threading.Thread(target=self._run, name="prefetch", daemon=True).start()
+        now = monotonic()
+        job = _Job(urgency, done, ends_at=now + _JOB_SECONDS_MAX)
+        self._queue.put((now + _DELAY_SECONDS[urgency], self._next_number(), job, fetch))
+
+    def _run(self) -> None:
+        while True:
+            rank, _, job, fetch = self._queue.get()
+            faults_before = _page_faults()
+            children = self._fetch(fetch) if monotonic() < job.ends_at else []
+            faults = _page_faults() - faults_before
+            with self._lock:
+                self._faults += 0 if job.urgency is Urgency.SCRUB else faults
+                job.unfinished += len(children) - 1
+                is_done = job.unfinished == 0
+            if faults:
+                self._faulted_at = monotonic()
+            for position, child in enumerate(children):
+                delay = position * _SIBLING_DELAY_SECONDS
+                self._queue.put((rank + delay, self._next_number(), job, child))
+            if is_done:
+                job.done()
+
+    def _fetch(self, fetch: Fetch) -> list[Fetch]:
+        # The store may have been closed, or have changed since the prediction. If it is damaged,
+        # the event loop finds that when it reads the same records.
+        with suppress(Exception):
+            if self._store is not None:
+                with self._store[1].read_committed() as reader:
+                    return list(fetch(reader))
+        return []
+
+
+def _read_file(descriptor: int, size_bytes: int, pacer: Pacer | None) -> None:
+    """Read a file into the page cache: one step at a time with a ``pacer``, else at full speed."""
+    buffer, requested = bytearray(STEP_BYTES), 0
+    ahead_bytes = STEP_BYTES if pacer else _READ_AHEAD_BYTES
+    # The kernel's own read-ahead depends on the device's settings, and is often too short.
+    can_advise = hasattr(os, "posix_fadvise")
+    if can_advise:
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
+    for offset in range(0, size_bytes, STEP_BYTES):
+        with (pacer or Pacer()).step():
+            while can_advise and requested < min(offset + ahead_bytes, size_bytes):
+                os.posix_fadvise(descriptor, requested, STEP_BYTES, os.POSIX_FADV_WILLNEED)
+                requested += STEP_BYTES
+            os.preadv(descriptor, [buffer], offset)
