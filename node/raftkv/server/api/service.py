@@ -207,16 +207,13 @@ class Service:
 
     def done(self, reply: Outcome | Failure) -> Done:
         """Interpret the node's reply to a write, and count it. Raise Refused if it failed."""
-        metrics = self.metrics
         if isinstance(reply, Failure):
-            metrics.proposals_failed.inc()
+            self.metrics.proposals_failed.inc()
             if reply.code is FailureCode.QUOTA and not self.driver.alarms:
                 self.full_at_bytes = self.driver.status().logical_bytes
             raise Refused.because(problem_of(reply))
-        metrics.proposals_committed.inc()
         if isinstance(reply, Written):  # the common case
-            if reply.revision > self.acknowledged_revision:  # noqa: PLR1730 - cheaper than max()
-                self.acknowledged_revision = reply.revision
+            self.record_write(reply.revision)
             return Done(reply, reply.revision)
         is_replay = isinstance(reply, Replayed)
         outcome = reply.outcome if isinstance(reply, Replayed) else reply
@@ -226,11 +223,17 @@ class Service:
             previous = msgspec.UNSET if is_replay else outcome.previous
             outcome = outcome.outcome
         revision = reply.revision if isinstance(reply, Replayed) else outcome.revision
-        self.acknowledged_revision = max(self.acknowledged_revision, revision)
+        self.record_write(revision)
         problem = problem_of_outcome(outcome)
         if problem is not None:
             raise Refused.because(replace(problem, revision=revision, is_replay=is_replay))
         return Done(outcome, revision, is_replay, previous)
+
+    def record_write(self, revision: int) -> None:
+        """Record an applied write. Every path that acknowledges a write must call this."""
+        self.metrics.proposals_committed.inc()
+        if revision > self.acknowledged_revision:  # noqa: PLR1730 - cheaper than max()
+            self.acknowledged_revision = revision
 
     # ---- queries ----------------------------------------------------------------------------
 

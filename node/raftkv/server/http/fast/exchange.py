@@ -214,7 +214,7 @@ class Exchanges:
         self._service = api.service
         self._driver = api.service.driver
         self._value_bytes_max = api.service.settings.value_bytes_max
-        self._committed = metrics.proposals_committed
+        self._record_write = api.service.record_write
         self._observe = metrics.observe_request
         self._wire = Wire(api)
 
@@ -296,7 +296,7 @@ class Exchanges:
         if type(exchange) is PlainRead and type(result) is ReadResult and result.item is not None:
             raw = self._wire.found(result, result.item, closes=closes)
         elif type(exchange) is PlainPut and type(result) is Written:
-            self._committed.inc()
+            self._record_write(result.revision)
             status = 201 if result.version == 1 else 200
             raw = self._wire.written(exchange.key, result, closes=closes)
         else:
