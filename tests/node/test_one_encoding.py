@@ -74,9 +74,9 @@ def test_a_command_keeps_its_bytes_from_the_client_to_every_log_and_store(
     trail = Trail(COMMAND.value)
     apply = Store.apply
 
-    def watched_apply(store: Store, entries: Sequence[Entry]) -> list[AppliedEntry]:
+    def watched_apply(store: Store, entries: Sequence[Entry], **options) -> list[AppliedEntry]:
         trail.applied += [entry for entry in entries if COMMAND.value in entry.data]
-        return apply(store, entries)
+        return apply(store, entries, **options)
 
     monkeypatch.setattr(Store, "apply", watched_apply)
     # This replaces the checkers, whose model of the store encodes commands too.

@@ -341,9 +341,9 @@ def applied_index_outside_the_transaction() -> Iterator[None]:
     """The applied index reaches the engine one slice after its effects (etcd's 3.5 bug)."""
     original = Store.apply
 
-    def apply(self: Store, entries: Sequence[Entry]) -> list[AppliedEntry]:
+    def apply(self: Store, entries: Sequence[Entry], **options) -> list[AppliedEntry]:
         before = self._meta
-        applied = original(self, entries)
+        applied = original(self, entries, **options)
         with self.engine.write() as writer:
             writer.put(Table.META, META_KEY, encode_meta(before))
         return applied

@@ -53,7 +53,7 @@ class ChangesAfter(msgspec.Struct, frozen=True):
     records_max: int = 500
     bytes_max: int = 1 << 20
     with_previous: bool | Callable[[bytes], bool] = False  # for all keys, or for some
-    # Also accept the changes at the compacted revision itself, if they still exist.
+    # Also accept changes that are compacted, if they have not been swept yet.
     may_start_compacted: bool = False
     selects_key: Callable[[bytes], bool] = bool  # a filter within the range; by default none
     ranges: tuple[tuple[bytes, bytes | None], ...] = ()  # if given, they cover all selected keys

@@ -54,12 +54,13 @@ def check_not_compacted(reader: EngineReader, revision: int) -> None:
 def check_changes_available(reader: EngineReader, revision: int) -> None:
     """Raise `RevisionCompacted` unless all changes after ``revision`` are available.
 
-    The changes at the compacted revision itself may be available, because `EtcdSweep` keeps them.
+    Compacted changes are available until the sweep reaches them. `EtcdSweep` never removes those
+    at the compacted revision itself.
     """
     data = reader.get(Table.META, META_KEY)
     meta = Meta() if data is None else decode_meta(data)
     oldest = meta.compacted_revision
-    if revision < oldest and (revision < oldest - 1 or meta.swept > rev_key_last(revision)):
+    if revision < oldest and meta.swept > rev_key_last(revision):
         raise RevisionCompacted(oldest)
 
 

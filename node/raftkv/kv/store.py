@@ -273,13 +273,16 @@ class Store:
                 key_count += decode_lease(record).key_count
         return commands
 
-    def apply(self, entries: Sequence[Entry]) -> list[AppliedEntry]:
+    def apply(
+        self, entries: Sequence[Entry], *, stops_at_compaction: bool = False
+    ) -> list[AppliedEntry]:
         """Apply a slice of consecutive entries, starting right after `applied_index`.
 
         All effects become visible together with the applied index, revision, hash and counts, in
         one write of the engine. Because this runs on the event loop, it stops after the entry that
         exceeds the slice limits, or within a large one. The result has one element per completed
-        entry. Call it again with the remaining entries.
+        entry. Call it again with the remaining entries. With ``stops_at_compaction``, it also stops
+        after an entry that compacts, so that watches can read the history before it is swept.
 
         Raises:
             ApplyError: An entry cannot be decoded.
@@ -289,6 +292,7 @@ class Store:
         applied: list[AppliedEntry] = []
         index, chain_hash = self._meta.applied_index, self._meta.chain_hash
         hashes, size_bytes, was_paused = self._hashes, 0, self._paused is not None
+        compacted_revision = self._meta.compacted_revision
         with self.engine.write() as writer:
             slice_, steps = self._paused or (self._start_slice(writer, self.command_level), None)
             slice_.buffer.writer, slice_.work = writer, 0
@@ -309,6 +313,8 @@ class Store:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
                 size_bytes += len(entry.data) + len(encoded)
                 if size_bytes > SLICE_BYTES_MAX or slice_.work > SLICE_WORK_MAX:
+                    break
+                if stops_at_compaction and slice_.compacted_revision != compacted_revision:
                     break
             slice_.write()
             meta = slice_.meta(index, chain_hash)

@@ -355,6 +355,8 @@ class Tick(msgspec.Struct, frozen=True):
     #: Whether this node has watchers, which need each change without delay.
     is_watched: bool = False
     probes_members: bool = False  # learn which commands the members support (`Reports.probe`)
+    #: Whether changes are made faster than this node can send them to its watchers.
+    slows_writes: bool = False
 
 
 class FrameReceived(msgspec.Struct, frozen=True):

@@ -367,6 +367,7 @@ class Node:
     def _on_tick(self, tick: Tick) -> None:
         core = self.core
         self.applying.is_watched = tick.is_watched
+        self.writes.is_slowed = tick.slows_writes
         if core is None:
             self._expire_requests()
             return
@@ -513,7 +514,7 @@ class Node:
         reads, writes = self.reads, self.writes
         # Applying entries or starting a snapshot calls the core, which may produce another `Ready`.
         core_has_input = self.applying.has_any or bool(ready and ready.snapshots_needed)
-        self.applying.slice(core)
+        self.applying.slice(core, self._now)
         if core.store.revision > self._reported_revision:
             self._reported_revision = core.store.revision
             self._effects.append(Advanced(self._reported_revision))
@@ -681,6 +682,8 @@ def _is_idle_ack(core: Core, frame: PeerFrame) -> bool:
 
 # Applying this many at once delays a follower's next acknowledgment by one or two milliseconds.
 _GATHERED_ENTRIES_MAX: Final = 16
+# After a compaction, the next entries wait at most this long for watches to read the history.
+_WATCH_WAIT_SECONDS_MAX: Final = 1.0
 
 
 class Applying:
@@ -697,6 +700,9 @@ class Applying:
         self._goal = 0  # apply without deferring until this index is reached
         #: Whether this node has watchers.
         self.is_watched = False
+        #: Returns whether watches are still reading the changes up to a revision.
+        self.is_being_read: Callable[[int], bool] = lambda _: False
+        self._compacted_at: float | None = None  # set from a compaction until the next slice
 
     @property
     def has_any(self) -> bool:
@@ -730,11 +736,22 @@ class Applying:
         self._goal = raft.commit_index
         return is_writing
 
-    def slice(self, core: Core) -> None:
+    def slice(self, core: Core, now: float) -> None:
         """Apply one slice of entries, and respond to the writes that waited for them."""
         if not self._waiting:
             return
-        applied_entries = core.store.apply(self._next_slice())
+        store = core.store
+        compacted_revision = store.compacted_revision
+        if self._compacted_at is not None:
+            # The next entry may be a sweep. Watches are always a little behind the store, and
+            # would be canceled if it removed changes that they have not been matched with.
+            is_late = now - self._compacted_at >= _WATCH_WAIT_SECONDS_MAX
+            if not is_late and self.is_being_read(compacted_revision):
+                return
+            self._compacted_at = None
+        applied_entries = store.apply(self._next_slice(), stops_at_compaction=True)
+        if store.compacted_revision != compacted_revision:
+            self._compacted_at = now
         for applied in applied_entries:
             self._writes.settle_entry(applied)
         del self._waiting[: len(applied_entries)]

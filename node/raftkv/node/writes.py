@@ -72,6 +72,9 @@ _GRACE_ELECTIONS = 5
 
 _LONG_KEY_WAITERS_MAX = 128
 
+# While writes are slowed for the sake of watchers, they are passed on only at this interval.
+_SLOWED_INTERVAL_SECONDS = 0.1
+
 # After this node has applied a large write, the leader may need this long to complete it too.
 _LARGE_WRITE_GRACE_SECONDS = 5.0
 
@@ -113,6 +116,9 @@ class Writes:
         self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
         #: Whether this leader is holding writes until a user table change has been applied.
         self.awaits_users = False
+        #: Whether this node's watchers need the writers to slow down.
+        self.is_slowed = False
+        self._released_at = -inf  # when slowed writes were last passed on
         self.locks = LockWaits(respond, self._write_own)
         self.replies = ReplyBuffer()
         self.replayed_count = 0  # responses replayed from an idempotency record
@@ -240,6 +246,11 @@ class Writes:
         """Propose the held writes if this node is the leader, and forward them otherwise."""
         self._now = now
         self.awaits_users = False
+        if self.is_slowed:
+            if now - self._released_at < _SLOWED_INTERVAL_SECONDS:
+                self._propose_housekeeping(raft, store, now)
+                return
+            self._released_at = now
         if raft.role.kind is Role.LEADER:
             has_batch = self.pending.held_count > 0
             housekeeping = self.upkeep.collect(raft, store, now, has_batch=has_batch)
@@ -301,10 +312,19 @@ class Writes:
 
     # ---- helpers ----------------------------------------------------------------------------
 
-    def _propose_batch(self, raft: RawNode, store: Store, housekeeping: Housekeeping) -> bool:
+    def _propose_housekeeping(self, raft: RawNode, store: Store, now: float) -> None:
+        """Propose the leader commands that are due, without any held writes."""
+        if raft.role.kind is Role.LEADER:
+            housekeeping = self.upkeep.collect(raft, store, now, has_batch=False)
+            if not housekeeping.is_empty:
+                self._propose_batch(raft, store, housekeeping, takes_writes=False)
+
+    def _propose_batch(
+        self, raft: RawNode, store: Store, housekeeping: Housekeeping, *, takes_writes: bool = True
+    ) -> bool:
         """Propose an entry of leader commands and held writes. Return whether to continue."""
         batch: list[PendingWrite] = []
-        if self.pending.held:
+        if self.pending.held and takes_writes:
             tracker = self.user_tracker
             self.awaits_users = raft.term != tracker.settled_term and tracker.has_pending(
                 raft, store

@@ -163,6 +163,11 @@ class Driver:
         self.on_users: list[Callable[[Users], None]] = []
         #: Returns whether there are any watchers. Set by `Watches`.
         self.is_watched: Callable[[], bool] = lambda: False
+        #: Returns whether the watchers need the writers to slow down. Set by `Watches`.
+        self.slows_writes: Callable[[], bool] = lambda: False
+        #: Returns whether watches are still reading the changes up to a revision. Set by `Watches`.
+        self.is_being_read: Callable[[int], bool] = lambda _: False
+        node.applying.is_being_read = lambda revision: self.is_being_read(revision)  # noqa: PLW0108
         # Called after each turn while `_until` waits.
         self._after_turn: Callable[[], None] | None = None
         self._perform: dict[type, Callable[[Any], None]] = {
@@ -470,7 +475,7 @@ class Driver:
         # After a stall, the heartbeats waiting in the sockets must be handled before a tick that
         # could start an election. libuv may run timers before polling sockets, and asyncio runs
         # queued callbacks first. With either loop, a nested call_soon runs after a full poll.
-        tick = Tick(is_watched=self.is_watched(), probes_members=True)
+        tick = Tick(self.is_watched(), probes_members=True, slows_writes=self.slows_writes())
         self._loop.call_soon(self._loop.call_soon, self.post, tick)
 
 

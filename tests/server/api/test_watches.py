@@ -11,7 +11,16 @@ from multidict import CIMultiDict
 from typing_extensions import override
 
 from raftkv.kv.changes import ChangesAfter, read_changes
-from raftkv.kv.commands import Command, Compact, Delete, DeleteRange, Put, Txn, encode_command
+from raftkv.kv.commands import (
+    Command,
+    Compact,
+    Delete,
+    DeleteRange,
+    Put,
+    Sweep,
+    Txn,
+    encode_command,
+)
 from raftkv.kv.ranges import end_of_prefix
 from raftkv.node.events import Found, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
@@ -228,7 +237,7 @@ async def test_watches_continue_after_a_gap_while_long_polls_overlap() -> None:
     service = service_of(driver)
     async with service.watches.poll(b"a") as looking, asyncio.timeout(5):
         gap = (encode_command(Put(b"b", b"%d" % number)) for number in range(9))
-        driver.apply(*gap, encode_command(Compact(driver.revision + 9)))
+        driver.apply(*gap, encode_command(Compact(driver.revision + 9)), encode_command(Sweep(99)))
         assert await looking  # anything may have happened
         sink = Sink(random.Random(0))
         serving = await begin(service, "prefix=", sink)
@@ -321,6 +330,7 @@ async def run_against_model(seed):
             hub.remove(followed.pop(rng.randrange(len(followed))))
         if seed % 2 and rng.random() < 0.03:
             driver.apply(encode_command(Compact(rng.randint(100, driver.revision))))
+            driver.apply(encode_command(Sweep(rng.choice((1, 10, 1000)))))
         for _ in range(rng.choice((0, 1, 9, 60))):
             await asyncio.sleep(0)
     async with asyncio.timeout(60):

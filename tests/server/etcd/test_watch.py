@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.kv.commands import Compact, EnableEtcd, EtcdSweep, Put, encode_command
+from raftkv.kv.commands import Compact, EnableEtcd, EtcdSweep, Put, Sweep, encode_command
 from raftkv.kv.outcomes import Written
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api import feeds, watches
@@ -310,10 +310,11 @@ async def test_put_sent_right_after_a_watch_is_delivered(client, is_first_client
     assert len(await watching.events(1)) == 1
 
 
-async def test_watch_skips_a_write_that_was_acknowledged_before_it_was_applied(client):
+@pytest.mark.parametrize("target", [None, "/v1/kv/k", "/v1/kv/k?timeout=5s"])
+async def test_watch_skips_a_write_that_was_acknowledged_before_it_was_applied(client, target):
     await client.get(b"k")
     client.driver.outcomes.append(Written(2, 1))
-    await client.put(b"k")
+    await (client.served.ask("PUT", target, body=b"v") if target else client.put(b"k"))
     watching = Watching(client)
     assert (await watching.create(key=b"k")).header.revision == 2
     for _ in range(2):
@@ -434,7 +435,7 @@ async def test_compaction_inside_a_response_resets_the_stream(client):
     window, stream = Window(client), stream_of(client)
     await until(lambda: stream.call.unsent_bytes > watches.UNREAD_BYTES_MAX)
     client.driver.apply_put(b"k")
-    client.driver.apply(encode_command(Compact(client.driver.revision)))
+    client.driver.apply(encode_command(Compact(client.driver.revision)), encode_command(Sweep(999)))
     window.open()
     await until(lambda: stream.call.is_over)
     assert client.served.watches.count == 0

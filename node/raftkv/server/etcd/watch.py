@@ -219,7 +219,8 @@ class WatchStream:
             self.reply(revision, NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
         first, encoder = request.start_revision, _ENCODER
-        if first and request.prev_kv and first == self.etcd.driver.status().compacted_revision:
+        compacted = self.etcd.driver.status().compacted_revision if first else 0
+        if first and request.prev_kv and first == compacted:
             encoder = _compacted_encoder(first)
         subscription = Subscription(
             start,
@@ -233,6 +234,8 @@ class WatchStream:
         self._watches[watch.id] = watch
         self.hub.add(watch)
         self.reply(revision, watch.id, created=True)
+        if first < compacted:  # the hub would send compacted changes until they are swept
+            watch.on_compacted(compacted)
 
     def _rejection(
         self, request: WatchCreateRequest, start: bytes, end: bytes | None, caller: Caller
