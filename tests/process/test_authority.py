@@ -118,6 +118,6 @@ def test_ca_for_other_hosts_fails_startup_with_a_short_error(tmp_path: Path) -> 
         capture_output=True, check=False, timeout=30, text=True,
     )  # fmt: skip
     assert ended.returncode == 1
-    assert "raftkv certs DIR n2.example" in ended.stderr
+    assert "raftkv certs --extend DIR n2.example" in ended.stderr
     assert "Traceback" not in ended.stderr
     assert not (tmp_path / "data").exists()

@@ -10,6 +10,7 @@ from raftkv.server.tls.certificates import (
     CA_DAYS,
     CERTIFICATE_FILE,
     KEY_FILE,
+    extend_ca,
     write_ca,
 )
 
@@ -18,6 +19,10 @@ A cluster of three machines:
     raftkv certs certs n1.example.com n2.example.com n3.example.com
     raftkv node --ca-dir certs ...
 
+\b
+Before you add a machine with another name:
+    raftkv certs --extend certs n4.example.com
+
 Copy DIR to every node. Give clients only ca.crt. An existing CA is never overwritten.
 """
 
@@ -25,17 +30,25 @@ Copy DIR to every node. Give clients only ca.crt. An existing CA is never overwr
 @click.command("certs", epilog=_EPILOG)
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
 @click.argument("hosts", metavar="[HOST]...", nargs=-1)
-def certs_command(*, directory: Path, hosts: tuple[str, ...]) -> None:
+@click.option(
+    "--extend",
+    is_flag=True,
+    help="Make the existing CA in DIR valid for each HOST too. Its key stays the same.",
+)
+def certs_command(*, directory: Path, hosts: tuple[str, ...], extend: bool) -> None:
     """Create a CA from which nodes issue their own certificates.
 
     Each HOST is the name or domain of a node. The CA is valid for no other names except localhost.
     It is valid for every IP address, so addresses need not be listed.
     """
+    if extend:
+        _extend(directory, hosts)
+        return
     try:
         write_ca(directory, hosts, time.time())
     except FileExistsError as error:
         raise click.ClickException(
-            f"{error.filename or error} exists; choose another DIR"
+            f"{error.filename or error} exists; choose another DIR, or add hosts with --extend"
         ) from None
     except OSError as error:
         raise click.ClickException(f"cannot write to {directory}: {error.strerror}") from None
@@ -46,4 +59,19 @@ def certs_command(*, directory: Path, hosts: tuple[str, ...]) -> None:
         f"Start each node with: raftkv node --ca-dir {directory} ...\n"
         f"Clients trust {directory / CERTIFICATE_FILE} (valid for {CA_DAYS // 365} years): "
         f"raftkv --cacert, curl --cacert."
+    )
+
+
+def _extend(directory: Path, hosts: tuple[str, ...]) -> None:
+    if not hosts:
+        raise click.UsageError("--extend needs at least one HOST")
+    try:
+        extend_ca(directory, hosts)
+    except OSError as error:
+        raise click.ClickException(f"{error.filename}: {error.strerror}") from None
+    except ValueError as error:
+        raise click.ClickException(str(error)) from None
+    click.echo(
+        f"{directory / CERTIFICATE_FILE} permits {', '.join(hosts)}.\n"
+        "Copy it to all nodes and clients before you add the new node. Nodes need no restart."
     )

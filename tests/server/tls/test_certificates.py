@@ -12,6 +12,7 @@ from raftkv.server.tls.certificates import (
     Ca,
     CaError,
     Leaf,
+    extend_ca,
     read_ca,
     write_ca,
 )
@@ -68,7 +69,7 @@ def test_leaf_is_renewed_long_before_it_expires(tmp_path: Path) -> None:
 def test_ca_issues_only_for_its_hosts(tmp_path: Path) -> None:
     ca = ca_for(tmp_path, "n1.example.com", "10.0.0.7")
     for name in ("n2.example.com", "example.com", "xn1.example.com"):
-        with pytest.raises(CaError, match=f"raftkv certs DIR {name}"):
+        with pytest.raises(CaError, match=f"raftkv certs --extend DIR {name}"):
             ca.issue(name, (), NOW)
         with pytest.raises(CaError, match=name):
             ca.issue("localhost", (name,), NOW)
@@ -190,3 +191,19 @@ def test_errors_name_the_unusable_file(tmp_path: Path) -> None:
     certificate.unlink()
     with pytest.raises(FileNotFoundError, match=r"ca\.crt"):
         read_ca(tmp_path / "a")
+
+
+def test_an_extended_ca_permits_a_new_name_and_verifies_earlier_leaves(tmp_path: Path) -> None:
+    ca = ca_for(tmp_path, "n1.example.com")
+    earlier = ca.issue("n1.example.com", (), NOW)
+    with pytest.raises(CaError, match=r"raftkv certs --extend DIR n4\.example\.com"):
+        ca.issue("n4.example.com", (), NOW)
+    extend_ca(tmp_path, ["N4.example.com", "10.0.0.4"])
+    extended = read_ca(tmp_path)
+    renewed = extended.issue("n1.example.com", (), NOW)
+    for leaf in (earlier, renewed, extended.issue("n4.example.com", (), NOW)):
+        assert openssl_verify(tmp_path, leaf, NOW).endswith(": OK\n")
+    with pytest.raises(CaError, match="does not permit"):
+        extended.issue("n5.example.com", (), NOW)
+    (tmp_path / CERTIFICATE_FILE).write_text(ca.trusted)  # a client that has the old file
+    assert openssl_verify(tmp_path, renewed, NOW).endswith(": OK\n")

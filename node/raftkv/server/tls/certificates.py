@@ -74,6 +74,7 @@ class Ca:
         own = next((each for each in certificates if _public_bytes(each) == public), None)
         if own is None:
             raise CaError("the key matches none of the certificates")
+        self._certificates = certificates
         self._own = own
         self._key = key
         self._chain = b"".join(map(_pem, _intermediates(own, certificates)))
@@ -94,7 +95,8 @@ class Ca:
         for name in required:
             if not self._permits(name):
                 raise CaError(
-                    f"the CA does not permit {name}; create one that does: raftkv certs DIR {name}"
+                    f"the CA does not permit {name}; run `raftkv certs --extend DIR {name}`, and "
+                    f"copy the new {CERTIFICATE_FILE} to all nodes and clients"
                 )
         # Local names are a convenience, so they are omitted if the CA does not permit them.
         local = (name for name in LOCAL_NAMES if name not in required and self._permits(name))
@@ -129,6 +131,34 @@ class Ca:
         )
         pem = _pem(certificate) + self._chain + _key_pem(key)
         return Leaf(pem, all_names, fingerprint(self._own), now)
+
+    def extended(self, hosts: Iterable[str]) -> bytes:
+        """Return the contents of ca.crt, with a CA certificate that also permits ``hosts``.
+
+        Its subject and key stay the same, so the old and the new certificate both verify the
+        certificates of the existing nodes. Raises ValueError.
+        """
+        own = self._own
+        missing = [name for name in _dns_names(hosts) if not self._permits(name.value)]
+        if not missing:
+            return self.trusted.encode()
+        constraints = _extension(own, x509.NameConstraints)
+        if own.issuer != own.subject or constraints is None or constraints.excluded_subtrees:
+            raise CaError("this CA was not created by `raftkv certs`; ask its issuer for a new one")
+        permitted = [*(constraints.permitted_subtrees or ()), *missing]
+        builder = x509.CertificateBuilder(
+            issuer_name=own.subject,
+            subject_name=own.subject,
+            public_key=own.public_key(),
+            serial_number=x509.random_serial_number(),
+            not_valid_before=own.not_valid_before_utc,
+            not_valid_after=own.not_valid_after_utc,
+        ).add_extension(x509.NameConstraints(permitted, None), True)
+        for extension in own.extensions:
+            if not isinstance(extension.value, x509.NameConstraints):
+                builder = builder.add_extension(extension.value, extension.critical)
+        new = builder.sign(self._key, _hash_for(self._key))
+        return b"".join(_pem(new if each is own else each) for each in self._certificates)
 
     @property
     def constrains_addresses(self) -> bool:
@@ -170,8 +200,7 @@ def create_ca(hosts: Iterable[str], now: float) -> tuple[bytes, bytes]:
     The CA is limited to localhost and the DNS names among ``hosts``, including their subdomains.
     Addresses and networks are accepted but not recorded. Raises ValueError for an invalid host.
     """
-    names = (_normalize_host(host) for host in (*hosts, "localhost") if not _is_network(host))
-    permitted = [x509.DNSName(name) for name in dict.fromkeys(names)]
+    permitted = _dns_names((*hosts, "localhost"))
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(f"RaftKV {x509.random_serial_number() & 0xFFFFFFFF:08x}")
     certificate = (
@@ -201,6 +230,19 @@ def write_ca(directory: Path, hosts: Iterable[str], now: float) -> None:
         descriptor = os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
+
+
+def extend_ca(directory: Path, hosts: Iterable[str]) -> None:
+    """Make the CA in ``directory`` permit ``hosts`` too. Raises OSError or ValueError."""
+    data = read_ca(directory).extended(hosts)
+    # Running nodes reload the file, and must never see a part of it.
+    temporary = directory / f"{CERTIFICATE_FILE}.tmp"
+    with temporary.open("wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.chmod(0o644)
+    temporary.replace(directory / CERTIFICATE_FILE)
 
 
 def read_ca(directory: Path) -> Ca:
@@ -247,6 +289,11 @@ def _general_name(name: str) -> x509.GeneralName:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
         return x509.DNSName(_normalize_host(name))
+
+
+def _dns_names(hosts: Iterable[str]) -> list[x509.DNSName]:
+    names = (_normalize_host(host) for host in hosts if not _is_network(host))
+    return [x509.DNSName(name) for name in dict.fromkeys(names)]
 
 
 def _is_network(host: str) -> bool:
