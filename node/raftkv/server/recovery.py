@@ -11,6 +11,7 @@ import re
 import shutil
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ from raftkv.backup import restore
 from raftkv.backup.folder import private
 from raftkv.server.api.problems import BAD_BODY, BAD_HEADER, CONFLICT, QUOTA, Refused
 from raftkv.server.driver import Driver
+from raftkv.server.threads import finish_in_thread
 
 _CLUSTER_ID: Final = re.compile(r"[0-9A-Za-z._-]{1,64}")
 _UPLOAD: Final = "restore.part"
@@ -34,7 +36,8 @@ class Recovery:
         self._data = data
         self._driver = driver
         self._stop = stop
-        self._is_busy = False
+        self._one_at_a_time = asyncio.Lock()
+        self._is_scheduled = False
 
     async def force_new_cluster(self, cluster_id: str) -> None:
         """Schedule the creation of a new cluster from this member's data, or raise `Refused`."""
@@ -45,8 +48,8 @@ class Recovery:
         if status.leader is not None or (since is not None and since < _LEADERLESS_SECONDS_MIN):
             detail = f"cluster {status.cluster_id} had a leader moments ago, so it is not lost"
             raise Refused(CONFLICT, detail)
-        await asyncio.to_thread(restore.schedule, self._data, cluster_id)
-        self._stop()
+        async with self._one_at_a_time:
+            await self._schedule(cluster_id)
 
     async def receive_backup(
         self, cluster_id: str, size_bytes: int | None, chunks: AsyncIterator[bytes]
@@ -61,23 +64,36 @@ class Recovery:
         if self._driver.status().cluster_id == cluster_id:
             return
         self._require_empty()
-        if self._is_busy:
+        if self._one_at_a_time.locked() or self._is_scheduled:
             raise Refused(CONFLICT, "another backup is being uploaded")
-        self._is_busy, is_scheduled = True, False
         upload = self._data / _UPLOAD
         try:
-            await self._save(upload, size_bytes, chunks)
-            self._require_empty()  # it may have been added to a cluster during the upload
-            await asyncio.to_thread(restore.schedule, self._data, cluster_id, upload)
-            is_scheduled = True
+            async with self._one_at_a_time:
+                await self._save(upload, size_bytes, chunks)
+                self._require_empty()  # it may have been added to a cluster during the upload
+                await self._schedule(cluster_id, upload)
         except OSError as error:
             reason = os.strerror(error.errno or 0)
             raise Refused(QUOTA, f"cannot write the backup: {reason}") from None
         finally:
-            self._is_busy = is_scheduled
             with suppress(OSError):
                 upload.unlink(missing_ok=True)
-        self._stop()
+
+    async def _schedule(self, cluster_id: str, backup: Path | None = None) -> None:
+        """Record the request and stop the node, even if the client disconnects in between.
+
+        Otherwise the request would take effect by surprise, whenever the node next restarts.
+        """
+
+        def record() -> None:
+            restore.schedule(self._data, cluster_id, backup)
+            self._is_scheduled = True
+
+        try:
+            await finish_in_thread(record)
+        finally:
+            if self._is_scheduled:
+                self._stop()
 
     def _require_empty(self) -> None:
         status = self._driver.status()
@@ -92,13 +108,13 @@ class Recovery:
         detail = f"not enough disk space: a restore needs {_SPACE_FACTOR} times the backup's size"
         if (size_bytes or 0) > limit:
             raise Refused(QUOTA, detail)
-        with await asyncio.to_thread(open, path, "w+b", opener=private) as file:
+        with await finish_in_thread(lambda: open(path, "w+b", opener=private)) as file:
             async for chunk in chunks:
                 if file.tell() + len(chunk) > limit:
                     raise Refused(QUOTA, detail)
-                await asyncio.to_thread(file.write, chunk)
+                await finish_in_thread(partial(file.write, chunk))
             try:
-                await asyncio.to_thread(restore.verify_file, file, self._data)
+                await finish_in_thread(partial(restore.verify_file, file, self._data))
             except ValueError as error:
                 raise Refused(BAD_BODY, f"the backup cannot be restored: {error}") from None
-            await asyncio.to_thread(os.fsync, file.fileno())
+            await finish_in_thread(partial(os.fsync, file.fileno()))

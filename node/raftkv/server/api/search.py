@@ -4,6 +4,7 @@ import asyncio
 import fnmatch
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
 from raftkv.kv.outcomes import Item
@@ -21,6 +22,8 @@ _WINDOW: Final = 512
 _COMPARISONS_MAX: Final = 1 << 18  # characters per regex call, which narrows a long glob's window
 # Longer globs are compiled in a thread. So are those that may have a wide character range.
 _INLINE_CHARACTERS_MAX: Final = 100
+# Compiling competes with the event loop for the GIL, and continues if the client disconnects.
+_COMPILER: Final = ThreadPoolExecutor(1, thread_name_prefix="glob")
 
 # A character class, or any other single character.
 _TOKEN: Final = re.compile(r"\[!?+\]?+[^\]]*+\]|.", re.DOTALL)
@@ -84,7 +87,8 @@ class Search:
     async def matches(self, data: bytes, deadline: float) -> bool:
         """Match without backtracking: each inner segment takes its leftmost occurrence."""
         if not self._segments:
-            self._segments = await asyncio.to_thread(self._compile)
+            loop = asyncio.get_running_loop()
+            self._segments = await loop.run_in_executor(_COMPILER, self._compile)
         if time.monotonic() > self._yield_at:
             await self._yield(deadline)
         text = data.decode(errors="surrogateescape")

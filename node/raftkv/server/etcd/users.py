@@ -7,6 +7,8 @@ the users, and retried if another change was applied first (see `raftkv.kv.users
 import asyncio
 import base64
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
@@ -29,7 +31,9 @@ from raftkv.server.etcd.errors import EtcdError
 from raftkv.server.etcd.messages import TO_THE_END
 from raftkv.server.etcd.service import TIMEOUT_SECONDS, EtcdService
 from raftkv.server.grpc.call import Call, Code
+from raftkv.server.threads import finish_in_thread
 
+T = TypeVar("T")
 Request = TypeVar("Request", bound=Message)
 #: Computes the command for a request from the current users; None if nothing has to change.
 ComputeChange = Callable[[Users, Request], ChangeUsers | None]
@@ -39,6 +43,8 @@ _BYTES_MAX: Final = 4 << 20
 _ATTEMPTS_MAX: Final = 10
 # Concurrent password hashes. Each takes a core and 16 MB.
 _HASHES_MAX: Final = 2
+# All listeners share these threads, because the allocator keeps 16 MB for each thread that hashed.
+_HASHERS: Final = ThreadPoolExecutor(_HASHES_MAX, thread_name_prefix="password")
 
 
 class Accounts:
@@ -64,8 +70,7 @@ class Accounts:
         proof = None
         if users.are_needed:
             # Rejecting an unknown user takes as long as checking a known one.
-            async with self._hashing:
-                proof = await asyncio.to_thread(check_password, user or User(), request.password)
+            proof = await self._hash(partial(check_password, user or User(), request.password))
         if proof is not None:
             token = callers.issue_token(users, request.name, proof)
         else:
@@ -82,14 +87,18 @@ class Accounts:
         self, request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest
     ) -> User:
         if not request.hashedPassword:
-            async with self._hashing:
-                return await asyncio.to_thread(with_password, request.password)
+            return await self._hash(partial(with_password, request.password))
         if request.password:
             raise _invalid("give either password or hashedPassword, not both")
         try:
             return with_bcrypt_hash(base64.b64decode(request.hashedPassword, validate=True))
         except ValueError as error:
             raise _invalid(f"hashedPassword must be a bcrypt hash in base64: {error}") from None
+
+    async def _hash(self, work: Callable[[], T]) -> T:
+        # Logins wait at the semaphore, where an abandoned one frees its memory at once.
+        async with self._hashing:
+            return await finish_in_thread(work, _HASHERS)
 
     # ---- queries ----------------------------------------------------------------------------
 
@@ -102,11 +111,12 @@ class Accounts:
 
     async def status(self, caller: Caller, _: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
         # As in etcd, clients may ask whether they have to log in.
-        if not caller.allow_if_missing(USER_NEEDED):
+        is_anonymous = caller.allow_if_missing(USER_NEEDED)
+        if not is_anonymous:
             caller.must_be_allowed(AnyRole())
         users = await self._users(NODE)
         return rpc.AuthStatusResponse(
-            header=self._header(),
+            header=self._etcd.header(0) if is_anonymous else self._header(),
             enabled=users.are_needed,
             # In etcd, enabling takes no revision, so a JWT that was signed before it stays valid.
             authRevision=users.revision if users.are_needed else users.revision + 1,
