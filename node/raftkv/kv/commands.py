@@ -376,6 +376,7 @@ class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38)
 #: chain hash is computed incrementally, and snapshots have format 4. No release had level 1.
 COMMAND_LEVEL: Final = 3
 #: The level of everything that release 0.2 cannot decode, or would apply differently.
+#: - `ScopedOnce`, and idempotency records that name their caller
 LEVEL_3: Final = 3
 #: The level from which keys may be long, and a command may touch any number of them.
 LEVEL_WITHOUT_LIMITS: Final = 2
@@ -437,8 +438,18 @@ class Once(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
     command: Fenceable | LockCommand | Fenced
 
 
+class ScopedOnce(Once, frozen=True, array_like=True, gc=False, tag=65):
+    """A `Once` whose key does not conflict with the keys of other callers (level 3).
+
+    ``caller`` and ``scope`` are hashes that `raftkv.kv.idempotency` explains.
+    """
+
+    caller: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
+    scope: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
+
+
 #: Commands from clients of the HTTP API.
-ClientCommand = Fenceable | LockCommand | LeaveLock | Fenced | Once | Compact
+ClientCommand = Fenceable | LockCommand | LeaveLock | Fenced | Once | ScopedOnce | Compact
 #: Commands from clients of etcd's API, once it is enabled.
 EtcdCommand = EtcdTxn | EtcdGrant | EtcdCompact | ChangeUsers | EtcdGrantNegative | SetAlarm
 #: Commands that only the leader proposes.
@@ -506,7 +517,7 @@ def _tag_of(command: bytes) -> int:
 
 def is_once(command: bytes) -> bool:
     """Return whether an encoded command is a `Once`, without decoding it."""
-    return _tag_of(command) == _ONCE_TAG
+    return _tag_of(command) in _ONCE_TAGS
 
 
 def is_change_of_users(command: bytes) -> bool:
@@ -536,13 +547,13 @@ def has_long_key(command: object) -> bool:
 
 _KEY_FIELDS: Final = frozenset({"key", "name", "start", "end"})
 _CHANGE_USERS_START: Final = encode_command(ChangeUsers(0, False))[:2]  # array header and tag
-_ONCE_TAG: Final = _tag(Once)
+_ONCE_TAGS: Final = (_tag(Once), _tag(ScopedOnce))
 _EFFORTS: Final = {
     **{_tag(kind): 1 for kind in get_args(Command)},
     **{_tag(kind): _LARGE for kind in (Append, ReturnPrevious)},
     **{_tag(kind): _ALONE for kind in (DeleteRange, Txn, RevokeLease, ChangeUsers)},
 }
-_WRAPPERS: Final = (_tag(Fenced), _ONCE_TAG)
+_WRAPPERS: Final = (_tag(Fenced), *_ONCE_TAGS)
 _ETCD_TXN_TAG: Final = _tag(EtcdTxn)
 
 

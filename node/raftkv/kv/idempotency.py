@@ -3,11 +3,26 @@
 A command writes its own record in the same transaction. If the log contains duplicates, only the
 first takes effect, whichever nodes they came through. A record stays at least until it expires, and
 is then removed by a `Sweep`.
+
+Callers choose their keys independently, so two may choose the same one. The first record is stored
+under the key itself, and that of any other caller under the key and the caller's scope:
+
+    ann sends order-17     order-17               -> ann's record
+    bob sends order-17     order-17, <bob>        -> bob's record
+
+So a retry finds its record even if only one of the attempts names its caller, as happens while
+authentication is being enabled or an upgrade is being finalized.
+
+The scope of a user, a ServiceAccount or a certificate is its name. A token from a file has no name
+that would survive its replacement. Its ``caller`` is the token and its ``scope`` is its grants, and
+a retry is recognized if either is unchanged.
 """
+
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from raftkv.kv.commands import Once
+from raftkv.kv.commands import Once, ScopedOnce
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import (
     Got,
@@ -25,12 +40,28 @@ from raftkv.kv.records import OnceRecord, decode_once, encode_number, encode_onc
 from raftkv.kv.slice import Slice
 
 
+def find(
+    get: Callable[[Table, bytes], bytes | None], once: Once
+) -> tuple[bytes, OnceRecord | None]:
+    """Return the key of the caller's record in ONCE, and the record if it exists."""
+    data = get(Table.ONCE, once.key)
+    first = None if data is None else decode_once(data)
+    if not isinstance(once, ScopedOnce):
+        return once.key, first
+    scoped_key = once.key + b"\0" + once.scope
+    if (data := get(Table.ONCE, scoped_key)) is not None:
+        return scoped_key, decode_once(data)
+    if first is None or first.caller == once.caller:
+        return once.key, first
+    is_retry = first.fingerprint == once.fingerprint and first.scope in (b"", once.scope)
+    return (once.key, first) if is_retry else (scoped_key, None)
+
+
 def recall(slice_: Slice, once: Once) -> Replayed | IdempotencyMismatch | None:
     """Return the outcome for a key that was used before, or None if the key is new."""
-    data = slice_.buffer.get(Table.ONCE, once.key)
-    if data is None:
+    _, record = find(slice_.buffer.get, once)
+    if record is None:
         return None
-    record = decode_once(data)
     if record.fingerprint != once.fingerprint:
         return IdempotencyMismatch(slice_.revision)
     outcome = decode_outcome(record.outcome)
@@ -48,9 +79,13 @@ def remember(slice_: Slice, once: Once, outcome: PlainOutcome) -> None:
         return
     ends_at_ms = slice_.after(once.keep_ms)
     stored = OnceRecord(ends_at_ms, once.fingerprint, encode_outcome(_without_values(outcome)))
+    key = once.key
+    if isinstance(once, ScopedOnce):
+        key, _ = find(slice_.buffer.get, once)
+        stored = replace(stored, caller=once.caller, scope=once.scope)
     before = slice_.logical_bytes
-    slice_.set(Table.ONCE, once.key, encode_once(stored))
-    slice_.set(Table.ONCE_END, encode_number(ends_at_ms) + once.key, b"")
+    slice_.set(Table.ONCE, key, encode_once(stored))
+    slice_.set(Table.ONCE_END, encode_number(ends_at_ms) + key, b"")
     slice_.once_bytes += slice_.logical_bytes - before
     slice_.once_count += 1
 

@@ -47,6 +47,8 @@ _REV: Final = struct.Struct(">BQQQH")
 REV_HEADER_BYTES: Final = _REV.size  # followed by the key and the value
 _LEASE: Final = struct.Struct(">QQHHB")
 _ONCE: Final = struct.Struct(">Q16s")
+_SENDER: Final = struct.Struct(">B16s16s")
+_HAS_SENDER: Final = 0xC1  # msgpack never uses this byte, so no outcome starts with it
 _HASH: Final = struct.Struct(f">Q{CHAIN_HASH_BYTES}s")
 # Eight-byte times and ids, used in the keys of tables that are ordered by them.
 _NUMBER: Final = struct.Struct(">Q")
@@ -280,6 +282,9 @@ class OnceRecord(msgspec.Struct, frozen=True, gc=False):
     ends_at_ms: int  # in log time; it may be swept from then on
     fingerprint: bytes  # a 16-byte hash of the request
     outcome: bytes  # encoded
+    # Those of a `ScopedOnce`, or else empty.
+    caller: bytes = b""
+    scope: bytes = b""
 
 
 _LOCK_ENCODER: Final = msgspec.msgpack.Encoder()
@@ -311,12 +316,17 @@ def decode_lock(data: bytes) -> Lock:
 
 
 def encode_once(record: OnceRecord) -> bytes:
-    return _ONCE.pack(record.ends_at_ms, record.fingerprint) + record.outcome
+    sender = _SENDER.pack(_HAS_SENDER, record.caller, record.scope) if record.caller else b""
+    return _ONCE.pack(record.ends_at_ms, record.fingerprint) + sender + record.outcome
 
 
 def decode_once(data: bytes) -> OnceRecord:
     ends_at_ms, fingerprint = _ONCE.unpack_from(data)
-    return OnceRecord(ends_at_ms, fingerprint, data[_ONCE.size :])
+    rest = data[_ONCE.size :]
+    if rest[0] != _HAS_SENDER:
+        return OnceRecord(ends_at_ms, fingerprint, rest)
+    _, caller, scope = _SENDER.unpack_from(rest)
+    return OnceRecord(ends_at_ms, fingerprint, rest[_SENDER.size :], caller, scope)
 
 
 def encode_number(number: int) -> bytes:

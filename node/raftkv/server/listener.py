@@ -63,7 +63,7 @@ class ApiServer(HttpServer):
         try:
             return await self._json_gateway().respond(request)
         except Refused as refused:
-            return self.api.failed(refused.problem)
+            return self.api.conceal_revision(request, self.api.failed(refused.problem))
 
     def _grpc_server(self) -> "GrpcServer":
         if self._grpc is None:

@@ -11,10 +11,13 @@ def is_plain(transport: asyncio.BaseTransport | None) -> bool:
 
 
 def common_name(transport: asyncio.BaseTransport | None) -> str | None:
-    """Return the common name in the client's verified certificate, if it presented one."""
+    """Return the common name in the client's verified certificate, if it presented one.
+
+    Of several, as in /CN=Users/CN=ann, the last is the most specific. Go, and so etcd, uses it too.
+    """
     certificate = None if transport is None else transport.get_extra_info("peercert")
     names = [pair for part in (certificate or {}).get("subject", ()) for pair in part]
-    return next((value for name, value in names if name == "commonName"), None)
+    return next((value for name, value in reversed(names) if name == "commonName"), None)
 
 
 def keep_alive(transport: asyncio.BaseTransport) -> None:

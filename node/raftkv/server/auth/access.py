@@ -148,6 +148,7 @@ class Principal(NamedTuple):
     grants: Sequence[Grant] = ()
     user: str | None = None  # the etcd user, if it is one
     problem: ApiProblem | None = None  # why the credentials are rejected
+    is_static_token: bool = False  # ``name`` changes when the token is replaced
 
 
 def unauthenticated(detail: str, name: str | None = None) -> Principal:

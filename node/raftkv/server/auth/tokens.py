@@ -176,7 +176,7 @@ class Tokens:
                 return Principal(name_of_token(token), problem=refused.problem)
         grants, holder, rules = self._grants[digest], self._holders.get(digest), self._rules
         if holder is None:
-            return Principal(f"token {digest[:4].hex()}", grants)
+            return Principal(f"token {digest[:4].hex()}", grants, is_static_token=True)
         subject = holder.subject
         name = subject.removeprefix("system:serviceaccount:").replace(":", "/")
         is_operator = is_admin_port and subject in (rules.operator, rules.restorer)

@@ -49,13 +49,17 @@ def page_files() -> dict[str, File]:
     return by_name
 
 
-def page_policy(cluster: ClusterStatus) -> str:
+def page_policy(cluster: ClusterStatus | None) -> str:
     """Return the console's Content-Security-Policy.
 
     It allows only this node's scripts and styles, and connections to this node and the members.
     Trusted Types prevent keys and values from being parsed as markup.
+
+    ``cluster`` is None if only authenticated callers may know the members. The page then narrows
+    the policy itself, once it has read them (`allowOnly` in api.js).
     """
-    others = "".join(f" {origin}" for origin in _origins(cluster))
+    origins = ("http:", "https:") if cluster is None else _origins(cluster)
+    others = "".join(f" {origin}" for origin in origins)
     return (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
         f"connect-src 'self'{others}; base-uri 'none'; form-action 'none'; "

@@ -61,6 +61,10 @@ class Request(Caller):
     address: str | None = None  # the client's address
     #: Set by etcd's JSON gateway, whose calls write their own audit lines.
     is_audited: bool = False
+    #: The listener requires credentials, but this route does not. It must reveal nothing.
+    is_public: bool = False
+    #: The cluster's command level. It is set only for a write with credentials.
+    command_level: int = 0
 
     async def refuse_body(self) -> None:
         """Reject the request if it has a body, which this route would ignore."""

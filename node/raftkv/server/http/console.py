@@ -15,7 +15,8 @@ from raftkv.server.http.conditions import parse_tags
 async def page(service: Service, request: Request) -> Response:
     """Serve the console's HTML page."""
     take.parse_query(request.query, ())
-    return _file(request, page_files()[PAGE], page_policy(service.cluster_for(request)))
+    cluster = None if request.is_public else service.cluster_for(request)
+    return _file(request, page_files()[PAGE], page_policy(cluster))
 
 
 async def page_file(_service: Service, request: Request) -> Response:

@@ -16,7 +16,7 @@ from urllib.parse import unquote_to_bytes
 
 from multidict import istr
 
-from raftkv.kv.commands import Fenceable, Fenced, LockCommand, Once
+from raftkv.kv.commands import LEVEL_3, Fenceable, Fenced, LockCommand, Once, ScopedOnce
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.server.api.problems import BAD_HEADER, Refused
 from raftkv.server.auth.access import ReadKey
@@ -59,8 +59,10 @@ class Guards(NamedTuple):
             inner = Fenced(*self.fence, command)
         if self.idempotency_key is None:
             return inner
-        once = fingerprint(request, body)
-        return Once(self.idempotency_key, once, IDEMPOTENCY_KEEP_MS, inner)
+        fields = self.idempotency_key, fingerprint(request, body), IDEMPOTENCY_KEEP_MS, inner
+        if scope := scope_of(request):
+            return ScopedOnce(*fields, caller=_hash(str(request.who)), scope=scope)
+        return Once(*fields)
 
 
 #: The guards of a write that has neither header, which is the common case.
@@ -85,6 +87,23 @@ def refuse_guards(headers: Headers) -> None:
     for name in (_IDEMPOTENCY_KEY, _FENCE):
         if headers.get(name) is not None:
             raise Refused(BAD_HEADER, f"this call does not accept {name}")
+
+
+def scope_of(request: Request) -> bytes:
+    """Return the scope of the caller's idempotency keys (see `raftkv.kv.idempotency`).
+
+    It is empty for an anonymous caller, and for all callers until the upgrade is finalized.
+    """
+    if request.command_level < LEVEL_3 or request.identify is None:
+        return b""
+    principal = request.identify()
+    if principal.is_static_token:
+        return _hash(str(sorted({(int(each.role), each.prefix) for each in principal.grants})))
+    return _hash(str(request.who))
+
+
+def _hash(text: str) -> bytes:
+    return blake2b(text.encode("utf-8", "surrogatepass"), digest_size=16).digest()
 
 
 def fingerprint(request: Request, body: bytes) -> bytes:

@@ -187,28 +187,38 @@ async def list_leases(service: Service, request: Request) -> Response:
     how, given = take.parse_read_query(request.query, LIST_PARAMETERS)
     after = take.hex_id("cursor", given["cursor"]) if "cursor" in given else 0
     request.must_be_allowed(AnyRole())
-    query = ListLeases(after, page_limit(given))
-    reading = await service.read(query, how, LeasesFound, request)
+    limit = page_limit(given)
+    if has_every_prefix(request.grants(), ReadLease):
+        reading = await service.read(ListLeases(after, limit), how, LeasesFound, request)
+    else:
+        reading = await _readable_leases(service, request, how, after, limit)
     found = reading.found
-    shown = [_listed(each) for each in await _allowed(service, request, how, reading)]
     cursor = None if found.next_after is None else hex_id(found.next_after)
+    shown = [_listed(each) for each in found.leases]
     return found_response(reading, LeasesBody(found.revision, shown, cursor))
 
 
-async def _allowed(
-    service: Service, request: Request, how: HowToRead, reading: Reading[LeasesFound]
-) -> tuple[LeaseInfo, ...]:
-    """Filter a page down to the leases for which the caller may read every key."""
-    page, grants = reading.found, request.grants
-    if has_every_prefix(grants(), ReadLease):
-        return page.leases
-    shown: list[LeaseInfo] = []
-    here = HowToRead(Consistency.LOCAL, page.revision, how.timeout_seconds)
-    for listed in page.leases:
-        lease = (await service.lease(listed.lease, here, NODE)).found.lease
-        if lease is not None and allows(grants(), ReadLease(lease.names)):
-            shown.append(listed)
-    return tuple(shown)
+async def _readable_leases(
+    service: Service, request: Request, how: HowToRead, after: int, limit: int
+) -> Reading[LeasesFound]:
+    """Return a page of the leases for which the caller may read every key.
+
+    The cursor is a lease ID, and the ID of a lock's lease is its fencing token. So a page must end
+    at a readable lease, however many others come first.
+    """
+    while True:
+        reading = await service.read(ListLeases(after, limit), how, LeasesFound, request)
+        page, shown = reading.found, []
+        here = HowToRead(Consistency.LOCAL, page.revision, how.timeout_seconds)
+        for listed in page.leases:
+            lease = (await service.lease(listed.lease, here, NODE)).found.lease
+            if lease is not None and allows(request.grants(), ReadLease(lease.names)):
+                shown.append(listed)
+        if shown or page.next_after is None:
+            last = None if page.next_after is None else shown[-1].lease
+            page = msgspec.structs.replace(page, leases=tuple(shown), next_after=last)
+            return msgspec.structs.replace(reading, found=page)
+        after = page.next_after
 
 
 def page_limit(given: dict[str, str]) -> int:

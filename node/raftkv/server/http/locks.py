@@ -35,7 +35,7 @@ from raftkv.server.http.calls import (
     not_found,
     redirect,
 )
-from raftkv.server.http.guards import Guards, fingerprint, parse_guards
+from raftkv.server.http.guards import Guards, fingerprint, parse_guards, scope_of
 from raftkv.server.http.leases import LIST_PARAMETERS, page_limit
 
 _OWNER_BYTES_MAX: Final = 255
@@ -126,9 +126,13 @@ async def acquire_lock(service: Service, request: Request) -> Response:
 
 
 def _random_owner(request: Request, guards: Guards, body: bytes) -> bytes:
-    """Generate a default owner. Retries with the same Idempotency-Key get the same owner."""
+    """Generate a default owner. Retries with the same Idempotency-Key get the same owner.
+
+    Another caller gets another owner, or both would hold the lock.
+    """
     if guards.idempotency_key is not None:
-        return fingerprint(request, guards.idempotency_key + b"\0" + body).hex().encode("ascii")
+        key = guards.idempotency_key + scope_of(request)
+        return fingerprint(request, key + b"\0" + body).hex().encode("ascii")
     return secrets.token_hex(16).encode("ascii")
 
 

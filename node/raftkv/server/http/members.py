@@ -110,7 +110,10 @@ def _hex_or_none(member: NodeId | None) -> str | None:
 async def preflight(service: Service, request: Request) -> Response:
     """Respond to the CORS preflight for a cross-origin read with a token."""
     take.parse_query(request.query, ())
-    headers = _cors_headers(service, request)
+    # A preflight has no credentials, so it must not confirm a guessed address of a member. The
+    # response to the read itself is still limited to the members' pages.
+    anyone = {"Access-Control-Allow-Origin": "*"}
+    headers = anyone if request.is_public else _cors_headers(service, request)
     if "Access-Control-Allow-Origin" not in headers:
         raise Refused(FOREIGN_ORIGIN, "only pages served by members may read this")
     headers["Access-Control-Allow-Methods"] = "GET"

@@ -18,6 +18,7 @@ from raftkv.server.api.problems import (
     FOREIGN_ORIGIN,
     METHOD_NOT_ALLOWED,
     OVERLOADED,
+    UNAUTHENTICATED,
     UNKNOWN_PATH,
     WRONG_CLUSTER,
     ApiProblem,
@@ -154,7 +155,8 @@ class Api:
             response = await self.service.retry_if_outdated(lambda: self._handle(request))
         except Refused as refused:
             events = await watch.refused(self.service, request, refused.problem)
-            return self.failed(refused.problem) if events is None else events
+            response = self.failed(refused.problem) if events is None else events
+            return self.conceal_revision(request, response)
         except Redirected as redirected:
             response = redirected.response
         # A handler that skips authorization fails here, in any test that uses a token.
@@ -185,7 +187,15 @@ class Api:
 
     def failed(self, problem: ApiProblem) -> Response:
         """Return the error response for ``problem``."""
-        return problem_response(problem, self.service.revision)
+        revision = None if problem.kind is UNAUTHENTICATED else self.service.revision
+        return problem_response(problem, revision)
+
+    def conceal_revision(self, request: Request, response: Response) -> Response:
+        """Remove the revision from an error response, unless the caller may read the status."""
+        has_grants = request.identify is not None and bool(request.identify().grants)
+        if not (self.callers.is_open or has_grants):
+            response.headers.pop(REVISION, None)
+        return response
 
     def admit(self, request: Request) -> Route:
         """Route ``request`` and apply the common checks. Raises Refused.
@@ -203,17 +213,23 @@ class Api:
             request.grants()
             if route.listener is ADMIN:
                 request.must_be_allowed(Admin())
+            if is_write and request.who is not None:
+                request.command_level = self.service.driver.command_level
+        else:
+            request.is_public = not self.callers.is_open
         if not route.is_bootstrap:
-            self._check_cluster(request.headers)
+            self._check_cluster(request)
         return route
 
-    def _check_cluster(self, headers: Headers) -> None:
+    def _check_cluster(self, request: Request) -> None:
         """Raise Refused if X-RaftKV-Cluster names a different cluster."""
+        headers = request.headers
         if headers.get(_CLUSTER) is None:
             return
         own = self.service.driver.status().cluster_id
         if any(cluster_id != own for cluster_id in headers.getall(_CLUSTER)):
-            state = f"belongs to cluster {own}" if own else "is not in a cluster yet"
+            cluster = "another cluster" if request.is_public else f"cluster {own}"
+            state = f"belongs to {cluster}" if own else "is not in a cluster yet"
             raise Refused(WRONG_CLUSTER, f"this node {state}")
 
     @property

@@ -63,6 +63,15 @@ class Api extends EventTarget {
 
 export const api = new Api();
 
+/** Add a policy that limits connections to this node and `urls`. It cannot be widened again. */
+function allowOnly(urls) {
+  const origins = urls.filter((url) => URL.canParse(url)).map((url) => new URL(url).origin);
+  const policy = document.createElement("meta");
+  policy.httpEquiv = "Content-Security-Policy";
+  policy.content = ["connect-src 'self'", ...origins].join(" ");
+  document.head.append(policy);
+}
+
 /** Polls the cluster's state. Emits `sample`, `unreachable`, `refused` and `paused`. */
 export class Poller extends EventTarget {
   #timer = null;
@@ -135,6 +144,7 @@ export class Poller extends EventTarget {
     if (round !== this.#round) return;
     const { cluster, base } = sample;
     this.#hasLeader = cluster.leader !== null;
+    if (this.#clusterId === null && cluster.cluster_id !== null) allowOnly(cluster.members.map((m) => m.client_url));
     if (base === api.home) this.#clusterId = cluster.cluster_id;
     const here = sample.status.name;
     if (base === api.home) this.#others = cluster.members.filter((m) => m.name !== here).map((m) => `${m.client_url.replace(/\/$/, "")}/`);
