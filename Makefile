@@ -16,6 +16,11 @@ CHAOS_SECONDS ?= 300
 CHAOS_SEED ?= 1
 ENDURANCE_SECONDS ?= 3600
 RUN_ARGS ?=
+# The one version number. `make version VERSION=1.2.3` copies a new one to the files that repeat it.
+VERSION := $(shell sed -nE 's/^version = "(.*)"/\1/p' pyproject.toml)
+# Where the image and the chart are published, such as registry.example.com/team.
+REGISTRY ?=
+REPOSITORY = $(shell echo $(if $(REGISTRY),$(REGISTRY)/)raftkv | tr A-Z a-z)
 # A version of pip to use instead of the bundled one, such as 22.3.
 PIP ?=
 # One more than there are cores, because tests of real processes mostly wait.
@@ -162,12 +167,50 @@ proto: $(DEV) ## generate the protobuf classes of etcd's API
 
 RESOLVE = uv pip compile -q --universal --generate-hashes --no-header --python-version 3.11 --no-emit-index-url
 lock: ## resolve requirements/*.in into lock files (needs uv)
-	cd requirements && for name in runtime dev build docs fuzz; do \
+	cd requirements && for name in runtime dev build docs fuzz release; do \
 	  $(RESOLVE) $$name.in -o $$name.lock; done
 	cd requirements && $(RESOLVE) --resolution lowest-direct runtime.in -o lowest.lock
 
 clean: ## remove environments, caches and build output
-	rm -rf $(VENV) $(VENV)-docs $(VENV)-lowest .mypy_cache .ruff_cache .pytest_cache .hypothesis build node/*.egg-info
+	rm -rf $(VENV) $(VENV)-docs $(VENV)-lowest $(VENV)-release dist .mypy_cache .ruff_cache .pytest_cache .hypothesis build node/*.egg-info
+
+##@ Release
+
+version: ## set the version everywhere (needs helm): VERSION=1.2.3
+	perl -pi -e 's/^(version|__version__) = ".*"/$$1 = "$(VERSION)"/' pyproject.toml node/raftkv/__init__.py operator/raftkv_operator/__init__.py
+	perl -pi -e 's/^(version|appVersion): .*/$$1: $(VERSION)/' charts/raftkv-operator/Chart.yaml
+	perl -pi -e 's/(REGISTRY\/raftkv:|image.tag=)[0-9.]+/$${1}$(VERSION)/' docs/kubernetes.md
+	$(MAKE) manifests
+
+RELEASE := $(VENV)-release/bin
+dist: $(VENV)-release/.installed ## build the packages, the chart, install.yaml and an SBOM in dist/ (needs helm)
+	rm -rf dist build/chart && mkdir -p dist build
+	$(RELEASE)/python -m build --quiet --no-isolation --outdir dist .
+	$(RELEASE)/python -m build --quiet --no-isolation --outdir dist client-package
+	$(RELEASE)/twine check --strict dist/*
+	cp -R charts/raftkv-operator build/chart
+	perl -pi -e 's|^  repository: raftkv$$|  repository: $(REPOSITORY)|; s|^  tag: dev$$|  tag: $(VERSION)|' build/chart/values.yaml
+	helm package build/chart --destination dist
+	sed 's|image: raftkv:dev$$|image: $(REPOSITORY):$(VERSION)|' manifests/install.yaml > dist/install.yaml
+	$(RELEASE)/cyclonedx-py requirements requirements/runtime.lock --pyproject pyproject.toml \
+	  --output-reproducible --output-file dist/raftkv-$(VERSION).cdx.json
+	cd dist && shasum -a 256 * > SHA256SUMS
+
+test-dist: $(DEV) dist ## install the output of `make dist` outside the checkout, and use it
+	$(BIN)/python -m pytest -m slow tests/test_dist.py
+
+# PyPI comes last, because it is the only step that cannot be repeated.
+publish: $(VENV)-release/.installed ## publish dist/ and a signed image; see CONTRIBUTING.md
+	@test "$(TAG)" = "v$(VERSION)" || { echo "TAG is '$(TAG)', but the version is $(VERSION)" >&2; exit 1; }
+	@test -n "$(REGISTRY)" || { echo "set REGISTRY, REGISTRY_USER and REGISTRY_PASSWORD" >&2; exit 1; }
+	@echo "$$REGISTRY_PASSWORD" | docker login $(firstword $(subst /, ,$(REGISTRY))) --username "$$REGISTRY_USER" --password-stdin
+	docker buildx build --builder "$$(docker buildx create)" --platform linux/amd64,linux/arm64 --push \
+	  --sbom true --metadata-file build/image.json --tag $(REPOSITORY):$(VERSION) .
+	cosign sign --yes $(REPOSITORY)@$$(jq -r '."containerimage.digest"' build/image.json)
+	helm push dist/raftkv-operator-$(VERSION).tgz oci://$(dir $(REPOSITORY))charts
+	gh release view $(TAG) >/dev/null 2>&1 || gh release create $(TAG) --verify-tag --notes "See CHANGELOG.md."
+	gh release upload --clobber $(TAG) dist/*
+	$(RELEASE)/twine upload dist/*.whl dist/*.tar.gz
 
 # Environments
 
@@ -200,8 +243,8 @@ $(VENV)-lowest/.installed: requirements/dev.lock requirements/lowest.lock pyproj
 	$(call install_project,$(VENV)-lowest)
 	@touch $@
 
-$(VENV)-docs/.installed: requirements/docs.lock
-	$(call create,$(VENV)-docs)
-	$(call install,$(VENV)-docs,$<)
-	$(VENV)-docs/bin/python -m pip check
+$(VENV)-docs/.installed $(VENV)-release/.installed: $(VENV)-%/.installed: requirements/%.lock
+	$(call create,$(@D))
+	$(call install,$(@D),$<)
+	$(@D)/bin/python -m pip check
 	@touch $@
