@@ -66,7 +66,7 @@ def test_the_wheel_provides_the_fixtures(programs: Path, tmp_path: Path) -> None
     subprocess.run([programs / "pytest", "-q"], cwd=tmp_path, check=True)
 
 
-async def test_both_wheels_write_to_a_local_cluster(programs: Path, tmp_path: Path) -> None:
+def test_both_wheels_write_to_a_local_cluster(programs: Path, tmp_path: Path) -> None:
     client = install(tmp_path / "client", DIST / f"raftkv_client-{version}-py3-none-any.whl")
     url = f"http://127.0.0.1:{(port := free_port())}"
     put = f"from raftkv.client import SyncClient\nwith SyncClient({url!r}) as c: c.put('k', 'v')"
@@ -81,7 +81,7 @@ async def test_both_wheels_write_to_a_local_cluster(programs: Path, tmp_path: Pa
     command = [programs / "raftkv", "local", "--nodes", "1", "--port", str(port)]
     with subprocess.Popen(command, cwd=tmp_path) as cluster:
         try:
-            await wait_until("it is ready", lambda: asyncio.to_thread(read, "/readyz"), 60)
+            asyncio.run(wait_until("it is ready", lambda: asyncio.to_thread(read, "/readyz"), 60))
             subprocess.run([client / "python", "-c", put], cwd=tmp_path, check=True)
             assert read("/v1/kv/k") == b"v"
             assert b"<html" in read("/console/")
