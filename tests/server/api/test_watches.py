@@ -203,6 +203,8 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make pages and batches small, so that every boundary is hit, and waits short."""
     monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 2)
     monkeypatch.setattr(feeds, "BATCH_BYTES_MAX", 300)
+    monkeypatch.setattr(feeds, "_BUSY_EVENTS", 2)
+    monkeypatch.setattr(watches, "SPLIT_SECONDS", 0.0)
     monkeypatch.setattr(watches, "SLICE_SECONDS", 0.0)
     monkeypatch.setattr(watches, "BATCH_REVISIONS_MIN", 3)
     monkeypatch.setattr(watches, "SHARED_REVISIONS_MAX", 10)
@@ -376,6 +378,60 @@ async def test_watches_that_resume_share_one_pass_and_one_encoding():
         hub.remove(watch)
     assert all(len(watch.events) == 1 for watch in followed)
     assert (len(driver.queries), encoder.count) == (3, 1)
+
+
+def write_busy_keys(driver, revisions):
+    puts = tuple(Put(b"busy/%d" % number, b"") for number in range(20))
+    driver.apply(*[encode_command(Txn((), puts, (), 99, 99))] * revisions)
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+async def test_quiet_watch_does_not_wait_for_a_busy_one(monkeypatch, resumes):
+    monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 20)
+    monkeypatch.setattr(watches, "SPLIT_SECONDS", 0.0)
+    monkeypatch.setattr(watches, "OVERLOAD_SECONDS", 1000.0)
+    monkeypatch.setattr(watches, "SLICE_SECONDS", 0.0)
+    driver, encoder = FakeDriver(), Plain()
+    hub = service_of(driver).watches
+    busy = Recorded(Subscription(b"busy/", b"busy0", encoder), 100)
+    quiet = Recorded(Subscription(b"quiet", b"quiet0", encoder), 150 if resumes else 100)
+    for watch in (busy,) if resumes else (busy, quiet):
+        hub.add(watch)
+    await until(lambda: busy.feed)
+    write_busy_keys(driver, 200)
+    driver.apply_put(b"quiet")
+    if resumes:
+        hub.add(quiet)
+    async with asyncio.timeout(60):
+        while not quiet.events:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+    assert len(busy.events) < 1000
+    await until(lambda: hub.is_current(busy) and hub.position == driver.revision)
+    assert len(busy.events) == 4000
+    for watch in (busy, quiet):
+        hub.remove(watch)
+
+
+@pytest.mark.parametrize("is_client_slow", [False, True])
+async def test_writers_are_slowed_for_the_hub_but_not_for_a_client(monkeypatch, is_client_slow):
+    monkeypatch.setattr(feeds, "PAGE_RECORDS_MAX", 2)
+    monkeypatch.setattr(watches, "OVERLOAD_SECONDS", 0.0)
+    monkeypatch.setattr(watches, "SLICE_SECONDS", 0.0)
+    driver = FakeDriver()
+    hub = service_of(driver).watches
+    watch = Recorded(Subscription(b"busy/", b"busy0", Plain()), 100)
+    hub.add(watch)
+    await until(lambda: watch.feed)
+    if is_client_slow:
+        watch._is_reading, watch.drain = False, asyncio.Event().wait
+    for _ in range(50):
+        write_busy_keys(driver, 1)
+        await asyncio.sleep(0)
+    assert driver.slows_writes() != is_client_slow
+    await until(lambda: is_client_slow or watch.position == driver.revision)
+    assert not driver.slows_writes()
+    hub.remove(watch)
+    watch.backlog.cancel()
 
 
 def test_only_watched_changes_and_previous_values_are_read():

@@ -272,6 +272,45 @@ async def test_a_drain_ends_streams(client):
         await watching.next()
 
 
+async def test_a_drain_tells_each_watch_where_to_resume(client):
+    watching = Watching(client)
+    for key in (b"quiet", b"busy"):
+        await watching.create(key=key)
+    await watching.create(key=b"future", start_revision=9)
+    for _ in range(3):
+        await client.put(b"busy")
+    await watching.events(3)
+    client.served.server.end_watches()
+    last = await watching.next()
+    assert (last.watch_id, last.header.revision, len(last.events)) == (0, 4, 0)
+    with pytest.raises(RpcError, match="etcdserver: server stopped"):
+        await watching.next()
+
+
+async def test_watch_gets_the_changes_that_are_compacted_before_it_reads_them(client):
+    watching = Watching(client)
+    await watching.create(key=b"k")
+    await until(lambda: client.served.watches._live.topics)
+    for _ in range(3):
+        client.driver.apply_put(b"k")
+    client.driver.apply(encode_command(Compact(4)))
+    assert client.driver.is_being_read(4)
+    assert [event[3] for event in await watching.events(3)] == [2, 3, 4]
+    assert not client.driver.is_being_read(4)
+    # A new watch is refused, as in etcd.
+    await watching.create(key=b"k", start_revision=3)
+    assert (await watching.next()).compact_revision == 4
+
+
+async def test_watch_from_a_swept_revision_is_told_the_next_one(client):
+    await client.put(b"k")
+    await client.delete(b"k")
+    client.driver.apply(encode_command(Compact(3)), encode_command(Sweep(1000)))
+    watching = Watching(client)
+    await watching.create(key=b"k", start_revision=3)
+    assert (await watching.next()).compact_revision == 4
+
+
 async def test_tokens():
     async with etcd(tokens=two_tokens()) as client:
         watching = Watching(client, token="some")

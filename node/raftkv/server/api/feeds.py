@@ -23,6 +23,9 @@ PAGE_BYTES_MAX: Final = 256 << 10
 BATCH_BYTES_MAX: Final = 4 << 20
 EVENT_OVERHEAD_BYTES: Final = 100
 _REFERENCE_BYTES: Final = 8
+# A topic is busy if it has this many events or bytes in a batch: a noticeable part of a page.
+_BUSY_EVENTS: Final = 8
+_BUSY_BYTES: Final = 32 << 10
 _LAYERS_PER_RECORD: Final = 16  # searching this many layers of an index costs as much as a record
 
 
@@ -103,6 +106,8 @@ class Watch(ABC):
         self.feed: Feed | None = None
         #: The events up to this revision are not needed, or were sent. See also `position`.
         self.after = position
+        #: Set from when its events have held up a feed until it has caught up.
+        self.is_busy = False
         self.progress_seconds = progress_seconds
         self.progress_at = 0.0  # the loop time from which `progress_seconds` is counted
         self.checked = -1  # the hub's count of permission changes at the last `check`
@@ -169,6 +174,22 @@ class Matches:
     last: bytes
     events: list[EncodedEvent] | None  # None if they do not fit in the batch
 
+    @property
+    def are_many(self) -> bool:
+        if self.events is None:
+            return self.first != self.last
+        if len(self.events) >= _BUSY_EVENTS:
+            return True
+        return sum(len(event.body) for event in self.events) >= _BUSY_BYTES
+
+
+class Behind(NamedTuple):
+    """The loop time at which a feed fell behind the store, and where both were then."""
+
+    since: float
+    feed_revision: int
+    store_revision: int
+
 
 class Feed:
     """Watches that share one pass over the history.
@@ -176,9 +197,12 @@ class Feed:
     A feed collects a *batch* of whole revisions from one page or more, which is then delivered.
     """
 
-    def __init__(self, position: int) -> None:
+    def __init__(self, position: int, *, is_busy: bool = False) -> None:
         #: The events up to this revision have been delivered.
         self.position = position
+        #: Whether this feed is for busy watches, which no quiet watch must wait for.
+        self.is_busy = is_busy
+        self.behind: Behind | None = None
         self.topics: dict[Subscription, Topic] = {}
         self.batch: dict[Topic, Matches] = {}
         #: The revision and position at which an incomplete batch continues. No watch may join it.
@@ -225,14 +249,25 @@ class Feed:
     def is_full(self) -> bool:
         return self._batch_bytes >= BATCH_BYTES_MAX
 
-    def next_page(self) -> ChangesAfter:
-        """Return the query that starts or continues the batch."""
+    def seconds_behind(self, now: float) -> float:
+        return 0.0 if self.behind is None else now - self.behind.since
+
+    def is_catching_up(self, store_revision: int) -> bool:
+        """Return whether the feed has advanced twice as far as the store since it fell behind."""
+        behind = self.behind
+        return behind is None or (
+            self.position - behind.feed_revision >= 2 * (store_revision - behind.store_revision)
+        )
+
+    def next_page(self, scale: int = 1) -> ChangesAfter:
+        """Return the query that starts or continues the batch, of ``scale`` times the size."""
         revision, resume = self.cursor or (self.position, None)
         subscriptions = self.topics if len(self.topics) <= LOOKED_UP_RANGES_MAX else ()
+        records = max(1, PAGE_RECORDS_MAX // (1 + self._index.depth // _LAYERS_PER_RECORD))
         return ChangesAfter(
             revision,
-            records_max=max(1, PAGE_RECORDS_MAX // (1 + self._index.depth // _LAYERS_PER_RECORD)),
-            bytes_max=PAGE_BYTES_MAX,
+            records_max=scale * records,
+            bytes_max=scale * PAGE_BYTES_MAX,
             with_previous=False if self.is_full else self._with_previous.covers,
             may_start_compacted=True,
             selects_key=self._index.covers,

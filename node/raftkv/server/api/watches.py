@@ -15,9 +15,11 @@ are too large for a batch, such as a million deletions, are streamed from the hi
 import asyncio
 import logging
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import chain
+from math import inf
 from operator import attrgetter, itemgetter
 from time import perf_counter
 from typing import Final
@@ -34,6 +36,7 @@ from raftkv.node.status import State, Status
 from raftkv.server.api import feeds
 from raftkv.server.api.feeds import (
     Backlog,
+    Behind,
     EncodedEvent,
     Feed,
     Matches,
@@ -68,6 +71,13 @@ GATHERED_REVISIONS_MIN: Final = 1000
 _GATHER_SECONDS: Final = 0.003
 _GATHER_ROUNDS_MAX: Final = 20
 _PAUSE_SECONDS_MAX: Final = 0.02
+# A feed that has been behind the store for this long passes its busy watches to another feed.
+SPLIT_SECONDS: Final = 0.1
+# A feed that has been behind for this long, and is not catching up, overloads the hub. Writers are
+# then slowed, and the hub takes more of the event loop: its pages and slices grow by this factor.
+OVERLOAD_SECONDS: Final = 0.5
+_OVERLOAD_SCALE: Final = 8
+_WARNING_SECONDS: Final = 300.0
 _LOCAL: Final = HowToRead(Consistency.LOCAL)
 _RETRY_SECONDS: Final = 0.05
 
@@ -101,7 +111,8 @@ class Watches:
         self._woken = asyncio.Event()
         self._slice_ends_at = 0.0
         self._reading_span = asyncio.Lock()  # the node runs all queued reads in one turn
-        self._behind_since: float | None = None  # when the live feed fell behind the store
+        self._scale = 1  # of pages and slices
+        self._warned_at = -inf
         self._timer: asyncio.TimerHandle | None = None
         self._is_check_due = False
         self._checked_at = 0.0
@@ -111,6 +122,8 @@ class Watches:
         driver.on_revision = self._on_revision
         driver.on_users.append(lambda _: self._on_users())
         driver.is_watched = lambda: self.count > 0
+        driver.slows_writes = self.is_overloaded
+        driver.is_being_read = self.is_being_read
         metrics.show_watchers(lambda: self.count)
 
     # ---- subscribers ------------------------------------------------------------------------
@@ -178,6 +191,24 @@ class Watches:
         """Return whether ``watch`` has been sent its events exactly up to `position`."""
         return watch.feed is self._live and watch.after <= self._live.position
 
+    def is_overloaded(self) -> bool:
+        """Return whether changes are made faster than the hub can send them to ready clients."""
+        now = self._loop.time()
+        return any(
+            feed.seconds_behind(now) >= OVERLOAD_SECONDS and not feed.is_catching_up(self.revision)
+            for feed in self._feeds()
+        )
+
+    def is_being_read(self, revision: int) -> bool:
+        """Return whether a watch needs changes up to ``revision``, and is ready for them."""
+        readers: Iterable[Feed | Watch] = chain(self._feeds(), self._moving, self._gathered)
+        return any(reader.position < revision for reader in readers)
+
+    def _feeds(self) -> list[Feed]:
+        """Return the feeds that have watches."""
+        running = (self._live, *self._lagging) if self._watches else ()
+        return [feed for feed in running if feed.topics]
+
     def close(self) -> None:
         """Send all current and future watches elsewhere, because the node is shutting down."""
         self._is_closing = True
@@ -186,8 +217,9 @@ class Watches:
     def _on_revision(self, revision: int) -> None:
         self.revision = revision
         if self._watches:
-            if self._behind_since is None:
-                self._behind_since = self._loop.time()
+            live = self._live
+            if live.behind is None:
+                live.behind = Behind(self._loop.time(), live.position, revision)
             self._woken.set()
 
     def _on_users(self) -> None:
@@ -216,7 +248,7 @@ class Watches:
     def _start(self) -> None:
         """Start the task if it is not running. It exits when no watches remain."""
         if self._task is None or self._task.done():
-            self._live, self._lagging, self._behind_since = Feed(self.revision), [], None
+            self._live, self._lagging = Feed(self.revision), []
             self._was_draining = self._driver.status().state is State.DRAINING
             self._task = self._loop.create_task(self._run())
 
@@ -226,7 +258,8 @@ class Watches:
             while self._watches or self._moving or self._callbacks:
                 await self._woken.wait()
                 self._woken.clear()
-                self._slice_ends_at = perf_counter() + SLICE_SECONDS
+                self._set_scale()
+                self._start_slice()
                 await self._step()
         except Exception:  # noqa: BLE001 - a bug ends the watches, not the node
             # End all watches: clients could not distinguish a dead feed from an idle store.
@@ -256,7 +289,16 @@ class Watches:
         """Yield to the event loop if the current slice is used up."""
         if perf_counter() >= self._slice_ends_at:
             await asyncio.sleep(0)
-            self._slice_ends_at = perf_counter() + SLICE_SECONDS
+            self._start_slice()
+
+    def _start_slice(self) -> None:
+        self._slice_ends_at = perf_counter() + self._scale * SLICE_SECONDS
+
+    def _set_scale(self) -> None:
+        self._scale = _OVERLOAD_SCALE if self.is_overloaded() else 1
+        if self._scale > 1 and self._loop.time() - self._warned_at >= _WARNING_SECONDS:
+            self._warned_at = self._loop.time()
+            _LOG.warning("slowing writes, because changes are made faster than watches are served")
 
     async def _read(self, query: ChangesAfter) -> Changes | None:
         """Read a page, or return None if that must be retried. Raise `RevisionCompacted`."""
@@ -284,35 +326,47 @@ class Watches:
             if watch not in self._watches:
                 pass
             elif watch.position < self._live.position:
-                self._lagging_feed(watch.position).add(watch)
+                self._lagging_feed(watch).add(watch)
             elif self._live.cursor is not None:
                 self._moving.append(watch)
-            elif watch.is_ready:
+            elif watch.is_ready or watch.may_fall_behind:
+                watch.is_busy = False
                 self._live.add(watch)
             else:
                 self._hold(watch, 0)
             await self._pace()
 
-    def _lagging_feed(self, position: int) -> Feed:
-        oldest = position - SHARED_REVISIONS_MAX
-        near = [f for f in self._lagging if oldest <= f.position <= position and f.cursor is None]
-        if not near:
-            near.append(Feed(position))
-            self._lagging += near
-        return max(near, key=_position)
+    def _lagging_feed(self, watch: Watch) -> Feed:
+        position = watch.position
+        near = [
+            feed
+            for feed in self._lagging
+            if position - SHARED_REVISIONS_MAX <= feed.position <= position
+            and feed.cursor is None
+            and feed.is_busy == watch.is_busy
+        ]
+        if near:
+            return max(near, key=_position)
+        feed = Feed(position, is_busy=watch.is_busy)
+        feed.behind = Behind(self._loop.time(), position, self.revision)
+        self._lagging.append(feed)
+        return feed
 
     async def _advance_live(self) -> None:
         live = self._live
         if not live.topics:
             live.end_batch(self.revision)
-            self._behind_since = None
         if live.position >= self.revision:
+            live.behind = None
             return
         started_at = self._loop.time()
         seconds = await self._advance(live, revisions_min=0)
-        if live.cursor is None and self._behind_since is not None:
-            self._metrics.watch_lag_seconds.observe(self._loop.time() - self._behind_since)
-            self._behind_since = started_at if live.position < self.revision else None
+        if live.cursor is None and live.behind is not None:
+            self._metrics.watch_lag_seconds.observe(live.seconds_behind(self._loop.time()))
+        if live.position >= self.revision:
+            live.behind = None
+        elif seconds:  # only the changes that were made during this step remain
+            live.behind = Behind(started_at, live.position, self.revision)
         if seconds > 2 * SLICE_SECONDS:
             # After a large fan-out, leave the loop to the writers. Their changes share a batch.
             await asyncio.sleep(min(seconds, _PAUSE_SECONDS_MAX))
@@ -333,7 +387,8 @@ class Watches:
         await self._advance(feed, revisions_min=BATCH_REVISIONS_MIN)
         lagging.remove(feed)
         has_reached = feed.position >= self._live.position or any(
-            before <= other.position <= feed.position for other in lagging
+            before <= other.position <= feed.position and other.is_busy == feed.is_busy
+            for other in lagging
         )
         if has_reached and feed.cursor is None:
             self._moving += feed.watches()
@@ -347,24 +402,38 @@ class Watches:
         """
         is_kept = not feed.is_full
         try:
-            page = await self._read(feed.next_page())
+            page = await self._read(feed.next_page(self._scale))
         except RevisionCompacted as compacted:
             await self._on_compacted(feed, compacted.oldest)
             return 0.0
         if page is None:
             return 0.0
         started_at = perf_counter()
-        self._slice_ends_at = started_at + SLICE_SECONDS
+        self._start_slice()
         for change, at in zip(page.changes, page.positions, strict=True):
             feed.collect(change, at, is_kept=is_kept)
             await self._pace()
+        is_newest = page.revision == page.store_revision
+        is_late = not is_newest and feed.seconds_behind(self._loop.time()) >= SPLIT_SECONDS
+        batch = feed.batch
         if page.resume or page.revision < min(feed.position + revisions_min, page.store_revision):
             feed.cursor = page.revision, page.resume
-            return 0.0
-        for topic, matches in feed.batch.items():
-            await self._deliver(feed, topic, matches, page)
-        feed.end_batch(page.revision)
-        return perf_counter() - started_at if page.revision == page.store_revision else 0.0
+        else:
+            for topic, matches in batch.items():
+                await self._deliver(feed, topic, matches, page)
+            feed.end_batch(page.revision)
+        if is_late and not feed.is_busy:
+            await self._move_busy_watches(feed, batch)
+        return perf_counter() - started_at if is_newest else 0.0
+
+    async def _move_busy_watches(self, feed: Feed, batch: dict[Topic, Matches]) -> None:
+        """Move the watches with many events in ``batch`` to a busy feed, to speed ``feed`` up."""
+        for topic, matches in batch.items():
+            for watch in list(topic.watches) if matches.are_many else ():
+                feed.remove(watch)
+                watch.is_busy = True
+                self._lagging_feed(watch).add(watch)
+                await self._pace()
 
     async def _deliver(self, feed: Feed, topic: Topic, matches: Matches, page: Changes) -> None:
         """Send the events of a batch, whose last page is ``page``, to the watches of a topic."""
@@ -388,20 +457,20 @@ class Watches:
             if watch.is_ready:
                 watch.send(events, joined, revision)
                 watch.after = max(watch.after, page.revision)
-            elif is_live and watch.may_fall_behind:
+                if watch.is_busy and not watch.is_ready:  # do not read more than it can take
+                    self._hold(watch, len(joined))
+            elif watch.may_fall_behind or not is_live:
                 self._hold(watch, len(joined))
-            elif is_live:
+            else:
                 self._metrics.watches_cut.inc()
                 self.remove(watch)
                 watch.abort()
-            if not (is_live or watch.is_ready):  # do not read more than it can take
-                self._hold(watch, len(joined))
 
     async def _on_compacted(self, feed: Feed, oldest: int) -> None:
         """End the watches that need compacted changes. Those ahead of ``feed`` try again."""
         for watch in feed.watches():
             feed.remove(watch)
-            if watch.position > feed.position and watch.position >= oldest - 1:
+            if watch.position > feed.position:
                 self._move(watch)
             elif watch in self._watches:
                 self.remove(watch)

@@ -217,7 +217,7 @@ class Gateway:
     def end_streams(self) -> None:
         """End the long-lived streams, so that clients resume them on another node."""
         for call in list(self._streams):
-            call.end(*errors.STOPPED)
+            call.stop(*errors.STOPPED)
 
     def _open(self, path: str, request: Request) -> _JsonCall:
         """Create a call that lives as long as the current task, which serves the request."""

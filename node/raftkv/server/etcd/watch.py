@@ -38,6 +38,7 @@ NO_WATCH: Final = -1
 _UNREAD_BYTES_MAX: Final = 16 << 20
 _FRAGMENT_BYTES_MAX: Final = 1 << 20
 _WAITING_MAX: Final = 1000
+_WATCHES_PER_TURN: Final = 1000
 _READ_SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.05
 
@@ -107,6 +108,7 @@ class _Watch(Watch):
         self._allows_fragments = request.fragment
         self._stream = stream
         self._caller = caller
+        self._resumes_after = position  # where the client would continue on a new stream
 
     @property
     @override
@@ -126,6 +128,7 @@ class _Watch(Watch):
             for fragment in fragments:
                 stream.send(b"".join((header, _FRAGMENT, fragment, self._id_field)))
         stream.send(b"".join((header, joined, self._id_field)))
+        self._resumes_after = events[-1].revision
         if self.progress_seconds is not None:
             self.progress_at = asyncio.get_running_loop().time()
 
@@ -169,6 +172,11 @@ class _Watch(Watch):
         if self._stream.hub.is_current(self):
             self._stream.reply(self.position, self.id)
 
+    def send_last_progress(self) -> None:
+        """Tell the client where to resume, since its last event may have been compacted."""
+        if self.position > self._resumes_after:
+            self._stream.reply(self.position, self.id)
+
     @override
     def check(self) -> None:
         if self._stream.call.is_over:
@@ -183,6 +191,9 @@ class _Watch(Watch):
     @override
     def on_compacted(self, oldest_revision: int) -> None:
         if self._stream.has(self):
+            # Clients watch again from the reported revision, so it must be after the one that
+            # failed. At the quota, even the changes at the compacted revision are removed.
+            oldest_revision = max(oldest_revision, self.position + 2)
             self._stream.cancel(self.id, compact_revision=oldest_revision)
 
     @override
@@ -208,6 +219,7 @@ class WatchStream:
         self._deferred: list[bytes] | None = None  # messages that wait while `reserved`
         self._deferred_bytes = 0
         call.on_cancel = self.close
+        call.on_stop = lambda code, text: self._stop(iter(list(self._watches.values())), code, text)
 
     def create(self, request: WatchCreateRequest, revision: int) -> None:
         """Start a watch, at ``revision`` if the request has no start revision."""
@@ -278,6 +290,17 @@ class WatchStream:
         while self._watches:
             self.hub.remove(self._watches.popitem()[1])
         self.backlog.cancel()
+
+    def _stop(self, watches: Iterator[_Watch], code: int, text: str) -> None:
+        """Report the progress of ``watches``, some in each turn, and end the call."""
+        for number, watch in enumerate(watches, 1):
+            if self.has(watch):
+                watch.send_last_progress()
+            if number == _WATCHES_PER_TURN:
+                asyncio.get_running_loop().call_soon(self._stop, watches, code, text)
+                return
+        self.call.end(code, text)
+        self.close()
 
     def request_progress(self) -> None:
         self._progress_requests += 1

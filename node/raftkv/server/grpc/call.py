@@ -64,7 +64,8 @@ class Call(ABC):
 
     __slots__ = (
         "_drained", "_tasks", "caller", "failure", "headers", "is_half_closed", "is_over",
-        "is_paused", "on_cancel", "on_failure", "on_half_close", "state", "unsent_bytes",
+        "is_paused", "on_cancel", "on_failure", "on_half_close", "on_stop", "state",
+        "unsent_bytes",
     )  # fmt: skip
 
     def __init__(self, headers: RequestHeaders[Method]) -> None:
@@ -77,6 +78,8 @@ class Call(ABC):
         self.on_half_close: Callable[[], None] | None = None
         #: Called once with the handler's error. If it returns True, it has restarted the call.
         self.on_failure: Callable[[Call, BaseException], bool] | None = None
+        #: Called by `stop` with the status. It sends the last messages, and then ends the call.
+        self.on_stop: Callable[[int, str], None] | None = None
         self.is_half_closed = False  # the client has finished sending
         self.is_paused = False
         #: For the audit log: who made the call, and the status that its handler raised.
@@ -121,6 +124,11 @@ class Call(ABC):
     @abstractmethod
     def reset(self) -> None:
         """Abort the call and discard the responses that the client has not read."""
+
+    def stop(self, code: int, text: str) -> None:
+        """End a stream that its client is expected to resume, possibly on another node."""
+        if not self.is_over:
+            (self.on_stop or self.end)(code, text)
 
     def respond(self, message: bytes) -> None:
         """Send the only response and the status OK."""

@@ -208,7 +208,7 @@ class GrpcConnection(asyncio.Protocol):
         """End the long-lived streams, then the connection."""
         for call in list(self._calls.values()):
             if call.headers.method is not None and call.headers.method.is_stream:
-                call.end(Code.UNAVAILABLE, "etcdserver: server stopped")
+                call.stop(Code.UNAVAILABLE, "etcdserver: server stopped")
         self.end()
 
     # ---- asyncio's interface ----------------------------------------------------------------
