@@ -114,7 +114,7 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
     scanned, stop = query.resume or rev_key(query.revision + 1, 0), rev_key(revision + 1, 0)
     if query.last is not None:
         stop = min(stop, query.last + b"\0")
-    resume = None
+    resume, has_scanned, is_late = None, False, engine.time_limit.is_exceeded
     with engine.read() as reader:
         if query.may_start_compacted:
             check_changes_available(reader, query.revision)
@@ -124,12 +124,12 @@ def read_changes(engine: Engine, store_revision: int, query: ChangesAfter) -> Ch
             ranges = query.ranges or ((start, end),)
             scanned = min(first_change(reader, ranges, scanned, _LOOKED_UP_VERSIONS_MAX), stop)
         for at, record in reader.scan(Table.REV, scanned, stop):
-            if records_left <= 0 or bytes_left <= 0:
+            if records_left <= 0 or bytes_left <= 0 or (has_scanned and is_late()):
                 is_inside = revision_of(at) == revision_of(scanned)
                 if query.may_split or not is_inside:
                     revision, resume = revision_of(at) - 1, at if is_inside else None
                     break
-            scanned, key = at, decode_key(record)
+            scanned, key, has_scanned = at, decode_key(record), True
             if key < start or (end is not None and key >= end) or not selects_key(key):
                 records_left -= 1
                 bytes_left -= len(record)

@@ -112,6 +112,9 @@ KEYS_EXPIRED_TOGETHER: Final = 1000
 SWEEP_RECORDS: Final = 200
 # The work after which a read-only transaction gives up, because it cannot be paused.
 _READ_WORK_MAX: Final = 2048
+_COMMANDS_PER_CHECK: Final = 4  # of the time limit
+# The size of a chunk if each of its keys may have to wait for the disk.
+_COLD_CHUNK_KEYS: Final = 16
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _LOG_TIME_KEY: Final = b"log_time"
@@ -208,6 +211,11 @@ class Store:
         return compaction.is_swept(self._meta.swept, self._meta.compacted_revision - kept)
 
     @property
+    def swept(self) -> bytes:
+        """The position in the history that the sweep has reached."""
+        return self._meta.swept
+
+    @property
     def has_history(self) -> bool:
         """Whether compacting and sweeping could free any space."""
         return self._meta.compacted_revision < self._meta.revision or not self.is_swept
@@ -274,7 +282,7 @@ class Store:
         return commands
 
     def apply(
-        self, entries: Sequence[Entry], *, stops_at_compaction: bool = False
+        self, entries: Sequence[Entry], *, stops_at_compaction: bool = False, is_warm: bool = True
     ) -> list[AppliedEntry]:
         """Apply a slice of consecutive entries, starting right after `applied_index`.
 
@@ -284,11 +292,16 @@ class Store:
         entry. Call it again with the remaining entries. With ``stops_at_compaction``, it also stops
         after an entry that compacts, so that watches can read the history before it is swept.
 
+        It also stops, between two commands or chunks, when the engine's time limit is exceeded.
+        Unless the store ``is_warm``, the chunks are small.
+
         Raises:
             ApplyError: An entry cannot be decoded.
         """
         if not entries:
             return []
+        self.engine.time_limit.start()
+        is_late = self.engine.time_limit.is_exceeded
         applied: list[AppliedEntry] = []
         index, chain_hash = self._meta.applied_index, self._meta.chain_hash
         hashes, size_bytes, was_paused = self._hashes, 0, self._paused is not None
@@ -296,12 +309,15 @@ class Store:
         with self.engine.write() as writer:
             slice_, steps = self._paused or (self._start_slice(writer, self.command_level), None)
             slice_.buffer.writer, slice_.work = writer, 0
+            slice_.chunk_keys = (
+                self.chunk_keys if is_warm else min(self.chunk_keys, _COLD_CHUNK_KEYS)
+            )
             for entry in entries:
                 assert entry.index == index + 1, f"{entry.index} is applied as entry {index + 1}"
                 if steps is None:
                     slice_.effects.is_folded = not slice_.has_key_limits
-                    steps = _start_entry(slice_, entry)
-                outcomes = None if steps is None else _run(slice_, steps, self.chunk_keys)
+                    steps = _start_entry(slice_, entry, is_late)
+                outcomes = None if steps is None else _run(slice_, steps, self.chunk_keys, is_late)
                 if steps is not None and outcomes is None:
                     break
                 encoded = b"" if outcomes is None else _ENCODER.encode(outcomes)
@@ -313,6 +329,10 @@ class Store:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
                 size_bytes += len(entry.data) + len(encoded)
                 if size_bytes > SLICE_BYTES_MAX or slice_.work > SLICE_WORK_MAX:
+                    break
+                if not is_warm:
+                    slice_.write()
+                if is_late():
                     break
                 if stops_at_compaction and slice_.compacted_revision != compacted_revision:
                     break
@@ -382,9 +402,11 @@ class Store:
     def get_each(self, keys: Iterable[bytes], bytes_max: int) -> list[Item | None]:
         """Return the current items under ``keys``, in one read of the engine.
 
-        The result stops after the item whose value takes the total beyond ``bytes_max``.
+        The result stops after the item whose value takes the total beyond ``bytes_max``, or
+        that exceeds the time limit.
         """
         items: list[Item | None] = []
+        is_late = self.engine.time_limit.is_exceeded
         known: dict[bytes, Item | None] = {}  # many requests may be for the same key
         with self.engine.read() as reader:
             for key in keys:
@@ -392,8 +414,8 @@ class Store:
                 items.append(item)
                 if item is not None:
                     bytes_max -= len(item.value)
-                    if bytes_max < 0:
-                        break
+                if bytes_max < 0 or is_late():
+                    break
         return items
 
     def get_at(self, key: bytes, revision: int) -> Item | None:
@@ -417,32 +439,45 @@ class Store:
 # ---- running an entry's commands ------------------------------------------------------------
 
 
-def _start_entry(slice_: Slice, entry: Entry) -> Steps[tuple[Outcome, ...]] | None:
+def _start_entry(
+    slice_: Slice, entry: Entry, is_late: Callable[[], bool]
+) -> Steps[tuple[Outcome, ...]] | None:
     """Return the steps that apply the commands of an entry, or None if it has no batch."""
     if entry.type != EntryType.NORMAL:
         return None
     try:
-        return _execute(slice_, decode_batch(entry.data))
+        return _execute(slice_, decode_batch(entry.data), is_late)
     except ValueError as error:
         raise ApplyError(f"entry {entry.index} cannot be decoded: {error}") from error
 
 
-def _run(slice_: Slice, steps: Steps[T], work_max: int) -> T | None:
-    """Return the result of ``steps``, or None if they did more than ``work_max`` before it."""
+def _run(
+    slice_: Slice, steps: Steps[T], work_max: int, is_late: Callable[[], bool] = bool
+) -> T | None:
+    """Return the result of ``steps``, or None if they exceed ``work_max`` or the time first."""
     work_max += slice_.work
     try:
         while slice_.work <= work_max:
             next(steps)
+            if is_late():
+                break
     except StopIteration as done:
         return cast("T", done.value)
     return None
 
 
-def _execute(slice_: Slice, commands: Iterable[Command]) -> Steps[tuple[Outcome, ...]]:
+def _execute(
+    slice_: Slice, commands: Iterable[Command], is_late: Callable[[], bool]
+) -> Steps[tuple[Outcome, ...]]:
     """Apply the commands of one entry. The changes of each share one revision."""
     outcomes: list[Outcome] = []
     for command in commands:
         slice_.start_command()
+        if not len(outcomes) % _COMMANDS_PER_CHECK and outcomes:
+            if not len(outcomes) % slice_.chunk_keys:
+                slice_.write()  # modifying a page may also wait for the disk
+            if is_late():
+                yield
         if (do := _IN_ONE_STEP.get(type(command))) is not None:
             outcomes.append(do(slice_, command))
         elif isinstance(command, Once):

@@ -14,6 +14,7 @@ from raftkv.kv.changes import Changes, ChangesAfter, LastChange, LastChanged
 from raftkv.kv.commands import EtcdTxn
 from raftkv.kv.listing import LEASE_KEYS_PER_PAGE
 from raftkv.kv.outcomes import Branched, EtcdRefused, Item, Outcome
+from raftkv.kv.prefetch import Fetch, Residency, Urgency
 from raftkv.kv.ranges import GetEach, Page, Range
 from raftkv.kv.users import Users
 from raftkv.node.authorization import Authorize
@@ -357,6 +358,7 @@ class Tick(msgspec.Struct, frozen=True):
     probes_members: bool = False  # learn which commands the members support (`Reports.probe`)
     #: Whether changes are made faster than this node can send them to its watchers.
     slows_writes: bool = False
+    residency: Residency = Residency.WARM  # how much of the store is in memory
 
 
 class FrameReceived(msgspec.Struct, frozen=True):
@@ -390,6 +392,12 @@ class DiskDone(msgspec.Struct, frozen=True):
     results: list[DiskResult] | DiskError
 
 
+class Prefetched(msgspec.Struct, frozen=True):
+    """The `Prefetch` with this number has ended, successfully or not."""
+
+    number: int
+
+
 Event = (
     Tick
     | CommitTimerExpired
@@ -398,6 +406,7 @@ Event = (
     | PeerUp
     | PeerDown
     | DiskDone
+    | Prefetched
     | Request[Any]
     | CancelRequest
     | BackupEndRequest
@@ -477,6 +486,14 @@ class SetCommitTimer(msgspec.Struct, frozen=True):
     seconds: float
 
 
+class Prefetch(msgspec.Struct, frozen=True):
+    """Run ``fetch`` off the event loop, and deliver `Prefetched`. A warm store needs none."""
+
+    number: int
+    fetch: Fetch
+    urgency: Urgency
+
+
 class Continue(msgspec.Struct, frozen=True):
     """Call `handle` again on the next loop turn, even without an event: more work is pending."""
 
@@ -485,6 +502,7 @@ Effect = (
     Reply
     | Send
     | SubmitDisk
+    | Prefetch
     | PeersChanged
     | RoleChanged
     | Advanced

@@ -19,6 +19,7 @@ from typing import Final
 from raftkv.kv.commands import COMMAND_LEVEL, count_commands
 from raftkv.kv.engine import DamagedError
 from raftkv.kv.environment import EngineFactory
+from raftkv.kv.prefetch import Residency, Urgency, fetch_entries
 from raftkv.kv.store import Store, StoreError
 from raftkv.kv.users import Users
 from raftkv.node.admin import AdminRequests, HandOver
@@ -46,6 +47,7 @@ from raftkv.node.events import (
     PeersChanged,
     PeerUp,
     PollMembers,
+    Prefetched,
     ReadRequest,
     Reply,
     Result,
@@ -77,6 +79,7 @@ from raftkv.node.messages import (
 from raftkv.node.opening import Core, open_store
 from raftkv.node.outbox import CommitNotices, Outbox, RoundTrips
 from raftkv.node.pending import NO_CLUSTER, NO_LEADER
+from raftkv.node.prefetches import Prefetches
 from raftkv.node.reads import Reads
 from raftkv.node.reports import HashCheck, Reports
 from raftkv.node.scrubber import Scrubber
@@ -134,12 +137,14 @@ class Node:
         # Public attributes are read by `raftkv.node.status`, and written only by this class.
         self.core: Core | None = None
         incarnation = rng.getrandbits(48)
+        self._prefetches = Prefetches(self._emit)
         self.reads = Reads(
             self._reply,
             first_context=rng.getrandbits(48),
             retry_ticks=settings.election_ticks,
             count_max=settings.pending_requests_max,
             knows_users=self.knows_users,
+            prefetches=self._prefetches,
         )
         self.writes = Writes(
             settings, incarnation=incarnation, respond=self._reply, send=self._send
@@ -154,11 +159,15 @@ class Node:
         self.hash_check = HashCheck(self._send, self._emit)
         self.reports = Reports(self._send, first_poll_id=incarnation)
         self._joining = Joining(self._disk, self._reply)
-        self._scrubber = Scrubber(settings.tick_seconds, self.snapshots.verify_newest)
+        self._scrubber = Scrubber(
+            settings.tick_seconds, self.snapshots.verify_newest, self._prefetches
+        )
         self.hand_over = HandOver()
         self.round_trips = RoundTrips()
         self._commit_notices = CommitNotices(settings.commit_notice_seconds, self._emit)
-        self.applying = Applying(settings.slice_commands_max, self.reads, self.writes)
+        self.applying = Applying(
+            settings.slice_commands_max, self.reads, self.writes, self._prefetches
+        )
         self._reported_revision = 0  # last reported in `Advanced`
         self._reported_users: Users | None = None
         self._is_tick_taken = False  # whether this turn has already processed a tick
@@ -172,6 +181,7 @@ class Node:
             PeerUp: self._on_peer_up,
             PeerDown: self._on_peer_down,
             DiskDone: self._on_disk_done,
+            Prefetched: self._prefetches.on_done,
             WriteRequest: self.writes.on_write,
             LockRequest: self.writes.on_lock,
             ReadRequest: self.reads.on_read,
@@ -372,6 +382,7 @@ class Node:
             self._expire_requests()
             return
         core.raft.tick()
+        self._prefetches.tick(tick.residency)
         self.reads.tick()
         self.writes.tick(self._now, is_draining=self.hand_over.is_draining)
         self._check_versions(core, probes=tick.probes_members)
@@ -529,7 +540,7 @@ class Node:
         has_next = ready is not None and bool(ready.read_states and reads.waiting)
         if not has_next:
             core_has_input = self._offer_reads(core) or core_has_input
-        has_work = self.applying.has_any or are_reads_left or has_next
+        has_work = self.applying.can_continue or are_reads_left or has_next
         if writes.awaits_users and self._users_in_force() is not None:
             writes.awaits_users, has_work = False, True
         if has_work or (core_has_input and core.raft.has_ready()):
@@ -692,7 +703,12 @@ class Applying:
     Slices are short because they run on the event loop. The remainder waits for the next turn.
     """
 
-    def __init__(self, slice_commands_max: int, reads: Reads, writes: Writes) -> None:
+    def __init__(
+        self, slice_commands_max: int, reads: Reads, writes: Writes, prefetches: Prefetches
+    ) -> None:
+        self._prefetches = prefetches
+        self._is_prefetching = False
+        self._prefetched_index = 0  # a cold store applies entries only up to here
         self._slice_commands_max = slice_commands_max
         self._reads = reads
         self._writes = writes
@@ -707,6 +723,13 @@ class Applying:
     @property
     def has_any(self) -> bool:
         return bool(self._waiting)
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether another turn would make progress without a further event."""
+        return bool(self._waiting) and (
+            not self._is_prefetching or self._waiting[0].index <= self._prefetched_index
+        )
 
     def add(self, entries: list[Entry]) -> None:
         self._waiting += entries
@@ -749,7 +772,13 @@ class Applying:
             if not is_late and self.is_being_read(compacted_revision):
                 return
             self._compacted_at = None
-        applied_entries = store.apply(self._next_slice(), stops_at_compaction=True)
+        entries = self._next_slice()
+        if self._prefetches.is_cold or self._is_prefetching:
+            entries = self._prefetched(core, entries)
+            if not entries:
+                return
+        is_warm = self._prefetches.residency is Residency.WARM
+        applied_entries = store.apply(entries, stops_at_compaction=True, is_warm=is_warm)
         if store.compacted_revision != compacted_revision:
             self._compacted_at = now
         for applied in applied_entries:
@@ -757,6 +786,21 @@ class Applying:
         del self._waiting[: len(applied_entries)]
         core.raft.applied(core.store.applied_index)
         self._writes.upkeep.applied(core.store)
+
+    def _prefetched(self, core: Core, entries: list[Entry]) -> list[Entry]:
+        """Return the ``entries`` whose pages are in memory, and start to prefetch the others."""
+        if core.store.is_paused:
+            self._prefetched_index = max(self._prefetched_index, entries[0].index)
+        count = max(self._prefetched_index + 1 - entries[0].index, 0)
+        if count < len(entries) and not self._is_prefetching:
+
+            def done() -> None:
+                self._is_prefetching, self._prefetched_index = False, entries[-1].index
+
+            self._is_prefetching = True
+            fetch = fetch_entries(entries[count:], core.store.swept)
+            self._prefetches.start(fetch, Urgency.APPLY, done)
+        return entries[:count]
 
     def _next_slice(self) -> list[Entry]:
         commands, end = 0, 0

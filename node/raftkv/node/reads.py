@@ -10,6 +10,7 @@ was committed when that round started.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -46,6 +47,7 @@ from raftkv.node.events import (
 )
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.pending import FULL
+from raftkv.node.prefetches import Prefetches
 from raftkv.raft import RawNode, ReadDropped
 from raftkv.raft.messages import Index
 
@@ -123,13 +125,16 @@ class Reads:
         retry_ticks: int,
         count_max: int,
         knows_users: Callable[[], bool] = lambda: True,
+        prefetches: Prefetches | None = None,
     ) -> None:
+        self._prefetches = prefetches or Prefetches(lambda _: None)
         self._knows_users = knows_users
         self._respond = respond
         self._next_context = first_context
         self._retry_ticks = retry_ticks
         self._count_max = count_max
         self.count = 0  # reads that are neither completed nor canceled
+        self._prefetching: _Queue = {}  # reads whose records are being read from the disk
         self.waiting: _Queue = {}  # reads waiting for a round
         # A round was dropped since the last tick. The next one waits for a tick, so that this node
         # and a former leader do not keep each other busy.
@@ -159,6 +164,17 @@ class Reads:
             self._respond(request.id, FULL)
             return
         self.count += 1
+        if self._prefetches.is_cold and self._prefetches.start_query(
+            request.query, partial(self._on_prefetched, request)
+        ):
+            self._put(request, self._prefetching)
+        else:
+            is_linearizable = request.consistency is Consistency.LINEARIZABLE
+            self._put(request, self.waiting if is_linearizable else self._unconfirmed)
+
+    def _on_prefetched(self, request: ReadRequest) -> None:
+        if self._prefetching.pop(request.id, None) is None:
+            return  # it has expired or was canceled
         is_linearizable = request.consistency is Consistency.LINEARIZABLE
         self._put(request, self.waiting if is_linearizable else self._unconfirmed)
 
@@ -211,6 +227,8 @@ class Reads:
         """Fail the reads whose deadline has passed, with ``no_leader`` if there is no leader."""
         for request in self._expire_unconfirmed(now):
             self._settle(request, no_leader or _LATE)
+        for request in self._expire(self._prefetching, now):
+            self._settle(request, _LATE)
         for request in self._expire_lagging(now):
             self._settle(request, _LAGGING)
 
@@ -396,6 +414,8 @@ def run_queries(store: Store, queries: Sequence[Query]) -> list[Found | Failure]
 
     Plain reads of current values share one read of the engine.
     """
+    time_limit = store.engine.time_limit
+    time_limit.start()
     keys = [query.key for query in queries if type(query) is Get and not query.revision]
     if len(keys) == len(queries):
         revision = store.revision
@@ -406,7 +426,7 @@ def run_queries(store: Store, queries: Sequence[Query]) -> list[Found | Failure]
     for query in queries:
         found.append(run_query(store, query))
         cost_bytes += _cost_bytes(found[-1])
-        if cost_bytes > TURN_BYTES_MAX:
+        if cost_bytes > TURN_BYTES_MAX or time_limit.is_exceeded():
             break
     return found
 

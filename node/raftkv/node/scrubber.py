@@ -1,14 +1,21 @@
 """The background scrub, which finds damage in records and snapshots that are rarely read."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from copy import copy
+from functools import partial
 from typing import Final
 
+from raftkv.kv.engine import EngineReader
+from raftkv.kv.prefetch import Fetch, Residency, Urgency
 from raftkv.kv.scrub import Scrub
 from raftkv.kv.store import Store
+from raftkv.node.prefetches import Prefetches
 
-# Up to 2,500 records or 2 MB a second. Steps are small, because each record may need a disk read.
+# Up to 2,500 records or 2 MB a second.
 _STEP_SECONDS: Final = 0.1
 _STEP_RECORDS: Final = 256
+# If each record may need a disk read: at most 160 a second, which leaves the disk to the clients.
+_PREFETCHED_RECORDS: Final = 16
 _PAUSE_SECONDS: Final = 30.0  # between two passes
 _SNAPSHOT_SECONDS: Final = 3600.0
 
@@ -16,7 +23,12 @@ _SNAPSHOT_SECONDS: Final = 3600.0
 class Scrubber:
     """Paces the scrub by counting ticks. A damaged record raises `DamagedError`."""
 
-    def __init__(self, tick_seconds: float, verify_snapshot: Callable[[], None]) -> None:
+    def __init__(
+        self, tick_seconds: float, verify_snapshot: Callable[[], None], prefetches: Prefetches
+    ) -> None:
+        self._prefetches = prefetches
+        self._is_prefetching = False
+        self._is_prefetched = False  # whether the next step finds its pages in memory
         self._tick_seconds = tick_seconds
         self._verify_snapshot = verify_snapshot
         self._scrub = Scrub()
@@ -25,12 +37,30 @@ class Scrubber:
 
     def tick(self, store: Store) -> None:
         self._step_in_seconds -= self._tick_seconds
-        if self._step_in_seconds <= 0:
-            self._step_in_seconds = _STEP_SECONDS
-            with store.engine.read() as reader:
-                if self._scrub.step(reader, _STEP_RECORDS):
-                    self._scrub, self._step_in_seconds = Scrub(), _PAUSE_SECONDS
+        if self._step_in_seconds <= 0 and not self._is_prefetching:
+            if self._is_prefetched:
+                self._step(store, _PREFETCHED_RECORDS)
+            elif self._prefetches.residency is Residency.WARM:
+                self._step(store, _STEP_RECORDS)
+            else:
+                self._is_prefetching = True
+                fetch = partial(_step_ahead, copy(self._scrub))
+                self._prefetches.start(fetch, Urgency.SCRUB, self._on_prefetched)
         self._snapshot_in_seconds -= self._tick_seconds
         if self._snapshot_in_seconds <= 0:
             self._snapshot_in_seconds = _SNAPSHOT_SECONDS
             self._verify_snapshot()
+
+    def _on_prefetched(self) -> None:
+        self._is_prefetching, self._is_prefetched = False, True
+
+    def _step(self, store: Store, records_max: int) -> None:
+        self._step_in_seconds, self._is_prefetched = _STEP_SECONDS, False
+        with store.engine.read() as reader:
+            if self._scrub.step(reader, records_max, store.engine.time_limit):
+                self._scrub, self._step_in_seconds = Scrub(), _PAUSE_SECONDS
+
+
+def _step_ahead(scrub: Scrub, reader: EngineReader) -> Iterable[Fetch]:
+    scrub.step(reader, _PREFETCHED_RECORDS + 1)  # a step ends by looking at the next record
+    return ()

@@ -91,6 +91,11 @@ def log_bytes_max(memory: int) -> int:
     return min(LOG_BYTES_MAX, max(_LOG_BYTES_MIN, (memory - _PROCESS_BYTES) // _LOG_PART))
 
 
+def cache_bytes(memory: int) -> int:
+    """Return the memory that remains for the store's pages."""
+    return max(memory - _PROCESS_BYTES - log_bytes_max(memory), 0)
+
+
 class DescriptorWait:
     """A callback that blocks an `OsDisk` thread while no file descriptor is available."""
 

@@ -14,13 +14,16 @@ driver stops permanently, and the process exits.
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
+from raftkv.kv.prefetch import Residency
 from raftkv.kv.users import Users
+from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.authorization import Authorize
 from raftkv.node.events import (
     Advanced,
@@ -36,6 +39,8 @@ from raftkv.node.events import (
     Event,
     LockRequest,
     PeersChanged,
+    Prefetch,
+    Prefetched,
     Query,
     ReadRequest,
     Reply,
@@ -120,8 +125,10 @@ class Driver:
         tick_seconds: float,
         pending_requests_max: int,
         on_role: Callable[[RoleChanged], None] = lambda _: None,
+        page_cache: PageCache | None = None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
+        self._page_cache = page_cache
         self._node = node
         self._metrics = metrics
         self._tick_seconds = tick_seconds
@@ -174,6 +181,7 @@ class Driver:
             Reply: self._on_reply,
             Send: self._on_send,
             SubmitDisk: self._disk.submit,
+            Prefetch: self._on_prefetch,
             PeersChanged: self._on_peers_changed,
             RoleChanged: on_role,
             Advanced: self._on_advanced,
@@ -350,6 +358,11 @@ class Driver:
         return self._node.reads.is_caught_up
 
     @property
+    def is_warming(self) -> bool:
+        """Whether the store is still being read into memory after the start."""
+        return self._page_cache is not None and self._page_cache.is_warming
+
+    @property
     def is_swept(self) -> bool:
         """Whether the disk space of all compacted history has been freed."""
         return self._node.core is not None and self._node.core.store.is_swept
@@ -418,6 +431,14 @@ class Driver:
     def _on_send(self, send: Send) -> None:
         self.transport.send(send.channel, send.frame)
 
+    def _on_prefetch(self, prefetch: Prefetch) -> None:
+        def done() -> None:
+            with suppress(RuntimeError):  # the loop is closed: the process is exiting
+                self._loop.call_soon_threadsafe(self.post, Prefetched(prefetch.number))
+
+        assert self._page_cache is not None, "a warm store needs no prefetch"
+        self._page_cache.prefetch(prefetch.fetch, prefetch.urgency, done)
+
     def _on_peers_changed(self, change: PeersChanged) -> None:
         self.transport.set_peers(change.cluster_id, change.members)
 
@@ -475,7 +496,13 @@ class Driver:
         # After a stall, the heartbeats waiting in the sockets must be handled before a tick that
         # could start an election. libuv may run timers before polling sockets, and asyncio runs
         # queued callbacks first. With either loop, a nested call_soon runs after a full poll.
-        tick = Tick(self.is_watched(), probes_members=True, slows_writes=self.slows_writes())
+        residency = Residency.WARM if self._page_cache is None else self._page_cache.residency()
+        tick = Tick(
+            self.is_watched(),
+            probes_members=True,
+            slows_writes=self.slows_writes(),
+            residency=residency,
+        )
         self._loop.call_soon(self._loop.call_soon, self.post, tick)
 
 

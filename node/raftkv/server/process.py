@@ -24,8 +24,10 @@ from typing import Final
 
 from raftkv.backup import restore
 from raftkv.lmdb_store.environment import LmdbEngineFactory
+from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.node.events import RoleChanged
 from raftkv.node.node import Node
+from raftkv.pacing import Pacer
 from raftkv.raft.messages import NodeId
 from raftkv.server.addresses import Address
 from raftkv.server.api.plain_clients import PlainClients
@@ -33,6 +35,7 @@ from raftkv.server.api.settings import TlsStatus
 from raftkv.server.auth.audit import Audit
 from raftkv.server.capacity import (
     DescriptorWait,
+    cache_bytes,
     client_connections_max,
     memory_bytes,
     other_connections_max,
@@ -123,6 +126,7 @@ class NodeProcess:
         node_version = version("raftkv")
         self._metrics = Metrics(node_version)
         self._open_files = raise_open_files()
+        page_cache = PageCache(cache_bytes(memory_bytes()), Pacer())
         self._disk = OsDisk(str(settings.data), DescriptorWait())
         node_settings = settings.node_settings(node_version)
         self._engines = engine_factory = LmdbEngineFactory(
@@ -130,6 +134,7 @@ class NodeProcess:
             None if settings.runtime_dir is None else str(settings.runtime_dir),
             force_rebuild=settings.rebuild,
             catches_faults=True,
+            page_cache=page_cache,
         )
         node = Node(
             node_settings,
@@ -144,6 +149,7 @@ class NodeProcess:
             tick_seconds=node_settings.tick_seconds,
             pending_requests_max=node_settings.pending_requests_max,
             on_role=self._on_role,
+            page_cache=page_cache,
         )
         self._metrics.show_frames_dropped(
             {

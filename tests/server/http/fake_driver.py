@@ -147,6 +147,7 @@ class FakeDriver:
     knows_etcd: bool = True  # and so do all members
     knows_commands: bool = True
     is_swept: bool = True
+    is_warming: bool = False
     unapplied: Command | None = None  # a change of the users; applied before the next request
     last_id: int = 0
     begun: dict[RequestId, asyncio.Task[Result]] = field(default_factory=dict)

@@ -29,7 +29,7 @@ async def readyz(service: Service, request: Request) -> Response:
     query, excluded = _split_excluded(request.query)
     verbose = take.parse_query(query, ("verbose",)).get("verbose")
     is_verbose = verbose == "" or take.flag("verbose", verbose)
-    checks = readiness(service.driver.status())
+    checks = (*readiness(service.driver.status()), ("store is warm", not service.driver.is_warming))
     if "linearizable_read" in excluded:  # etcd's name for the checks that need a quorum
         excluded |= {"caught up", "knew a leader within 10 s"}
     checks = tuple(check for check in checks if check[0] not in excluded)
