@@ -19,6 +19,7 @@ from raftkv.kv.copies import encode_preamble, read_preamble
 from raftkv.kv.engine import (
     NO_TIME_LIMIT,
     Chunk,
+    CopyReads,
     Engine,
     EngineCopy,
     EngineError,
@@ -222,9 +223,9 @@ class _MemoryCopy:
         assert self._data is not None, "the copy is closed"
         file.write(encode_preamble(_NAME) + self._data)
 
-    def read(self) -> AbstractContextManager[EngineReader]:
-        assert self._data is not None, "the copy is closed"
-        return MemoryEngine(Tables.decode(self._data)).read()
+    def verify(self, size_bytes: int) -> CopyReads:
+        """Do nothing: these records have no checksums."""
+        yield from ()
 
     def close(self) -> None:
         self._data = None
@@ -263,6 +264,8 @@ class MemoryEngine:
         """Count the bytes of all keys and values. This is slow."""
         return sum(len(k) + len(v) for table in self.tables.tables for k, v in table.items())
 
+    used_bytes = size_bytes
+
     def close(self) -> None:
         self._is_open = False
 
@@ -298,6 +301,24 @@ class MemoryEngineFactory:
         """Implement `EngineInstall.finish`."""
         self._tables = tables
         return self.open()
+
+    def prepare_rewrite(self) -> None:
+        self._rewrite = MemoryEngine()
+
+    def open_rewrite(self) -> MemoryEngine:
+        return self._rewrite
+
+    def finish_rewrite(self) -> MemoryEngine:
+        self._rewrite.commit()
+        self._engine.close()
+        self._engine, self._tables = self._rewrite, self._rewrite.tables
+        return self._engine
+
+    def abort_rewrite(self) -> None:
+        self._rewrite.close()
+
+    def clean_up_rewrite(self) -> None:
+        """Do nothing: there are no files."""
 
     def close_clean(self, engine: Engine) -> None:
         assert engine is self._engine, "the engine belongs to another factory"

@@ -33,9 +33,9 @@ from raftkv.kv.store import Store
 from raftkv.lmdb_store.engine import LmdbEngine
 from raftkv.lmdb_store.environment import Files, LmdbEngineFactory
 from raftkv.lmdb_store.write_back import WriteBack
-from tests.kv import kill_child
 from tests.kv.memory_engine import MemoryEngine
 from tests.kv.support import dump, entry
+from tests.lmdb_store import kill_child
 
 # ---- the decision ---------------------------------------------------------------------------
 

@@ -44,6 +44,7 @@ from raftkv.storage.disk import (
     Pwrite,
     ReadInto,
     Rename,
+    Run,
     Truncate,
     Unlink,
     WriteFrom,
@@ -347,6 +348,8 @@ class SimDisk:
                 )
             case FsyncDir(path):
                 self._directory(path).sync()
+            case Run(function):
+                function()
             case FreeBytes(path):
                 self._directory(path)
                 return self._free_bytes()

@@ -14,18 +14,21 @@ crash it holds the state as of some earlier entry. An `EngineError` during apply
 which would otherwise diverge from its peers.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
 from enum import IntEnum
 from typing import BinaryIO, Final, NamedTuple, Protocol
 
 KEY_BYTES_MAX: Final = 8192  # the limit on clients' keys
+APPENDED_KEY_BYTES_MAX: Final = 510
 
 Pair = tuple[bytes, bytes]
+#: Yields an offset and a size, and is resumed with those bytes of a copy (fewer at its end).
+CopyReads = Generator[tuple[int, int], bytes, None]
 
 
 class Table(IntEnum):
-    """The tables, each a sorted map."""
+    """The tables, each a sorted map. Their names and numbers are stored, and must not change."""
 
     META = 0  # applied index, revision, chain hash, counts; chain hashes of earlier indexes
     CUR = 1  # key -> position of its latest record, and metadata
@@ -39,6 +42,7 @@ class Table(IntEnum):
     REPLACED = 9  # key + position of the write that replaced it -> its former record in CUR
     DELETED = 10  # key + position of the deletion -> its former record in CUR
     UNDO = 11  # sequence number -> what a flush overwrote; empty between commands
+    # 12 is taken by `raftkv.lmdb_store.tables`.
 
 
 class StoreError(Exception):
@@ -125,10 +129,10 @@ class EngineWriter(EngineReader, Protocol):
         ...
 
     def append(self, table: Table, pairs: Sequence[Pair]) -> None:
-        """Store pairs whose keys are short, ascend, and are greater than every key in ``table``.
+        """Store pairs whose keys ascend, and are greater than every key in ``table``.
 
-        Unlike `putmulti`, this fills pages completely. Raise `EngineError` if a key is out of
-        order.
+        Unlike `putmulti`, this fills pages completely. Raise `EngineError` if a key is out of order
+        or longer than `APPENDED_KEY_BYTES_MAX`.
         """
         ...
 
@@ -157,8 +161,11 @@ class EngineCopy(Protocol):
         """
         ...
 
-    def read(self) -> AbstractContextManager[EngineReader]:
-        """Open a view of the state, from the engine's thread and not during `write_to`."""
+    def verify(self, size_bytes: int) -> CopyReads:
+        """Verify the records in the ``size_bytes`` that were written, or raise `DamagedError`.
+
+        This reads only the file, so close the copy first.
+        """
         ...
 
     def close(self) -> None:
@@ -192,7 +199,11 @@ class Engine(Protocol):
         ...
 
     def size_bytes(self) -> int:
-        """Return the bytes of storage in use."""
+        """Return the size of the engine's file, which never shrinks."""
+        ...
+
+    def used_bytes(self) -> int:
+        """Return the bytes of the pages that hold records, which is about the size of a copy."""
         ...
 
     def close(self) -> None:

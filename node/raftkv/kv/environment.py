@@ -73,6 +73,29 @@ class EngineFactory(Protocol):
         """Start restoring a replacement engine from a copy. Only one install may run at a time."""
         ...
 
+    # A rewrite (`raftkv.kv.rewrite`) calls these in order, and never during an install. The first
+    # and the last wait for the disk, and may run in any thread.
+
+    def prepare_rewrite(self) -> None:
+        """Create an empty engine beside the current one."""
+        ...
+
+    def open_rewrite(self) -> Engine:
+        """Open that engine."""
+        ...
+
+    def finish_rewrite(self) -> Engine:
+        """Make it the current engine, and close the previous one, which must have no open copy."""
+        ...
+
+    def abort_rewrite(self) -> None:
+        """Close it instead."""
+        ...
+
+    def clean_up_rewrite(self) -> None:
+        """Remove the closed engine. A crash before this returns leaves one of the two, or none."""
+        ...
+
     def close_clean(self, engine: Engine) -> None:
         """Make ``engine`` durable, close it, and record that the next `open` may trust it."""
         ...

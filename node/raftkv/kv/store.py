@@ -91,6 +91,7 @@ from raftkv.kv.records import (
     encode_number,
     rev_key,
 )
+from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.slice import CHUNK_KEYS, Slice, Steps
 from raftkv.kv.txn import transact
 from raftkv.kv.users import NO_USERS, Users, decode_users, encode_users
@@ -140,6 +141,8 @@ class Store:
 
     def __init__(self, engine: Engine, chunk_keys: int = CHUNK_KEYS) -> None:
         self.engine = engine
+        #: While the store is being copied to a new engine, writes go through this.
+        self.rewrite: Rewrite | None = None
         #: An entry is paused after working on more than this many keys.
         self.chunk_keys = chunk_keys
         self._paused: tuple[Slice, Steps[tuple[Outcome, ...]]] | None = None
@@ -306,7 +309,7 @@ class Store:
         index, chain_hash = self._meta.applied_index, self._meta.chain_hash
         hashes, size_bytes, was_paused = self._hashes, 0, self._paused is not None
         compacted_revision = self._meta.compacted_revision
-        with self.engine.write() as writer:
+        with (self.rewrite or self.engine).write() as writer:
             slice_, steps = self._paused or (self._start_slice(writer, self.command_level), None)
             slice_.buffer.writer, slice_.work = writer, 0
             slice_.chunk_keys = (

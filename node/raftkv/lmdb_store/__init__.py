@@ -4,6 +4,7 @@
 
     tables.py        records within one transaction, with checksums and long keys
     engine.py        transactions, commits and copies of one LMDB environment
+    pages.py         verifying the records in a copy
     environment.py   the directory: reusing, rebuilding and replacing the environment
     write_back.py    when the kernel writes the store's pages to the disk
     format3.py       conversion of the snapshots of earlier releases

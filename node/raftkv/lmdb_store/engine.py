@@ -22,6 +22,7 @@ import lmdb
 from raftkv.kv.copies import encode_preamble
 from raftkv.kv.engine import (
     NO_TIME_LIMIT,
+    CopyReads,
     DamagedError,
     EngineCopy,
     EngineError,
@@ -31,6 +32,7 @@ from raftkv.kv.engine import (
 )
 from raftkv.kv.records import FORMAT, OLD_FORMAT
 from raftkv.lmdb_store.format3 import downgraded
+from raftkv.lmdb_store.pages import verify_copy
 from raftkv.lmdb_store.tables import DATABASES, LmdbTables
 
 # This reserves address space, not memory or disk space: the file grows on demand.
@@ -40,6 +42,7 @@ MAP_BYTES_DEFAULT: Final = 64 << 30
 # memory and the time for which a commit blocks the event loop.
 _UNCOMMITTED_BYTES: Final = 4 << 20
 NAME: Final = "lmdb"  # the engine's name in its copies
+_PAGES_WITHOUT_RECORDS: Final = 3  # two meta pages and the list of tables
 _COPIED_BYTES: Final = 1 << 20  # per read
 # A failed write is attributed to a full disk below this much free space (more than a slice uses).
 _LOW_SPACE_BYTES: Final = 16 << 20
@@ -54,6 +57,7 @@ class _LmdbCopy:
         self._txn: lmdb.Transaction | None = engine.env.begin()
         self._tables = LmdbTables(self._txn, engine.databases)
         self._in_format_3 = in_format_3
+        self._record_count = sum(self._txn.stat(each)["entries"] for each in engine.databases)
         self._is_writing = False
 
     def write_to(self, file: BinaryIO) -> None:
@@ -62,7 +66,7 @@ class _LmdbCopy:
         try:
             file.write(encode_preamble(NAME, OLD_FORMAT if self._in_format_3 else FORMAT))
             if self._in_format_3:
-                with downgraded(self._tables, self._env.path(), self._engine.map_bytes) as env:
+                with downgraded(self._tables, self._engine.path, self._engine.map_bytes) as env:
                     _copy(env, None, file)
             else:
                 _copy(self._env, self._txn, file)
@@ -75,9 +79,9 @@ class _LmdbCopy:
         finally:
             self._is_writing = False
 
-    def read(self) -> AbstractContextManager[EngineReader]:
-        assert self._txn is not None, "the copy is closed"
-        return _Reading(self._tables)
+    def verify(self, size_bytes: int) -> CopyReads:
+        if not self._in_format_3:  # the conversion has read every record
+            yield from verify_copy(size_bytes, self._engine.page_bytes, self._record_count)
 
     def close(self) -> None:
         assert not self._is_writing, "closed during write_to"
@@ -158,6 +162,7 @@ class LmdbEngine:
     """
 
     def __init__(self, path: str, *, map_bytes: int = MAP_BYTES_DEFAULT) -> None:
+        self.path = path  # whoever renames the directory updates this
         self.time_limit: TimeLimit = NO_TIME_LIMIT
         self._other_threads = _OtherThreads()
         try:
@@ -179,7 +184,7 @@ class LmdbEngine:
             self.env.close()
             raise EngineError(f"LMDB in {path}: {error}") from error
         self.map_bytes: int = self.env.info()["map_size"]
-        self._page_bytes: int = self.env.stat()["psize"]
+        self.page_bytes: int = self.env.stat()["psize"]
         self._copies: set[_LmdbCopy] = set()  # open copies keep the environment open
         self._is_open = True
         self._open_transaction()
@@ -237,7 +242,7 @@ class LmdbEngine:
     def _failed(self, error: lmdb.Error) -> EngineError:
         """Convert an LMDB error, adding a hint if the disk is full: LMDB only reports EIO."""
         message = f"LMDB: {error}"
-        path = self.env.path()
+        path = self.path
         free_bytes = shutil.disk_usage(path).free
         if free_bytes < _LOW_SPACE_BYTES:
             message += f" (No space left on device: {free_bytes} bytes are free for {path})"
@@ -265,7 +270,15 @@ class LmdbEngine:
     def size_bytes(self) -> int:
         """Return the committed size of the data file, including pages that are free for reuse."""
         pages: int = self.env.info()["last_pgno"] + 1
-        return pages * self._page_bytes
+        return pages * self.page_bytes
+
+    def used_bytes(self) -> int:
+        self._check_open()
+        pages: int = _PAGES_WITHOUT_RECORDS + sum(
+            each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"]
+            for each in map(self._txn.stat, self.databases)
+        )
+        return pages * self.page_bytes
 
     def sync(self) -> None:
         """Make all writes durable. This is only needed before a clean close."""
@@ -275,10 +288,14 @@ class LmdbEngine:
         except lmdb.Error as error:
             raise EngineError(f"LMDB: {error}") from error
 
-    def close(self) -> None:
+    def retire(self) -> None:
+        """End all use of the engine. Then any thread may call `close`, which can be slow."""
         if self._is_open:
             self._txn.abort()
         self._is_open = False
+
+    def close(self) -> None:
+        self.retire()
         if not self._copies:
             self._close_environment()
 

@@ -3,7 +3,7 @@
 The store's directory contains:
 
     env/          the environment in use: data.mdb, lock.mdb
-    env.new/      an environment being built by a rebuild or an install
+    env.new/      an environment being built by a rebuild, an install or a rewrite
     env.state     whether env/ can be trusted (`raftkv.kv.environment`)
 
 Not syncing is safe for two reasons. A killed process leaves its writes in the page cache, in LMDB's
@@ -18,6 +18,8 @@ import tempfile
 import threading
 from pathlib import Path
 from typing import BinaryIO, Final
+
+import msgspec
 
 from raftkv.fsync import sync_directory
 from raftkv.kv.copies import read_preamble
@@ -177,6 +179,8 @@ class LmdbEngineFactory:
         self._engine: LmdbEngine | None = None
         self._write_back: WriteBack | None = None  # monitors the data file of ``_engine``
         self._install: LmdbEngineInstall | None = None
+        self._rewrite: tuple[LmdbEngine, WriteBack] | None = None  # in env.new
+        self._retired: LmdbEngine | None = None  # replaced by a rewrite, and still in env
         # Why the last `open` or `rebuild` returned an empty engine, or None if it reused one.
         self.rebuild_reason: str | None = None
 
@@ -244,6 +248,55 @@ class LmdbEngineFactory:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
         return self._open_environment(self.rebuild_reason)
 
+    def prepare_rewrite(self) -> None:
+        self._files.remove_tree(self._new_environment)
+        self._files.make_directory(self._new_environment)
+        LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes).close()
+
+    def open_rewrite(self) -> LmdbEngine:
+        engine = LmdbEngine(str(self._new_environment), map_bytes=self._map_bytes)
+        self._rewrite = engine, self._watch(self._new_environment)
+        return engine
+
+    def finish_rewrite(self) -> LmdbEngine:
+        """Switch without touching a file. Until the clean-up, env/ holds an earlier commit."""
+        assert self._rewrite is not None
+        assert self._engine is not None
+        assert self._write_back is not None
+        self.check_written()
+        self._write_back.close()
+        self._retired = self._engine
+        self._retired.retire()
+        (self._engine, self._write_back), self._rewrite = self._rewrite, None
+        self._engine.commit()
+        if self._page_cache is not None:
+            self._page_cache.replace(self._engine)
+        return self._engine
+
+    def abort_rewrite(self) -> None:
+        if self._rewrite is not None:
+            (engine, write_back), self._rewrite = self._rewrite, None
+            write_back.close()
+            engine.close()
+
+    def clean_up_rewrite(self) -> None:
+        if self._retired is None:
+            self._files.remove_tree(self._new_environment)
+            return
+        assert self._engine is not None
+        self._retired.close()
+        self._retired = None
+        state = self._recorded_state()
+        self._remove_state()
+        self._files.remove_tree(self._environment)
+        self._files.rename(self._new_environment, self._environment)
+        self._engine.path = str(self._environment)
+        # Keep the recorded nonce. A new one would undo a `distrust` in another thread.
+        if state is not None:
+            inode = (self._environment / _DATA_FILE).stat().st_ino
+            circumstances = msgspec.structs.replace(state.circumstances, inode=inode)
+            self._write_state(msgspec.structs.replace(state, circumstances=circumstances))
+
     def check_written(self) -> None:
         error = None if self._write_back is None else self._write_back.error()
         if error is not None:
@@ -270,8 +323,10 @@ class LmdbEngineFactory:
     def close_clean(self, engine: Engine) -> None:
         assert engine is self._engine, "the engine belongs to another factory"
         self._engine.sync()
-        self._close()
         try:
+            if self._retired is not None:
+                self.clean_up_rewrite()
+            self._close()
             self._files.sync_directory(self._environment)
             self._record(is_clean=True)
         except OSError as error:
@@ -308,10 +363,9 @@ class LmdbEngineFactory:
         try:
             if self._catches_faults:
                 self._files.invalidate_on_fault(self._nonce_file())
-            self._write_back = self._files.watch(self._environment / _DATA_FILE)
-            self._write_back.start(on_error=self.distrust)
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error
+        self._write_back = self._watch(self._environment)
         # Catch write-back errors that the previous process never saw.
         self.check_written()
         self._engine = LmdbEngine(str(self._environment), map_bytes=self._map_bytes)
@@ -320,7 +374,19 @@ class LmdbEngineFactory:
         self.rebuild_reason = rebuild_reason
         return self._engine
 
+    def _watch(self, environment: Path) -> WriteBack:
+        try:
+            write_back = self._files.watch(environment / _DATA_FILE)
+            write_back.start(on_error=self.distrust)
+        except OSError as error:
+            raise EngineError(f"the state machine in {self._path}: {error}") from error
+        return write_back
+
     def _close(self) -> None:
+        self.abort_rewrite()
+        if self._retired is not None:
+            self._retired.close()
+            self._retired = None
         if self._write_back is not None:
             self._write_back.close()
             self._write_back = None
@@ -354,10 +420,12 @@ class LmdbEngineFactory:
         return found.decode(errors="replace").split("\n")[0] if found.startswith(b"Fatal") else None
 
     def _record(self, *, is_clean: bool) -> None:
-        """Replace env.state durably."""
         circumstances = self._circumstances()
         assert circumstances is not None, "the environment must exist"
-        state = EnvironmentState(FORMAT, is_clean, circumstances)
+        self._write_state(EnvironmentState(FORMAT, is_clean, circumstances))
+
+    def _write_state(self, state: EnvironmentState) -> None:
+        """Replace env.state durably."""
         written = self._state_file.with_suffix(".state.new")
         self._files.write(written, encode_state(state))
         self._files.rename(written, self._state_file)

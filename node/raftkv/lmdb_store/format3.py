@@ -22,9 +22,11 @@ from raftkv.kv.engine import Engine, EngineError, EngineReader, Pair, Table
 
 _Handle: TypeAlias = Any  # of LMDB, whose type hints allow for buffers that are not used here
 
-_SAME_TABLES: Final[tuple[Table, ...]] = tuple(
-    table for table in Table if table not in (Table.REPLACED, Table.DELETED, Table.UNDO)
-)
+_SAME_TABLES: Final = (
+    Table.META, Table.CUR, Table.REV, Table.LEASE, Table.ATTACHED, Table.DEADLINE, Table.LOCK,
+    Table.ONCE, Table.ONCE_END,
+)  # fmt: skip
+_DATABASE_COUNT: Final = len(_SAME_TABLES) + 1
 _HISTORY: Final = b"hist"
 _BATCH_PAIRS: Final = 1000
 _BATCH_BYTES: Final = 4 << 20
@@ -33,7 +35,9 @@ _BATCH_BYTES: Final = 4 << 20
 def upgrade(path: str, engine: Engine) -> None:
     """Fill an empty engine from the format 3 data file at ``path``."""
     try:
-        with lmdb.open(path, subdir=False, readonly=True, lock=False, max_dbs=len(Table)) as env:
+        with lmdb.open(
+            path, subdir=False, readonly=True, lock=False, max_dbs=_DATABASE_COUNT
+        ) as env:
             databases = {table: env.open_db(_name(table), create=False) for table in _SAME_TABLES}
             history = env.open_db(_HISTORY, dupsort=True, create=False)
             with env.begin() as txn:
@@ -75,7 +79,7 @@ def downgraded(reader: EngineReader, directory: str, map_bytes: int) -> Iterator
     os.close(descriptor)
     try:
         env = lmdb.open(
-            path, map_size=map_bytes, subdir=False, lock=False, sync=False, max_dbs=len(Table)
+            path, map_size=map_bytes, subdir=False, lock=False, sync=False, max_dbs=_DATABASE_COUNT
         )
     finally:
         os.unlink(path)  # noqa: PTH108 - so that a crash leaves nothing behind

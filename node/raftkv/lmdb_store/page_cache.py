@@ -123,6 +123,12 @@ class PageCache:
         self._store = path, engine
         self._start_warming()
 
+    def replace(self, engine: LmdbEngine) -> None:
+        """Serve a rewritten store, which is already warm, and will move to the same path."""
+        assert self._store is not None, "there is no store to replace"
+        engine.limit_time(self.time_limit)
+        self._store = self._store[0], engine
+
     @property
     def is_warming(self) -> bool:
         """Whether the pass at startup is still running."""

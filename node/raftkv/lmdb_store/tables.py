@@ -36,9 +36,11 @@ from raftkv.kv.engine import (
     end_of_prefix,
 )
 
-#: The names of LMDB's databases: one for each table, and one for the remainders of long keys.
-DATABASES: Final = (*(table.name.lower() for table in Table), "long")
-_LONG: Final = len(Table)
+# The number of the database for the remainders of long keys. Stored keys contain a hash of it.
+_LONG: Final = 12
+_NAMES: Final = {table.value: table.name.lower() for table in Table} | {_LONG: "long"}
+#: The names of LMDB's databases, indexed by number.
+DATABASES: Final = tuple(_NAMES[number] for number in range(len(Table) + 1))
 
 _Cursor: TypeAlias = Any
 

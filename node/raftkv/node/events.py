@@ -126,6 +126,10 @@ class SnapshotTaken(msgspec.Struct, frozen=True):
     size_bytes: int
 
 
+class Defragmented(msgspec.Struct, frozen=True):
+    """This node's store has been rewritten without its free pages."""
+
+
 class BackupOpened(msgspec.Struct, frozen=True):
     """An open snapshot file, which stays readable even if it is removed."""
 
@@ -157,6 +161,7 @@ Result = (
     | ConfigChanged
     | Transferred
     | SnapshotTaken
+    | Defragmented
     | BackupOpened
     | BackupChunk
     | Failure
@@ -308,6 +313,10 @@ class SnapshotRequest(Request[SnapshotTaken], frozen=True):
     """Take a snapshot of this node now."""
 
 
+class DefragmentRequest(Request[Defragmented], frozen=True):
+    """Give the free pages of this node's store back to the volume."""
+
+
 class BackupRequest(Request[BackupOpened], frozen=True):
     """Take a snapshot of this node now, and open its file."""
 
@@ -361,6 +370,14 @@ class Tick(msgspec.Struct, frozen=True):
     residency: Residency = Residency.WARM  # how much of the store is in memory
 
 
+class VolumeMeasured(msgspec.Struct, frozen=True):
+    """The state of the data volume, which the host measures about five times a second."""
+
+    total_bytes: int
+    free_bytes: int
+    own_bytes: int  # this node's store, log and snapshots
+
+
 class FrameReceived(msgspec.Struct, frozen=True):
     frame: PeerFrame
 
@@ -401,6 +418,7 @@ class Prefetched(msgspec.Struct, frozen=True):
 Event = (
     Tick
     | CommitTimerExpired
+    | VolumeMeasured
     | FrameReceived
     | IdAssigned
     | PeerUp

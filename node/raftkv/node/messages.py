@@ -134,6 +134,18 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     command_level: int = 0  # see `raftkv.kv.commands.COMMAND_LEVEL`
 
 
+class SpaceReport(msgspec.Struct, frozen=True, array_like=True, tag=121):
+    """The state of a follower's volume (`raftkv.node.space_reports`). Needs command level 3."""
+
+    quota_bytes: int | None  # the largest quota that the volume allows, if it has been measured
+    is_short: bool  # writes that need space must wait
+    wants_turn: bool  # a snapshot or a rewrite of the store is due or running
+
+
+class SpaceTurn(msgspec.Struct, frozen=True, array_like=True, tag=122):
+    """The leader's permission to start the snapshot or the rewrite."""
+
+
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=111):
     """The leader's offer of a snapshot to a follower that needs compacted entries."""
 
@@ -185,6 +197,8 @@ PeerMessage = (
     | StateHash
     | ReportRequest
     | Report
+    | SpaceReport
+    | SpaceTurn
     | SnapshotMessage
 )
 

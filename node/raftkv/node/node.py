@@ -35,6 +35,7 @@ from raftkv.node.events import (
     CommitTimerExpired,
     ConfigChangeRequest,
     Continue,
+    DefragmentRequest,
     DiskDone,
     Drained,
     DrainRequest,
@@ -58,6 +59,7 @@ from raftkv.node.events import (
     Tick,
     TransferRequest,
     UsersKnown,
+    VolumeMeasured,
     WriteRequest,
 )
 from raftkv.node.messages import (
@@ -72,8 +74,9 @@ from raftkv.node.messages import (
     Report,
     ReportRequest,
     RequestId,
-    SnapshotChunk,
     SnapshotOffer,
+    SpaceReport,
+    SpaceTurn,
     StateHash,
 )
 from raftkv.node.opening import Core, open_store
@@ -81,10 +84,12 @@ from raftkv.node.outbox import CommitNotices, Outbox, RoundTrips
 from raftkv.node.pending import NO_CLUSTER, NO_LEADER
 from raftkv.node.prefetches import Prefetches
 from raftkv.node.reads import Reads
+from raftkv.node.reclaiming import Reclaiming
 from raftkv.node.reports import HashCheck, Reports
 from raftkv.node.scrubber import Scrubber
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
+from raftkv.node.space import Space
 from raftkv.node.writes import Writes
 from raftkv.raft import (
     Append,
@@ -131,6 +136,13 @@ class Node:
             engine_factory,
             rng,
             clock=self._clock,
+            respond=self._reply,
+            send=self._send,
+        )
+        self.space = Space(
+            settings,
+            self.snapshots,
+            Reclaiming(self._disk, engine_factory),
             respond=self._reply,
             send=self._send,
         )
@@ -192,6 +204,8 @@ class Node:
             DrainRequest: self._on_drain,
             SnapshotRequest: self._on_snapshot_request,
             BackupRequest: self._on_snapshot_request,
+            DefragmentRequest: self._on_defragment,
+            VolumeMeasured: self._on_volume_measured,
             BackupReadRequest: self.snapshots.backups.on_read,
             BackupEndRequest: self.snapshots.backups.on_end,
             PollMembers: self._on_poll_members,
@@ -269,8 +283,9 @@ class Node:
                         self.core.raft, is_ticking=is_ticking, is_writing=is_writing
                     ):
                         self._apply_and_respond(self.core, ready)
-                    if self.snapshots.checking is not None:
-                        self.snapshots.check_next()
+                    if self.core.store.rewrite is not None and self.space.continue_rewrite(
+                        self.core, is_ticking=is_ticking, is_writing=is_writing
+                    ):
                         self._effects.append(Continue())
         except DamagedError as error:
             self._stop(str(error), is_repairable=self.core is not None)
@@ -395,6 +410,7 @@ class Node:
         self._is_tick_taken = True
         if core.identity.cluster_id is not None:
             self.snapshots.tick(core)
+            self.space.tick(core, self._now)
         if self.hand_over.is_draining:
             self._hand_over(core)
 
@@ -449,16 +465,14 @@ class Node:
                 self.hash_check.received(core.store, frame.sender, message)
             elif isinstance(message, ReportRequest | Report):
                 self.reports.received(frame.sender, message, core.raft, core.store, self._now)
+            elif isinstance(message, SpaceReport | SpaceTurn):
+                self.space.reports.received(frame.sender, message, self._now)
             elif isinstance(message, ForwardAdmin):
                 self.admin.on_forward(frame.sender, message, core.raft, self._now)
             elif isinstance(message, AdminReply):
                 self.admin.on_reply(frame.sender, message)
-            elif isinstance(message, SnapshotOffer):
-                self.snapshots.on_offer(core, frame.sender, message)
-            elif isinstance(message, SnapshotChunk):
-                self.snapshots.on_chunk(message)
             else:
-                self.snapshots.on_ack(core, frame.sender, message)
+                self.snapshots.on_message(core, frame.sender, message)
 
     def _step(self, core: Core, message: Message) -> None:
         if isinstance(message, TimeoutNow) and not self.hand_over.takes_leadership:
@@ -480,12 +494,23 @@ class Node:
         self.reads.cancel(request.id)
         self.writes.on_cancel(request.id)
         self.admin.pending.cancel(request.id)
+        self.space.on_cancel(request.id)
 
     def _on_snapshot_request(self, request: SnapshotRequest | BackupRequest) -> None:
         if self.core is None:
             self._reply(request.id, Failure(FailureCode.UNINITIALISED, "the node is starting"))
         else:
             self.snapshots.on_request(self.core, request)
+
+    def _on_defragment(self, request: DefragmentRequest) -> None:
+        if self.core is None or self.core.identity.cluster_id is None:
+            self._reply(request.id, NO_CLUSTER)
+        else:
+            self.space.on_request(request, self._now)
+
+    def _on_volume_measured(self, volume: VolumeMeasured) -> None:
+        if self.core is not None:
+            self.space.on_measured(self.core, volume)
 
     def _on_disk_done(self, event: DiskDone) -> None:
         self._disk.complete(event)
@@ -580,6 +605,7 @@ class Node:
         if write.snapshot is not None:
             # The snapshot replaces the whole state, so unapplied entries are obsolete.
             self.applying.clear()
+            self.space.reclaiming.cancel(core.store)
             self.writes.skip_to(write.snapshot.last.index)
 
             def installed() -> None:

@@ -38,6 +38,8 @@ class NodeSettings:
 
     # Above this size, the store accepts only writes that free space (507).
     quota_bytes: int = 2 << 30
+    # Whether the quota is the default for the volume, and so changes when the volume is resized.
+    quota_follows_volume: bool = False
     # Above either limit, new idempotency keys are refused (429). No record is evicted early.
     once_count_max: int = 1_000_000
     once_bytes_max: int = 256 << 20
@@ -46,6 +48,7 @@ class NodeSettings:
     # Whether history is compacted early when the store is nearly full.
     compacts_for_space: bool = True
     # A snapshot is due once the log has grown by this much, and by half the last snapshot's size.
+    # A small volume lowers it (`raftkv.node.budget`).
     snapshot_bytes_min: int = 64 << 20
 
     # How long a commit notification waits for another message to the same follower.

@@ -1,7 +1,8 @@
-"""Decides when a node creates, sends, receives and installs snapshots, and truncates its log.
+"""Creates, sends, receives and installs a node's snapshots, and truncates its log.
 
 `raftkv.storage.snapshots` handles the files and `snapshot_transfer` the transfers. The consensus
-core decides which follower needs a snapshot (`Ready.snapshots_needed`).
+core decides which follower needs a snapshot (`Ready.snapshots_needed`), and `raftkv.node.space`
+when the log is long enough for one.
 
     create    copy the engine to a durable file -> verify the copied records -> record the file
               in the log -> remove older snapshots and segments
@@ -18,10 +19,9 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
-from raftkv.kv.engine import DamagedError, Engine, EngineCopy
+from raftkv.kv.engine import CopyReads, DamagedError, Engine
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.records import FORMAT, OLD_FORMAT
-from raftkv.kv.scrub import Scrub
 from raftkv.kv.store import Store
 from raftkv.node.disk_tasks import DiskTasks, Refusal, WalWrites
 from raftkv.node.events import (
@@ -62,12 +62,6 @@ from raftkv.storage.snapshots import (
     write_snapshot,
 )
 
-# A snapshot is due once the log has grown by half the last snapshot's size, and by at least
-# `snapshot_bytes_min`. This bounds the replay when a restart has to rebuild the engine. The current
-# database size would not do: LMDB needs more space per key than the log, so it could outgrow the
-# log forever and no snapshot would be taken. The cost is that a constantly overwritten store is
-# written to disk twice as often.
-_GROWTH_DIVISOR: Final = 2
 # Backoff after a snapshot failed for lack of disk space.
 RETRY_SECONDS: Final = 30.0
 # Backoff after a follower refused a snapshot.
@@ -102,6 +96,10 @@ class Snapshots:
         self.made_count = 0  # since the process started
         self.installed_count = 0
         self.is_installing = False
+        self.is_creating = False
+        self.has_allocated = False  # the snapshot being created has its space on the volume
+        #: The disk space that a snapshot must leave for the log.
+        self.keep_free_bytes = settings.snapshot_keep_free_bytes
         self._settings = settings
         self._disk = disk
         self._wal_writes = wal_writes
@@ -110,9 +108,6 @@ class Snapshots:
         self._clock = clock
         self._respond = respond
         self._send = send
-        self._is_creating = False
-        #: The copy whose records are being verified, and the function to call afterwards.
-        self.checking: tuple[EngineCopy, Scrub, Callable[[], None]] | None = None
         self._is_replacement_due = False  # the latest snapshot is damaged
         self._is_dropping = False  # log segments are being removed
         self._not_before = float("-inf")
@@ -133,18 +128,14 @@ class Snapshots:
     # ---- triggers ------------------------------------------------------------------------------
 
     def tick(self, core: Core) -> None:
-        """Create a snapshot if the log has grown enough, and end stalled transfers."""
+        """Trim the log in memory, retry what is waiting, and end stalled transfers."""
         now = self._clock()
         factor = CATCH_UP_FACTOR if _is_any_catching_up(core.raft) else 1
         core.raft.trim(self._settings.log_bytes_max * factor)
-        grown_bytes = core.wal.bytes_since_snapshot
-        newest_bytes = 0 if self.newest is None else self.newest.size_bytes
-        if grown_bytes > max(self._settings.snapshot_bytes_min, newest_bytes // _GROWTH_DIVISOR):
-            self._create(core)
         if core.raft.role.kind is not Role.LEADER:
             self._waiting.clear()
         if self._waiting or self._requests or self._is_replacement_due:
-            self._create(core)  # retry after a refusal or an intervening install
+            self.create(core)  # retry after a refusal or an intervening install
         for transfer in list(self.sending.values()):
             if core.raft.role.kind is not Role.LEADER or not transfer.tick(now):
                 self._end_outgoing(core, transfer)
@@ -164,17 +155,31 @@ class Snapshots:
             return
         self._requests.append(request)
         self._not_before = float("-inf")
-        self._create(core)
+        self.create(core)
+
+    def on_message(self, core: Core, sender: NodeId, message: SnapshotMessage) -> None:
+        if isinstance(message, SnapshotOffer):
+            self.on_offer(core, sender, message)
+        elif isinstance(message, SnapshotChunk):
+            self.on_chunk(message)
+        else:
+            self.on_ack(core, sender, message)
 
     # ---- creating ------------------------------------------------------------------------------
 
-    def _create(self, core: Core) -> None:
+    @property
+    def may_create(self) -> bool:
+        """Whether the backoff after a failure is over."""
+        return self._clock() >= self._not_before
+
+    def create(self, core: Core) -> None:
+        """Start to create a snapshot, unless that is impossible or needless at the moment."""
         now = self._clock()
         store, raft = core.store, core.raft
         # The core may have accepted a snapshot whose write has not started, making this state
         # obsolete.
         is_replaced = store.applied_index < raft.first_index - 1
-        if self._is_creating or self.is_installing or is_replaced or now < self._not_before:
+        if self.is_creating or self.is_installing or is_replaced or not self.may_create:
             return
         if store.is_paused:
             return
@@ -194,24 +199,26 @@ class Snapshots:
             conf=conf,
             chain_hash=store.chain_hash,
             revision=store.revision,
-            state_bytes=store.engine.size_bytes(),
+            state_bytes=store.engine.used_bytes(),
             record_format=OLD_FORMAT if in_format_3 else FORMAT,
         )
-        self._is_creating = True
+        self.is_creating = True
         requests = self._take_requests()
         copy = store.engine.start_copy(in_format_3=in_format_3)
 
-        def written(info: SnapshotInfo) -> None:
-            # The copy's pages are in the cache now, so verifying them does not wait for the disk.
-            self.checking = copy, Scrub(), lambda: checked(info)
-            self.check_next()
+        def allocated() -> None:
+            self.has_allocated = True
 
-        def checked(info: SnapshotInfo) -> None:
+        def copied(size_bytes: int) -> CopyReads:
+            # The store's file grows with every write until the copy is closed.
             copy.close()
+            return copy.verify(size_bytes)
+
+        def written(info: SnapshotInfo) -> None:
             # After a failed write-back the copy could contain stale pages, and spread to followers.
             self._engines.check_written()
             if self._is_superseded(info):
-                self._is_creating = False
+                self.is_creating = self.has_allocated = False
                 self._requests[:0] = requests
                 return
             self._wal_writes.run(
@@ -219,7 +226,7 @@ class Snapshots:
             )
 
         def recorded(info: SnapshotInfo) -> None:
-            self._is_creating = False
+            self.is_creating = self.has_allocated = False
             self.made_count += 1
             self.duration_seconds = self._clock() - now
             self.taken_at = self._clock()
@@ -229,7 +236,7 @@ class Snapshots:
         def refused(refusal: Refusal) -> None:
             copy.close()
             _raise_if_damaged(refusal)
-            self._is_creating = False
+            self.is_creating = self.has_allocated = False
             self._not_before = self._clock() + RETRY_SECONDS
             self.last_refusal = str(refusal)
             failure = Failure(FailureCode.REFUSED, str(refusal), "no_snapshot")
@@ -239,23 +246,16 @@ class Snapshots:
                 else:
                     self._respond(request.id, failure)
 
-        keep_free_bytes = self._settings.snapshot_keep_free_bytes
+        # The conversion to format 3 builds a temporary store.
+        keep_free_bytes = self.keep_free_bytes + (meta.state_bytes if in_format_3 else 0)
         self._disk.start(
-            write_snapshot(meta, copy, keep_free_bytes=keep_free_bytes),
+            write_snapshot(
+                meta, copy, keep_free_bytes=keep_free_bytes, allocated=allocated, copied=copied
+            ),
             written,
             lane=Lane.BULK,
             refused=refused,
         )
-
-    def check_next(self) -> None:
-        """Verify the next records of the new snapshot. Raise `DamagedError` if one is damaged."""
-        assert self.checking is not None
-        copy, scrub, checked = self.checking
-        with copy.read() as reader:
-            is_complete = scrub.step(reader)
-        if is_complete:
-            self.checking = None
-            checked()
 
     def verify_newest(self) -> None:
         """Verify the latest snapshot's file, and replace it if it is damaged."""
@@ -309,7 +309,7 @@ class Snapshots:
         newest = self.newest
         if newest is None or newest.meta.last.index < need.min_index:
             self._waiting[need.peer] = need
-            self._create(core)
+            self.create(core)
             return
         offer = SnapshotOffer(self._rng.getrandbits(48), core.raft.term, need.session, newest)
         transfer = OutgoingSnapshot(
@@ -409,7 +409,7 @@ class Snapshots:
             lambda: self._incoming_ended(core),
             leader=sender,
             offer=offer,
-            keep_free_bytes=self._settings.snapshot_keep_free_bytes,
+            keep_free_bytes=self.keep_free_bytes,
         )
         self._incoming.start()
 
@@ -430,7 +430,7 @@ class Snapshots:
             obsolete = self._received.pop(last)
             # The log never refers to it, so nothing else would remove it. But a file of the same
             # name may be, or be about to become, this node's own snapshot.
-            if not self._is_creating and last.index != core.wal.base_index:
+            if not self.is_creating and last.index != core.wal.base_index:
                 self._disk.start(remove(obsolete.name), lambda _: None, lane=Lane.BULK)
 
     def _step(self, core: Core, sender: NodeId, offer: SnapshotOffer) -> None:
@@ -461,6 +461,8 @@ class Snapshots:
         self.is_installing = True
 
         def recorded(_: None) -> None:
+            # Make room: the old store, this snapshot and the new store are on the volume together.
+            self._disk.start(remove_older_than(info.name), lambda _: None, lane=Lane.BULK)
             install = self._engines.start_install()
             self._disk.start(
                 load(info.name, install), lambda _: installed(install.finish()), lane=Lane.BULK

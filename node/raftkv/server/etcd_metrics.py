@@ -27,7 +27,6 @@ ALIASES: Final = {
     "raftkv_proposals_pending": "etcd_server_proposals_pending",
     "raftkv_proposals_failed": "etcd_server_proposals_failed",
     "raftkv_quota_bytes": "etcd_server_quota_backend_bytes",
-    "raftkv_db_bytes": "etcd_mvcc_db_total_size_in_bytes",
     "raftkv_logical_bytes": "etcd_mvcc_db_total_size_in_use_in_bytes",
     "raftkv_keys": "etcd_debugging_mvcc_keys_total",
     "raftkv_revision": "etcd_debugging_mvcc_current_revision",
@@ -98,6 +97,9 @@ class EtcdMetrics:
         for family in own:
             if family.name in ALIASES:
                 yield _renamed(family, ALIASES[family.name])
+                if family.name == "raftkv_logical_bytes":
+                    # etcd's alerts compare this one with the quota, which ignores the file's size.
+                    yield _renamed(family, "etcd_mvcc_db_total_size_in_bytes")
             elif family.name == "raftkv_http_request_seconds":
                 yield self._handling_seconds(family)
         yield from self._calls()

@@ -307,7 +307,7 @@ _GAUGES: Final[Mapping[str, tuple[str, Callable[[Status, ClusterStatus], float]]
         "Requests waiting for a result",
         lambda s, _: s.pending_requests,
     ),
-    "db_bytes": ("Size of the store", lambda s, _: s.db_bytes),
+    "db_bytes": ("Size of the store's file, including free pages", lambda s, _: s.db_bytes),
     "keys": ("Keys in the store", lambda s, _: s.keys),
     "revision": ("Revision of the store", lambda s, _: s.revision),
     "compacted_revision": (
@@ -517,6 +517,7 @@ class TimedEngine:
         self.read: Callable[[], AbstractContextManager[EngineReader]] = engine.read
         self.start_copy: Callable[..., EngineCopy] = engine.start_copy
         self.size_bytes: Callable[[], int] = engine.size_bytes
+        self.used_bytes: Callable[[], int] = engine.used_bytes
         self.close: Callable[[], None] = engine.close
         self.time_limit = engine.time_limit
 
@@ -558,6 +559,10 @@ class TimedEngineFactory:
         self._observe = observe
         self.check_written: Callable[[], None] = factory.check_written
         self.distrust: Callable[[], None] = factory.distrust
+        self.prepare_rewrite: Callable[[], None] = factory.prepare_rewrite
+        self.open_rewrite: Callable[[], Engine] = factory.open_rewrite
+        self.abort_rewrite: Callable[[], None] = factory.abort_rewrite
+        self.clean_up_rewrite: Callable[[], None] = factory.clean_up_rewrite
 
     def open(self) -> Engine:
         return TimedEngine(self._factory.open(), self._observe)
@@ -567,6 +572,9 @@ class TimedEngineFactory:
 
     def start_install(self) -> EngineInstall:
         return _TimedInstall(self._factory.start_install(), self._observe)
+
+    def finish_rewrite(self) -> Engine:
+        return TimedEngine(self._factory.finish_rewrite(), self._observe)
 
     def close_clean(self, engine: Engine) -> None:
         assert isinstance(engine, TimedEngine), "not an engine of this factory"

@@ -54,7 +54,7 @@ from raftkv.server.recovery import Recovery
 from raftkv.server.security import Security, SecurityError
 from raftkv.server.settings import ServerSettings
 from raftkv.server.tls.contexts import LiveContext
-from raftkv.server.volume import unsafe_file_system
+from raftkv.server.volume import VolumeMonitor, make_room_to_start, unsafe_file_system
 from raftkv.server.watchdog import BEAT_SECONDS, Watchdog
 from raftkv.storage.errors import StorageError
 from raftkv.storage.os_disk import OsDisk
@@ -165,6 +165,7 @@ class NodeProcess:
         )
         self._stall_exit_seconds = node_settings.disk_stall_exit_seconds
         self._watchdog: Watchdog | None = None
+        self._volume = VolumeMonitor(settings.data, node_settings.segment_bytes)
         self._listeners = _Listeners()
         self._server: ApiServer | None = None  # the client listener
         self._plain_clients = None if settings.ca_dir is None else PlainClients()
@@ -315,11 +316,14 @@ class NodeProcess:
         for warning in self._settings.warnings:
             _LOG.warning(warning)
         self._check_volume()
+        await asyncio.to_thread(make_room_to_start, self._settings.data)
         started_at = time.monotonic()
         await self._driver.start()
         identity = self._driver.identity
         if identity is None:
             return  # the node stopped during recovery
+        loop = asyncio.get_running_loop()
+        self._volume.start(partial(loop.call_soon_threadsafe, self._driver.post))
         self._watch_loop()
         self._tune_gc()
         _LOG.info(
@@ -445,6 +449,7 @@ class NodeProcess:
     async def _close(self) -> None:
         if self._watchdog is not None:
             self._watchdog.close()  # closing the store can be slow
+        self._volume.close()
         self._security.close()
         self._listeners.close()
         # Fail pending requests while their connections are still open.

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from raftkv.node import budget
 from raftkv.node.settings import NodeSettings
 from raftkv.quantities import parse_bytes, parse_seconds
 from raftkv.server.addresses import Address, parse_address
@@ -16,7 +17,7 @@ from raftkv.server.api.settings import ETCD_VALUE_BYTES_DEFAULT, TXN_OPS_DEFAULT
 from raftkv.server.capacity import log_bytes_max, memory_bytes
 from raftkv.server.peers.peer_list import PeerList, is_named, parse_bare, parse_named
 from raftkv.server.tls.contexts import TlsFiles
-from raftkv.server.volume import default_quota_bytes
+from raftkv.server.volume import volume_bytes
 from raftkv.text_files import BYTE_ORDER_MARK
 
 HEARTBEAT_MS_DEFAULT: Final = 80
@@ -208,6 +209,7 @@ class ServerSettings:
         """Return the `Node` settings, sized for the memory and volume. May raise OSError."""
         tick_ms = self.heartbeat_ms / _TICKS_PER_HEARTBEAT
         election_ticks = round(self.election_ms / tick_ms)
+        total_bytes = volume_bytes(self.data)
         return NodeSettings(
             name=self.name,
             peer_url=str(self.advertise_peer),
@@ -218,8 +220,13 @@ class ServerSettings:
             election_ticks=election_ticks,
             election_jitter_ticks=int(election_ticks * _ELECTION_JITTER),
             quota_bytes=(
-                default_quota_bytes(self.data) if self.quota_bytes is None else self.quota_bytes
+                budget.default_quota_bytes(total_bytes)
+                if self.quota_bytes is None
+                else self.quota_bytes
             ),
+            quota_follows_volume=self.quota_bytes is None,
+            segment_bytes=budget.segment_bytes(total_bytes),
+            snapshot_keep_free_bytes=budget.keep_free_bytes(total_bytes),
             history_keep_ms=self.history_keep_ms,
             compacts_for_space=self.history_keep_ms > 0,
             snapshot_bytes_min=self.snapshot_bytes_min,

@@ -1,32 +1,117 @@
-"""Derives the default quota from the size of the data volume, and detects unsafe file systems.
+"""The data volume: measuring it, keeping a reserve on it, and detecting unsafe file systems.
 
-The log, the history and two snapshots need space too: at worst four times the state plus 200 MiB
-(docs/operations.md). All replicas fill up together, so a quota that exceeds the volume would stop
-the whole cluster.
+`raftkv.node.space` keeps the node's own files within the volume, but other files can still fill it.
+For that case the node keeps a file that only occupies space, and removes it when nothing else is
+left. The node can then start, serve reads and deletes, and report the problem.
 """
 
+import contextlib
+import logging
 import os
+import shutil
+import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-#: Chosen for the memory and restart time of a typical node. Smaller volumes get a lower quota.
-QUOTA_BYTES_DEFAULT: Final = 2 << 30
-_DEFAULT_BYTES_MIN: Final = 1 << 20
-_TIMES_STATE: Final = 4
-_SPARE_BYTES: Final = 200 << 20
+from raftkv.node import budget
+from raftkv.node.events import VolumeMeasured
+from raftkv.storage.layout import IDENTITY, SNAPSHOTS, TEMPORARY_SUFFIX, WAL
+
+_LOG: Final = logging.getLogger(__name__)
+
+_MEASURE_SECONDS: Final = 0.2
+_RESERVE: Final = "reserve"
+_BLOCK_BYTES: Final = 512  # the unit of `st_blocks`
+# For the identity file and the store's next commit.
+_MARGIN_BYTES: Final = 4 << 20
 
 
-def default_quota_bytes(data: Path) -> int:
-    """Return the default quota for ``data``, which need not exist yet. Raises OSError."""
+def volume_bytes(data: Path) -> int:
+    """Return the size of the volume for ``data``, which need not exist yet. Raises OSError."""
     existing = next(path for path in (data.absolute(), *data.absolute().parents) if path.exists())
     volume = os.statvfs(existing)
-    return fitting_quota_bytes(volume.f_blocks * volume.f_frsize)
+    return volume.f_blocks * volume.f_frsize
 
 
-def fitting_quota_bytes(volume_bytes: int) -> int:
-    """Return the largest quota that fits on a volume, up to the default."""
-    fitting = (volume_bytes - _SPARE_BYTES) // _TIMES_STATE
-    return max(_DEFAULT_BYTES_MIN, min(QUOTA_BYTES_DEFAULT, fitting))
+def make_room_to_start(data: Path) -> None:
+    """If the volume is full, remove what is not needed until recovery can copy a log segment."""
+    if not (data / IDENTITY).exists():
+        return
+    with contextlib.suppress(OSError):  # recovery reports a disk that does not work
+        segments = sorted((data / WAL).glob("*"))[-2:]  # the last may be temporary
+        needed_bytes = max((path.stat().st_size for path in segments), default=0) + _MARGIN_BYTES
+        unfinished = [*data.glob(f"{SNAPSHOTS}/*{TEMPORARY_SUFFIX}"), data / "store" / "env.new"]
+        # The store goes last, because it takes time to rebuild from the snapshot and the log.
+        for path in (*unfinished, data / _RESERVE, data / "store"):
+            if path.exists() and shutil.disk_usage(data).free < needed_bytes:
+                _LOG.warning("the volume is full: removing %s, which is not needed to start", path)
+                if path.is_dir():
+                    (path / "env.state").unlink(missing_ok=True)
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
+
+
+class VolumeMonitor:
+    """A thread that measures the volume, and creates or removes the reserve."""
+
+    def __init__(self, data: Path, segment_bytes: int) -> None:
+        self._data = data
+        self._reserve = data / _RESERVE
+        self._segment_bytes = segment_bytes
+        self._closed = threading.Event()
+
+    def start(self, report: Callable[[VolumeMeasured], object]) -> None:
+        """Call ``report`` from the thread with each measurement."""
+        threading.Thread(None, self._run, "volume", (report,), daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def measure(self) -> VolumeMeasured:
+        volume = shutil.disk_usage(self._data)
+        own_bytes = sum(_tree_bytes(self._data / name) for name in (WAL, SNAPSHOTS, "store"))
+        return VolumeMeasured(volume.total, volume.free, own_bytes)
+
+    def adjust_reserve(self, volume: VolumeMeasured) -> None:
+        """Keep two segments in reserve: one for recovery, and one for the log to continue in."""
+        reserve_bytes = 2 * self._segment_bytes + _MARGIN_BYTES
+        exists = self._reserve.exists()
+        if exists and volume.free_bytes < self._segment_bytes + _MARGIN_BYTES:
+            _LOG.warning("the volume is full: removing %s to keep running", self._reserve)
+            self._reserve.unlink()
+        elif not exists and volume.free_bytes > 2 * reserve_bytes + budget.keep_free_bytes(
+            volume.total_bytes
+        ):
+            descriptor = os.open(self._reserve, os.O_WRONLY | os.O_CREAT, 0o600)
+            with os.fdopen(descriptor, "wb"):
+                if hasattr(os, "posix_fallocate"):  # not on macOS
+                    os.posix_fallocate(descriptor, 0, reserve_bytes)
+
+    def _run(self, report: Callable[[VolumeMeasured], object]) -> None:
+        while True:
+            # The log reports a disk that fails. RuntimeError means that the event loop has closed.
+            with contextlib.suppress(OSError, RuntimeError):
+                volume = self.measure()
+                if volume.total_bytes:  # some file systems report no size
+                    report(volume)
+                    self.adjust_reserve(volume)
+            if self._closed.wait(_MEASURE_SECONDS):
+                return
+
+
+def _tree_bytes(directory: Path | str) -> int:
+    """Return the space that the files below ``directory`` occupy. They may vanish meanwhile."""
+    size_bytes = 0
+    with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False):
+                size_bytes += _tree_bytes(entry.path)
+            else:
+                with contextlib.suppress(FileNotFoundError):
+                    size_bytes += entry.stat().st_blocks * _BLOCK_BYTES
+    return size_bytes
 
 
 # These lack the locking, shared memory maps or sync semantics that LMDB and the log rely on.

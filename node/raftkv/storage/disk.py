@@ -11,7 +11,7 @@ skipped and `DiskError` is thrown into the task.
 """
 
 import errno
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from enum import IntEnum
 from typing import BinaryIO, Final, Protocol, TypeVar
 
@@ -165,6 +165,12 @@ class FreeBytes(msgspec.Struct, frozen=True):
     path: str
 
 
+class Run(msgspec.Struct, frozen=True):
+    """Call a function that manages the storage engine's files. Any exception is a `DiskError`."""
+
+    function: Callable[[], None]
+
+
 DiskOp = (
     Open
     | Close
@@ -181,6 +187,7 @@ DiskOp = (
     | Listdir
     | FsyncDir
     | FreeBytes
+    | Run
 )
 DiskOps = tuple[DiskOp, ...]
 DiskResult = int | bytes | list[tuple[str, int]] | None

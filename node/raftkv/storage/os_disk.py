@@ -42,6 +42,7 @@ from raftkv.storage.disk import (
     Pwrite,
     ReadInto,
     Rename,
+    Run,
     Truncate,
     Unlink,
     WriteFrom,
@@ -229,8 +230,8 @@ class OsDisk:
                         raise failure from error
                     self._pause(failure)  # the operation had no effect, so a retry is safe
                 except Exception as error:
-                    # Report failures of a blob source or sink. Any other exception is a bug.
-                    if not isinstance(op, WriteFrom | ReadInto):
+                    # Report failures of the engine's code. Any other exception is a bug.
+                    if not isinstance(op, WriteFrom | ReadInto | Run):
                         raise
                     raise DiskError(op, None, f"{type(error).__name__}: {error}") from error
                 else:
@@ -277,6 +278,8 @@ class OsDisk:
                 return _list(self._root / path)
             case FsyncDir(path):
                 sync_directory(self._root / path)
+            case Run(function):
+                function()
             case FreeBytes(path):
                 usage = os.statvfs(self._root / path)
                 return usage.f_bavail * usage.f_frsize

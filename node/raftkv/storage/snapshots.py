@@ -13,10 +13,11 @@ chunk per submission. A crash at any point leaves the old file, the new file, or
 next start removes. The format is in docs/file-formats.md.
 """
 
+import contextlib
 import errno
 import hashlib
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from typing import BinaryIO, Final
 
 import google_crc32c
@@ -167,29 +168,39 @@ def describe_file(meta: SnapshotMeta, blob_bytes: int, tail: bytes) -> SnapshotI
 
 
 def write_snapshot(
-    meta: SnapshotMeta, source: BlobSource, *, keep_free_bytes: int = 0
+    meta: SnapshotMeta,
+    source: BlobSource,
+    *,
+    keep_free_bytes: int = 0,
+    allocated: Callable[[], None] = lambda: None,
+    copied: Callable[[int], Generator[tuple[int, int], bytes, None]] | None = None,
 ) -> DiskTask[SnapshotInfo]:
     """Durably create the snapshot file for ``meta``, replacing any file of the same entry.
 
     ``keep_free_bytes`` must remain free for the log. Raise `SnapshotRefusedError` if there is not
-    enough disk space or ``source`` fails.
+    enough disk space or ``source`` fails. ``allocated`` is called once the file has its space.
+    ``copied`` is called with the blob's size as soon as ``source`` is no longer needed. It may then
+    read the blob, by yielding offsets and sizes.
     """
     encode_header(meta, _BLOB_BYTES_MAX)  # fail early if the metadata is too large
     name = snapshot_name(meta.last)
     path = f"{SNAPSHOTS}/{name}"
     temporary = path + TEMPORARY_SUFFIX
-    yield from _require_space(
-        HEADER_BYTES + meta.state_bytes + TRAILER_BYTES, keep_free_bytes=keep_free_bytes
-    )
+    expected_bytes = HEADER_BYTES + meta.state_bytes + TRAILER_BYTES
+    yield from _require_space(expected_bytes, keep_free_bytes=keep_free_bytes)
     handle: Handle | None = None
     try:
         (opened,) = yield (Open(temporary, create=True, is_optional=True),)
         assert isinstance(opened, int)
         handle = opened
-        _, blob_bytes = yield (Truncate(handle, 0), WriteFrom(handle, HEADER_BYTES, source))
+        yield (Truncate(handle, 0), Allocate(handle, expected_bytes))
+        allocated()
+        (blob_bytes,) = yield (WriteFrom(handle, HEADER_BYTES, source),)
         assert isinstance(blob_bytes, int)
-        yield (Pwrite(handle, 0, [encode_header(meta, blob_bytes)]),)
+        if copied is not None:
+            yield from _read_blob(handle, blob_bytes, copied(blob_bytes))
         trailer_at = HEADER_BYTES + blob_bytes
+        yield (Truncate(handle, trailer_at), Pwrite(handle, 0, [encode_header(meta, blob_bytes)]))
         digest = yield from _digest(handle, trailer_at)
         yield (Pwrite(handle, trailer_at, [encode_trailer(blob_bytes, digest)]),)
     except DiskError as error:
@@ -202,6 +213,17 @@ def write_snapshot(
         ) from error
     yield (Fdatasync(handle), Close(handle), Rename(temporary, path), FsyncDir(SNAPSHOTS))
     return SnapshotInfo(name, trailer_at + TRAILER_BYTES, digest, meta)
+
+
+def _read_blob(
+    handle: Handle, blob_bytes: int, reads: Generator[tuple[int, int], bytes, None]
+) -> DiskTask[None]:
+    with contextlib.suppress(StopIteration):
+        offset, size = next(reads)
+        while True:
+            size = min(size, blob_bytes - offset)
+            data = (yield from read_chunk(handle, HEADER_BYTES + offset, size)) if size > 0 else b""
+            offset, size = reads.send(data)
 
 
 def _source_failed(error: DiskError) -> bool:

@@ -10,6 +10,7 @@ from raftkv.backup.restore import etcd_padding
 from raftkv.kv.commands import SetAlarm
 from raftkv.kv.outcomes import Swept
 from raftkv.kv.ranges import Page, Range
+from raftkv.node import events
 from raftkv.node.events import TransferRequest
 from raftkv.server.api.service import unless_failed
 from raftkv.server.auth.access import Admin, AnyRole, Caller
@@ -58,16 +59,18 @@ class Maintenance:
         status = self._driver.status()
         problems = [] if status.leader else ["etcdserver: no leader"]
         problems += [f"memberID:{member} alarm:NOSPACE" for member in self._etcd.service.alarms()]
+        # Tools compare `dbSize` with the quota, so it is the size that the quota applies to.
+        size_bytes = max(status.logical_bytes, _PAGE_BYTES)
         return StatusResponse(
             header=self._etcd.header(status.revision),
             version=API_VERSION,
-            dbSize=status.db_bytes,
+            dbSize=size_bytes,
             leader=status.leader or 0,
             raftIndex=status.commit_index,
             raftTerm=status.term,
             raftAppliedIndex=status.applied_index,
             errors=problems,
-            dbSizeInUse=max(status.logical_bytes, min(status.db_bytes, _PAGE_BYTES)),
+            dbSizeInUse=size_bytes,
             isLearner=not status.is_voter,
             storageVersion=API_VERSION,
             dbSizeQuota=status.quota_bytes,
@@ -112,8 +115,13 @@ class Maintenance:
         return True
 
     async def defragment(self, caller: Caller, _request: DefragmentRequest) -> DefragmentResponse:
-        """Do nothing: the store reuses its free pages."""
+        """Rewrite this member's store, which keeps serving meanwhile."""
         caller.must_be_allowed(Admin())
+        driver = self._driver
+        if driver.status().leader is not None:
+            # This member must have applied the compaction that usually precedes the call.
+            await self._etcd.service.barrier(TIMEOUT_SECONDS, caller)
+        unless_failed(await driver.ask(events.DefragmentRequest(driver.next_id())))
         return DefragmentResponse(header=self._etcd.header(self._etcd.service.revision))
 
     async def move_leader(self, caller: Caller, request: MoveLeaderRequest) -> MoveLeaderResponse:

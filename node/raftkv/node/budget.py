@@ -1,0 +1,60 @@
+"""How a node divides its volume among the store, the snapshots and the log.
+
+The store's pages may take a quarter of the volume, because the worst moment needs nearly four times
+their size. With 200 MiB of pages:
+
+    200   the store
+    200   the last snapshot
+    200   the next snapshot, a snapshot being received, or a rewrite of the store
+    100   the log since the last snapshot
+    100   pages that cannot be reused while a snapshot is written, and the records of deletions
+
+The quota counts logical bytes, and pages take one to five times as much, depending on the sizes of
+keys and values. So the quota in force is scaled by the ratio that the store has at the moment.
+"""
+
+from typing import Final
+
+#: Chosen for the memory and restart time of a typical node. Smaller volumes get a lower quota.
+QUOTA_BYTES_DEFAULT: Final = 2 << 30
+_DEFAULT_BYTES_MIN: Final = 1 << 20
+_TIMES_STORE: Final = 4
+# For the log's segments, the shortest log that causes a snapshot, and `keep_free_bytes`.
+_SPARE_BYTES: Final = 200 << 20
+_SEGMENT_BYTES_MIN: Final = 1 << 20
+_SEGMENT_BYTES_MAX: Final = 16 << 20
+_KEEP_FREE_BYTES_MAX: Final = 128 << 20
+# Added to both sizes of the store, whose ratio means nothing while it is almost empty.
+_SMOOTHING_BYTES: Final = 4 << 20
+
+
+def default_quota_bytes(volume_bytes: int) -> int:
+    fitting = (volume_bytes - _SPARE_BYTES) // _TIMES_STORE
+    return max(_DEFAULT_BYTES_MIN, min(QUOTA_BYTES_DEFAULT, fitting))
+
+
+def segment_bytes(volume_bytes: int) -> int:
+    """Return the size of a log segment."""
+    return max(_SEGMENT_BYTES_MIN, min(_SEGMENT_BYTES_MAX, volume_bytes >> 26 << 20))
+
+
+def keep_free_bytes(volume_bytes: int) -> int:
+    """Return the free space that only deletes, renewals and writes in flight may use."""
+    return min(_KEEP_FREE_BYTES_MAX, volume_bytes // 16)
+
+
+def log_bytes_max(usable_bytes: int) -> int:
+    """Return the bound on `NodeSettings.snapshot_bytes_min`."""
+    return max(_SEGMENT_BYTES_MIN, usable_bytes // 10)
+
+
+def fitting_quota_bytes(usable_bytes: int, used_bytes: int, logical_bytes: int) -> int:
+    """Return the logical size at which the store's pages will fill their share of the volume.
+
+    ``usable_bytes`` is the free space plus this node's own files. The store has ``logical_bytes``
+    on ``used_bytes`` of pages.
+    """
+    share_bytes = (usable_bytes - min(_SPARE_BYTES, usable_bytes // 8)) // _TIMES_STORE
+    logical_per_used = (logical_bytes + _SMOOTHING_BYTES) / (used_bytes + _SMOOTHING_BYTES)
+    # Never 0, which stands for an unknown quota in the status.
+    return max(1, logical_bytes + int((share_bytes - used_bytes) * min(1.0, logical_per_used)))
