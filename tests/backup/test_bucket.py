@@ -8,6 +8,7 @@ from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from io import BytesIO
 from threading import Event, Thread
+from unittest.mock import Mock
 
 import pytest
 
@@ -109,3 +110,13 @@ def test_a_stalled_download_fails(store: Store, monkeypatch: pytest.MonkeyPatch)
     store.stall_at = STEP_BYTES
     with pytest.raises(BackupError, match=r"^s3://backups/file: "):
         Bucket("s3://backups").open("file").read()
+
+
+@pytest.mark.parametrize("size_bytes", [100, 78 << 30, 79 << 30, 2 << 40])
+def test_an_upload_never_needs_more_than_10000_parts(store: Store, size_bytes: int) -> None:
+    bucket = Bucket("s3://backups")
+    bucket._uploader = uploader = Mock()
+    bucket.put("file", Mock(seek=Mock(return_value=size_bytes), tell=Mock(return_value=0)))
+    part_bytes = uploader.put.call_args.kwargs["chunk_size"]
+    assert size_bytes <= part_bytes * 10_000
+    assert 5 << 20 <= part_bytes <= max(8 << 20, size_bytes // 9000)

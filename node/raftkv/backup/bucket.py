@@ -5,6 +5,7 @@ conditional PUT is needed to avoid overwriting, and repeating a PUT is harmless.
 """
 
 import io
+import math
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -22,8 +23,9 @@ from typing_extensions import Buffer, override
 from raftkv.backup.errors import BackupError
 from raftkv.backup.stalls import run_upload
 
-# With two parts in flight, an upload of any size uses at most 50 MB of memory.
+# With two such parts in flight, an upload uses at most 50 MB of memory.
 _PART_BYTES: Final = 8 << 20
+_PARTS_MAX: Final = 10_000  # the limit of S3 and Google Cloud Storage; reached at 78 GiB
 _CONCURRENT_PARTS: Final = 2
 _CONCURRENT_DELETES: Final = 8
 _RETRY_TIME_MAX: Final = timedelta(seconds=60)
@@ -113,8 +115,9 @@ class Bucket:
     def _upload(self, path: str, content: BinaryIO) -> None:
         # Without a read timeout, which would also run while the request is being sent.
         self._uploader = store = self._uploader or self._connect()
+        part_bytes = max(_PART_BYTES, math.ceil(content.seek(0, os.SEEK_END) / _PARTS_MAX))
         content.seek(0)
-        put = partial(store.put, chunk_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS)
+        put = partial(store.put, chunk_size=part_bytes, max_concurrency=_CONCURRENT_PARTS)
         run_upload(partial(put, path, content), content)
 
     def delete(self, paths: Sequence[str]) -> None:
