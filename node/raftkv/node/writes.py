@@ -9,6 +9,7 @@ The leader batches all held writes into one entry, up to the batch limits. Other
 from collections.abc import Callable
 from math import inf
 
+from raftkv.kv import idempotency
 from raftkv.kv.commands import (
     LEVEL_WITHOUT_LIMITS,
     SHORT_KEY_BYTES_MAX,
@@ -34,7 +35,6 @@ from raftkv.kv.commands import (
     is_once,
     join_batch,
 )
-from raftkv.kv.engine import Table
 from raftkv.kv.listing import find_lock
 from raftkv.kv.outcomes import Replayed, decode_outcome, encode_outcome
 from raftkv.kv.records import Lock
@@ -509,7 +509,7 @@ class Admission:
         if store.once_count < self._once_count_max and store.once_bytes < self._once_bytes_max:
             return False
         with store.engine.read() as reader:
-            return reader.get(Table.ONCE, once.key) is None
+            return idempotency.find(reader.get, once)[1] is None
 
 
 def _needs_space(command: Command) -> bool:
