@@ -1,6 +1,6 @@
-"""Imports a snapshot of etcd 3.4 to 3.7: current keys, leases, users and roles.
+"""Imports a snapshot of etcd 3.4 to 3.7: keys with their history, leases, users and roles.
 
-A snapshot is etcd's bbolt database followed by its SHA-256. The values are protobuf messages, whose
+The history lets watchers resume where they were. The database's values are protobuf messages, whose
 field numbers come from etcd's `mvccpb`, `leasepb` and `authpb`. Input that is damaged or cannot be
 stored raises `ValueError`.
 """
@@ -9,42 +9,40 @@ import hashlib
 import os
 from collections.abc import Iterator
 from itertools import chain, islice
+from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from msgspec.structs import replace
 
-from raftkv.backup import bbolt
+from raftkv.backup import bbolt, etcd_files
 from raftkv.kv import records
 from raftkv.kv.commands import ETCD_LEASE, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import KEY_BYTES_MAX, Engine, EngineWriter, Table
+from raftkv.kv.history import record_at
 from raftkv.kv.records import Lease, Meta
 from raftkv.kv.users import Permission, User, Users, encode_users, user_of_bcrypt_hash
 
-_DIGEST_BYTES: Final = 32
-_BLOCK_BYTES: Final = 512
-_CHUNK_BYTES: Final = 1 << 20
 _BATCH_RECORDS: Final = 1000
 _BATCH_BYTES: Final = 4 << 20
 # Keys in etcd's "key" bucket: revision (8 bytes), "_", sub-revision (8), and "t" for a deletion.
 _REVISION_KEY_BYTES: Final = 17
 _LEASE_KEYS_MAX: Final = 0xFFFF  # stored in the record, but without effect in a restored cluster
 _VALUE_BYTES_MAX: Final = 16 << 20
+_COMPACTIONS: Final = (b"scheduledCompactRev", b"finishedCompactRev")
 _READ: Final = 0
 _WRITE: Final = 1
 
-is_snapshot: Final = bbolt.has_magic
+
+def load(file: BinaryIO, engine: Engine, scratch: Path | None = None) -> None:
+    """Verify a snapshot and write its state into an empty engine.
+
+    A compressed or remote file is first copied to the directory ``scratch``.
+    """
+    with etcd_files.verified(file, scratch) as snapshot:
+        _load(bbolt.Database(snapshot), engine)
 
 
-def name_of(file: BinaryIO) -> str:
-    """Derive an ID for the source cluster from the checksum, since a snapshot contains no ID."""
-    file.seek(max(0, file.seek(0, os.SEEK_END) - _DIGEST_BYTES))
-    return f"etcd-{file.read(8).hex()}"
-
-
-def load(file: BinaryIO, engine: Engine) -> None:
-    """Verify a snapshot and write its state into an empty engine."""
-    _verify_checksum(file)
-    database = bbolt.Database(file)
+def _load(database: bbolt.Database, engine: Engine) -> None:
     if b"key" not in database:
         raise ValueError("this bbolt file is not an etcd database")
     try:
@@ -60,30 +58,17 @@ def load(file: BinaryIO, engine: Engine) -> None:
             writer.put(Table.META, records.USERS_KEY, encode_users(users))
 
 
-def _verify_checksum(file: BinaryIO) -> None:
-    remaining = file.seek(0, os.SEEK_END) - _DIGEST_BYTES
-    if remaining % _BLOCK_BYTES:
-        raise ValueError(
-            "the etcd snapshot has no checksum: it is truncated, or a copy of a member's database. "
-            "Take it with `etcdctl snapshot save`"
-        )
-    file.seek(0)
-    digest = hashlib.sha256()
-    while chunk := file.read(min(remaining, _CHUNK_BYTES)):
-        digest.update(chunk)
-        remaining -= len(chunk)
-    if digest.digest() != file.read(_DIGEST_BYTES):
-        raise ValueError("the etcd snapshot is damaged: its checksum does not match")
-
-
 class _Importer:
-    """Walks etcd's history in order, keeping only the last version of each key."""
+    """Replays etcd's history into the store's tables (see `raftkv.kv.history`)."""
 
     def __init__(self, engine: Engine, database: bbolt.Database) -> None:
         self._engine = engine
         self._database = database
         self._revision = 0
         self._sub_revision = 0
+        # A compaction that was only scheduled may have removed records too.
+        meta = dict(database.items(b"meta"))
+        self._compacted = max(int.from_bytes(meta.get(name, b"")[:8]) for name in _COMPACTIONS)
         self._key_count = 0
         self._logical_bytes = 0
         # Unsupported keys, indexed by hash. They are an error only if they are never deleted.
@@ -93,6 +78,7 @@ class _Importer:
             for key, value in database.items(b"lease")
         }
         self._key_counts = dict.fromkeys(self._ttls, 0)
+        self._without_lease: set[bytes] = set()  # existing keys whose lease does not exist
 
     def copy_keys(self) -> None:
         history = self._database.items(b"key")
@@ -109,6 +95,9 @@ class _Importer:
                 f"{len(self._rejected)} of the snapshot's keys cannot be stored, such as "
                 f"{next(iter(self._rejected.values()))}. Change them in etcd first"
             )
+        for key in self._without_lease:  # like etcd, keep such a key
+            with self._engine.write() as writer:
+                _clear_lease(writer, key)
 
     def copy_leases(self) -> Meta:
         """Write the leases, and return the store's totals."""
@@ -121,10 +110,10 @@ class _Importer:
                     record = records.encode_lease(Lease(ttl_ms, ttl_ms, _LEASE_KEYS_MAX, count))
                     self._put(writer, Table.LEASE, records.encode_number(lease), record)
                     self._put(writer, Table.DEADLINE, records.deadline_key(ttl_ms, lease), b"")
-        # Compaction may have removed the records of the last revisions.
-        compacted = dict(self._database.items(b"meta")).get(b"finishedCompactRev", b"")
         return Meta(
-            revision=max(self._revision, int.from_bytes(compacted[:8], "big")),
+            # Compaction may have removed the records of the last revisions. etcd starts at 1.
+            revision=max(self._revision, self._compacted, 1),
+            compacted_revision=self._compacted,
             key_count=self._key_count,
             logical_bytes=self._logical_bytes,
             lease_count=len(self._ttls),
@@ -140,29 +129,34 @@ class _Importer:
             self._revision, self._sub_revision = revision, 0
         if not key:  # `etcdutl snapshot restore --bump-revision` writes such a record
             return
-        if self._rejected:
-            self._rejected.pop(hashlib.sha256(key).digest(), None)
-        if len(key) <= KEY_BYTES_MAX:
-            self._remove(writer, key)
-        if len(position) > _REVISION_KEY_BYTES:
-            return
-        if (reason := self._reject(key, value)) is not None:
+        if self._rejected and self._rejected.pop(hashlib.sha256(key).digest(), None):
+            self._compacted = max(self._compacted, revision)  # the history before it is incomplete
+        is_deletion = len(position) > _REVISION_KEY_BYTES
+        if not is_deletion and (reason := self._reject(key, value)) is not None:
             self._rejected[hashlib.sha256(key).digest()] = f"{key[:60]!r} ({reason})"
             return
-        # Like etcd, keep a key whose lease is missing.
-        lease = _lease_id(fields.get(6, 0))
-        lease = lease if lease in self._ttls else 0
+        if len(key) > KEY_BYTES_MAX:
+            return
         at = records.rev_key(revision, self._sub_revision)
-        metadata = fields.get(2, 0), fields.get(4, 0), lease
-        record = records.encode_stored(key, value, *metadata)
-        writer.put(Table.CUR, key, records.encode_current(at, *metadata))
+        self._sub_revision += 1
+        if is_deletion:
+            record = records.encode_tombstone(key)
+            self._supersede(writer, key, Table.DELETED, at)
+            writer.delete(Table.CUR, (key,))
+        else:
+            lease = _lease_id(fields.get(6, 0))
+            metadata = fields.get(2, 0), fields.get(4, 0), lease
+            record = records.encode_stored(key, value, *metadata)
+            self._supersede(writer, key, Table.REPLACED, at)
+            writer.put(Table.CUR, key, records.encode_current(at, *metadata))
+            self._key_count += 1
+            if lease in self._ttls:
+                self._put(writer, Table.ATTACHED, records.encode_number(lease) + at, key)
+                self._key_counts[lease] += 1
+            elif lease:
+                self._without_lease.add(key)
         writer.append(Table.REV, [(at, record)])
         self._logical_bytes += len(at) + len(record)
-        if lease:
-            self._put(writer, Table.ATTACHED, records.encode_number(lease) + at, key)
-            self._key_counts[lease] += 1
-        self._sub_revision += 1
-        self._key_count += 1
 
     def _reject(self, key: bytes, value: bytes) -> str | None:
         if len(key) > KEY_BYTES_MAX:
@@ -171,17 +165,18 @@ class _Importer:
             return f"a value of {len(value)} bytes; the limit is {_VALUE_BYTES_MAX}"
         return None
 
-    def _remove(self, writer: EngineWriter, key: bytes) -> None:
+    def _supersede(self, writer: EngineWriter, key: bytes, table: Table, at: bytes) -> None:
+        """File the key's current record, if it has one, in the history ``table``."""
         if (data := writer.get(Table.CUR, key)) is None:
             return
+        writer.put(table, records.history_key(key, at), data)
         current = records.decode_current(data)
-        writer.delete(Table.CUR, (key,))
-        self._delete(writer, Table.REV, current.rev_key)
-        if current.lease:
+        if current.lease in self._ttls:
             self._delete(
                 writer, Table.ATTACHED, records.encode_number(current.lease) + current.rev_key
             )
             self._key_counts[current.lease] -= 1
+        self._without_lease.discard(key)
         self._key_count -= 1
 
     def _put(self, writer: EngineWriter, table: Table, key: bytes, value: bytes) -> None:
@@ -191,6 +186,16 @@ class _Importer:
     def _delete(self, writer: EngineWriter, table: Table, key: bytes) -> None:
         self._logical_bytes -= len(key) + len(writer.get(table, key) or b"")
         writer.delete(table, (key,))
+
+
+def _clear_lease(writer: EngineWriter, key: bytes) -> None:
+    data = writer.get(Table.CUR, key)
+    assert data is not None
+    current = records.decode_current(data)
+    at, metadata = current.rev_key, (current.create_revision, current.version, 0)
+    value = records.decode_value(record_at(writer, at))
+    writer.put(Table.CUR, key, records.encode_current(at, *metadata))
+    writer.put(Table.REV, at, records.encode_stored(key, value, *metadata))
 
 
 def _check_lease(lease: int) -> None:
@@ -204,9 +209,12 @@ def _read_users(database: bbolt.Database) -> Users:
     users, roles = {}, {}
     for name, value in database.items(b"authUsers"):
         names = tuple(role.decode() for number, role in _fields(value) if number == 3)
-        hashed = _decode(value).get(2)
+        fields = _decode(value)
+        hashed, has_no_password = fields.get(2), _decode(fields.get(4, b"")).get(1)
+        # An empty password only disables the login until another is set: no proof has this digest.
+        user = User() if has_no_password else User((), os.urandom(16), os.urandom(32))
         try:
-            user = user_of_bcrypt_hash(hashed, os.urandom(16)) if hashed else User()
+            user = user_of_bcrypt_hash(hashed, os.urandom(16)) if hashed else user
         except ValueError as error:
             raise ValueError(f"the password of user {name!r} cannot be stored: {error}") from None
         users[name.decode()] = replace(user, roles=names)

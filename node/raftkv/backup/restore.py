@@ -11,11 +11,9 @@ crash leaves either the old member with a pending request or the new member.
 """
 
 import fcntl
-import io
 import logging
 import os
 import shutil
-import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
@@ -25,7 +23,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from raftkv.backup import etcd_snapshot
+from raftkv.backup import etcd_files, etcd_snapshot
 from raftkv.backup.times import now_ms
 from raftkv.fsync import sync_directory
 from raftkv.kv import restoring
@@ -137,7 +135,7 @@ def restore_file(
     """
     with ExitStack() as stack:
         loader: Loader
-        if etcd_snapshot.is_snapshot(source):
+        if is_etcd := etcd_files.is_snapshot(source):
             loader = partial(_load_etcd, source, data)
         else:
             info = read_info(source)
@@ -145,7 +143,7 @@ def restore_file(
             loader = partial(load_backup, info, _chunks(source, info.size_bytes, advance))
             segments = _appended_segments(source, info) if segments is None else segments
         return _restore_into(
-            data, loader, settings, cluster_id, segments or (), member_id=member_id
+            data, loader, settings, cluster_id, segments or (), member_id=member_id, is_etcd=is_etcd
         )
 
 
@@ -175,6 +173,7 @@ def _restore_into(
     segments: Iterable[Segment] = (),
     *,
     member_id: NodeId | None = None,
+    is_etcd: bool = False,
 ) -> Restored:
     """Run `restore` on the file system. On failure, leave ``data`` unchanged."""
     existed = data.exists()
@@ -191,6 +190,7 @@ def _restore_into(
                 now_ms=now_ms(),
                 segments=segments,
                 member_id=member_id,
+                is_etcd=is_etcd,
             )
         except NotEmptyError:
             raise
@@ -215,6 +215,7 @@ def restore(
     now_ms: int,
     segments: Iterable[Segment] = (),
     member_id: NodeId | None = None,
+    is_etcd: bool = False,
 ) -> Restored:
     """Populate an empty data directory (blocking). ``member_id`` is random by default."""
     identity = create_identity(rng) if member_id is None else Identity(member_id)
@@ -224,7 +225,14 @@ def restore(
     if parent_id == cluster_id:
         raise StorageError(f"the data is from cluster {cluster_id}: choose a different cluster ID")
     origin = restoring.read_origin(engine)
-    restoring.restore(engine, _FIRST_ENTRY.index, segments, parent_id=parent_id, now_ms=now_ms)
+    restoring.restore(
+        engine,
+        _FIRST_ENTRY.index,
+        segments,
+        parent_id=parent_id,
+        now_ms=now_ms,
+        keeps_history=is_etcd,
+    )
     store = Store(engine)
     meta = SnapshotMeta(
         cluster_id=cluster_id,
@@ -268,16 +276,8 @@ def _load_etcd(
     source: BinaryIO, data: Path, _disk: Disk, engines: EngineFactory
 ) -> tuple[Engine, str]:
     engine = engines.rebuild("an etcd snapshot is being restored")
-    try:
-        source.fileno()
-    except io.UnsupportedOperation:  # random access to a bucket would be too slow, so copy the file
-        with tempfile.TemporaryFile(dir=data) as copy:
-            source.seek(0)
-            shutil.copyfileobj(source, copy, _CHUNK_BYTES)
-            etcd_snapshot.load(copy, engine)
-    else:
-        etcd_snapshot.load(source, engine)
-    return engine, etcd_snapshot.name_of(source)
+    etcd_snapshot.load(source, engine, data)
+    return engine, etcd_files.name_of(source)
 
 
 def _load_member(
@@ -330,11 +330,19 @@ def _start_log(
     yield (Close(segment.handle),)
 
 
-def count_keys(data: Path) -> int:
-    """Open a data directory as a node would, read every key, and return their number."""
+@contextmanager
+def opened_store(data: Path) -> Iterator[Store]:
+    """Open a data directory as a node would, and yield its store."""
     with _locked(data) as disk:
         engines = LmdbEngineFactory(str(data / _STORE))
         store, _ = _open_store(disk, engines)
+        yield store
+        engines.close_clean(store.engine)
+
+
+def count_keys(data: Path) -> int:
+    """Read every key of a data directory, and return their number."""
+    with opened_store(data) as store:
         query: Range | None = Range()
         count = 0
         while query is not None:
@@ -343,7 +351,6 @@ def count_keys(data: Path) -> int:
             query = None if page.resume is None else Range(start=page.resume)
         if count != store.key_count:
             raise StoreError(f"only {count} of {store.key_count} keys can be read")
-        engines.close_clean(store.engine)
     return count
 
 
@@ -441,15 +448,15 @@ def _move(new: Path, old: Path) -> None:
 
 def identify(source: BinaryIO) -> tuple[str, int | None]:
     """Return the cluster ID and revision of a backup, or a name for an etcd snapshot."""
-    if etcd_snapshot.is_snapshot(source):
-        return etcd_snapshot.name_of(source), None
+    if etcd_files.is_snapshot(source):
+        return etcd_files.name_of(source), None
     meta = read_info(source).meta
     return meta.cluster_id, meta.revision
 
 
 def payload_bytes(source: BinaryIO, *, has_segments: bool) -> int:
     """Return the number of bytes to restore, optionally including appended segments."""
-    if etcd_snapshot.is_snapshot(source):
+    if etcd_files.is_snapshot(source):
         return source.seek(0, os.SEEK_END)
     size_bytes = read_info(source).size_bytes
     source.seek(size_bytes)
@@ -463,12 +470,12 @@ def verify_file(source: BinaryIO, data: Path) -> None:
     May create temporary files in the data directory ``data``.
     """
     try:
-        if etcd_snapshot.is_snapshot(source):
+        if etcd_files.is_snapshot(source):
             # A trial import is the only way to check that all of its contents can be stored.
             engines = LmdbEngineFactory(str(data / _TRIAL))
             engine = engines.rebuild("an etcd snapshot is being checked")
             try:
-                etcd_snapshot.load(source, engine)
+                etcd_snapshot.load(source, engine, data)
             finally:
                 engine.close()
                 shutil.rmtree(data / _TRIAL)

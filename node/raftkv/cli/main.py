@@ -72,6 +72,7 @@ _SECTIONS: Final = {
         "restore": "restore:restore_command",
         "restore run": "restore:restore_run_command",
         "new-cluster": "restore:new_cluster_command",
+        "to-etcd": "restore:to_etcd_command",
         "snapshot": "maintenance:snapshot_command",
         "compact": "maintenance:compact_command",
         "wal": "wal:wal_group",

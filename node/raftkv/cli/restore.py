@@ -1,4 +1,4 @@
-"""`raftkv restore`, `restore run` and `new-cluster`."""
+"""`raftkv restore`, `restore run`, `new-cluster` and `to-etcd`."""
 
 import asyncio
 import secrets
@@ -6,16 +6,18 @@ import shutil
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryFile
+from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any, Final
 
 import click
 
-from raftkv.backup import upload
+from raftkv.backup import etcd_export, etcd_files, upload
 from raftkv.backup.errors import BackupError, NoBackupError
+from raftkv.backup.folder import private, publish
 from raftkv.backup.restore import (
     RESTORE_ERRORS,
     Restored,
+    opened_store,
     restore_file,
     restore_member,
     schedule,
@@ -54,6 +56,12 @@ _cluster_id_option: Final = click.option(
     callback=lambda _context, _option, value: value or secrets.token_hex(16),
     help="ID of the new cluster; must not have been used before.  [default: random]",
 )
+_skip_hash_check_option: Final = click.option(
+    "--skip-hash-check",
+    is_flag=True,
+    help="Accept a copy of etcd's member/snap/db. It has no checksum, so damage can go unnoticed,"
+    " and it can lack that member's last writes.",
+)
 
 
 @click.command("restore")
@@ -79,6 +87,7 @@ _cluster_id_option: Final = click.option(
 )
 @_cluster_id_option
 @_before_option
+@_skip_hash_check_option
 def restore_command(
     source: str,
     *,
@@ -88,20 +97,23 @@ def restore_command(
     client_url: str,
     cluster_id: str,
     before_ms: int | None,
+    skip_hash_check: bool,
 ) -> None:
     """Create the first node of a NEW cluster from a backup, etcd snapshot or data directory.
 
     SOURCE is not modified. It can be:
 
     \b
-    - a backup or an etcd snapshot: a file, a URL, or - for standard input;
+    - a backup or an etcd snapshot: a file, a URL, or - for standard input.
+      An etcd snapshot may be compressed with zip or gzip;
     - a folder of backups: its newest state is restored, or the one at --before;
     - a stopped member's data directory, or a copy of it. Choose the member whose
       last log entry has the highest term, and among those the highest index.
       A longer log with a lower term can lack committed writes.
 
     The new cluster has a new ID and much higher revisions, so no old ETag, watch position or
-    fencing token is valid. Leases and locks restart with their full TTL. History is not restored.
+    fencing token is valid. Leases and locks restart with their full TTL. History is restored only
+    from an etcd snapshot, so that etcd's watchers can resume.
 
     Start the node with `raftkv node --id NAME --data DIR ...`, without --peers, and add members
     with `raftkv members add`. Never start nodes of the old cluster under the same names.
@@ -122,6 +134,9 @@ def restore_command(
                 restored = restore_member(path, data, settings, cluster_id)
             else:
                 opened = _read_stdin(data) if source == "-" else open_source(source, before_ms)
+                if skip_hash_check:
+                    data.parent.mkdir(parents=True, exist_ok=True)
+                    opened = _with_checksum(opened, data.parent)
                 stack.enter_context(opened.content)
                 restored = _restore_source(opened, data, settings, cluster_id)
                 origin = "" if opened.url == source else f", from {opened.url}"
@@ -146,6 +161,17 @@ def _restore_source(
         raise source.unusable(error) from None
 
 
+def _with_checksum(source: Source, scratch: Path | None) -> Source:
+    """Replace an etcd database that may have no checksum with a temporary copy that has one."""
+    if not etcd_files.is_snapshot(source.content):
+        return source
+    try:
+        with source.content:
+            return open_file(etcd_files.with_checksum(source.content, scratch), source.url)
+    except (ValueError, OSError) as error:
+        raise source.unusable(error) from None
+
+
 def _read_stdin(data: Path) -> Source:
     """Spool standard input next to ``data``, because a backup is read from both ends."""
     if sys.stdin.isatty():
@@ -166,6 +192,7 @@ def _read_stdin(data: Path) -> Source:
 )
 @_cluster_id_option
 @_before_option
+@_skip_hash_check_option
 @click.option(
     "--if-present",
     is_flag=True,
@@ -191,6 +218,7 @@ def restore_run_command(
     url: str,
     cluster_id: str,
     before_ms: int | None,
+    skip_hash_check: bool,
     if_present: bool,
     discard_newer: str | None,
     backups_to: str | None,
@@ -221,7 +249,7 @@ def restore_run_command(
                 f"(spec.restore.discardNewer) set to {newer.cluster_id}",
                 "newer_backups",
             )
-        return source
+        return _with_checksum(source, None) if skip_hash_check else source
 
     async def call(client: Client) -> dict[str, Any]:
         result: dict[str, Any] = {"restored": True, "cluster_id": cluster_id, "url": url}
@@ -252,6 +280,44 @@ def restore_run_command(
     if result["restored"]:
         summary = f"cluster {cluster_id} is serving, restored from {result['url']}"
     report_result(session, report, result, summary)
+
+
+@click.command("to-etcd")
+@click.argument("source")
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+def to_etcd_command(source: str, file: Path) -> None:
+    """Convert a backup into an etcd snapshot, for `etcdutl snapshot restore`.
+
+    SOURCE is a backup, or a folder of backups whose newest state is used. The directory of FILE
+    needs space for three times the size of the store.
+
+    Keys keep their revisions and leases, and leases keep their IDs. Users and roles are copied,
+    but passwords cannot be, so authentication is disabled in the snapshot.
+    """
+    if file.exists():
+        raise CommandError(f"{file} exists; choose another FILE")
+    # Restoring replays the archived changes, and moves the revision beyond any later write.
+    settings = NodeSettings(name="export", peer_url="", client_url="", version="")
+    try:
+        with reporting_errors(), ExitStack() as stack:
+            data = Path(stack.enter_context(TemporaryDirectory(dir=file.parent, prefix=".raftkv-")))
+            opened = open_source(source)
+            with opened.content:
+                restored = _restore_source(opened, data, settings, secrets.token_hex(16))
+            temporary = data / "snapshot.db"
+            with opened_store(data) as store, open(temporary, "w+b", opener=private) as target:
+                etcd_export.write(store, target)
+                publish(target, temporary, file)
+                has_authentication = store.users.are_needed
+    except RESTORE_ERRORS as error:
+        raise CommandError(f"cannot convert {source} into {file}: {error}") from None
+    if has_authentication:
+        print_note(
+            "Warning: authentication is disabled in the snapshot. Before clients can reach etcd, "
+            "run `etcdctl user passwd` for each user, and then `etcdctl auth enable`"
+        )
+    summary = f"{file}: {restored.keys} keys at revision {restored.revision}"
+    print_outcome(OutputFormat.TABLE, None, summary)
 
 
 @click.command("new-cluster")

@@ -16,12 +16,14 @@ from raftkv.kv.engine import Chunk, EngineReader, StoreError, Table
 from raftkv.kv.outcomes import Item
 from raftkv.kv.records import (
     META_KEY,
+    SKIPPED_KEY,
     Meta,
     current_create_revision,
     current_rev_key,
     decode_item,
     decode_key,
     decode_meta,
+    decode_number,
     history_key,
     history_range,
     is_first_version,
@@ -49,6 +51,8 @@ def check_not_compacted(reader: EngineReader, revision: int) -> None:
     oldest = 0 if data is None else decode_meta(data).compacted_revision
     if revision < oldest:
         raise RevisionCompacted(oldest)
+    if revision in (skipped := skipped_revisions(reader)):
+        raise RevisionCompacted(skipped.stop)
 
 
 def check_changes_available(reader: EngineReader, revision: int) -> None:
@@ -62,6 +66,20 @@ def check_changes_available(reader: EngineReader, revision: int) -> None:
     oldest = meta.compacted_revision
     if revision < oldest and meta.swept > rev_key_last(revision):
         raise RevisionCompacted(oldest)
+    # A client that is told the oldest revision starts its next watch at that one, not after it.
+    if revision in (skipped := skipped_revisions(reader))[:-1]:
+        raise RevisionCompacted(max(oldest, skipped.stop))
+
+
+def skipped_revisions(reader: EngineReader) -> range:
+    """Return the revisions that a migration from etcd jumped over. They count as compacted.
+
+    Suppose that the snapshot was taken at revision 40, and the new cluster starts at 1000. A
+    watcher that has seen up to 40 resumes. One that has seen 41 knows a write that etcd accepted
+    after the snapshot. That write is lost, so the watcher must read its keys again.
+    """
+    data = reader.get(Table.META, SKIPPED_KEY)
+    return range(0) if data is None else range(decode_number(data[:8]), decode_number(data[8:]))
 
 
 # ---- single keys ----------------------------------------------------------------------------

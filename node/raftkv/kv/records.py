@@ -28,6 +28,8 @@ USERS_KEY: Final = b"users"
 ALARMS_KEY: Final = b"alarms"
 #: The command level (`raftkv.kv.commands.RaiseLevel`) as one byte, if it was ever raised.
 LEVEL_KEY: Final = b"level"
+#: Present after a migration from etcd (`raftkv.kv.history.skipped_revisions`).
+SKIPPED_KEY: Final = b"skipped"
 #: Present while an entry is only partly applied, so that the tables hold an incomplete revision.
 PAUSED_KEY: Final = b"paused"
 

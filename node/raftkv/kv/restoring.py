@@ -4,7 +4,8 @@ Keys keep their values, revisions, versions and leases; archived changes may be 
 Nothing else that clients hold from the old cluster may remain valid by accident:
 
 - The revision jumps beyond that of every earlier cluster, and all history is compacted. So no ETag,
-  watch position or fencing token is issued twice.
+  watch position or fencing token is issued twice. A migration from etcd keeps the history, because
+  etcd's clients often stop watching for good when it is compacted.
 - Leases get their full TTL, which gives live holders time to renew and lets dead ones expire.
 - A lock stays held for one TTL, because its holder may still be working. It gets a new token,
   because the old one may have been superseded after the backup. Its queue is dropped.
@@ -28,6 +29,7 @@ from raftkv.kv.records import (
     HASHES_KEY,
     LEVEL_KEY,
     META_KEY,
+    SKIPPED_KEY,
     Lease,
     Lock,
     Meta,
@@ -99,6 +101,7 @@ def restore(
     *,
     parent_id: str,
     now_ms: int,
+    keeps_history: bool = False,
 ) -> None:
     """Convert the state in ``engine``.
 
@@ -108,6 +111,7 @@ def restore(
         segments: changes to replay, in order. They may overlap each other and the backup.
         parent_id: the id of the old cluster.
         now_ms: the wall clock.
+        keeps_history: whether only the revisions that are jumped over count as compacted.
 
     Raises:
         StoreError: the engine fails or is empty, or the segments do not continue its state.
@@ -128,13 +132,18 @@ def restore(
     )
     for segment in check_continuity(segments, parent_id, meta.revision):
         meta = _replay(engine, meta, segment)
+    first_skipped = meta.revision + 1
     meta = _restart_leases(engine, replace(meta, revision=first_revision(meta.revision, now_ms)))
     previous = read_origin(engine)
     ancestors = (*(previous.ancestors if previous else ()), parent_id)[-_ANCESTORS_MAX:]
     with engine.write() as writer:
-        writer.put(
-            Table.META, META_KEY, encode_meta(replace(meta, compacted_revision=meta.revision))
-        )
+        if keeps_history:
+            skipped = encode_number(first_skipped) + encode_number(meta.revision)
+            writer.put(Table.META, SKIPPED_KEY, skipped)
+        else:
+            writer.delete(Table.META, (SKIPPED_KEY,))
+            meta = replace(meta, compacted_revision=meta.revision)
+        writer.put(Table.META, META_KEY, encode_meta(meta))
         writer.put(Table.META, _ORIGIN_KEY, msgspec.msgpack.encode(Origin(ancestors, now_ms)))
         # The keys may need this level, and only this version can read the new cluster's snapshot.
         writer.put(Table.META, LEVEL_KEY, bytes((COMMAND_LEVEL,)))

@@ -24,6 +24,7 @@ from raftkv.kv.commands import (
     Stamp,
     encode_command,
 )
+from raftkv.kv.history import skipped_revisions
 from raftkv.kv.store import Store
 from raftkv.node.settings import NodeSettings
 from raftkv.raft import RawNode
@@ -176,6 +177,11 @@ class Upkeep:
         revision = samples[0][1] if samples and samples[0][0] <= until_ms else 0
         # Round down to a step, so that not every check proposes a compaction.
         most = (store.revision - REVISIONS_MAX) // _REVISIONS_STEP * _REVISIONS_STEP
+        if most > store.compacted_revision:
+            with store.engine.read() as reader:
+                skipped = skipped_revisions(reader)
+            if most < skipped.stop:  # a migration jumped over these, so they take no space
+                most -= len(skipped)
         return max(revision, most)
 
 
