@@ -28,8 +28,8 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.store import Store
 from raftkv.node.messages import FailureCode
+from raftkv.node.quota import Quota
 from raftkv.node.settings import NodeSettings
-from raftkv.node.writes import Admission
 from raftkv.raft import Entry, EntryType
 from tests.kv.memory_engine import MemoryEngine
 
@@ -64,8 +64,8 @@ MAKE_ROOM: list[ClientCommand] = [
 ]
 
 
-def _admission(**changes: int) -> Admission:
-    return Admission(NodeSettings("n1", "n1:1", "http://n1", "test", **changes))  # type: ignore[arg-type]
+def _admission(**changes: int) -> Quota:
+    return Quota(NodeSettings("n1", "n1:1", "http://n1", "test", **changes))  # type: ignore[arg-type]
 
 
 def _apply(store: Store, command: ClientCommand) -> None:

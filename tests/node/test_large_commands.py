@@ -6,14 +6,20 @@ from raftkv.kv.commands import (
     COMMAND_LEVEL,
     SHORT_KEY_BYTES_MAX,
     AcquireLock,
+    Comparison,
     DeleteRange,
+    EtcdBranch,
+    EtcdCompare,
+    EtcdTxn,
     GrantLease,
+    KeepLeaseAlive,
     Put,
     RevokeLease,
+    Target,
     Txn,
     encode_command,
 )
-from raftkv.kv.outcomes import Deleted, LeaseRevoked, LockHeld, Written
+from raftkv.kv.outcomes import Deleted, LeaseGranted, LeaseRevoked, LockHeld, Written
 from raftkv.node.events import (
     CancelRequest,
     Consistency,
@@ -80,17 +86,43 @@ def filled():
     return alone
 
 
-def test_log_time_stands_still_while_an_entry_is_paused(filled):
-    before_ms, began = filled.store.log_time_ms, filled.now
+def test_lease_outlives_a_long_pause_by_at_most_its_ttl(filled):
+    began = filled.now
     filled.write(3, DeleteRange(b"k", b"l", KEY_COUNT))
     while filled.store.is_paused:
         filled.tick()
-    assert filled.now - began > 1.5  # longer than the lease's TTL
-    for number in range(4, 7):
+    ended = filled.now
+    assert ended - began > 1.5  # longer than the lease's TTL
+    while filled.store.lease_count:
         filled.tick()
-        filled.write(number, Put(b"other", b"v"))
-    assert 0 < filled.store.log_time_ms - before_ms < 200
-    assert filled.store.lease_count == 1
+    assert 0.9 < filled.now - ended < 1.1
+
+
+@pytest.mark.parametrize("compared_keys", [10, 100])
+def test_only_renewed_leases_survive_while_large_commands_follow_each_other(filled, compared_keys):
+    compare = EtcdCompare(b"k", b"k%03d" % compared_keys, Target.VERSION, Comparison.EQUAL, 1)
+    large = EtcdTxn(EtcdBranch((compare,)), 0, KEY_COUNT, 0)
+    filled.write(3, GrantLease(1000, 0))
+    began, number, larges, renewal, renew_at, ended_after = filled.now, 3, [], None, 0, None
+    while filled.now < began + 15:
+        replies = filled.replies
+        filled.effects.clear()
+        larges = [each for each in larges if each not in replies]
+        while len(larges) < 2:
+            larges.append(number := number + 1)
+            filled.handle(WriteRequest(number, encode_command(large), 1000))
+        if renewal in replies:
+            assert isinstance(replies[renewal], LeaseGranted)
+            renewal, renew_at = None, filled.now + 1 / 3
+        if renewal is None and filled.now >= renew_at:
+            renewal = number = number + 1
+            filled.write(renewal, KeepLeaseAlive(LEASE))
+        filled.tick()
+        if filled.store.lease_count == 1 and ended_after is None:
+            ended_after = filled.now - began
+    assert (filled.store.lease_count, filled.store.key_count) == (1, KEY_COUNT)
+    delay = 2 * compared_keys / 2 * SETTINGS.tick_seconds  # two commands, at two keys per turn
+    assert 1 <= ended_after <= 1.2 + 4 * delay
 
 
 def test_lease_reads_wait_for_a_paused_entry_while_key_reads_are_served(filled):

@@ -2,13 +2,11 @@
 
 import pytest
 
-from raftkv.node.upkeep import LogClock
-
-TICK = 0.02
+from raftkv.node.log_time import Delays, LogClock
 
 
 def test_only_the_time_since_the_election_counts() -> None:
-    clock = LogClock(TICK)
+    clock = LogClock(Delays())
     assert clock.lead(term=3, now=100.0)
     assert clock.unstamped_ms == 0
     assert not clock.lead(term=3, now=100.03)
@@ -19,23 +17,23 @@ def test_only_the_time_since_the_election_counts() -> None:
 
 
 def test_zero_across_a_leader_change_also_when_no_turn_saw_it() -> None:
-    clock = LogClock(TICK)
+    clock = LogClock(Delays())
     clock.lead(term=3, now=1.0)
     clock.lead(term=3, now=1.04)
     assert clock.lead(term=4, now=1.05)
     assert clock.unstamped_ms == 0
 
 
-def test_a_turn_counts_two_ticks_at_most() -> None:
+def test_a_turn_counts_half_a_second_at_most() -> None:
     """A paused process could not have served the keepalives of those hours."""
-    clock = LogClock(TICK)
+    clock = LogClock(Delays())
     clock.lead(term=3, now=1.0)
     clock.lead(term=3, now=7201.0)
-    assert clock.unstamped_ms == 40
+    assert clock.unstamped_ms == 500
 
 
 def test_what_is_stamped_is_not_counted_again_and_no_fraction_is_lost() -> None:
-    clock = LogClock(TICK)
+    clock = LogClock(Delays())
     clock.lead(term=3, now=0.0)
     total = 0
     for turn in range(1, 1001):
@@ -44,3 +42,23 @@ def test_what_is_stamped_is_not_counted_again_and_no_fraction_is_lost() -> None:
             total += clock.unstamped_ms
             clock.stamped(clock.unstamped_ms)
     assert total + clock.unstamped_seconds * 1000 == pytest.approx(10500)
+
+
+def test_slow_turns_count_in_full_and_excuse_late_renewals():
+    delays = Delays()
+    clock = LogClock(delays)
+    for turn in range(5):
+        clock.lead(term=3, now=turn * 0.25)
+    assert clock.unstamped_ms == 1000
+    assert delays.spares(1.0, overdue_ms=400, ttl_ms=1000)
+
+
+def test_a_delay_spares_a_lease_for_one_ttl_or_twice_the_delay():
+    delays = Delays()
+    delays.note(5.0, now=100.0)
+    delays.note(0.2, now=101.0)
+    assert delays.spares(102.9, overdue_ms=5000, ttl_ms=3000)
+    assert not delays.spares(103.1, overdue_ms=5000, ttl_ms=3000)
+    assert delays.spares(109.9, overdue_ms=9900, ttl_ms=60_000)
+    assert not delays.spares(101.0, overdue_ms=10_000, ttl_ms=60_000)
+    assert not delays.spares(110.1, overdue_ms=0, ttl_ms=60_000)

@@ -2,11 +2,15 @@
 
 from typing import Any
 
+import pytest
 from msgspec import structs
 
 from raftkv.kv.commands import (
     Command,
     Compact,
+    DeleteRange,
+    EnableEtcd,
+    EtcdCompact,
     Expire,
     GrantLease,
     Put,
@@ -17,8 +21,9 @@ from raftkv.kv.commands import (
     join_batch,
 )
 from raftkv.kv.store import Store
+from raftkv.node.quota import Quota
 from raftkv.node.settings import NodeSettings
-from raftkv.node.upkeep import IN_FLIGHT_MAX, REVISIONS_MAX, Housekeeping, Upkeep
+from raftkv.node.upkeep import IN_FLIGHT_MAX, Housekeeping, Upkeep
 from raftkv.raft import Entry, EntryType
 from tests.kv.memory_engine import MemoryEngine
 
@@ -29,16 +34,11 @@ LEASE_TTL_MS = 1000
 class Leader:
     """A leader whose entries are applied on demand."""
 
-    def __init__(self, history_keep_ms: int = 0, quota_bytes: int = 2 << 30) -> None:
+    def __init__(self, history_keep_ms: int = 0, **changes: Any) -> None:
         settings = NodeSettings(
-            "n1",
-            "n1:1",
-            "http://n1",
-            "test",
-            history_keep_ms=history_keep_ms,
-            quota_bytes=quota_bytes,
+            "n1", "n1:1", "http://n1", "test", history_keep_ms=history_keep_ms, **changes
         )
-        self.upkeep = Upkeep(settings)
+        self.upkeep = Upkeep(settings, Quota(settings))
         self.store = Store(MemoryEngine())
         self.now = 0.0
         self.term = 1
@@ -47,7 +47,7 @@ class Leader:
     def turn(self, seconds: float = 0.0, *, has_batch: bool = False) -> Housekeeping:
         """Advance the time and run a turn with a tick."""
         self.now += seconds
-        self.upkeep.tick()
+        self.upkeep.tick(self.now)
         raft: Any = self
         return self.upkeep.collect(raft, self.store, self.now, has_batch=has_batch)
 
@@ -60,7 +60,8 @@ class Leader:
         """Apply these commands as one entry."""
         data = join_batch([encode_command(command) for command in commands])
         index = self.store.applied_index + 1
-        self.store.apply([Entry(self.term, index, EntryType.NORMAL, data)])
+        while not self.store.apply([Entry(self.term, index, EntryType.NORMAL, data)]):
+            pass
         self.upkeep.applied(self.store)
 
     def pass_time(self, seconds: float) -> None:
@@ -158,10 +159,47 @@ def test_compacted_history_is_swept_incrementally() -> None:
     assert leader.commands() == []
 
 
-def test_history_is_bounded_also_in_revisions() -> None:
+def test_retention_holds_for_any_number_of_revisions() -> None:
     leader = Leader(history_keep_ms=600_000)
-    leader.store._meta = structs.replace(leader.store._meta, revision=REVISIONS_MAX + 25_000)
-    assert leader.commands() == [Compact(20_000)]
+    leader.store._meta = structs.replace(leader.store._meta, revision=50_000_000)
+    assert leader.commands() == []
+
+
+DAY_MS = 86_400_000
+
+
+def with_budget(live_bytes):
+    leader = Leader(600_000, history_budget_bytes=100_000)
+    leader.apply(EnableEtcd(), Put(b"live", bytes(live_bytes)))
+    return leader
+
+
+@pytest.mark.parametrize("live_bytes", [0, 1_000_000])
+def test_quiet_store_keeps_old_history_up_to_the_budget(live_bytes):
+    leader = with_budget(live_bytes)
+    for day in range(120):
+        leader.apply(Stamp(DAY_MS), Put(b"config", bytes(1000)))
+        leader.pass_time(0.1)
+        assert day > 70 or leader.store.compacted_revision == 0
+    assert 70 <= leader.store.revision - leader.store.compacted_revision <= 100
+    assert leader.store.logical_bytes - live_bytes < 105_000
+
+
+def test_budget_counts_the_values_that_a_small_change_has_deleted():
+    leader = with_budget(1_000_000)
+    leader.apply(Stamp(DAY_MS), DeleteRange(b"", None, 10))
+    for _ in range(2):
+        leader.apply(Stamp(DAY_MS), Put(b"k", b"v"))
+        leader.pass_time(0.1)
+    assert leader.store.logical_bytes < 1000
+
+
+def test_busy_store_keeps_the_retention_time_and_no_more():
+    leader = with_budget(0)
+    for _ in range(100):  # every 20 s
+        leader.apply(Stamp(20_000), *[Put(b"k", bytes(1000))] * 20)
+        leader.pass_time(0.06)
+    assert 30 * 20 <= leader.store.revision - leader.store.compacted_revision <= 31 * 20
 
 
 def test_zero_keeps_history_for_ever() -> None:
@@ -175,15 +213,42 @@ def test_write_that_waits_for_space_triggers_compaction() -> None:
     leader = Leader(quota_bytes=100_000)
     for _ in range(3):
         leader.apply(Put(b"k", bytes(20_000)))
-    assert leader.commands() == []
-    leader.upkeep.free_space()
-    leader.pass_time(0.1)
+    leader.pass_time(1.2)
+    assert leader.store.compacted_revision == 0
+    retention = leader.upkeep.retention
+    retention.free_space(leader.store, 50_000)
+    leader.pass_time(0.2)
     assert leader.store.compacted_revision == 2
-    leader.upkeep.free_space()
-    leader.pass_time(0.1)
+    retention.free_space(leader.store, 70_000)
+    leader.pass_time(0.2)
     assert leader.store.logical_bytes < 21_000
-    leader.upkeep.free_space()
+    retention.free_space(leader.store, 90_000)
     assert leader.commands() == [], "there is nothing to forget"
+    assert retention.early_compaction_count == 2
+
+
+def test_early_compaction_spares_the_changes_of_the_last_second():
+    leader = Leader(quota_bytes=100_000)
+    leader.pass_time(2)
+    leader.apply(*[Put(b"k", bytes(20_000))] * 5)
+    leader.pass_time(0.9)
+    assert leader.store.compacted_revision == 0
+    leader.pass_time(0.4)
+    assert leader.store.compacted_revision == 3
+
+
+@pytest.mark.parametrize("is_automatic", [True, False])
+def test_deleting_all_keys_frees_a_full_store_without_another_write(is_automatic):
+    leader = Leader(quota_bytes=100_000, compacts_for_space=is_automatic)
+    leader.apply(EnableEtcd(), *(Put(b"%d" % number, bytes(100)) for number in range(650)))
+    leader.upkeep.retention.free_space(leader.store, 10_000)
+    leader.pass_time(2)
+    leader.apply(DeleteRange(b"", None, 1000))
+    if not is_automatic:
+        leader.apply(EtcdCompact(leader.store.revision))
+    leader.pass_time(2)
+    assert leader.store.logical_bytes == 0
+    assert not leader.store.has_old_values
 
 
 def test_nearly_full_store_keeps_some_history() -> None:
@@ -193,7 +258,7 @@ def test_nearly_full_store_keeps_some_history() -> None:
     kept = []
     for _ in range(200):
         leader.apply(Put(b"k", bytes(500)))
-        leader.pass_time(0.1)
+        leader.pass_time(0.2)
         kept.append(leader.store.revision - leader.store.compacted_revision)
         assert leader.store.logical_bytes < 100_000
     assert min(kept[100:]) >= 5

@@ -3,7 +3,20 @@
 from types import SimpleNamespace
 from typing import Any
 
-from raftkv.kv.commands import Command, Delete, Once, Put, Stamp, decode_batch, encode_command
+import msgspec
+
+from raftkv.kv.commands import (
+    Command,
+    Compact,
+    Delete,
+    KeepLeaseAlive,
+    Once,
+    Put,
+    Stamp,
+    decode_batch,
+    encode_command,
+    join_batch,
+)
 from raftkv.kv.outcomes import Replayed, Written, encode_outcome
 from raftkv.kv.store import Store
 from raftkv.node.events import (
@@ -202,6 +215,69 @@ def test_write_waits_while_proposals_may_still_free_space() -> None:
     (applied,) = leader.store.apply([entry])
     leader.writes.settle_entry(applied)
     assert leader.writes.pending.proposed_bytes == len(COMMAND)
+
+
+def _full_leader(**changes):
+    """A leader whose quota is filled with history."""
+    leader = Harness(quota_bytes=200, **changes)
+    leader.raft = Taking()
+    leader.store.apply([Entry(1, 1, EntryType.NORMAL, join_batch([COMMAND] * 5))])
+    return leader
+
+
+def test_writes_that_wait_for_space_delay_no_other_command_and_end_with_the_quota():
+    leader = _full_leader(pending_requests_max=8, batch_commands_max=2)
+    for number in range(1, 21):
+        leader.write(number)
+    assert len(leader.results) == 16, "the others wait"
+    others = [KeepLeaseAlive(1), Delete(b"k"), Compact(5)]
+    for number, command in enumerate(others, 21):
+        leader.write(number, encode_command(command))
+    assert leader.raft.commands() == others
+    leader.writes.retry_parked(4.9, leader.store)
+    assert {leader.code(number) for number in range(1, 21)} == {FailureCode.QUOTA}
+
+
+def test_write_is_refused_at_once_if_no_compaction_can_make_room():
+    leader = Harness(quota_bytes=200)
+    leader.raft = Taking()
+    puts = [encode_command(Put(b"%d" % number, b"v")) for number in range(5)]
+    leader.store.apply([Entry(1, 1, EntryType.NORMAL, join_batch(puts))])
+    leader.write(1)
+    assert leader.code(1) is FailureCode.QUOTA
+
+
+def test_forwarded_write_waits_for_space_on_the_follower_and_frees_the_connection():
+    leader, follower = _full_leader(), Harness(forwarded_bytes_max=1)
+
+    def exchange():
+        follower.offer()
+        _, message = follower.sent.pop()
+        leader.writes.on_forward(FOLLOWER, message, 0.0, is_leader=True)
+        leader.offer()
+        leader.writes.replies.flush(lambda _, m: follower.writes.on_forward_replies(LEADER, m))
+
+    follower.write(1)
+    follower.write(2)
+    follower.write(3, encode_command(KeepLeaseAlive(1)))
+    for _ in range(2):
+        exchange()
+    assert leader.raft.commands() == [KeepLeaseAlive(1)]
+    assert not follower.results
+    follower.reply(3, encode_outcome(Written(1, 1)))
+    leader.writes.quota.limit_bytes = 1000
+    follower.writes.retry_parked(1.0, follower.store)
+    exchange()
+    assert leader.raft.commands()[-1] == Put(b"k", b"v")
+
+
+def test_the_previous_release_decodes_replies_about_space():
+    class Released(msgspec.Struct, array_like=True, tag=102):
+        incarnation: int
+        replies: tuple[tuple[int, bytes | int | None], ...]
+
+    data = msgspec.msgpack.encode(ForwardReplies(1, ((2, 10),), may_fit_later=True))
+    assert msgspec.msgpack.decode(data, type=Released) == Released(1, ((2, 10),))
 
 
 def test_outcomes_are_matched_to_writes_after_leader_commands() -> None:

@@ -28,13 +28,13 @@ from raftkv.node.admin import AdminRequests, _RunningChange
 from raftkv.node.authorization import UserTracker
 from raftkv.node.disk_tasks import DiskTasks
 from raftkv.node.events import DiskDone, ReadRequest
+from raftkv.node.log_time import LogClock
 from raftkv.node.messages import ConfigChanged
 from raftkv.node.node import Node
 from raftkv.node.opening import Core
 from raftkv.node.pending import Origin
 from raftkv.node.reads import Reads
 from raftkv.node.reports import Reports
-from raftkv.node.upkeep import LogClock
 from raftkv.node.writes import Writes
 from raftkv.raft import reading, replication
 from raftkv.raft.configuration import Quorum

@@ -11,8 +11,8 @@ keys, however often the store is compacted.
 from typing import Final
 
 from raftkv.kv.commands import Compact, EtcdSweep, Sweep
-from raftkv.kv.engine import Table
-from raftkv.kv.history import record_at, table_of_predecessor
+from raftkv.kv.engine import Engine, Table
+from raftkv.kv.history import previous_item, record_at, table_of_predecessor
 from raftkv.kv.idempotency import remove_expired
 from raftkv.kv.outcomes import Compacted, NotYetReached, Swept
 from raftkv.kv.records import (
@@ -20,12 +20,20 @@ from raftkv.kv.records import (
     decode_key,
     encode_number,
     history_key,
+    rev_key,
     rev_key_last,
+    revision_of,
 )
 from raftkv.kv.slice import Slice
 
 # Record bytes that one sweep scans. This affects the state, so all versions must agree on it.
 _SWEEP_BYTES_MAX: Final = 4 << 20
+
+#: What a change costs in the history besides the old value, for its entries in the tables.
+CHANGE_BYTES_MIN: Final = 256
+# One step of a `HistoryMeasurement` takes well under a millisecond.
+_MEASURED_CHANGES_MAX: Final = 64
+_MEASURED_BYTES_MAX: Final = 1 << 20
 
 _COMPACTED_KEY: Final = b"compacted"
 _SWEPT_KEY: Final = b"swept"
@@ -51,13 +59,14 @@ def sweep(slice_: Slice, command: Sweep | EtcdSweep) -> Swept:
     return Swept(slice_.revision, count)
 
 
-def is_swept(swept: bytes, last_revision: int) -> bool:
-    """Return whether the sweep has passed ``last_revision``."""
-    return last_revision <= 0 or swept >= rev_key_last(last_revision)
+def swept_revision(swept: bytes) -> int:
+    """Return the last revision that a sweep at the position ``swept`` has completed, or 0."""
+    revision = revision_of(swept)
+    return revision if swept == rev_key_last(revision) else max(revision - 1, 0)
 
 
 def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
-    if is_swept(slice_.swept, last_revision) or records_max <= 0:
+    if swept_revision(slice_.swept) >= last_revision or records_max <= 0:
         return 0
     last = rev_key_last(last_revision)
     reader = slice_.write()
@@ -73,8 +82,10 @@ def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
         table, entry = table_of_predecessor(record), history_key(decode_key(record), at)
         if table is not None and (superseded := reader.get(table, entry)) is not None:
             before = current_rev_key(superseded)
+            old_record = record_at(reader, before)
+            slice_.pins.save(table, entry, superseded, old_record)
             slice_.remove_history(table, entry)
-            slice_.remove_record(before, record_at(reader, before))
+            slice_.remove_record(before, old_record)
             count += 1
         if table is Table.DELETED:
             slice_.remove_record(at, record)
@@ -82,3 +93,34 @@ def _sweep_history(slice_: Slice, last_revision: int, records_max: int) -> int:
     slice_.swept = swept
     slice_.effects.note(Table.META, _SWEPT_KEY, swept)
     return count
+
+
+class HistoryMeasurement:
+    """Finds how much history fits a budget, walking from ``revision`` into the past in steps.
+
+    The size of a change is what a sweep would free: the value that it replaced or deleted.
+    """
+
+    def __init__(self, revision: int, budget_bytes: int) -> None:
+        self._before = rev_key(revision + 1, 0)  # the changes from here on have been measured
+        self._bytes_left = budget_bytes
+
+    def advance(self, engine: Engine, compacted_revision: int) -> int | None:
+        """Measure some more changes, and return None if there are others.
+
+        Otherwise return the first revision whose changes fit, or 0 if all do.
+        """
+        step_bytes = 0
+        with engine.read() as reader:
+            start = rev_key(compacted_revision, 0)
+            changes = reader.scan(Table.REV, start, max(start, self._before), reverse=True)
+            for number, (at, record) in enumerate(changes):
+                if number == _MEASURED_CHANGES_MAX or step_bytes >= _MEASURED_BYTES_MAX:
+                    return None
+                previous = previous_item(reader, at, record)
+                size_bytes = 0 if previous is None else len(previous.key) + len(previous.value)
+                self._before, step_bytes = at, step_bytes + len(record) + size_bytes
+                self._bytes_left -= CHANGE_BYTES_MIN + size_bytes
+                if self._bytes_left < 0:
+                    return revision_of(at) + 1
+        return 0

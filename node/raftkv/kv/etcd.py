@@ -106,6 +106,8 @@ def compact(slice_: Slice, command: EtcdCompact) -> Compacted | NotYetReached | 
     """Compact the history before a revision, unless it is already compacted."""
     if command.revision <= slice_.compacted_revision:
         return EtcdRefused(slice_.revision, EtcdReason.COMPACTED)
+    if command.revision <= slice_.revision:
+        slice_.client_compaction = command.revision
     return compact_history(slice_, Compact(command.revision))
 
 
@@ -283,7 +285,7 @@ class _Transaction:
         if not op.with_previous:
             return written
         if previous is None:
-            return Deferred(self._revision, slice_.changes - 1, written)
+            return self._defer(self._revision, slice_.changes - 1, written)
         return Returned(written, previous[0] if previous else None)
 
     def _delete(self, op: EtcdDelete) -> Steps[Removed | Deferred]:
@@ -299,7 +301,7 @@ class _Transaction:
         else:
             count = 0
         removed = Removed(slice_.revision, count, tuple(previous or ()))
-        return Deferred(self._revision, changes, removed) if previous is None else removed
+        return self._defer(self._revision, changes, removed) if previous is None else removed
 
     def _read(self, op: EtcdRange) -> Selected | Deferred:
         slice_ = self._slice
@@ -316,9 +318,16 @@ class _Transaction:
             found = self._gather_past(op) if self._has_limits else None
             point = op.revision, 0
         if found is None:
-            return Deferred(*point, Selected(slice_.revision, (), 0, is_cut=False))
+            return self._defer(*point, Selected(slice_.revision, (), 0, is_cut=False))
         chosen, is_truncated = select(found[0], op)
         return Selected(slice_.revision, chosen, found[1], is_truncated)
+
+    def _defer(
+        self, revision: int, changes: int, outcome: Written | Removed | Selected
+    ) -> Deferred:
+        """Leave the items to be read later, even if the next command compacts their revision."""
+        self._slice.pins.pin(revision)
+        return Deferred(revision, changes, outcome)
 
     # ---- gathering results within the limits ------------------------------------------------
 

@@ -2,7 +2,8 @@
 
 A cursor pins a revision and a key, never a transaction. Each page opens its own transaction and
 scans at most ``scan_max`` keys, or fewer if it has to wait for the disk, so it is fast whatever the
-range's size. The caller continues at `Page.resume`.
+range's size. The caller continues at `Page.resume`, even if the revision has been compacted in the
+meantime (`raftkv.kv.pins`).
 """
 
 from bisect import bisect_right
@@ -15,6 +16,7 @@ import msgspec
 from raftkv.kv.engine import Chunk, Engine, EngineReader, Table, TimeLimit, end_of_prefix
 from raftkv.kv.history import check_not_compacted, count_at, item_before, versions_before
 from raftkv.kv.outcomes import Item
+from raftkv.kv.pins import Pins
 from raftkv.kv.records import PAUSED_KEY, REV_HEADER_BYTES, current_rev_key, decode_items, rev_key
 
 __all__ = ["COUNTED_KEYS", "GetEach", "Page", "Range", "end_of_prefix", "read_each", "read_range"]
@@ -46,6 +48,8 @@ class Range(msgspec.Struct, frozen=True):
     prefix_bytes: int = 0
     # Include this many changes of the next revision, to see what an operation within it saw.
     changes: int = 0
+    # Whether this continues an earlier read at ``revision``, which a compaction must not end.
+    is_continued: bool = False
 
 
 class GetEach(msgspec.Struct, frozen=True):
@@ -77,26 +81,31 @@ class Page(msgspec.Struct, frozen=True):
     packed: Packed = Packed()
 
 
-def read_range(engine: Engine, store_revision: int, query: Range) -> Page:
+def read_range(engine: Engine, store_revision: int, query: Range, pins: Pins | None = None) -> Page:
     """Return the first page of ``query``. Raise `RevisionCompacted` if its revision is too old."""
     revision = query.revision or store_revision
     if query.end is not None and query.start >= query.end and revision == store_revision:
         return Page(revision)
+    pins = pins or Pins()
     with engine.read() as reader:
-        if revision < store_revision:
+        if revision < store_revision and not query.is_continued:
             check_not_compacted(reader, revision)
+        source = pins.reader_at(reader, revision) if query.is_continued else reader
         is_past = revision < store_revision or reader.get(Table.META, PAUSED_KEY) is not None
-        return _PageReader(reader, query, revision, engine.time_limit, is_past=is_past).read()
+        page = _PageReader(source, query, revision, engine.time_limit, is_past=is_past).read()
+    if page.resume is not None:
+        pins.pin(revision)
+    return page
 
 
-def read_each(engine: Engine, query: GetEach) -> Page:
+def read_each(engine: Engine, query: GetEach, pins: Pins) -> Page:
     """Return the first items of ``query``. Raise `RevisionCompacted` if its revision is too old."""
     items: list[Item] = []
     before, bytes_left = rev_key(query.revision + 1, query.changes), query.bytes_max
     with engine.read() as reader:
-        check_not_compacted(reader, query.revision)
+        source = pins.reader_at(reader, query.revision)
         for key in query.keys:
-            item = item_before(reader, key, before)
+            item = item_before(source, key, before)
             assert item is not None, "the range has changed at a fixed revision"
             items.append(item)
             bytes_left -= len(item.value)

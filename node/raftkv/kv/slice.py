@@ -23,6 +23,7 @@ from google_crc32c import extend as crc32c
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import EngineWriter, Pair, Table
 from raftkv.kv.outcomes import Item, LockGrant, Written
+from raftkv.kv.pins import Pins
 from raftkv.kv.records import (
     CHAIN_HASH_BYTES,
     Current,
@@ -81,7 +82,9 @@ class Slice:
         alarms: tuple[int, ...] = (),
         command_level: int = 0,
         chunk_keys: int = CHUNK_KEYS,
+        pins: Pins | None = None,
     ) -> None:
+        self.pins = pins or Pins()
         self.buffer = WriteBuffer(writer)
         self.effects = Effects()
         self.chunk_keys = chunk_keys
@@ -104,6 +107,8 @@ class Slice:
         self._current: dict[bytes, Current | None] = {}
         #: Locks that were passed to waiters.
         self.grants: list[LockGrant] = []
+        #: The last revision that a client of etcd's API has compacted, or 0.
+        self.client_compaction = 0
         #: The work done so far. Changing one small key costs 1.
         self.work = 0
         # State of the current command:

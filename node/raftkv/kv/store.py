@@ -71,6 +71,7 @@ from raftkv.kv.outcomes import (
     PlainOutcome,
     Swept,
 )
+from raftkv.kv.pins import Pins
 from raftkv.kv.records import (
     ALARMS_KEY,
     ETCD_KEY,
@@ -90,6 +91,7 @@ from raftkv.kv.records import (
     encode_meta,
     encode_number,
     rev_key,
+    revision_of,
 )
 from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.slice import CHUNK_KEYS, Slice, Steps
@@ -145,6 +147,7 @@ class Store:
         self.rewrite: Rewrite | None = None
         #: An entry is paused after working on more than this many keys.
         self.chunk_keys = chunk_keys
+        self.pins = Pins()
         self._paused: tuple[Slice, Steps[tuple[Outcome, ...]]] | None = None
         with engine.read() as reader:
             if reader.get(Table.META, PAUSED_KEY) is not None:
@@ -158,6 +161,9 @@ class Store:
             #: The members with a raised NOSPACE alarm.
             self.alarms = etcd.decode_alarms(reader.get(Table.META, ALARMS_KEY) or b"")
         self._meta = Meta() if data is None else decode_meta(data)
+        #: The last revision that a client of etcd's API may have compacted, as opposed to the
+        #: leader. The tables do not record that, so all earlier compactions count.
+        self.client_compaction = self._meta.compacted_revision
         self._hashes = () if hashes is None else decode_hashes(hashes)
         #: Users, roles and permissions of etcd's API.
         self.users: Users = NO_USERS if users is None else decode_users(users)
@@ -208,20 +214,27 @@ class Store:
         return self._meta.compacted_revision
 
     @property
+    def swept_revision(self) -> int:
+        """The last revision whose changes no longer keep any old value in the store."""
+        return compaction.swept_revision(self._meta.swept)
+
+    @property
     def is_swept(self) -> bool:
         """Whether all compacted history has been removed."""
-        kept = 1 if self._etcd_enabled else 0  # see `EtcdSweep`
-        return compaction.is_swept(self._meta.swept, self._meta.compacted_revision - kept)
+        kept = 1 if self._sweep_command() is EtcdSweep else 0
+        return self.swept_revision >= self._meta.compacted_revision - kept
+
+    def _sweep_command(self) -> type[Sweep | EtcdSweep]:
+        """`EtcdSweep` keeps the compacted revision, unless a `Sweep` has started to remove it."""
+        is_started = revision_of(self._meta.swept) == self._meta.compacted_revision > 0
+        return EtcdSweep if self._etcd_enabled and not is_started else Sweep
 
     @property
-    def swept(self) -> bytes:
-        """The position in the history that the sweep has reached."""
-        return self._meta.swept
-
-    @property
-    def has_history(self) -> bool:
+    def has_old_values(self) -> bool:
         """Whether compacting and sweeping could free any space."""
-        return self._meta.compacted_revision < self._meta.revision or not self.is_swept
+        with self.engine.read() as reader:
+            tables = Table.REPLACED, Table.DELETED
+            return any(reader.chunk(table, b"", None, 1).keys for table in tables)
 
     @property
     def lease_count(self) -> int:
@@ -258,11 +271,13 @@ class Store:
         # A lock with waiters is held, so it has a lease.
         return self._meta.lease_count > 0 or self._meta.once_count > 0
 
-    def due(self, now_ms: int, limit: int) -> list[LeaderCommand]:
+    def due(
+        self, now_ms: int, limit: int, spares: Callable[[int, int], bool] = lambda *_: False
+    ) -> list[LeaderCommand]:
         """Return up to ``limit`` expiry and sweep commands that are due at log time ``now_ms``.
 
-        ``now_ms`` is what `log_time_ms` will be when they are applied. They are returned again
-        until then, so the caller must track which are in flight.
+        They are returned again until they are applied, so the caller must track which are in
+        flight. A lease is skipped if ``spares`` holds for its milliseconds overdue and its TTL.
         """
         needs_sweep = not self.is_swept
         if limit <= 0 or not (needs_sweep or self.is_time_needed):
@@ -271,17 +286,18 @@ class Store:
         commands: list[LeaderCommand] = []
         with self.engine.read() as reader:
             if needs_sweep or next(reader.scan(Table.ONCE_END, b"", end), None) is not None:
-                sweep = EtcdSweep if self._etcd_enabled else Sweep
-                commands.append(sweep(SWEEP_RECORDS))
+                commands.append(self._sweep_command()(SWEEP_RECORDS))
             ended = islice(reader.scan(Table.DEADLINE, b"", end), limit - len(commands))
             key_count = 0
             for deadline, _ in ended:
                 if key_count >= KEYS_EXPIRED_TOGETHER:
                     break
-                commands.append(Expire(decode_number(deadline[8:])))
                 record = reader.get(Table.LEASE, deadline[8:])
                 assert record is not None, "DEADLINE refers to a lease that does not exist"
-                key_count += decode_lease(record).key_count
+                lease = decode_lease(record)
+                if not spares(now_ms - lease.ends_at_ms, lease.ttl_ms):
+                    commands.append(Expire(decode_number(deadline[8:])))
+                    key_count += lease.key_count
         return commands
 
     def apply(
@@ -357,6 +373,7 @@ class Store:
         self._meta, self._hashes, self.alarms = meta, hashes, slice_.alarms
         self._etcd_enabled, self.users = slice_.etcd_enabled, slice_.users
         self.command_level = slice_.command_level
+        self.client_compaction = slice_.client_compaction or self.client_compaction
         return applied
 
     def _start_slice(self, writer: EngineWriter, command_level: int) -> Slice:
@@ -368,6 +385,7 @@ class Store:
             alarms=self.alarms,
             command_level=command_level,
             chunk_keys=self.chunk_keys,
+            pins=self.pins,
         )
 
     def _write_meta(

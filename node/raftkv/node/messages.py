@@ -92,7 +92,7 @@ class ForwardAdmin(msgspec.Struct, frozen=True, array_like=True, tag=103):
     users_revision: int = 0  # as in `ForwardWrites`
 
 
-class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, tag=102):
+class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=102):
     """The leader's responses to forwarded writes.
 
     Each is an encoded outcome (bytes), the `FailureCode` of a final rejection (int), or None if the
@@ -101,6 +101,9 @@ class ForwardReplies(msgspec.Struct, frozen=True, array_like=True, tag=102):
 
     incarnation: int
     replies: tuple[tuple[RequestId, bytes | int | None], ...]
+    # Whether the writes that are rejected with QUOTA may fit soon, so that the sender should let
+    # them wait for space. Earlier versions ignore this field.
+    may_fit_later: bool = False
 
 
 class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=105):

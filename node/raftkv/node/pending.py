@@ -1,14 +1,16 @@
 """The state of each pending write or admin request, which determines its outcome on failure.
 
     held       not yet sent anywhere: whatever happens, it is *not committed*
+    parked     a write that was rejected for lack of space, and will be held again: *not committed*
     forwarded  sent to the leader: if the connection breaks, the outcome is *unknown*
     started    the leader is processing it. A write is in a log entry, and is *unknown* until that
                index is applied. Then it has either taken effect, or was overwritten and is *not
                committed*. `raftkv.node.admin` tracks started admin requests.
 
-`ForwardingQueue` implements the first two states for both kinds of request.
+`ForwardingQueue` implements held and forwarded requests of both kinds.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final, Generic, TypeVar
@@ -214,15 +216,39 @@ class PendingWrites(ForwardingQueue[PendingWrite]):
         super().__init__()
         self.proposed: dict[Index, Proposal] = {}
         self.proposed_bytes = 0
+        #: Local writes that wait for space, apart from the others so that they delay none.
+        self.parked: deque[PendingWrite] = deque()
+        self.parked_bytes = 0
 
     def __len__(self) -> int:
         """Count the pending writes, including forwarded ones that were proposed here."""
         proposed = sum(len(proposal.writes) for proposal in self._proposals())
-        return self.held_count + len(self.forwarded) + proposed
+        return self.held_count + len(self.parked) + len(self.forwarded) + proposed
 
     @property
     def has_any(self) -> bool:
-        return bool(self.held_count or self.forwarded or self.proposed)
+        return bool(self.held_count or self.forwarded or self.proposed or self.parked)
+
+    def park(self, write: PendingWrite) -> None:
+        self.parked.append(write)
+        self.parked_bytes += len(write.command)
+
+    def unpark(self, count_max: int, bytes_max: int) -> list[PendingWrite]:
+        """Remove the writes that have been parked longest, until either limit is reached."""
+        taken: list[PendingWrite] = []
+        until_bytes = self.parked_bytes - bytes_max
+        while self.parked and len(taken) < count_max and self.parked_bytes > until_bytes:
+            taken.append(self.parked.popleft())
+            self.parked_bytes -= len(taken[-1].command)
+        return taken
+
+    def expire_parked(self, until: float) -> list[PendingWrite]:
+        """Remove the parked writes whose deadline is at most ``until``."""
+        expired = [write for write in self.parked if write.deadline <= until]
+        if expired:
+            self.parked = deque(write for write in self.parked if write.deadline > until)
+            self.parked_bytes -= sum(len(write.command) for write in expired)
+        return expired
 
     def take_batch(self, commands_max: int, bytes_max: int) -> list[PendingWrite]:
         """Remove the oldest held writes that fit both limits and `EFFORT_MAX`; at least one."""
@@ -334,6 +360,7 @@ class ReplyBuffer:
 
     def __init__(self) -> None:
         self.waiting: dict[tuple[NodeId, int], list[_Reply]] = {}
+        self.may_fit_later = False  # see `ForwardReplies`
 
     def add(self, origin: Origin, outcome: bytes | int | None) -> None:
         """Queue one response, in the format of `ForwardReplies`."""
@@ -343,8 +370,9 @@ class ReplyBuffer:
         """Send one message per process, or several if it would be too long."""
         for (peer, incarnation), replies in self.waiting.items():
             for part in _parts(replies):
-                send(peer, ForwardReplies(incarnation, tuple(part)))
+                send(peer, ForwardReplies(incarnation, tuple(part), self.may_fit_later))
         self.waiting.clear()
+        self.may_fit_later = False
 
 
 def _parts(replies: list[_Reply]) -> Iterator[list[_Reply]]:

@@ -494,11 +494,11 @@ def _read_at_revision(store: Store, query: Get | GetEach | Range | ChangesAfter)
         return Failure(FailureCode.FUTURE_REVISION, detail)
     try:
         if isinstance(query, Range):
-            return read_range(store.engine, store.revision, query)
+            return read_range(store.engine, store.revision, query, store.pins)
         if isinstance(query, ChangesAfter):
             return read_changes(store.engine, store.revision, query)
         if isinstance(query, GetEach):
-            return read_each(store.engine, query)
+            return read_each(store.engine, query, store.pins)
         item = store.get_at(query.key, at) if at else store.get(query.key)
         return ReadResult(item, store.revision)
     except RevisionCompacted as gone:

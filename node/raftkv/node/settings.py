@@ -45,6 +45,8 @@ class NodeSettings:
     once_bytes_max: int = 256 << 20
     # How long overwritten and deleted values can still be read and watched.
     history_keep_ms: int = 600_000
+    # Older history is kept too, as long as all history fits this size and a tenth of the quota.
+    history_budget_bytes: int = 0
     # Whether history is compacted early when the store is nearly full.
     compacts_for_space: bool = True
     # A snapshot is due once the log has grown by this much, and by half the last snapshot's size.

@@ -4,35 +4,21 @@ A write's state determines what its client may be promised after a failure (`raf
 Every request that is not canceled gets exactly one response.
 
 The leader batches all held writes into one entry, up to the batch limits. Other nodes forward them.
+
+A write that waits for space is parked on the node that has its client, and offered again from time
+to time. It occupies neither the leader nor the connection to it, so no other write waits behind it.
 """
 
 from collections.abc import Callable
 from math import inf
 
-from raftkv.kv import idempotency
 from raftkv.kv.commands import (
     LEVEL_WITHOUT_LIMITS,
     SHORT_KEY_BYTES_MAX,
-    AcquireLock,
-    Append,
-    Command,
-    EtcdBranch,
-    EtcdGrant,
-    EtcdGrantNegative,
-    EtcdPut,
-    EtcdTxn,
-    Fenced,
-    GrantLease,
-    Increment,
     LeaderCommand,
-    Once,
-    Put,
-    ReturnPrevious,
-    Txn,
     decode_command,
     has_long_key,
     is_change_of_users,
-    is_once,
     join_batch,
 )
 from raftkv.kv.listing import find_lock
@@ -56,6 +42,7 @@ from raftkv.node.messages import (
     RequestId,
 )
 from raftkv.node.pending import FULL, NO_LEADER, Origin, PendingWrite, PendingWrites, ReplyBuffer
+from raftkv.node.quota import Quota
 from raftkv.node.settings import NodeSettings
 from raftkv.node.upkeep import NO_HOUSEKEEPING, Housekeeping, Upkeep
 from raftkv.raft import NodeId, ProposalDropped, RawNode, Role
@@ -71,6 +58,14 @@ _OWN_DEADLINE_SECONDS = 5.0
 _GRACE_ELECTIONS = 5
 
 _LONG_KEY_WAITERS_MAX = 128
+
+# Parked writes have limits of their own, at this fraction of those for held writes.
+_PARKED_FRACTION = 2
+# Parked writes are offered again at this interval, and on every tick while the store shrinks.
+_PARKED_RETRY_SECONDS = 0.1
+# A parked write fails this long before its deadline. If a retry were in flight at the deadline, its
+# outcome would be unknown.
+_PARKED_MARGIN_SECONDS = 0.25
 
 # While writes are slowed for the sake of watchers, they are passed on only at this interval.
 _SLOWED_INTERVAL_SECONDS = 0.1
@@ -112,7 +107,8 @@ class Writes:
         send: Callable[[NodeId, PeerMessage], None],
     ) -> None:
         self.pending = PendingWrites()
-        self.upkeep = Upkeep(settings)
+        self.quota = Quota(settings)
+        self.upkeep = Upkeep(settings, self.quota)
         self.user_tracker = UserTracker(_GRACE_ELECTIONS * settings.election_ticks)
         #: Whether this leader is holding writes until a user table change has been applied.
         self.awaits_users = False
@@ -126,7 +122,8 @@ class Writes:
         self._incarnation = incarnation
         self._respond = respond
         self._send = send
-        self._admission = Admission(settings)
+        # When parked writes were last offered again, and the store's size at that time.
+        self._retried_at, self._retried_at_bytes = -inf, 0
         # A new cluster raises its command level within moments, so long keys wait for that.
         self._takes_long_keys = False
         self._with_long_keys: dict[RequestId, WriteRequest | LockRequest] = {}
@@ -196,6 +193,8 @@ class Writes:
                 continue
             if reply is None:
                 self._hold_again(write)
+            elif message.may_fit_later and reply == FailureCode.QUOTA:
+                self._park(write)
             else:
                 self._settle(write, _decode_reply(reply))
 
@@ -208,8 +207,21 @@ class Writes:
         self.pending.tick()
         self._now = now
         self.locks.expire(inf if is_draining else now)
-        self.upkeep.tick()
+        self.upkeep.tick(now)
         self.user_tracker.tick()
+
+    def retry_parked(self, now: float, store: Store) -> None:
+        """Offer a batch of the writes that wait for space again. Call this on every tick."""
+        pending, settings = self.pending, self._settings
+        if not pending.parked:
+            return
+        for write in pending.expire_parked(now + _PARKED_MARGIN_SECONDS):
+            self._settle(write, _refusal(FailureCode.QUOTA))
+        has_shrunk = store.logical_bytes < self._retried_at_bytes
+        if has_shrunk or now - self._retried_at >= _PARKED_RETRY_SECONDS:
+            self._retried_at, self._retried_at_bytes = now, store.logical_bytes
+            for write in pending.unpark(settings.batch_commands_max, settings.batch_bytes_max):
+                self._hold_again(write)
 
     def admit_long_keys(self, now: float, command_level: int) -> None:
         """Release the writes that wait for command level 2, or fail them at their deadline."""
@@ -331,14 +343,13 @@ class Writes:
             )
             if not self.awaits_users:
                 batch = self._take_authorized(store)
-        batch, waiting = self._admit(store, batch) if batch else ([], [])
-        self.pending.put_back(waiting)
+        batch = self._admit(store, batch) if batch else []
         commands = [write.command for write in batch]
         size_bytes = sum(map(len, commands))
         if not housekeeping.is_empty:
             commands[:0] = housekeeping.commands
         if not commands:
-            return not (waiting or self.awaits_users)
+            return not self.awaits_users
         try:
             entry = raft.propose(join_batch(commands))
         except ProposalDropped:
@@ -351,40 +362,45 @@ class Writes:
         # `ChangeUsers` never shares a batch with another write: see `effort_of`.
         if len(batch) == 1 and is_change_of_users(batch[0].command):
             self.user_tracker.settled_term = None
-        return not (waiting or self.awaits_users)
+        return not self.awaits_users
 
-    def _admit(
-        self, store: Store, batch: list[PendingWrite]
-    ) -> tuple[list[PendingWrite], list[PendingWrite]]:
-        """Split a batch into admitted writes and those waiting for space. Reject the rest."""
+    def _admit(self, store: Store, batch: list[PendingWrite]) -> list[PendingWrite]:
+        """Return the writes of a batch that the quota admits. Park or reject the others."""
         # An upper bound on the batch's size: only a single command can exceed the limit.
         most_bytes = max(self._settings.batch_bytes_max, len(batch[0].command))
-        if self._admission.is_open(store, self.pending.proposed_bytes + most_bytes):
-            return batch, []
+        quota, proposed_bytes = self.quota, self.pending.proposed_bytes
+        if quota.is_open(store, proposed_bytes + most_bytes):
+            return batch
         admitted: list[PendingWrite] = []
-        waiting: list[PendingWrite] = []
-        proposed_bytes = self.pending.proposed_bytes
         for write in batch:
             size_bytes = len(write.command)
-            code = self._admission.refuse(store, proposed_bytes + size_bytes, write.command)
+            code = quota.refuse(store, proposed_bytes + size_bytes, write.command)
             if code is None:
                 admitted.append(write)
                 proposed_bytes += size_bytes
-            elif (
-                code is FailureCode.QUOTA
-                and not store.alarms
-                and (store.has_history or self.pending.proposed_bytes)
-                and (self._settings.compacts_for_space or not store.is_swept)
-            ):
-                # Compaction may free space, including values that proposed writes will overwrite.
-                waiting.append(write)
-            elif write.origin is None:
-                self._settle(write, _refusal(code))
-            else:
+                continue
+            may_wait = code is FailureCode.QUOTA and quota.may_fit_later(store, size_bytes)
+            if code is FailureCode.QUOTA and not quota.fits(store, size_bytes):
+                self.upkeep.retention.free_space(store, size_bytes)
+            if write.origin is not None:
                 self.replies.add(write.origin, code)
-        if waiting:
-            self.upkeep.free_space()
-        return admitted, waiting
+                self.replies.may_fit_later |= may_wait
+            elif may_wait:
+                self._park(write)
+            else:
+                self._settle(write, _refusal(code))
+        return admitted
+
+    def _park(self, write: PendingWrite) -> None:
+        """Let a write wait for space, unless too many do."""
+        pending, settings = self.pending, self._settings
+        if (
+            len(pending.parked) < settings.pending_requests_max // _PARKED_FRACTION
+            and pending.parked_bytes < settings.pending_bytes_max // _PARKED_FRACTION
+        ):
+            pending.park(write)
+        else:
+            self._settle(write, _refusal(FailureCode.QUOTA))
 
     def _awaits_level(self, request: WriteRequest | LockRequest) -> bool:
         """Set a request aside if it has a key that some member may be unable to decode."""
@@ -468,69 +484,3 @@ def _is_command(data: bytes) -> bool:
         return not isinstance(decode_command(data), LeaderCommand)
     except ValueError:
         return False
-
-
-class Admission:
-    """Decides which writes the leader accepts when the store is nearly full.
-
-    To keep replicas identical, the store enforces only limits carried in the entries. The quota is
-    therefore enforced here, before proposing. It is measured by the store's replicated byte count
-    plus unapplied proposals, never by a file size. Commands that free space (deletes, revocations,
-    compaction) are always admitted, and so are keepalives and releases. Commands are not decoded
-    while there is space.
-    """
-
-    def __init__(self, settings: NodeSettings) -> None:
-        self._quota_bytes = settings.quota_bytes
-        self._once_count_max = settings.once_count_max
-        self._once_bytes_max = settings.once_bytes_max
-
-    def is_open(self, store: Store, proposed_bytes: int) -> bool:
-        """Return whether every command is admitted. ``proposed_bytes`` includes the new one."""
-        return (
-            store.logical_bytes + proposed_bytes <= self._quota_bytes
-            and not store.alarms
-            and store.once_count < self._once_count_max
-            and store.once_bytes < self._once_bytes_max
-        )
-
-    def refuse(self, store: Store, proposed_bytes: int, data: bytes) -> FailureCode | None:
-        """Return why a command is rejected, or None. Needed only if `is_open` returns False."""
-        has_space = not store.alarms and store.logical_bytes + proposed_bytes <= self._quota_bytes
-        if has_space and not is_once(data):
-            return None
-        command = decode_command(data)
-        if isinstance(command, Once) and self._is_once_refused(store, command):
-            return FailureCode.IDEMPOTENCY_FULL
-        return FailureCode.QUOTA if not has_space and _needs_space(command) else None
-
-    def _is_once_refused(self, store: Store, once: Once) -> bool:
-        """Return whether a new record would exceed the limits. Retries are always admitted."""
-        if store.once_count < self._once_count_max and store.once_bytes < self._once_bytes_max:
-            return False
-        with store.engine.read() as reader:
-            return idempotency.find(reader.get, once)[1] is None
-
-
-def _needs_space(command: Command) -> bool:
-    match command:
-        case Put() | Append() | Increment() | GrantLease() | AcquireLock():
-            return True
-        case EtcdGrant() | EtcdGrantNegative():
-            return True
-        case EtcdTxn():
-            return _puts_any(command.branch)
-        case Once() | Fenced() | ReturnPrevious():
-            return _needs_space(command.command)
-        case Txn():
-            ops = (*command.success, *command.failure)
-            return any(isinstance(op, Put | Append | Increment) for op in ops)
-        case _:
-            return False
-
-
-def _puts_any(branch: EtcdBranch) -> bool:
-    return any(
-        isinstance(op, EtcdPut) or (isinstance(op, EtcdBranch) and _puts_any(op))
-        for op in (*branch.success, *branch.failure)
-    )

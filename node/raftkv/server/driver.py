@@ -363,6 +363,17 @@ class Driver:
         return self._page_cache is not None and self._page_cache.is_warming
 
     @property
+    def client_compaction(self) -> int:
+        """See `Store.client_compaction`."""
+        return 0 if self._node.core is None else self._node.core.store.client_compaction
+
+    @property
+    def is_last_sweep_due(self) -> bool:
+        """Whether the leader is about to free what the compacted revision itself has deleted."""
+        core = self._node.core
+        return core is not None and self._node.writes.upkeep.retention.is_last_sweep_due(core.store)
+
+    @property
     def is_swept(self) -> bool:
         """Whether the disk space of all compacted history has been freed."""
         return self._node.core is not None and self._node.core.store.is_swept

@@ -147,6 +147,8 @@ class FakeDriver:
     knows_etcd: bool = True  # and so do all members
     knows_commands: bool = True
     is_swept: bool = True
+    is_last_sweep_due: bool = False
+    client_compaction: int = 0
     is_warming: bool = False
     unapplied: Command | None = None  # a change of the users; applied before the next request
     last_id: int = 0

@@ -38,7 +38,9 @@ class Counts:
             return seen
         deadline = time.monotonic() + seconds
         start, end = (scan.start, last.resume) if scan.is_descending else (last.resume, scan.end)
-        rest = Range(start, end, last.revision, count_only=True, scan_max=COUNTED_KEYS)
+        rest = Range(
+            start, end, last.revision, count_only=True, scan_max=COUNTED_KEYS, is_continued=True
+        )
         if scan.changes:
             return seen + await self._count(replace(rest, changes=scan.changes), deadline)
         total = await self._recall(scan, last.revision, deadline)

@@ -510,6 +510,7 @@ def reading(
 
 def resumed(first: Range, revision: int, position: bytes, limit: int) -> Range:
     """Return the rest of the range ``first``, starting at ``position``."""
-    if first.is_descending:
-        return msgspec.structs.replace(first, end=position, revision=revision, limit=limit)
-    return msgspec.structs.replace(first, start=position, revision=revision, limit=limit)
+    start, end = (first.start, position) if first.is_descending else (position, first.end)
+    return msgspec.structs.replace(
+        first, start=start, end=end, revision=revision, limit=limit, is_continued=True
+    )

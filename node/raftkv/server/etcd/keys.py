@@ -5,6 +5,7 @@ the results that a transaction has deferred, are read by `raftkv.server.etcd.ran
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Final
@@ -39,7 +40,7 @@ from raftkv.kv.outcomes import (
 from raftkv.kv.ranges import Page
 from raftkv.node.events import Consistency, Get, ReadResult, ReadTxn, Result, Stale, TxnFound
 from raftkv.node.messages import Failure
-from raftkv.server.api.problems import Refused
+from raftkv.server.api.problems import COMPACTED, Refused
 from raftkv.server.api.service import reading
 from raftkv.server.auth.access import (
     NODE,
@@ -101,6 +102,7 @@ _SCANS_MAX: Final = 10_000
 _RESULT_BYTES_MAX: Final = 8 << 20
 
 _SWEEP_POLL_SECONDS: Final = 0.02
+_LAST_SWEEP_SECONDS: Final = 3.0
 _CATCH_UP_SECONDS: Final = 30.0
 
 # Field numbers: in a TxnResponse, in a DeleteRangeResponse, and in a ResponseOp.
@@ -120,6 +122,7 @@ class Keys:
         self._etcd = etcd
         self._service = etcd.service
         self._ranges = Ranges(etcd.service)
+        self._compacted_again = 0  # the last revision that the leader had compacted before a client
         # The last item read and its encoding, so that a hot key is encoded only once.
         self._last_read: tuple[Item | None, bytes] = None, b""
 
@@ -167,7 +170,13 @@ class Keys:
 
     async def _read(self, query: EtcdRange, how: HowToRead, caller: Caller) -> Parts:
         """Return a RangeResponse."""
-        found = await self._ranges.select(query, how, caller)
+        try:
+            found = await self._ranges.select(query, how, caller)
+        except Refused as refused:
+            if query.revision or refused.problem.kind is not COMPACTED:
+                raise
+            # More changed during the read than its pin could save, or a snapshot was installed.
+            found = await self._ranges.select(query, how, caller)
         return [*found.items, self._range_end(query, found.revision, found.total, found.has_more)]
 
     def _range_end(self, query: EtcdRange, revision: int, total: int, has_more: bool) -> bytes:
@@ -299,10 +308,33 @@ class Keys:
 
     async def compact(self, caller: Caller, request: CompactionRequest) -> CompactionResponse:
         caller.must_be_allowed(Admin())
-        done = await self._etcd.write(EtcdCompact(request.revision), Compacted, caller)
-        while request.physical and not self._is_swept(request.revision):  # noqa: ASYNC110
+        driver, revision = self._etcd.driver, request.revision
+        try:
+            done = await self._etcd.write(EtcdCompact(revision), Compacted, caller)
+            current = done.revision
+        except EtcdError as error:
+            if status_of(error) is not errors.COMPACTED:
+                raise
+            # etcd does not compact by itself, so its clients expect this error only if another
+            # client was faster. The procedure for a full store would otherwise fail at this step.
+            current = await self._service.barrier(TIMEOUT_SECONDS)
+            if revision <= max(driver.client_compaction, self._compacted_again):
+                raise
+            self._compacted_again = revision
+        if request.physical:
+            await self._wait_until_swept(revision)
+        return CompactionResponse(header=self._etcd.header(current))
+
+    async def _wait_until_swept(self, revision: int) -> None:
+        while not self._is_swept(revision):  # noqa: ASYNC110
             await asyncio.sleep(_SWEEP_POLL_SECONDS)
-        return CompactionResponse(header=self._etcd.header(done.revision))
+        # A nearly full store also sweeps the compacted revision itself, but a little later. The
+        # leader decides that, so it may not happen.
+        deadline = time.monotonic() + _LAST_SWEEP_SECONDS
+        while self._etcd.driver.is_last_sweep_due and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_SWEEP_POLL_SECONDS)
+        while not self._is_swept(revision):  # noqa: ASYNC110
+            await asyncio.sleep(_SWEEP_POLL_SECONDS)
 
     def _is_swept(self, revision: int) -> bool:
         driver = self._etcd.driver
@@ -364,10 +396,10 @@ class Keys:
         # A follower may still be applying the transaction.
         revision = result.revision + bool(result.changes)
         found = await self._ranges.select(
-            replace(query, revision=result.revision),
+            query,
             HowToRead(Consistency.LOCAL, revision, _CATCH_UP_SECONDS),
             NODE,
-            changes=result.changes,
+            deferred=result,
             number=number,
             preceding_bytes=preceding_bytes,
         )

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from raftkv.kv.commands import EtcdRange, SortBy
 from raftkv.kv.etcd import SORT_KEYS, filtered, has_filter, items_needed
-from raftkv.kv.outcomes import Item
+from raftkv.kv.outcomes import Deferred, Item
 from raftkv.kv.ranges import COUNTED_KEYS, GetEach, Packed, Page, Range
 from raftkv.node.events import Consistency
 from raftkv.server.api.service import Service
@@ -91,15 +91,19 @@ class Ranges:
         how: HowToRead,
         caller: Caller,
         *,
-        changes: int = 0,
+        deferred: Deferred | None = None,
         number: int = KVS,
         preceding_bytes: int = 0,
     ) -> Selection:
         """Read a range, and encode its items as the field ``number``.
 
-        ``changes`` is as in `Range`. ``preceding_bytes`` of the same response are buffered already.
+        ``deferred`` is the point in a transaction at which to read it. ``preceding_bytes`` of the
+        same response are buffered already.
         """
-        scan, limit = scan_of(query, changes), query.limit
+        scan, limit = scan_of(query), query.limit
+        if deferred is not None:
+            revision, changes = deferred.revision, deferred.changes
+            scan = replace(scan, revision=revision, changes=changes, is_continued=True)
         first = (await self._service.read(scan, how, Page, caller)).found
         if query.count_only:
             total = await self._service.counts.total(scan, first, first.count)
@@ -172,7 +176,7 @@ class Ranges:
                 yield page.items
 
 
-def scan_of(query: EtcdRange, changes: int = 0) -> Range:
+def scan_of(query: EtcdRange) -> Range:
     """Return the query for the first page of a range."""
     is_sorted = _needs_sorting(query)
     with_values = query.with_values or (is_sorted and query.sort_by is SortBy.VALUE)
@@ -189,7 +193,6 @@ def scan_of(query: EtcdRange, changes: int = 0) -> Range:
         with_values=with_values,
         is_packed=not is_sorted,
         count_only=query.count_only,
-        changes=changes,
     )
 
 
