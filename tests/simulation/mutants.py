@@ -490,13 +490,13 @@ def paused_store_reused() -> Iterator[None]:
 @contextmanager
 def snapshot_while_paused() -> Iterator[None]:
     """A snapshot is started in the middle of an entry."""
-    original = snapshots.Snapshots._create
+    original = snapshots.Snapshots.create
 
     def create(self: snapshots.Snapshots, core: Core) -> None:
         with patch.object(Store, "is_paused", new=False):
             original(self, core)
 
-    with patch.object(snapshots.Snapshots, "_create", create):
+    with patch.object(snapshots.Snapshots, "create", create):
         yield
 
 

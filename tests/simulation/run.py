@@ -33,6 +33,7 @@ from tests.simulation.large_commands import LargeCommands, chunk_keys_of
 from tests.simulation.network import Weather
 from tests.simulation.sessions import Sessions, check_tables
 from tests.simulation.tenants import Tenants
+from tests.simulation.volumes import request_rewrites
 from tests.simulation.workload import Clients
 from tests.simulation.world import World
 
@@ -193,6 +194,8 @@ class _Run:
         self.copies.start()
         self.tenants.start()
         self.large_commands.start()
+        if self.world.seed >= 100 and self.world.seed % 4 < 2:
+            request_rewrites(self.cluster, self.length.seconds)
         self.world.after(CHECKPOINT_SECONDS, self._checkpoint)
         self.world.run_until(self.length.seconds)
         while not self._is_long_enough():

@@ -19,6 +19,8 @@ class ProblemCode(StrEnum):
 
     QUOTA_EXCEEDED = "QuotaExceeded"
     NO_SPACE_ALARM = "NoSpaceAlarm"
+    DISK_FULL = "DiskFull"
+    DISK_NEARLY_FULL = "DiskNearlyFull"
     SNAPSHOT_FAILED = "SnapshotFailed"
     STATE_DIVERGED = "StateDiverged"
     CERTIFICATE_REJECTED = "CertificateRejected"

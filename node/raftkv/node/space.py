@@ -12,7 +12,7 @@ applies.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from raftkv.kv.commands import LEVEL_3
@@ -20,6 +20,7 @@ from raftkv.node import budget
 from raftkv.node.events import Defragmented, DefragmentRequest, Result, VolumeMeasured
 from raftkv.node.messages import Failure, FailureCode, PeerMessage, RequestId, SpaceReport
 from raftkv.node.opening import Core
+from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.reclaiming import Reclaiming
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import RETRY_SECONDS, Snapshots
@@ -42,6 +43,9 @@ _SWEEP_SECONDS_MAX: Final = 10.0
 # A file system may count a removed file as used for a few seconds, so the usable space is the
 # largest of this many measurements.
 _MEASUREMENTS_KEPT: Final = 25
+# A volume that is short for less than this is just waiting for a snapshot, which is no problem.
+_SHORT_SECONDS_MAX: Final = 5.0
+_NEARLY_FULL_SHARE: Final = 0.9
 
 
 class Space:
@@ -74,6 +78,8 @@ class Space:
         self._served: list[RequestId] = []  # by the running rewrite
         self._is_snapshot_wanted = False  # the last one is from before a rewrite
         self._has_started = False  # this member has used its turn
+        self._not_short_at = 0.0
+        self._configured_bytes = settings.quota_bytes
         self._now = 0.0
 
     # ---- events --------------------------------------------------------------------------------
@@ -149,6 +155,20 @@ class Space:
             self.reclaiming.step(core.store)
         return is_hurried
 
+    def problems(self, logical_bytes: int) -> Iterator[NodeProblem]:
+        """Yield the problems of this node's volume or, if it leads, of any voter's."""
+        advice = "enlarge it, remove other files from it, or delete keys"
+        is_limited = self.quota_bytes < self._configured_bytes
+        if self._now - self._not_short_at > _SHORT_SECONDS_MAX:
+            message = f"a member's volume is too full for writes: {advice}"
+            yield NodeProblem(ProblemCode.DISK_FULL, Severity.ERROR, message)
+        elif is_limited and logical_bytes > _NEARLY_FULL_SHARE * self.quota_bytes:
+            message = (
+                f"a member's volume limits the store to {self.quota_bytes >> 20} MiB, of which "
+                f"{logical_bytes >> 20} MiB are used: {advice}"
+            )
+            yield NodeProblem(ProblemCode.DISK_NEARLY_FULL, Severity.WARNING, message)
+
     # ---- limits --------------------------------------------------------------------------------
 
     def _free_bytes(self, core: Core) -> float:
@@ -175,20 +195,22 @@ class Space:
         return self._free_bytes(core) - size_bytes > 2 * self._settings.segment_bytes
 
     def _exchange_reports(self, core: Core, *, is_short: bool, wants_turn: bool) -> None:
-        store, configured_bytes, fitting_bytes = core.store, self._settings.quota_bytes, None
+        store, fitting_bytes = core.store, None
         if self.volume is not None:
             usable_bytes = max(self._usable)
             fitting_bytes = budget.fitting_quota_bytes(
                 usable_bytes, self._used[1], store.logical_bytes
             )
             if self._settings.quota_follows_volume:
-                configured_bytes = budget.default_quota_bytes(self.volume.total_bytes)
+                self._configured_bytes = budget.default_quota_bytes(self.volume.total_bytes)
         own = SpaceReport(fitting_bytes, is_short, wants_turn)
         self.reports.tick(core.raft, own, self._now, can_send=store.command_level >= LEVEL_3)
         reports = (own, *self.reports.of_voters(core.raft))
         self.is_short = any(report.is_short for report in reports)
+        if not self.is_short or not self._not_short_at:
+            self._not_short_at = self._now
         self.quota_bytes = min(
-            configured_bytes, *(report.quota_bytes or configured_bytes for report in reports)
+            [self._configured_bytes, *(each.quota_bytes for each in reports if each.quota_bytes)]
         )
 
     # ---- snapshots and rewrites ----------------------------------------------------------------
