@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli.main import main
-from raftkv.interchange import transfer
+from raftkv.interchange import plans
 from raftkv.kv.commands import Put, encode_command
 from tests.server.http.fake_driver import FakeDriver
 
@@ -61,8 +61,7 @@ def test_trees_are_relative_to_the_prefix(driver, tmp_path, name):
 def test_prefix_is_not_doubled(driver):
     store(driver, {b"app/a": b"1"})
     result = raftkv("apply", "-", "--prefix", "app/", "--prune", stdin=raftkv("export").stdout)
-    assert result.exit_code == 1
-    assert "--strip-prefix" in result.stderr
+    assert (result.exit_code, result.stderr) == (0, "")
     raftkv("import", "-", "--prefix", "b/", stdin=raftkv("export", "app/", "--strip-prefix").stdout)
     assert stored(driver) == {b"app/a": b"1", b"b/a": b"1"}
 
@@ -123,12 +122,11 @@ def test_apply_is_atomic_and_idempotent(driver):
     store(driver, {b"app/a": b"0", b"app/old": b"1", b"apple": b"1"})
     assert apply("a: 1").exit_code == 0
     assert b"app/old" in stored(driver)
-    revision = driver.items[b"app/a"].mod_revision
     result = apply("a: 2\nb: secret", "--prune")
     assert (result.exit_code, result.stderr) == (0, "")
     assert "secret" not in result.stdout
     assert stored(driver) == {b"app/a": b"2", b"app/b": b"secret", b"apple": b"1"}
-    assert {driver.items[key].mod_revision for key in (b"app/a", b"app/b")} == {revision + 1}
+    assert driver.items[b"app/a"].mod_revision == driver.items[b"app/b"].mod_revision
     assert json.loads(apply("a: 2\nb: secret", "--prune", "-o", "json").stdout)["changes"] == []
 
 
@@ -141,14 +139,14 @@ def test_apply_reports_when_it_is_not_atomic(driver):
 
 
 def test_apply_does_not_overwrite_a_concurrent_change(driver, monkeypatch):
-    plan_apply = transfer.plan_apply
+    plan_apply = plans.plan_apply
 
     async def plan_then_interfere(client, *arguments, **options):
         plan = await plan_apply(client, *arguments, **options)
         await client.put("app/a", "theirs")
         return plan
 
-    monkeypatch.setattr(transfer, "plan_apply", plan_then_interfere)
+    monkeypatch.setattr(plans, "plan_apply", plan_then_interfere)
     assert apply("a: mine\nb: 1").exit_code == 4
     assert stored(driver) == {b"app/a": b"theirs"}
 

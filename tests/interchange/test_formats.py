@@ -5,8 +5,10 @@ import io
 import os
 import stat
 import subprocess
+import tracemalloc
 from pathlib import Path
 
+import dotenv
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -113,6 +115,8 @@ def test_env_round_trips_or_is_rejected(first, second):
         assert set(first + second) & set("\\$`")
     else:
         assert read(data, Format.ENV) == items
+        by_dotenv = dotenv.dotenv_values(stream=io.StringIO(data.decode()), interpolate=False)
+        assert by_dotenv == {"A": first, "B": second}
 
 
 @pytest.mark.parametrize("comment", ["", "// from staging\n", "# from staging\n\n"])
@@ -165,8 +169,8 @@ ALIAS_BOMB = "a0: &a0 [" + "x" * 1000 + "]\n" + "".join(
         (HEADER.replace("1", "2"), None, "version 2"),
         (HEADER + '{"key":"a"}', None, 'line 2.*"value"'),
         (HEADER + '{"key":"a","value":"!","value_encoding":"base64"}', None, "line 2"),
-        ('[{"key":"a","value":"YQ=="},{"key":"b","value":"!"}]', None, "entry 2"),
-        ('[{"key":"a","value":"YQ=="}', None, "entry 2"),
+        ('[{"key":"a","value":"YQ=="},{"key":"b","value":"!"}]', Format.CONSUL, "entry 2"),
+        ('[{"key":"a","value":"YQ==","flags":0}', None, "entry 2"),
         ('{"a":1}', Format.CONSUL, "consul kv export"),
         ('{"a":1}', Format.ETCD, "etcdctl"),
         ('{"header":{"revision":1},"kvs":[{"key":"YQ=="}],"more":true,"count":9}', None, "1 of 9"),
@@ -184,6 +188,23 @@ ALIAS_BOMB = "a0: &a0 [" + "x" * 1000 + "]\n" + "".join(
         ("- a", Format.YAML, "top level"),
         ("A=1\n\nB\n", None, "line 3"),
         (b"A=1\nB=\xfc\n", None, "line 2.*UTF-8"),
+        ("A=1\nB='open\n", None, "line 2.*quotes"),
+        ('{"a": 1,\n"home": "C:\\Users\\me"}', None, r"line 2: \\U is not a JSON escape"),
+        ("// c:\\\n{a: 'D:\\video'}", Format.JSON, r"line 2: \\v"),
+        ('{"a": [,]}', None, "line 1"),
+        ("db:\n\xa0\xa0port: 1\n", None, r"line 2.*U\+00A0"),
+        ("db:\n  a: 1\n \u2003b: 1\n", None, r"line 3.*U\+2003"),
+        ("db:\n\xa0\xa0- a\n", None, r"line 2.*U\+00A0"),
+        ("a: 1\nb: \x07", None, "line 2"),
+        ("a: *.example.com", None, "line 1"),
+        ("a: " + "[" * 100_000, None, "line 1.*nested"),
+        ('{"' + "k" * 9000 + '": {"a": 1}}', None, "8192 bytes"),
+        ('{"key":"a","x":' + "[" * 50_000, Format.RAFTKV, "line 1.*nested"),
+        ('[{"key": "env", "value": "prod"}]', None, "--format consul"),
+        ('[{"key": "env", "value": "prod", "flags": 1, "owner": "ann"}]', None, "--format consul"),
+        ('{"header": {"revision": 3}}', None, "--format json or --format etcd"),
+        ('{"header": {"revision": 3}, "kvs": [{"key": "name"}]}', None, "--format etcd"),
+        ('{"revision": 3, "items": [], "name": "x"}', None, "--format json or --format raftkv"),
     ],
     ids=lambda value: str(value)[:30],
 )
@@ -238,3 +259,97 @@ def test_file_is_private_and_survives_a_failed_export(tmp_path: Path):
         write_to(create_writer, {b"k": b"\xff"})
     assert read(path) == TREE
     assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.parametrize(
+    ("text", "file_format", "value"),
+    [
+        (r"a='\\files\team'", Format.ENV, rb"\\files\team"),
+        ("a='C:\\temp\\'\n# it's\n", Format.ENV, b"C:\\temp\\"),
+        (r"a='it\'s'", Format.ENV, b"it's"),
+        (r'a="\d\\\n"', Format.ENV, b"\\d\\\n"),
+        (r"a=C:\temp\new", Format.ENV, rb"C:\temp\new"),
+        ("a= # note", Format.ENV, b""),
+        ("a=#fff # white", Format.ENV, b"#fff"),
+        ('{"a": "//x/*y*/,]", /* C:\\Users */}', Format.JSON, b"//x/*y*/,]"),
+        ("{a: 'it\\'s'}", Format.JSON, b"it's"),
+        ("a: 80\t# the port", Format.YAML, b"80"),
+        ("a:\t80\t\n", Format.YAML, b"80"),
+        ("a: [https://x/?q=1]", Format.YAML, b'["https://x/?q=1"]'),
+        ("a: [&x 1, &x 2, *x, !!str 3, ! 4]", Format.YAML, b'[1, 2, 2, "3", "4"]'),
+        ("a: |\n  \xa0x\n", Format.YAML, "\xa0x\n".encode()),
+        ("%RESERVED x\n---\na: 1", Format.YAML, b"1"),
+    ],
+)
+def test_value_is_what_its_format_defines(text, file_format, value):
+    assert read(text, file_format) == {b"a": value}
+
+
+def test_json5_files_keep_their_own_escapes(tmp_path):
+    (tmp_path / "a.json5").write_text(r"{a: '\x41'}")
+    assert read(tmp_path / "a.json5") == {b"a": b"A"}
+
+
+def test_large_json_may_have_comments():
+    assert read('{"a": "%s", // long\n}' % ("x" * 300_000)) == {b"a": b"x" * 300_000}
+
+
+def test_tree_with_some_of_etcds_names_is_a_tree():
+    text = '{"header": {"revision": 3}, "title": "x"}'
+    assert read(text) == {b"header/revision": b"3", b"title": b"x"}
+    assert read('{"kvs": [{"key": "a"}]}') == {b"kvs": b'[{"key": "a"}]'}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "".join(f"service{n}:\n  host: host{n}.example.com\n  port: {n}\n" for n in range(1000)),
+        '[{"key": "a", "value": "", "flags": 0, "session": ' + "[" * 60_000 + "]" * 60_000 + "}]",
+    ],
+    ids=["yaml", "nested dump"],
+)
+def test_memory_follows_the_size_of_the_input(tmp_path, text):
+    (tmp_path / "file").write_text(text)
+    tracemalloc.start()
+    try:
+        with open_source(tmp_path / "file") as source:
+            held, _ = tracemalloc.get_traced_memory()
+            assert sum(1 for _ in source.read()) in (1, 2000)
+            _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held < 10 * len(text)
+    assert peak < 100 * len(text)
+
+
+def make_files(root, files):
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def test_folder_follows_the_ignore_files_of_its_repository(tmp_path):
+    make_files(
+        tmp_path,
+        {
+            ".git/info/exclude": "mine\n",
+            ".gitignore": "\ufeff.env\r\n*.local\r\n/top\r\nbuild/\r\n",
+            "app/.gitignore": "!shared.local\ncache/\n",
+            **dict.fromkeys(("app/top", "app/shared.local", "build/a"), "kept"),
+            **dict.fromkeys(("app/a/.env", "app/b.local", "app/cache/x", "app/mine"), "ignored"),
+            **dict.fromkeys(("app/top~", "app/.top.swp", "app/#top#", "app/a/.keep"), "stray"),
+        },
+    )
+    assert read(tmp_path / "app") == {b"top": b"kept", b"shared.local": b"kept"}
+    assert read(tmp_path / "build") == {b"a": b"kept"}
+
+
+def test_folder_of_trees(tmp_path):
+    make_files(tmp_path, {"db.yml": "port: 1", "web/eu.json": '{"a": {"b": 2}}', "README": "x"})
+    assert read(tmp_path, Format.YAML) == {b"db/port": b"1", b"web/eu/a/b": b"2"}
+    make_files(tmp_path, {"db.json": '{"port": 2}'})
+    with pytest.raises(FormatError, match=r"db\.yml: 'db/port' is also defined"):
+        read(tmp_path, Format.JSON)
+    make_files(tmp_path, {"db.json": "{\n]"})
+    with pytest.raises(FormatError, match=r"db\.json: line 2"):
+        read(tmp_path, Format.JSON)

@@ -1,6 +1,6 @@
 """The top-level `raftkv` command, which loads its subcommands lazily.
 
-Exit codes: 0 success, 1 error, 2 usage error, 3 not found, 4 condition failed.
+Exit codes: 0 success, 1 error, 2 usage error, 3 not found, 4 condition failed, 5 drift.
 """
 
 import logging
@@ -64,7 +64,7 @@ _SECTIONS: Final = {
     "Data": {
         "export": "interchange:export_command",
         "import": "interchange:import_command",
-        "apply": "interchange:apply_command",
+        "apply": "apply:apply_command",
         "backup": "backup:backup_command",
         "backup run": "backup:backup_run_command",
         "backup follow": "backup:backup_follow_command",

@@ -28,6 +28,7 @@ a change run `python -m raftkv.cli.reference > docs/cli.md`.
 | 2 | usage error; nothing was sent |
 | 3 | the key, lease, lock or member does not exist |
 | 4 | a condition failed (`--if-match`, `--create-only`, `--fence`, `txn`), or the lock is held |
+| 5 | `apply --dry-run --exit-code` found differences |
 
 - A pipe or file receives the bare result (`-o raw`), such as the exact bytes of a value or a
   revision. A terminal gets tables and messages (`-o table`) with control and bidirectional

@@ -2,14 +2,14 @@
 
 import base64
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
-from typing import Annotated, Any, BinaryIO, Final, Literal
+from typing import Annotated, BinaryIO, Final, Literal
 
-import ijson
 import msgspec
-from ijson.common import JSONError
 
 from raftkv.client.wire import bytes_fields
+from raftkv.interchange.json_stream import Fields, is_blank_or_comment, read_entries, rewind
 from raftkv.interchange.records import (
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
@@ -23,6 +23,17 @@ _FORMAT_NAME: Final = "raftkv-export"
 _VERSION: Final = 1
 # JSON needs six bytes to escape a control character.
 _LINE_BYTES_MAX: Final = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 8192
+
+_CONSUL_FIELDS: Final = frozenset(
+    {"key", "value", "flags", "lockindex", "createindex", "modifyindex", "session"}
+    | {"namespace", "partition"}
+)
+_ETCD_FIELDS: Final = frozenset({"header", "kvs", "count", "more"})
+_ETCD_HEADER_FIELDS: Final = frozenset({"cluster_id", "member_id", "revision", "raft_term"})
+_ETCD_ENTRY_FIELDS: Final = frozenset(
+    {"key", "value", "create_revision", "mod_revision", "version", "lease"}
+)
+_LISTING_FIELDS: Final = frozenset({"revision", "items", "prefixes", "next_cursor", "count"})
 
 
 class _Line(msgspec.Struct):
@@ -62,30 +73,21 @@ def _decode(text: str, encoding: str) -> bytes:
     return base64.b64decode(text, validate=True) if encoding == "base64" else text.encode()
 
 
-def _is_blank_or_comment(line: bytes) -> bool:
-    return line.isspace() or line.lstrip().startswith((b"#", b"//"))
-
-
-def _rewind(file: BinaryIO) -> None:
-    """Seek to the first line that is not blank or a comment."""
-    position = file.seek(0)
-    while _is_blank_or_comment(file.readline(4096)):
-        position = file.tell()
-    file.seek(position)
-
-
 def read_raftkv(file: BinaryIO) -> Iterator[Record]:
     """Read the raftkv format. A file that has the header must also have the trailer."""
+    file.seek(0)
     decoder = msgspec.json.Decoder(_Line)
     count, needs_trailer = 0, False
     for number, text in enumerate(iter(partial(file.readline, _LINE_BYTES_MAX), b""), start=1):
-        if _is_blank_or_comment(text):
+        if is_blank_or_comment(text):
             continue
         try:
             line = decoder.decode(text)
             record = line.record() if line.format is None and line.count is None else None
         except ValueError as error:
             raise FormatError(f"line {number}: {error}") from None
+        except RecursionError:
+            raise FormatError(f"line {number}: the data is nested too deeply") from None
         if record is not None:
             count += 1
             yield record
@@ -105,53 +107,92 @@ def read_raftkv(file: BinaryIO) -> Iterator[Record]:
 
 def read_listing(file: BinaryIO) -> Iterator[Record]:
     """Read the output of `raftkv ls -o json`."""
-    return _read_array(file, "items.item", lambda entry: msgspec.convert(entry, _Line).record())
+    entries = read_entries(file, "items", {})
+    return _converted(entries, lambda entry: msgspec.convert(entry, _Line).record())
 
 
 def read_consul(file: BinaryIO) -> Iterator[Record]:
     """Read the output of `consul kv export`, or of Consul's `GET /v1/kv/?recurse`."""
 
-    def convert(fields: object) -> Record:
-        if isinstance(fields, dict):
-            fields = {name.lower(): value for name, value in fields.items()}
-        entry = msgspec.convert(fields, _ConsulEntry)
+    def convert(fields: Fields) -> Record:
+        entry = msgspec.convert({name.lower(): fields[name] for name in fields}, _ConsulEntry)
         return Record(entry.key.encode(), entry.value or b"", flags=entry.flags)
 
-    _rewind(file)
+    rewind(file)
     if not file.read(4096).lstrip().startswith(b"["):
         raise FormatError("expected the JSON array that `consul kv export` writes")
-    return _read_array(file, "item", convert)
+    return _converted(read_entries(file, None, {}), convert)
 
 
 def read_etcd(file: BinaryIO) -> Iterator[Record]:
     """Read the output of `etcdctl get -w json`, rejecting a partial result."""
 
-    def convert(fields: object) -> Record:
+    def convert(fields: Fields) -> Record:
         entry = msgspec.convert(fields, _EtcdEntry)
         return Record(entry.key, entry.value, is_leased=entry.lease not in (0, "0"))
 
-    if not any(_read_array(file, "header", lambda _: True)):
-        raise FormatError("expected the JSON object that `etcdctl get -w json` writes")
+    top: Fields = {}
     count = 0
-    for record in _read_array(file, "kvs.item", convert):
+    for record in _converted(read_entries(file, "kvs", top), convert):
         count += 1
         yield record
-    for total in _read_array(file, "count", int):
-        if total > count:
-            raise FormatError(f"only {count} of {total} keys are present; export without --limit")
+    total = str(top.get("count", 0))  # etcd's gateway writes numbers as strings
+    if "header" not in top or not total.isdecimal():
+        raise FormatError("expected the JSON object that `etcdctl get -w json` writes")
+    if int(total) > count:
+        raise FormatError(f"only {count} of {total} keys are present; export without --limit")
 
 
-def _read_array(file: BinaryIO, path: str, convert: Callable[[Any], Any]) -> Iterator[Any]:
-    """Convert each JSON value at the ijson ``path``, scanning from the start of the file."""
-    _rewind(file)
-    number = 1
-    try:
-        for value in ijson.items(file, path):
-            yield convert(value)
-            number += 1
-    except (JSONError, ValueError, TypeError) as error:
-        reason = str(error).partition("\n")[0]  # the other lines quote the data
-        raise FormatError(f"entry {number}: {reason}") from None
+def _converted(entries: Iterator[Fields], convert: Callable[[Fields], Record]) -> Iterator[Record]:
+    for number, entry in enumerate(entries, start=1):
+        try:
+            yield convert(entry)
+        except ValueError as error:
+            raise FormatError(f"entry {number}: {error}") from None
+
+
+def is_certainly_consul(file: BinaryIO) -> bool:
+    """Return whether the first entry has Consul's fields. Any list may have a key and a value."""
+    first = next(read_entries(file, None, {}), None)
+    return first is None or {"key", "flags"} <= set(map(str.lower, first)) <= _CONSUL_FIELDS
+
+
+def is_certainly_listing(file: BinaryIO) -> bool:
+    top: Fields = {}
+    count = sum(1 for _ in read_entries(file, "items", top))
+    return top.keys() <= _LISTING_FIELDS and (count > 0 or "prefixes" in top)
+
+
+def is_etcd(file: BinaryIO) -> bool | None:
+    """Tell etcd's output from a tree with a `header` or `kvs`. Return None if it may be either."""
+    top: Fields = {}
+    entry_fields: set[str] = set()
+    is_complete = False
+    with suppress(FormatError):  # a tree may have comments, and a dump may be truncated
+        for entry in read_entries(file, "kvs", top):
+            entry_fields.update(entry)
+            if not entry_fields <= _ETCD_ENTRY_FIELDS:
+                break
+        else:
+            is_complete = True
+    header = top.get("header")
+    header_fields = set(header) if isinstance(header, dict) else set()
+    has_other_fields = not (
+        top.keys() <= _ETCD_FIELDS
+        and header_fields <= _ETCD_HEADER_FIELDS
+        and entry_fields <= _ETCD_ENTRY_FIELDS
+    )
+    if "mod_revision" not in entry_fields:
+        if not header_fields & {"revision", "cluster_id"}:
+            return False
+        if "kvs" not in top and (has_other_fields or not is_complete):
+            return False
+    is_typical = (
+        "cluster_id" in header_fields
+        or "mod_revision" in entry_fields
+        or top.keys() >= {"kvs", "count"}
+    )
+    return True if is_typical and not has_other_fields else None
 
 
 class DumpWriter:

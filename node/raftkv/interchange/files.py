@@ -6,65 +6,53 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
+from itertools import starmap
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from raftkv.interchange import dumps
-from raftkv.interchange.folders import FolderWriter, read_folder
-from raftkv.interchange.records import Format, FormatError, Record, RecordWriter
+from raftkv.interchange.folders import FolderWriter, open_folder
+from raftkv.interchange.patterns import Patterns
+from raftkv.interchange.records import (
+    Format,
+    FormatError,
+    Record,
+    RecordWriter,
+    Source,
+    format_of_name,
+)
 from raftkv.interchange.trees import TreeWriter, read_tree
 
 #: Creates the writer of an export, given the revision being exported.
 WriterFactory = Callable[[int], RecordWriter]
 
-_SUFFIXES: Final = {
-    ".jsonl": Format.RAFTKV,
-    ".ndjson": Format.RAFTKV,
-    ".json": Format.JSON,
-    ".jsonc": Format.JSON,
-    ".json5": Format.JSON,
-    ".yaml": Format.YAML,
-    ".yml": Format.YAML,
-    ".env": Format.ENV,
-}
 # These match the start of a file from which comment lines and white space have been removed.
+_RAFTKV_LINES: Final = re.compile(
+    r'\{"format":"raftkv-export"|\{"key":"([^"\\]|\\.)*","key_encoding"'
+)
 _LISTING: Final = re.compile(r'\{"revision":\d+,"items":\[(\]|\{"key":.*"key_encoding")')
-_SIGNATURES: Final = {
-    Format.RAFTKV: re.compile(
-        rf'\{{"format":"raftkv-export"|\{{"key":"([^"\\]|\\.)*","key_encoding"|{_LISTING.pattern}'
-    ),
-    Format.ETCD: re.compile(
-        r'\{"header":\{"revision":\d|\{.*("header":\{[^}]*"cluster_id"|"kvs":\[\{[^}]*"mod_revision")'
-    ),
-    Format.CONSUL: re.compile(r"\[[\]{]"),
+_ETCD: Final = re.compile(r'\{(.*,)?("header":\{[^}]*"(revision|cluster_id)":|"kvs":\[\{)')
+_CONSUL: Final = re.compile(r"\[[\]{]")
+_TREES: Final = {
     Format.JSON: re.compile(r"\{|/\*"),
     Format.ENV: re.compile(r"[\w./-]+="),
     Format.YAML: re.compile(r"---|%YAML|[^=:]+:"),
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Source:
-    format: Format
-    read: Callable[[], Iterable[Record]]  # starts over on each call
-
-
-def format_of_name(path: Path) -> Format | None:
-    """Return the format that a file name implies, if any."""
-    name = path.name.lower()
-    is_env = name == ".env" or name.startswith(".env.")
-    return _SUFFIXES.get(path.suffix.lower(), Format.ENV if is_env else None)
-
-
 @contextmanager
-def open_source(origin: Path | BinaryIO, file_format: Format | None = None) -> Iterator[Source]:
-    """Open a file, folder or stream, detecting the format unless it is given."""
-    if isinstance(origin, Path) and origin.is_dir() and file_format in (None, Format.DIR):
-        yield Source(Format.DIR, partial(read_folder, origin))
+def open_source(
+    origin: Path | BinaryIO, file_format: Format | None = None, exclude: Patterns | None = None
+) -> Iterator[Source]:
+    """Open a file, folder or stream, detecting the format unless it is given.
+
+    The files of a folder that match ``exclude`` are not opened.
+    """
+    if isinstance(origin, Path) and origin.is_dir():
+        yield open_folder(origin, file_format or Format.DIR, exclude or Patterns(()))
         return
     if file_format is Format.DIR:
         raise FormatError("the dir format requires a folder")
@@ -75,34 +63,55 @@ def open_source(origin: Path | BinaryIO, file_format: Format | None = None) -> I
         _copy_as_utf8(stream, file)
         file.seek(0)
         start = re.sub(r"(?m)^[ \t]*(#|//).*|\s", "", file.read(1 << 16).decode(errors="replace"))
-        by_name = format_of_name(origin) if isinstance(origin, Path) else None
-        chosen = file_format or _detect(start, by_name)
-
-        def read() -> Iterable[Record]:
-            file.seek(0)
-            match chosen:
-                case Format.RAFTKV if not start:
-                    raise FormatError("the input is empty")
-                case Format.RAFTKV if _LISTING.match(start):
-                    return dumps.read_listing(file)
-                case Format.RAFTKV:
-                    return dumps.read_raftkv(file)
-                case Format.CONSUL:
-                    return dumps.read_consul(file)
-                case Format.ETCD:
-                    return dumps.read_etcd(file)
-                case _:
-                    return read_tree(file, chosen)
-
-        yield Source(chosen, read if chosen.is_dump else cache(read))
+        path = origin if isinstance(origin, Path) else Path()
+        # Dumps are usually saved as .json, so their content takes precedence over the name.
+        chosen = file_format or _detect_dump(file, start) or format_of_name(path) or _detect(start)
+        file.seek(0)
+        if not chosen.is_dump:
+            values = read_tree(file, chosen, is_json5=path.suffix.lower() == ".json5")
+            yield Source(chosen, lambda: starmap(Record, values.items()))
+        elif chosen is Format.CONSUL:
+            yield Source(chosen, partial(dumps.read_consul, file))
+        elif chosen is Format.ETCD:
+            yield Source(chosen, partial(dumps.read_etcd, file))
+        elif not start:
+            raise FormatError("the input is empty")
+        else:
+            read = dumps.read_listing if _LISTING.match(start) else dumps.read_raftkv
+            yield Source(chosen, partial(read, file))
 
 
-def _detect(start: str, by_name: Format | None) -> Format:
-    by_content = next((each for each, regex in _SIGNATURES.items() if regex.match(start)), None)
-    # Dumps are usually saved as .json, so their content takes precedence.
-    detected = (
-        by_content if by_content is not None and by_content.is_dump else by_name or by_content
+def _detect_dump(file: BinaryIO, start: str) -> Format | None:
+    """Return the format of a dump. Raise if the file resembles one, but may be something else."""
+    if _RAFTKV_LINES.match(start):
+        return Format.RAFTKV
+    if _CONSUL.match(start):
+        if dumps.is_certainly_consul(file):
+            return Format.CONSUL
+        raise FormatError(
+            "this list resembles a Consul export, but its fields differ; use --format consul if"
+            " its values are base64, or else map names to values at the top level"
+        )
+    if _LISTING.match(start):
+        if dumps.is_certainly_listing(file):
+            return Format.RAFTKV
+        raise _ambiguous("raftkv ls -o json", Format.RAFTKV)
+    if _ETCD.match(start) and (is_etcd := dumps.is_etcd(file)) is not False:
+        if is_etcd:
+            return Format.ETCD
+        raise _ambiguous("etcdctl get -w json", Format.ETCD)
+    return None
+
+
+def _ambiguous(command: str, candidate: Format) -> FormatError:
+    return FormatError(
+        f"this resembles the output of `{command}`, but may be a tree of settings;"
+        f" use --format json or --format {candidate}"
     )
+
+
+def _detect(start: str) -> Format:
+    detected = next((each for each, regex in _TREES.items() if regex.match(start)), None)
     if detected is None:
         raise FormatError("unknown format; specify --format" if start else "the input is empty")
     return detected

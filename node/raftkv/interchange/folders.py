@@ -1,38 +1,126 @@
-"""The dir format: each file's path is a key, and its exact content is the value."""
+"""Folders as input and output.
+
+In the dir format, each file's path is a key, and its exact content is the value. A folder can also
+hold YAML and JSON trees: `port: 80` in `prod/web.yaml` is the key `prod/web/port`.
+"""
 
 import os
+import re
 from collections.abc import Iterator
+from functools import partial
+from itertools import starmap
 from pathlib import Path
 from typing import Final
 
-from raftkv.interchange.records import VALUE_BYTES_MAX, FormatError, Record, quoted
+from raftkv.interchange.patterns import GitIgnore, Patterns
+from raftkv.interchange.records import (
+    VALUE_BYTES_MAX,
+    Format,
+    FormatError,
+    Record,
+    SkippedFile,
+    Source,
+    format_of_name,
+    is_folder_marker,
+    quoted,
+)
+from raftkv.interchange.tree_model import FLAT_BYTES_MAX
+from raftkv.interchange.trees import read_tree
 
-_IGNORED: Final = frozenset({".git", ".gitkeep", ".hg", ".svn", ".ds_store"})
+_TREE_FORMATS: Final = (Format.YAML, Format.JSON)
+_INTERNAL: Final = frozenset({".git", ".gitkeep", ".hg", ".svn", ".ds_store"})
+_STRAY: Final = {
+    "an editor's temporary file": re.compile(r".*~|.*\.sw[po]|\..*\.sw[a-p]|#.*#|\.#.*"),
+    "a placeholder": re.compile(r"\.(keep|keepme|empty|placeholder)"),
+    "version control": re.compile(r"\.(gitignore|gitattributes|gitmodules|hgignore)"),
+    "a file manager's data": re.compile(r"(?i)thumbs\.db|desktop\.ini|__macosx|\._.+"),
+}
 
 
-def _is_ignored(name: str) -> bool:
+def _is_internal(name: str) -> bool:
     # Kubernetes keeps the real files of a mounted ConfigMap in `..data` and `..TIMESTAMP`.
-    return name.lower() in _IGNORED or name.startswith("..")
+    return name.lower() in _INTERNAL or name.startswith("..")
 
 
-def read_folder(root: Path) -> Iterator[Record]:
-    """Read all files under ``root``. A symbolic link must lead to a file inside it."""
-    real_root = root.resolve()
-    pending = [root]
+def open_folder(root: Path, file_format: Format, exclude: Patterns) -> Source:
+    """Open the files under ``root``: as values, or as trees if the format is YAML or JSON."""
+    has_trees = file_format in _TREE_FORMATS
+    if not has_trees and file_format is not Format.DIR:
+        raise FormatError(f"the {file_format} format requires a file")
+    names, skipped = _list_files(root, exclude, has_trees=has_trees)
+    if not has_trees:
+        return Source(Format.DIR, partial(_read_files, root, names), tuple(skipped))
+    values = _read_trees(root, names)
+    return Source(file_format, lambda: starmap(Record, values.items()), tuple(skipped))
+
+
+def _list_files(
+    root: Path, exclude: Patterns, *, has_trees: bool
+) -> tuple[list[str], list[SkippedFile]]:
+    """Return the files to read and those to skip. A symbolic link must stay inside the folder."""
+    root = root.resolve()
+    names: list[str] = []
+    skipped: list[SkippedFile] = []
+    pending = [(root, GitIgnore.above(root))]
     while pending:
-        for path in sorted(pending.pop().iterdir()):
-            if _is_ignored(path.name):
+        folder, outer_rules = pending.pop()
+        ignored = outer_rules.within(folder)
+        for path in sorted(folder.iterdir()):
+            if _is_internal(path.name):
                 continue
-            name = path.relative_to(root).as_posix()
-            if path.is_dir() and not path.is_symlink():
-                pending.append(path)
+            is_folder = path.is_dir() and not path.is_symlink()
+            is_tree = has_trees and not is_folder and format_of_name(path) in _TREE_FORMATS
+            name = path.relative_to(root).as_posix() + ("/" if is_folder else "")
+            reason = next((why for why, regex in _STRAY.items() if regex.fullmatch(path.name)), "")
+            if exclude.matches(name):
+                reason = "--exclude"
+            elif ignored.matches(path, is_folder=is_folder):
+                reason = "ignored by git"
+            elif has_trees and not (is_folder or is_tree or reason):
+                reason = "not YAML or JSON"
+            if reason:
+                key = _tree_prefix(name) if is_tree else os.fsencode(name)
+                skipped.append(SkippedFile(name, reason, key))
+            elif is_folder:
+                pending.append((path, ignored))
             elif not path.is_file():
                 raise FormatError(f"{name} is not a regular file")
-            elif not path.resolve().is_relative_to(real_root):
+            elif not path.resolve().is_relative_to(root):
                 raise FormatError(f"{name} is a link to a file outside the folder")
             else:
-                with path.open("rb") as file:
-                    yield Record(os.fsencode(name), file.read(VALUE_BYTES_MAX + 1))
+                names.append(name)
+    return names, skipped
+
+
+def _read_files(root: Path, names: list[str]) -> Iterator[Record]:
+    for name in names:
+        with (root / name).open("rb") as file:
+            yield Record(os.fsencode(name), file.read(VALUE_BYTES_MAX + 1))
+
+
+def _read_trees(root: Path, names: list[str]) -> dict[bytes, bytes]:
+    values: dict[bytes, bytes] = {}
+    total_bytes = 0
+    for name in names:
+        path, prefix = root / name, _tree_prefix(name)
+        try:
+            with path.open("rb") as file:
+                is_json5 = path.suffix.lower() == ".json5"
+                tree = read_tree(file, format_of_name(path) or Format.YAML, is_json5=is_json5)
+        except FormatError as error:
+            raise FormatError(f"{name}: {error}") from None
+        for key, value in tree.items():
+            if prefix + key in values:
+                raise FormatError(f"{name}: {quoted(prefix + key)} is also defined in another file")
+            values[prefix + key] = value
+            total_bytes += len(prefix) + len(key) + len(value)
+        if total_bytes > FLAT_BYTES_MAX:
+            raise FormatError("the keys and values add up to more than 256 MiB")
+    return values
+
+
+def _tree_prefix(name: str) -> bytes:
+    return os.fsencode(name.rpartition(".")[0]) + b"/"
 
 
 class FolderWriter:
@@ -42,9 +130,11 @@ class FolderWriter:
         self._root = root
 
     def add(self, record: Record) -> None:
+        if is_folder_marker(record):
+            return
         names = os.fsdecode(record.key).split("/")
         for name in names:
-            if name in ("", ".") or "\0" in name or _is_ignored(name):
+            if name in ("", ".") or "\0" in name or _is_internal(name):
                 raise FormatError(
                     f"key {quoted(record.key)} is not a safe path (segment {name!r});"
                     " choose another prefix or format"

@@ -1,6 +1,9 @@
-"""The format-independent record, and the interface of the writers."""
+"""The formats, the format-independent record, and the interfaces of sources and writers."""
 
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 KEY_BYTES_MAX: Final = 8192
@@ -22,6 +25,30 @@ class Format(StrEnum):
         """Whether the format holds whole keys, rather than names relative to a prefix."""
         return self in (Format.RAFTKV, Format.CONSUL, Format.ETCD)
 
+    @property
+    def holds_folder_markers(self) -> bool:
+        """Whether the format can represent the keys that `is_folder_marker` describes."""
+        return self not in (Format.DIR, Format.ENV)
+
+
+_SUFFIXES: Final = {
+    ".jsonl": Format.RAFTKV,
+    ".ndjson": Format.RAFTKV,
+    ".json": Format.JSON,
+    ".jsonc": Format.JSON,
+    ".json5": Format.JSON,
+    ".yaml": Format.YAML,
+    ".yml": Format.YAML,
+    ".env": Format.ENV,
+}
+
+
+def format_of_name(path: Path) -> Format | None:
+    """Return the format that a file name implies, if any."""
+    name = path.name.lower()
+    is_env = name == ".env" or name.startswith(".env.")
+    return _SUFFIXES.get(path.suffix.lower(), Format.ENV if is_env else None)
+
 
 class FormatError(ValueError):
     """A file is invalid, or a record cannot be represented in the chosen format."""
@@ -33,6 +60,28 @@ class Record(NamedTuple):
     is_leased: bool = False
     ttl_seconds: float | None = None  # the lease's TTL, if known
     flags: int = 0  # Consul only
+
+
+def is_folder_marker(record: Record) -> bool:
+    """Return whether this is an empty key such as `db/`, which Consul's UI creates for a folder."""
+    return not record.value and record.key[-1:] in (b"/", b"")
+
+
+class SkippedFile(NamedTuple):
+    """A file or subfolder that is left out of a folder import."""
+
+    path: str  # relative to the folder; that of a subfolder ends in a slash
+    reason: str
+    key: bytes  # the key that it would have set, or if it ends in a slash, the prefix of its keys
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """An open file or folder."""
+
+    format: Format
+    read: Callable[[], Iterable[Record]]  # starts over on each call
+    skipped_files: tuple[SkippedFile, ...] = ()
 
 
 class RecordWriter(Protocol):
