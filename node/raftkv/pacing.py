@@ -1,38 +1,139 @@
 """Makes background I/O yield to the log.
 
 A cloud volume limits operations and bytes per second, and queues whatever exceeds that. Every write
-waits for the log, so a snapshot that keeps this queue full would slow down all of them. Background
+waits for the log, so a snapshot that kept this queue full would slow down all of them. Background
 I/O therefore proceeds in small steps, and while the log is in use, it rests after each.
 """
 
+import ctypes
+import errno
+import fcntl
+import io
+import os
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Final
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from typing import BinaryIO, Final
+
+from typing_extensions import Buffer, override
 
 #: The size of a step: one operation of a cloud volume, and two milliseconds of its throughput.
 STEP_BYTES: Final = 256 << 10
 
-_LOG_IDLE_SECONDS: Final = 0.1  # the log is in use until this long after a write
-# A faster step found nothing to do, or a disk that is too fast to delay the log.
-_STEP_SECONDS_MIN: Final = 0.0005
-_REST_PER_STEP: Final = 2  # leaves background I/O a third of the time
+_SAMPLE_SECONDS: Final = 0.05  # the log's rate is measured over at least this time
+# A log that grows faster has many clients. They share each sync, so its latency matters less, and
+# background I/O has more to keep up with.
+_BUSY_BYTES_PER_SECOND: Final = 512 << 10
+# A step that waited less found nothing to do, or a disk that is too fast to delay the log.
+_WAIT_SECONDS_MIN: Final = 0.0005
 _REST_SECONDS_MAX: Final = 0.1
+_PIPE_BYTES: Final = 1 << 20
+
+# Flags of sync_file_range.
+WAIT_BEFORE: Final = 1
+_WRITE: Final = 2
+_WAIT_AFTER: Final = 4
+#: Its errors that mean lost data. Others mean that the file system does not support it.
+WRITE_ERRORS: Final = frozenset({errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS})
+
+SyncFileRange = Callable[[int, int, int, int], int]  # descriptor, offset, size, flags
+
+
+def load_sync_file_range(library: ctypes.CDLL) -> SyncFileRange | None:
+    function = getattr(library, "sync_file_range", None)  # Linux only
+    if function is not None:
+        function.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+    return function
+
+
+_SYNC_FILE_RANGE: Final = load_sync_file_range(ctypes.CDLL(None, use_errno=True))
+
+
+def write_out(descriptor: int, offset: int, size_bytes: int) -> None:
+    """Write the changed pages in a range to the disk, and wait. Only Linux can do that.
+
+    Unlike a sync, this commits no journal, so it takes one round trip, and makes nothing durable.
+    """
+    if _SYNC_FILE_RANGE is not None and _SYNC_FILE_RANGE(
+        descriptor, offset, size_bytes, _WRITE | _WAIT_AFTER
+    ):
+        number = ctypes.get_errno()
+        if number in WRITE_ERRORS:
+            raise OSError(number, os.strerror(number))
 
 
 class Pacer:
-    """The pace of all background I/O on one volume. Any thread may use it."""
+    """The pace of all background I/O on one volume. Any thread may use it.
 
-    def __init__(self) -> None:
-        #: The `time.perf_counter` of the log's latest write.
-        self.log_written_at = float("-inf")
+    ``log_bytes`` returns how much the log has written so far.
+    """
+
+    def __init__(self, log_bytes: Callable[[], int] = int) -> None:
+        self._log_bytes = log_bytes
+        self._sample = time.monotonic(), 0, 0.0  # when, the log's bytes, and their rate until then
 
     @contextmanager
-    def step(self) -> Iterator[None]:
-        """Time a step of blocking I/O, and then leave the disk to the log if that is in use."""
-        started_at = time.perf_counter()
+    def step(self, *, is_urgent: bool = False) -> Iterator[None]:
+        """Time a step of blocking I/O, and then leave the disk to the log if that is in use.
+
+        Background I/O gets a third of the time. Beside a busy log it gets half, or all of it if the
+        step ``is_urgent``.
+        """
+        started_at = time.monotonic() - time.thread_time()
         yield
-        ended_at = time.perf_counter()
-        seconds = ended_at - started_at
-        if seconds > _STEP_SECONDS_MIN and started_at - self.log_written_at < _LOG_IDLE_SECONDS:
-            time.sleep(min(_REST_PER_STEP * seconds, _REST_SECONDS_MAX))  # noqa: TID251 - a thread
+        waited_seconds = time.monotonic() - time.thread_time() - started_at
+        if waited_seconds > _WAIT_SECONDS_MIN and (rate := self._log_rate()):
+            rests = 2 if rate < _BUSY_BYTES_PER_SECOND else 0 if is_urgent else 1
+            time.sleep(min(rests * waited_seconds, _REST_SECONDS_MAX))  # noqa: TID251 - a thread
+
+    def _log_rate(self) -> float:
+        now, (sampled_at, bytes_before, rate) = time.monotonic(), self._sample
+        if now - sampled_at >= _SAMPLE_SECONDS:
+            log_bytes = self._log_bytes()
+            rate = (log_bytes - bytes_before) / (now - sampled_at)
+            self._sample = now, log_bytes, rate
+        return rate
+
+    def copy(self, write_to: Callable[[BinaryIO], None], descriptor: int, offset: int) -> int:
+        """Store what ``write_to`` writes at ``offset`` of a file, and return its size.
+
+        LMDB writes a megabyte at a time, straight to a descriptor, so it gets a pipe. Its copy
+        keeps freed pages from being reused, which makes these steps urgent.
+        """
+        reading, writing = os.pipe()
+        with suppress(AttributeError, OSError):  # Linux only, and subject to a limit
+            fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        with ThreadPoolExecutor(1, "disk-copy") as thread:
+            stored = thread.submit(self._store, reading, descriptor, offset)
+            try:
+                with WholeFile(writing, "wb") as pipe:
+                    write_to(pipe)
+            except Exception:
+                stored.result()  # its error would be the cause of a broken pipe
+                raise
+            return stored.result()
+
+    def _store(self, reading: int, descriptor: int, offset: int) -> int:
+        end = offset
+        with open(reading, "rb") as pipe:
+            while data := memoryview(pipe.read(STEP_BYTES - end % STEP_BYTES)):
+                start = end
+                while data:
+                    count = os.pwrite(descriptor, data, end)
+                    data, end = data[count:], end + count
+                with self.step(is_urgent=True):
+                    write_out(descriptor, start, end - start)
+        return end - offset
+
+
+class WholeFile(io.FileIO):
+    """A file whose ``write`` is never partial."""
+
+    @override
+    def write(self, data: Buffer, /) -> int:
+        remaining = memoryview(data).cast("B")
+        size = len(remaining)
+        while remaining:
+            remaining = remaining[super().write(remaining) :]
+        return size

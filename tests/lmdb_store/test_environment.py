@@ -500,7 +500,7 @@ class FailingFiles(Files):
         super().remove(path)
 
     @override
-    def watch(self, path: Path) -> WriteBack:
+    def watch(self, path: Path, pacer) -> WriteBack:
         files = self
 
         class Watched(WriteBack):
@@ -550,7 +550,7 @@ def test_failed_write_back_is_reported_to_the_current_and_the_next_process(
 
     class Successor(Files):
         @override
-        def watch(self, path: Path) -> WriteBack:
+        def watch(self, path: Path, pacer) -> WriteBack:
             return Told(path)
 
     factory = LmdbEngineFactory(

@@ -60,7 +60,7 @@ def test_an_error_that_the_thread_sees_is_passed_on(
         ctypes.set_errno(errno.EIO)
         return -1
 
-    monkeypatch.setattr("raftkv.lmdb_store.write_back._SYNC_FILE_RANGE", fail)
+    monkeypatch.setattr("raftkv.pacing._SYNC_FILE_RANGE", fail)
     path, failed = tmp_path / "data", threading.Event()
     path.write_bytes(b"data")
     write_back = WriteBack(path)

@@ -1,7 +1,6 @@
 """The real disk on a real file system, compared with the simulated one."""
 
 import errno
-import fcntl
 import io
 import os
 import subprocess
@@ -15,8 +14,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from typing_extensions import override
 
+from raftkv import pacing
 from raftkv.raft.messages import EntryId, HardState
-from raftkv.storage import os_disk
 from raftkv.storage.disk import (
     Allocate,
     Close,
@@ -44,7 +43,7 @@ from raftkv.storage.errors import (
     ForeignDirectoryError,
 )
 from raftkv.storage.identity import adopt_cluster
-from raftkv.storage.os_disk import OsDisk, _WholeFile
+from raftkv.storage.os_disk import OsDisk
 from raftkv.storage.recovery import Recovered
 from raftkv.storage.snapshots import remove_older_than
 from tests.simulation.disk import SimDisk
@@ -195,24 +194,20 @@ def test_a_write_of_more_parts_than_one_call_takes(tmp_path: Path) -> None:
 class Copying:
     """A library that writes to, and reads from, a descriptor."""
 
-    flags: list[int]  # of the descriptors
-
     def write_to(self, file: BinaryIO) -> None:
-        self.flags.append(fcntl.fcntl(file.fileno(), fcntl.F_GETFL))
         assert os.write(file.fileno(), b"by descriptor") == 13
 
     def read_from(self, file: BinaryIO, size: int) -> None:
-        self.flags.append(fcntl.fcntl(file.fileno(), fcntl.F_GETFL))
         assert os.read(file.fileno(), size) == b"descriptor"
 
 
-def test_a_library_writes_to_the_descriptor_at_the_disks_pace(
+def test_a_library_writes_to_and_reads_from_a_descriptor(
     tmp_path: Path,
 ) -> None:
     disk = OsDisk(str(tmp_path))
     (handle,) = disk.perform((Open("f", create=True),))
     assert isinstance(handle, int)
-    library = Copying([])
+    library = Copying()
     size, _, content, _ = disk.perform(
         (
             WriteFrom(handle, 100, library),
@@ -222,8 +217,6 @@ def test_a_library_writes_to_the_descriptor_at_the_disks_pace(
         )
     )
     assert (size, content) == (13, bytes(2) + b"by descriptor")
-    # Each of its writes waits for the disk.
-    assert [bool(flags & os.O_DSYNC) for flags in library.flags] == [True, False]
 
 
 @dataclass(frozen=True)
@@ -244,10 +237,10 @@ def test_source_need_not_handle_partial_writes(
         def write(self, data: Any, /) -> int:
             return super().write(bytes(data)[:1000])
 
-    class WholeFile(_WholeFile, ShortFileIO):
+    class WholeFile(pacing.WholeFile, ShortFileIO):
         """`super().write` in the first is the second's."""
 
-    monkeypatch.setattr(os_disk, "_WholeFile", WholeFile)
+    monkeypatch.setattr(pacing, "WholeFile", WholeFile)
     disk = OsDisk(str(tmp_path))
     (handle,) = disk.perform((Open("f", create=True),))
     assert isinstance(handle, int)

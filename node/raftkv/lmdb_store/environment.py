@@ -37,6 +37,7 @@ from raftkv.lmdb_store.engine import MAP_BYTES_DEFAULT, NAME, LmdbEngine, check_
 from raftkv.lmdb_store.format3 import upgrade
 from raftkv.lmdb_store.page_cache import PageCache
 from raftkv.lmdb_store.write_back import WriteBack
+from raftkv.pacing import Pacer
 
 _DATA_FILE: Final = "data.mdb"
 _OLD_DATA_FILE: Final = "format3.mdb"
@@ -95,8 +96,8 @@ class Files:
                     data = data[copy.write(data) :]
         return size - left
 
-    def watch(self, path: Path) -> WriteBack:
-        return WriteBack(path)
+    def watch(self, path: Path, pacer: Pacer | None) -> WriteBack:
+        return WriteBack(path, pacer)
 
     def boot_id(self) -> str:
         """Return the kernel's boot id or, if there is none, a random value that matches nothing."""
@@ -175,6 +176,7 @@ class LmdbEngineFactory:
         self._map_bytes = map_bytes
         self._catches_faults = catches_faults
         self._page_cache = page_cache
+        self._pacer = None if page_cache is None else page_cache.pacer
         self._files = files or Files()
         self._engine: LmdbEngine | None = None
         self._write_back: WriteBack | None = None  # monitors the data file of ``_engine``
@@ -376,7 +378,7 @@ class LmdbEngineFactory:
 
     def _watch(self, environment: Path) -> WriteBack:
         try:
-            write_back = self._files.watch(environment / _DATA_FILE)
+            write_back = self._files.watch(environment / _DATA_FILE, self._pacer)
             write_back.start(on_error=self.distrust)
         except OSError as error:
             raise EngineError(f"the state machine in {self._path}: {error}") from error

@@ -40,7 +40,9 @@ _TURN_SECONDS: Final = 0.005  # for each of: applying, reading, the scrub
 _FAULTS_KEPT: Final = 0.95
 _COLD_FAULTS: Final = 4
 _PARTIAL_SECONDS: Final = 10.0  # after any fault
-_REWARM_SECONDS: Final = 30.0  # the least time between two passes of warming
+# Warming is repeated after this many faults, including those of a snapshot but not of the scrub.
+_REWARM_FAULTS: Final = 64
+_REWARM_SECONDS: Final = 10.0  # the least time between two passes
 
 # Enough reads in flight to saturate a volume, and few enough that the log waits only briefly.
 _THREADS: Final = 8
@@ -54,9 +56,9 @@ _JOB_SECONDS_MAX: Final = 3.0  # the node has stopped waiting by then
 _OF_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # Linux only
 
 
-def _page_faults() -> int:
-    """Return how often the calling thread has waited for a page from the disk."""
-    return resource.getrusage(_OF_THREAD).ru_majflt
+def _page_faults(who: int = _OF_THREAD) -> int:
+    """Return how often the calling thread, or the process, has waited for a page from the disk."""
+    return resource.getrusage(who).ru_majflt
 
 
 class FaultTimeLimit(TimeLimit):
@@ -110,11 +112,12 @@ class PageCache:
         self._store: tuple[Path, LmdbEngine] | None = None
         self._warming: threading.Thread | None = None
         self._warmed_at: float | None = None  # when the latest pass ended
+        self._excused_faults = 0  # of the process: before that pass ended, or by the scrub
         self._faults = 0.0  # on behalf of requests, decaying
         self._faulted_at = float("-inf")
         self._queue: PriorityQueue[tuple[float, int, _Job, Fetch]] = PriorityQueue()
         self._next_number = itertools.count().__next__
-        self._lock = threading.Lock()  # for `_faults` and the jobs' counts
+        self._lock = threading.Lock()  # for the counts of faults and fetches
         self._has_threads = False
 
     def attach(self, path: Path, engine: LmdbEngine) -> None:
@@ -143,9 +146,12 @@ class PageCache:
             self._faulted_at = now
         if self._warmed_at is None:
             return Residency.COLD if self.is_warming else Residency.WARM
+        if (
+            now - self._warmed_at > _REWARM_SECONDS
+            and _page_faults(resource.RUSAGE_SELF) - self._excused_faults > _REWARM_FAULTS
+        ):
+            self._start_warming()
         if self._faults > _COLD_FAULTS:
-            if now - self._warmed_at > _REWARM_SECONDS:
-                self._start_warming()
             return Residency.COLD
         return Residency.PARTIAL if now - self._faulted_at < _PARTIAL_SECONDS else Residency.WARM
 
@@ -175,7 +181,7 @@ class PageCache:
                     size_bytes >> 20,
                     self._memory_bytes >> 20,
                 )
-        self._warmed_at = monotonic()
+        self._excused_faults, self._warmed_at = _page_faults(resource.RUSAGE_SELF), monotonic()
 
     # ---- prefetching ------------------------------------------------------------------------
 
@@ -196,7 +202,10 @@ class PageCache:
             children = self._fetch(fetch) if monotonic() < job.ends_at else []
             faults = _page_faults() - faults_before
             with self._lock:
-                self._faults += 0 if job.urgency is Urgency.SCRUB else faults
+                if job.urgency is Urgency.SCRUB:
+                    self._excused_faults += faults
+                else:
+                    self._faults += faults
                 job.unfinished += len(children) - 1
                 is_done = job.unfinished == 0
             if faults:

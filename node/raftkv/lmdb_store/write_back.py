@@ -6,7 +6,6 @@ therefore writes them earlier, a little at a time.
 """
 
 import ctypes
-import errno
 import os
 import threading
 import time
@@ -14,30 +13,23 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from raftkv.pacing import (
+    STEP_BYTES,
+    WAIT_BEFORE,
+    WRITE_ERRORS,
+    Pacer,
+    load_sync_file_range,
+    write_out,
+)
+
 # A longer pause leaves more for the kernel to write at once. A shorter one rewrites hot pages more.
 _PAUSE_SECONDS: Final = 2.0
-_STEP_BYTES: Final = 1 << 20
-_REST_SECONDS_MIN: Final = 0.001
+# Most of a large file is unchanged, so the steps are longer while they find nothing to write.
+_SEARCH_BYTES: Final = 4 * STEP_BYTES
+_SEARCH_SECONDS_MAX: Final = 0.0005
 
-# Flags of sync_file_range.
-_WAIT_BEFORE: Final = 1
-_WRITE: Final = 2
-_WAIT_AFTER: Final = 4
-_WRITE_ERRORS: Final = frozenset({errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS})
-
-_SyncFileRange = Callable[[int, int, int, int], int]  # descriptor, offset, size, flags
-
-
-def _load_sync_file_range(library: ctypes.CDLL) -> _SyncFileRange | None:
-    function = getattr(library, "sync_file_range", None)  # Linux only
-    if function is not None:
-        function.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
-    return function
-
-
-_SYNC_FILE_RANGE: Final = _load_sync_file_range(ctypes.CDLL(None, use_errno=True))
 # PyDLL keeps the GIL, which suits a call that takes a microsecond.
-_SYNC_FILE_RANGE_WITH_GIL: Final = _load_sync_file_range(ctypes.PyDLL(None, use_errno=True))
+_SYNC_FILE_RANGE_WITH_GIL: Final = load_sync_file_range(ctypes.PyDLL(None, use_errno=True))
 
 
 class WriteBack:
@@ -46,14 +38,15 @@ class WriteBack:
     The kernel reports an error to every open descriptor, or to the next one opened if none saw it.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, pacer: Pacer | None = None) -> None:
+        self._pacer = pacer or Pacer()
         self._path = path
         self._descriptor = os.open(path, os.O_RDONLY)
         self._closed = threading.Event()
 
     def start(self, on_error: Callable[[], None], pause_seconds: float = _PAUSE_SECONDS) -> None:
         """Start the thread. It calls ``on_error`` because the next process will not see that."""
-        if _SYNC_FILE_RANGE is not None:
+        if _SYNC_FILE_RANGE_WITH_GIL is not None:
             # With its own descriptor, the thread neither hides an error nor delays `close`.
             arguments = os.open(self._path, os.O_RDONLY), on_error, pause_seconds
             threading.Thread(None, self._run, "write-back", arguments, daemon=True).start()
@@ -63,10 +56,10 @@ class WriteBack:
         if _SYNC_FILE_RANGE_WITH_GIL is None:
             return None
         # A range far beyond the end of the file has nothing to wait for.
-        if _SYNC_FILE_RANGE_WITH_GIL(self._descriptor, 1 << 50, 1, _WAIT_BEFORE) == 0:
+        if _SYNC_FILE_RANGE_WITH_GIL(self._descriptor, 1 << 50, 1, WAIT_BEFORE) == 0:
             return None
         number = ctypes.get_errno()
-        return os.strerror(number) if number in _WRITE_ERRORS else None
+        return os.strerror(number) if number in WRITE_ERRORS else None
 
     def close(self) -> None:
         self._closed.set()
@@ -82,13 +75,14 @@ class WriteBack:
                     self._write(descriptor, status.st_size, on_error)
 
     def _write(self, descriptor: int, size_bytes: int, on_error: Callable[[], None]) -> None:
-        assert _SYNC_FILE_RANGE is not None
-        for offset in range(0, size_bytes, _STEP_BYTES):
-            started_at = time.monotonic()
-            has_failed = _SYNC_FILE_RANGE(descriptor, offset, _STEP_BYTES, _WRITE | _WAIT_AFTER)
-            if has_failed and ctypes.get_errno() in _WRITE_ERRORS:
-                on_error()
-            seconds = time.monotonic() - started_at
-            # Leave the disk to the log for as long as the step took.
-            if seconds > _REST_SECONDS_MIN and self._closed.wait(seconds):
-                return
+        offset, step_bytes = 0, STEP_BYTES
+        while offset < size_bytes and not self._closed.is_set():
+            with self._pacer.step():
+                started_at = time.monotonic()
+                try:
+                    write_out(descriptor, offset, step_bytes)
+                except OSError:
+                    on_error()
+                has_written = time.monotonic() - started_at > _SEARCH_SECONDS_MAX
+            offset += step_bytes
+            step_bytes = STEP_BYTES if has_written else _SEARCH_BYTES

@@ -126,8 +126,9 @@ class NodeProcess:
         node_version = version("raftkv")
         self._metrics = Metrics(node_version)
         self._open_files = raise_open_files()
-        page_cache = PageCache(cache_bytes(memory_bytes()), Pacer())
-        self._disk = OsDisk(str(settings.data), DescriptorWait())
+        pacer = Pacer(lambda: 0 if node.core is None else node.core.wal.bytes_written)
+        page_cache = PageCache(cache_bytes(memory_bytes()), pacer)
+        self._disk = OsDisk(str(settings.data), DescriptorWait(), pacer)
         node_settings = settings.node_settings(node_version)
         self._engines = engine_factory = LmdbEngineFactory(
             str(settings.data / "store"),

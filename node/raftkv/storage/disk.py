@@ -36,10 +36,9 @@ class BlobSource(Protocol):
     def write_to(self, file: BinaryIO) -> None:
         """Write the content at the current position of ``file``, leaving it after the last byte.
 
-        This runs in a disk thread. On the real disk, ``file`` is unbuffered, ``write`` is never
-        partial, and ``fileno`` works so that a library can write directly. On the simulated disk,
-        ``fileno`` raises `io.UnsupportedOperation`. Each write waits for the disk, so a few hundred
-        KiB to 1 MiB per call is best. Any exception becomes a `DiskError`.
+        This runs in a disk thread. On the real disk, ``file`` is an unbuffered pipe, ``write`` is
+        never partial, and ``fileno`` works so that a library can write directly. On the simulated
+        disk, ``fileno`` raises `io.UnsupportedOperation`. Any exception becomes a `DiskError`.
         """
         ...
 
@@ -50,7 +49,7 @@ class BlobSink(Protocol):
     def read_from(self, file: BinaryIO, size: int) -> None:
         """Read ``size`` bytes from the current position of ``file``, which may be shorter.
 
-        The notes on `BlobSource.write_to` apply.
+        The notes on `BlobSource.write_to` apply, except that ``file`` is a regular file.
         """
         ...
 

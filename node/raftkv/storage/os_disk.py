@@ -20,9 +20,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
-from typing_extensions import Buffer, override
-
 from raftkv.fsync import sync_directory
+from raftkv.pacing import Pacer
 from raftkv.storage.disk import (
     NO_DESCRIPTOR,
     Allocate,
@@ -174,13 +173,20 @@ def _error(op: Fdatasync, result: int) -> DiskError | None:
 class OsDisk:
     """The files below ``root``. Handles are file descriptors."""
 
-    def __init__(self, root: str, pause: Callable[[DiskError], None] | None = None) -> None:
+    def __init__(
+        self,
+        root: str,
+        pause: Callable[[DiskError], None] | None = None,
+        pacer: Pacer | None = None,
+    ) -> None:
         """Use ``pause`` to wait between attempts when file descriptors have run out.
 
-        It receives the last error. Without it, the operation fails immediately.
+        It receives the last error. Without it, the operation fails immediately. ``pacer`` makes
+        reads and blobs yield to the log.
         """
         self._root = Path(root)
         self._pause = pause
+        self._pacer = pacer or Pacer()
         self._lock_fd: int | None = None
 
     def lock(self) -> None:
@@ -245,14 +251,12 @@ class OsDisk:
             case Fdatasync(handle):
                 os.fdatasync(handle)
             case Pread(handle, offset, size):
-                return _read_all(handle, offset, size)
+                with self._pacer.step():
+                    return _read_all(handle, offset, size)
             case WriteFrom(handle, offset, source):
-                with _paced_file(handle) as file:
-                    file.seek(offset)
-                    source.write_to(file)
-                    return file.tell() - offset
+                return self._pacer.copy(source.write_to, handle, offset)
             case ReadInto(handle, offset, size, sink):
-                with io.FileIO(handle, "rb", closefd=False) as file:
+                with self._pacer.step(), io.FileIO(handle, "rb", closefd=False) as file:
                     file.seek(offset)
                     sink.read_from(file, size)
             case Open(path, create, exclusive, read_only):
@@ -291,28 +295,6 @@ def _waits_for_descriptor(failure: DiskError) -> bool:
         return False
     op = failure.op
     return isinstance(op, Listdir | FsyncDir) or (isinstance(op, Open) and not op.is_optional)
-
-
-class _WholeFile(io.FileIO):
-    """A file whose ``write`` is never partial."""
-
-    @override
-    def write(self, data: Buffer, /) -> int:
-        remaining = memoryview(data).cast("B")
-        size = len(remaining)
-        while remaining:
-            remaining = remaining[super().write(remaining) :]
-        return size
-
-
-def _paced_file(handle: Handle) -> _WholeFile:
-    """Reopen a file with O_DSYNC, so that every write waits for the disk.
-
-    A blob is as large as the state. Without pacing, it fills the page cache, and the log's
-    fdatasync waits behind all of it. On ext4, while 512 MiB are copied, the slowest fdatasync takes
-    20 to 60 ms with pacing and 110 to 230 ms without.
-    """
-    return _WholeFile(os.open(f"/proc/self/fd/{handle}", os.O_WRONLY | os.O_DSYNC), "wb")
 
 
 def _write_all(handle: Handle, offset: int, chunks: Sequence[bytes]) -> None:

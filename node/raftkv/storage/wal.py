@@ -396,7 +396,9 @@ class Wal:
         )
         end = segment.end + frame_bytes(len(payload))
         if end > segment.zeroed_end:
-            segment.zeroed_end = min(end + ZERO_AHEAD_BYTES, segment.size_bytes)
+            # Zeros would double the bytes of large frames, and spare few of them the journal.
+            ahead_bytes = ZERO_AHEAD_BYTES if len(payload) < ZERO_AHEAD_BYTES // 4 else 0
+            segment.zeroed_end = min(end + ahead_bytes, segment.size_bytes)
             frame.append(bytes(segment.zeroed_end - end))
         yield (Pwrite(segment.handle, segment.end, frame), Fdatasync(segment.handle))
         self._count(end - segment.end)

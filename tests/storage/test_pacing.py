@@ -1,0 +1,67 @@
+"""Background I/O yields to the log. The clock is simulated, and so is the disk's latency."""
+
+import errno
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv import pacing
+from raftkv.pacing import STEP_BYTES, Pacer
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0, cpu=0.0)
+
+    def sleep(seconds):
+        clock.now += seconds
+
+    fake = SimpleNamespace(monotonic=lambda: clock.now, thread_time=lambda: clock.cpu, sleep=sleep)
+    monkeypatch.setattr(pacing, "time", fake)
+    return clock
+
+
+@pytest.mark.parametrize(
+    ("log_rate", "step_seconds", "is_urgent", "share"),
+    [
+        (0, 0.002, False, 1),
+        (100_000, 0.002, False, 1 / 3),
+        (100_000, 0.002, True, 1 / 3),
+        (5_000_000, 0.002, False, 1 / 2),
+        (5_000_000, 0.002, True, 1),
+        (100_000, 0.0002, False, 1),
+    ],
+)
+def test_share_of_the_disk_depends_on_the_log(clock, log_rate, step_seconds, is_urgent, share):
+    pacer = Pacer(lambda: int(log_rate * clock.now))
+    for _ in range(2000):
+        with pacer.step(is_urgent=is_urgent):
+            clock.now += step_seconds
+    assert 2000 * step_seconds / clock.now == pytest.approx(share, rel=0.02)
+
+
+def test_computing_is_not_taken_for_disk_time(clock):
+    pacer = Pacer(lambda: int(100_000 * clock.now))
+    with pacer.step():
+        clock.now = clock.cpu = 1.0
+    assert clock.now == 1.0
+
+
+def test_a_copy_reaches_the_disk_in_aligned_steps(tmp_path, monkeypatch):
+    steps = []
+    monkeypatch.setattr(pacing, "write_out", lambda _, *step: steps.append(step))
+    content = os.urandom(2 * STEP_BYTES)
+    with (tmp_path / "f").open("wb") as file:
+        assert Pacer().copy(lambda pipe: pipe.write(content), file.fileno(), 100) == len(content)
+    assert (tmp_path / "f").read_bytes() == bytes(100) + content
+    assert steps == [(100, STEP_BYTES - 100), (STEP_BYTES, STEP_BYTES), (2 * STEP_BYTES, 100)]
+
+
+def test_a_copy_reports_the_disks_error_instead_of_a_broken_pipe(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(pacing, "write_out", fail)
+    with (tmp_path / "f").open("wb") as file, pytest.raises(OSError, match="No space left"):
+        Pacer().copy(lambda pipe: pipe.write(bytes(8 << 20)), file.fileno(), 0)
