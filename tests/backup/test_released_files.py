@@ -18,6 +18,7 @@ from tests.process.test_backup_follow import (
     state_at,
     wait_archived,
 )
+from tests.releases import Release, each_release, each_release_with_etcd
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
@@ -27,9 +28,9 @@ async def run(*command: object) -> None:
     assert await process.wait() == 0
 
 
-@pytest.mark.parametrize("commit", ["e7c7c86", "5fe8548"])
-async def test_a_backup_and_a_data_directory(tmp_path: Path, commit: str) -> None:
-    released, cluster = check_out(commit, tmp_path / "source"), Cluster(tmp_path, 1)
+@each_release
+async def test_a_backup_and_a_data_directory(tmp_path: Path, release: Release) -> None:
+    released, cluster = check_out(release, tmp_path / "source"), Cluster(tmp_path, 1)
     (node,) = cluster.nodes
     node.command = released
     async with cluster, Client(cluster.urls) as client:
@@ -42,8 +43,9 @@ async def test_a_backup_and_a_data_directory(tmp_path: Path, commit: str) -> Non
         assert restored_state(data) == expected
 
 
-async def test_an_archive_that_this_version_continues(tmp_path: Path) -> None:
-    released, folder = check_out("5fe8548", tmp_path / "source"), tmp_path / "backups"
+@each_release_with_etcd
+async def test_an_archive_that_this_version_continues(tmp_path: Path, release: Release) -> None:
+    released, folder = check_out(release, tmp_path / "source"), tmp_path / "backups"
     cluster, states = Cluster(tmp_path, 1), {}
     cluster.nodes[0].command = released
     async with cluster, Client(cluster.urls) as client:
@@ -61,8 +63,11 @@ async def test_an_archive_that_this_version_continues(tmp_path: Path) -> None:
         assert restored_state(tmp_path / str(at_ms)) == expected
 
 
-async def test_a_folder_that_also_holds_the_backups_of_a_restored_cluster(tmp_path: Path) -> None:
-    released, folder = check_out("5fe8548", tmp_path / "source"), tmp_path / "backups"
+@each_release_with_etcd
+async def test_a_folder_that_also_holds_the_backups_of_a_restored_cluster(
+    tmp_path: Path, release: Release
+) -> None:
+    released, folder = check_out(release, tmp_path / "source"), tmp_path / "backups"
     cluster = Cluster(tmp_path, 1)
     (node,) = cluster.nodes
     node.command = released

@@ -1,4 +1,4 @@
-"""This store and the last released one apply the same logs, and install each other's copies."""
+"""This store and the released ones apply the same logs, and install each other's copies."""
 
 import io
 import os
@@ -11,11 +11,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftkv.kv.commands import RaiseLevel
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from tests.kv.random_logs import apply_entry, random_log
 from tests.kv.support import DETERMINISTIC, all_commands, dump, entry, open_engine
 from tests.process.released import check_out
+from tests.releases import each_release_with_etcd
 
 pytestmark = pytest.mark.long
 
@@ -28,7 +30,11 @@ from raftkv.kv.lmdb_environment import LmdbEngineFactory
 from raftkv.kv.store import Store
 from raftkv.raft.messages import Entry, EntryType
 
-assert records.FORMAT == 3
+assert records.__file__.startswith(os.getcwd())
+
+def call(instance, action):
+    name = "start_" + action
+    return getattr(instance, name if hasattr(instance, name) else "begin_" + action)()
 
 def hashes(store, batches):
     for data in batches:
@@ -40,11 +46,11 @@ results = []
 for first, second, our_copy in msgspec.msgpack.decode(sys.stdin.buffer.read()):
     store = Store(factory.rebuild("the next log"))
     own = list(hashes(store, first))
-    copy, file = store.engine.begin_copy(), io.BytesIO()
+    copy, file = call(store.engine, "copy"), io.BytesIO()
     copy.write_to(file)
     copy.close()
     own += hashes(store, second)
-    install = factory.begin_install()
+    install = call(factory, "install")
     install.read_from(io.BytesIO(our_copy), len(our_copy))
     results.append((own, file.getvalue(), list(hashes(Store(install.finish()), second))))
 sys.stdout.buffer.write(msgspec.msgpack.encode(results))
@@ -59,28 +65,31 @@ def hashes(store, log):
     return found
 
 
-def logs_from_strategies(count):
+def logs_from_strategies(count, level):
     logs = []
 
     @settings(DETERMINISTIC, max_examples=count, suppress_health_check=list(HealthCheck))
     @given(st.lists(all_commands, min_size=30, max_size=30))
     def collect(commands):
+        commands = [RaiseLevel(level), *commands] if level else commands
         logs.append([entry(index, command) for index, command in enumerate(commands, start=1)])
 
     collect()
     return logs
 
 
-def test_hashes_and_copies_agree_with_the_released_store(tmp_path):
-    check_out("5fe8548", tmp_path / "released")
-    logs = [random_log(seed, 300) for seed in range(20)] + logs_from_strategies(20)
+@each_release_with_etcd
+def test_hashes_and_copies_agree_with_the_released_store(tmp_path, release):
+    check_out(release, tmp_path / "released")
+    logs = [random_log(seed, 300, level=release.level) for seed in range(20)]
+    logs += logs_from_strategies(20, release.level)
     requests, ours = [], []
     for log in logs:
         first, second = log[: len(log) // 2], log[len(log) // 2 :]
         with open_engine("lmdb") as engine:
             store, file = Store(engine), io.BytesIO()
             expected = hashes(store, first)
-            with closing(engine.start_copy(in_format_3=True)) as copy:
+            with closing(engine.start_copy(in_format_3=not release.level)) as copy:
                 copy.write_to(file)
             in_the_middle = dump(engine)
             expected += hashes(store, second)

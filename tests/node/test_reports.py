@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from raftkv.node.events import PollMembers, Tick
+from raftkv.node.events import PollMembers
 from raftkv.node.messages import PeerMessage, Report, ReportRequest
 from raftkv.node.reports import POLL_SECONDS_MIN, ROLE_CHANGES_MAX, Reports
 from raftkv.node.status import cluster_of
@@ -58,7 +58,7 @@ class Members:
             if isinstance(message, ReportRequest | Report):
                 self.reports[peer].received(number, message, self.rafts[peer], STORE, self.now)
 
-        return Reports(send)
+        return Reports(send, lambda: None)
 
     def seen_by(self, number: int, member: int) -> dict[str, Any] | None:
         found = self.reports[number].of(member, self.rafts[number], STORE, self.now)
@@ -183,7 +183,7 @@ def test_a_node_remembers_its_last_elections() -> None:
     assert report is not None
     assert (report.role, report.term) == ("leader", changes[-1].term)
 
-    reports = Reports(lambda *_: None)
+    reports = Reports(lambda *_: None, lambda: None)
     raft = raft_of(FOLLOWER)
     for term in range(ROLE_CHANGES_MAX + 5):
         raft.term = term
@@ -192,92 +192,3 @@ def test_a_node_remembers_its_last_elections() -> None:
     assert len(kept) == ROLE_CHANGES_MAX
     assert (kept[0].number, kept[0].term, kept[0].seconds_ago) == (6, 5, 95.0)
     assert kept[-1].leader_name == "n1"
-
-
-def test_etcd_api_can_be_enabled_once_all_members_report_support() -> None:
-    members = Members()
-    leader = members.rafts[LEADER]
-    reports = members.reports[LEADER]
-    assert not reports.can_enable_etcd(leader, members.now), "nobody wants them"
-    members.silent = SLOW
-    members.reports[FOLLOWER].request_etcd(members.rafts[FOLLOWER], members.now)
-    assert not reports.can_enable_etcd(leader, members.now), "one has not answered"
-    members.silent = 0
-    members.now += POLL_SECONDS_MIN
-    members.reports[FOLLOWER].request_etcd(members.rafts[FOLLOWER], members.now)
-    assert reports.can_enable_etcd(leader, members.now)
-    # One of them is restarted with an older version.
-    older = msgspec.structs.replace(reports._received[SLOW][1], poll_id=0)
-    reports.received(SLOW, older, leader, STORE, members.now)
-    assert not reports.can_enable_etcd(leader, members.now)
-
-
-def can_enable_without_slow(members: Members) -> bool:
-    """Silence SLOW, and return whether a second of requests lets the leader enable etcd's API."""
-    leader, reports = members.rafts[LEADER], members.reports[LEADER]
-    members.silent = SLOW
-    members.now += 60
-    reports.request_etcd(leader, members.now)
-    assert not reports.can_enable_etcd(leader, members.now), "it gets time to respond"
-    members.now += 1
-    reports.probe(leader, members.now)
-    reports.request_etcd(leader, members.now)
-    return reports.can_enable_etcd(leader, members.now)
-
-
-def test_member_that_is_down_counts_with_its_last_response_to_a_probe() -> None:
-    members = Members()
-    leader, reports = members.rafts[LEADER], members.reports[LEADER]
-    assert not can_enable_without_slow(members), "it has never responded"
-    members.silent = 0
-    members.now += 60
-    reports.probe(leader, members.now)
-    assert not reports.can_enable_etcd(leader, members.now), "probes alone enable nothing"
-    assert can_enable_without_slow(members)
-
-
-def test_member_that_was_rolled_back_before_it_went_down_does_not_count() -> None:
-    members = Members()
-    leader, reports = members.rafts[LEADER], members.reports[LEADER]
-    reports.probe(leader, members.now)
-    older = Report("follower", 4, 50, 49, 48, 47, 7)  # the first release echoes no poll ID
-    reports.received(SLOW, older, leader, STORE, members.now)
-    assert not can_enable_without_slow(members)
-
-
-def test_members_are_probed_once_a_second() -> None:
-    members = Members()
-    for tick in range(100):
-        members.reports[FOLLOWER].probe(members.rafts[FOLLOWER], members.now + tick / 50)
-    asked = [peer for sender, peer, _ in members.sent if sender == FOLLOWER]
-    assert asked == [LEADER, SLOW] * 2
-
-
-def test_reported_etcd_support_expires() -> None:
-    members = Members()
-    leader = members.rafts[LEADER]
-    members.reports[LEADER].request_etcd(leader, members.now)
-    assert members.reports[LEADER].can_enable_etcd(leader, members.now + 1)
-    assert not members.reports[LEADER].can_enable_etcd(leader, members.now + 4)
-
-
-def test_single_node_enables_the_etcd_api() -> None:
-    alone = Alone()
-    assert not alone.node.etcd_enabled
-    alone.handle(PollMembers(wants_etcd=True))
-    alone.handle(Tick())
-    alone.settle()
-    alone.handle()
-    assert alone.node.etcd_enabled
-
-
-def test_new_commands_need_a_recent_report_from_every_member() -> None:
-    members = Members()
-    raft, reports = members.rafts[FOLLOWER], members.reports[FOLLOWER]
-    assert not reports.all_know_commands(raft, members.now)
-    reports.poll(raft, members.now)
-    assert reports.all_know_commands(raft, members.now)
-    assert not reports.all_know_commands(raft, members.now + 4)
-    older = msgspec.structs.replace(reports._received[SLOW][1], command_level=0)
-    reports.received(SLOW, older, raft, STORE, members.now)
-    assert not reports.all_know_commands(raft, members.now)

@@ -153,7 +153,7 @@ def test_a_snapshot_of_another_format_is_refused_when_it_is_offered(
     leader, follower = leave_behind(script, writes=100)
     machines = script.cluster.machines
     with monkeypatch.context() as newer:
-        newer.setattr(snapshots_module, "OLD_FORMAT", 99)
+        newer.setattr(snapshots_module, "SNAPSHOT_FORMATS", {0: 99})
         taken: list[Result] = []
         script.cluster.request(leader, SnapshotRequest, taken.append)
         script.until(lambda: bool(taken), "the snapshot of the newer version")

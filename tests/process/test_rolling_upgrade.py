@@ -8,9 +8,11 @@ import aiohttp
 import pytest
 
 from raftkv.client import Client, RequestFailedError
+from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.server.etcd import rpc_pb2 as rpc
 from tests.process.cluster import COMMAND, Cluster, NodeProcess, wait_until
 from tests.process.released import check_out
+from tests.releases import FIRST, Release, each_release, each_release_with_etcd
 from tests.server.etcd.client import RpcError, connected
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
@@ -21,8 +23,9 @@ FLAGS = ("--election-ms", "2000")
 _BEYOND_THE_LOG = 100
 
 
-def released_cluster(commit: str, directory: Path) -> Cluster:
-    cluster, command = Cluster(directory, extra=FLAGS), check_out(commit, directory / "source")
+def released_cluster(release: Release, directory: Path, count: int = 3) -> Cluster:
+    cluster = Cluster(directory, count, FLAGS)
+    command = check_out(release, directory / "source")
     for node in cluster.nodes:
         node.command = command
     return cluster
@@ -58,6 +61,11 @@ async def upgrade(cluster: Cluster, node: NodeProcess) -> None:
     node.command = COMMAND
     node.start()
     await cluster.wait_ready()
+
+
+async def finalize(cluster: Cluster) -> None:
+    async with Client(cluster.urls, timeout_seconds=30) as client:
+        await client.finalize_upgrade()
 
 
 async def assert_same_state(cluster: Cluster, token: str = "") -> None:
@@ -98,7 +106,7 @@ async def roll(cluster: Cluster, use_node, token: str = "") -> None:
 
 
 async def test_keys_leases_and_locks_of_the_first_release(tmp_path: Path) -> None:
-    async with released_cluster("e7c7c86", tmp_path) as cluster:
+    async with released_cluster(FIRST, tmp_path) as cluster:
         async with Client(cluster.urls) as client:
             lease = await client.grant_lease(600)
             lock = await client.acquire_lock("job", 600, owner="a")
@@ -114,13 +122,15 @@ async def test_keys_leases_and_locks_of_the_first_release(tmp_path: Path) -> Non
                 assert (await client.get_lock("job")).owner == "a"
 
         await roll(cluster, use)
+        await finalize(cluster)
         async with connected(cluster.nodes[0].port) as etcd:
             assert (await etcd.get(b"1")).kvs[0].value == b"v"
         await assert_same_state(cluster)
 
 
-async def test_users_and_both_protocols(tmp_path: Path) -> None:
-    async with released_cluster("5fe8548", tmp_path) as cluster:
+@each_release_with_etcd
+async def test_users_and_both_protocols(tmp_path: Path, release: Release) -> None:
+    async with released_cluster(release, tmp_path) as cluster:
         old = cluster.nodes[0]
         prefix = {"key": b64encode(b"app/").decode(), "range_end": b64encode(b"app0").decode()}
         for role in ("root", "app"):
@@ -166,12 +176,12 @@ async def test_users_and_both_protocols(tmp_path: Path) -> None:
             assert (await etcd.get(b"app/etcd/1", token=await log_in(old, "app"))).count == 1
 
 
-@pytest.mark.parametrize("commit", ["e7c7c86", "5fe8548"])
-async def test_snapshots_cross_versions_and_long_keys_wait_for_the_last_member(
-    tmp_path: Path, commit: str
+@each_release
+async def test_snapshots_cross_versions_and_long_keys_wait_for_their_level(
+    tmp_path: Path, release: Release
 ) -> None:
     long_key, value = b"k" * 8192, bytes(1 << 20)
-    async with released_cluster(commit, tmp_path) as cluster:
+    async with released_cluster(release, tmp_path) as cluster:
         first, second, third = cluster.nodes
 
         async def catch_up_by_snapshot(node: NodeProcess, command: tuple[str, ...]) -> None:
@@ -191,10 +201,12 @@ async def test_snapshots_cross_versions_and_long_keys_wait_for_the_last_member(
         await catch_up_by_snapshot(first, COMMAND)
         await upgrade(cluster, second)
         await catch_up_by_snapshot(third, third.command)
-        async with Client([first.url], timeout_seconds=30) as client:
-            with pytest.raises(RequestFailedError, match="until every member has been upgraded"):
-                await client.put(long_key, b"v")
         await upgrade(cluster, third)
+        if release.level < LEVEL_WITHOUT_LIMITS:
+            async with Client([first.url], timeout_seconds=30) as client:
+                with pytest.raises(RequestFailedError, match="the upgrade is finalized"):
+                    await client.put(long_key, b"v")
+            await finalize(cluster)
         async with Client(cluster.urls, timeout_seconds=60) as client:
             await client.put(long_key, b"v")
             assert (await client.get(long_key)).value == b"v"

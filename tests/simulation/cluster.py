@@ -192,6 +192,7 @@ class Cluster:
             snapshot_bytes_min=self.climate.snapshot_bytes_min,
             log_bytes_max=self.climate.log_bytes_max,
             chunk_keys=self.climate.chunk_keys,
+            finalize_after_seconds=0.0,
             check_invariants=True,
         )
         node = SimulatedNode(settings, machine.engines, self.world.rng)
@@ -360,8 +361,8 @@ class Cluster:
 
     def may_probe(self, process: Process) -> bool:
         """Raising the level rules out downgrades, so probes start only after the last one."""
-        may_downgrade = self._versions is not None and not self.is_etcd_wanted
-        return self.probes_members and not may_downgrade and not process.is_older
+        may_raise = self.probes_members if self._versions is None else self.is_etcd_wanted
+        return may_raise and not process.is_older
 
     def _perform(self, machine: Machine, process: Process, effect: Effect) -> None:
         match effect:

@@ -34,7 +34,7 @@ from raftkv.node.node import Node
 from raftkv.node.opening import Core
 from raftkv.node.pending import Origin
 from raftkv.node.reads import Reads
-from raftkv.node.reports import Reports
+from raftkv.node.versions import Versions
 from raftkv.node.writes import Writes
 from raftkv.raft import reading, replication
 from raftkv.raft.configuration import Quorum
@@ -419,10 +419,10 @@ def copy_is_heard() -> Iterator[None]:
 def etcd_before_all_know_it() -> Iterator[None]:
     """A leader enables commands that a member of an older version cannot apply."""
 
-    def can_enable_etcd(self: Reports, _raft: RawNode, now: float) -> bool:
+    def can_enable_etcd(self: Versions, _core: Core, now: float) -> bool:
         return now - self._etcd_requested_at < 1
 
-    with patch.object(Reports, "can_enable_etcd", can_enable_etcd):
+    with patch.object(Versions, "_can_enable_etcd", can_enable_etcd):
         yield
 
 
@@ -504,10 +504,10 @@ def snapshot_while_paused() -> Iterator[None]:
 def level_before_all_support_it() -> Iterator[None]:
     """A leader raises the command level as soon as any member supports it."""
 
-    def can_raise_level(self: Reports, _raft: RawNode, _now: float) -> bool:
-        return any(level >= 2 for _, level in self._levels.values())
+    def can_finalize(self: Versions, _raft: RawNode, _now: float) -> bool:
+        return any(report.command_level >= 2 for _, report in self._reports.values())
 
-    with patch.object(Reports, "can_raise_level", can_raise_level):
+    with patch.object(Versions, "_can_finalize", can_finalize):
         yield
 
 

@@ -16,6 +16,7 @@ from raftkv.kv import store
 from raftkv.kv.commands import Command, EnableEtcd, EtcdCommand, EtcdSweep, RaiseLevel, decode_batch
 from raftkv.node import reports
 from raftkv.node.messages import ReportRequest
+from raftkv.node.versions import Versions
 from raftkv.raft import ConfState
 from raftkv.raft import messages as raft_messages
 from raftkv.storage import wal as wal_records
@@ -64,7 +65,7 @@ _received = reports.Reports.received
 def _received_by_older(self: reports.Reports, sender: int, message: Any, *args: Any) -> None:
     """Drop the fields that the older version does not know."""
     if isinstance(message, ReportRequest):
-        message = ReportRequest()
+        message = ReportRequest(poll_id=0)
     _received(self, sender, message, *args)
 
 
@@ -74,6 +75,7 @@ def older_version() -> Iterator[None]:
         patch.object(store, "decode_batch", _decode_batch),
         patch.object(reports.Reports, "received", _received_by_older),
         patch.object(reports, "COMMAND_LEVEL", 0),
+        patch.object(Versions, "due", lambda *_: ()),
         patch.object(raft_messages, "_conf_state_encoder", OlderEncoder()),
         patch.object(wal_records, "_ENCODER", OlderEncoder()),
     ):

@@ -363,7 +363,7 @@ def member_of_an_older_version(seed: int) -> None:
     late.process.is_older = True
     if wait_for_etcd(2.0):
         raise InvariantError(f"seed {seed}: {late.name} does not support the enabled commands")
-    late.process.is_older = False
+    late.process.is_older, script.cluster.probes_members = False, True
     assert wait_for_etcd(2.0)
 
 

@@ -31,12 +31,12 @@ from raftkv.kv.archive import MAGIC, Segment, read_segments
 from raftkv.kv.engine import Engine, EngineCopy, StoreError
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.ranges import Range, read_range
-from raftkv.kv.records import FORMAT
 from raftkv.kv.store import Store
 from raftkv.lmdb_store.environment import LmdbEngineFactory
 from raftkv.node.bootstrap import initial_configuration
 from raftkv.node.opening import open_store
 from raftkv.node.settings import NodeSettings
+from raftkv.node.versions import SNAPSHOT_FORMATS
 from raftkv.raft.messages import EntryId, HardState, Member, NodeId
 from raftkv.storage.disk import (
     Close,
@@ -64,6 +64,7 @@ from raftkv.storage.snapshots import (
     write_snapshot,
 )
 from raftkv.storage.trailer import HEADER_BYTES, TRAILER_BYTES, Checksum
+from raftkv.storage.upgrade_files import mark_finalized
 from raftkv.storage.wal import LogTail, Wal, create_segment
 
 _LOG: Final = logging.getLogger(__name__)
@@ -242,7 +243,7 @@ def restore(
         chain_hash=store.chain_hash,
         revision=store.revision,
         state_bytes=engine.size_bytes(),
-        record_format=FORMAT,
+        record_format=SNAPSHOT_FORMATS[store.command_level],
     )
     copy = engine.start_copy()
     try:
@@ -250,6 +251,7 @@ def restore(
     finally:
         copy.close()
     engines.close_clean(engine)
+    run_task(disk, mark_finalized())
     run_task(disk, write_identity(msgspec.structs.replace(identity, cluster_id=cluster_id)))
     return Restored(
         member, cluster_id, store.revision, store.key_count, store.users.revision, origin

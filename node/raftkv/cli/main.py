@@ -60,6 +60,7 @@ _SECTIONS: Final = {
         "top": "top:top_command",
         "members": "members:members_group",
         "transfer": "members:transfer_command",
+        "upgrade": "upgrade:upgrade_group",
     },
     "Data": {
         "export": "interchange:export_command",

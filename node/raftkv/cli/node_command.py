@@ -31,6 +31,7 @@ from raftkv.server.settings import (
     ALIASES,
     DRAIN_SECONDS_DEFAULT,
     ELECTION_MS_DEFAULT,
+    FINALIZE_AFTER_DEFAULT,
     HEARTBEAT_MS_DEFAULT,
     HISTORY_KEEP_DEFAULT,
     QUANTITIES,
@@ -232,6 +233,14 @@ def _effective(
     show_default=True,
     help="How long old revisions remain available to reads and watches. With 'forever', only "
     "clients compact them, and they can fill the quota.",
+)
+@_flag(
+    "--finalize-after",
+    metavar="TIME",
+    default=FINALIZE_AFTER_DEFAULT,
+    show_default=True,
+    help="How long all members must have run a new release before the upgrade is finalized, "
+    "which rules out a rollback. With 'never', only `raftkv upgrade finalize` does that.",
 )
 @_flag(
     "--snapshot-min-bytes",

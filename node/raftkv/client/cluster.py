@@ -1,14 +1,18 @@
 """Cluster status, membership and maintenance."""
 
+from contextlib import suppress
+
 import msgspec
 from yarl import URL
 
 from raftkv.client.arguments import checked_endpoint, checked_number, checked_text
 from raftkv.client.calls import Caller
-from raftkv.client.errors import UnreachableError
+from raftkv.client.errors import RequestFailedError, UnreachableError
 from raftkv.client.model import JsonObject, Member
 from raftkv.client.transport import InterruptedRequestError, NotSentError, Repeat, Request
 from raftkv.client.wire import Response, decode, segment
+
+_UNKNOWN_PATH = "unknown_path"
 
 
 class _MembersBody(msgspec.Struct, frozen=True):
@@ -112,6 +116,34 @@ class ClusterCalls(Caller):
             "POST", "/v1/maintenance/compact", body=body, has_deadline=True, to_leader=True
         )
         return decode(await self._transport.call(request), JsonObject, is_write=True)
+
+    async def hold_upgrade(self) -> JsonObject:
+        """Keep the upgrade from being finalized automatically, and return its state."""
+        return await self._upgrade("hold")
+
+    async def resume_upgrade(self) -> JsonObject:
+        """End the hold on the upgrade, and return its state."""
+        return await self._upgrade("resume")
+
+    async def finalize_upgrade(self) -> JsonObject:
+        """Finalize the upgrade now. No member can be rolled back afterwards."""
+        return await self._upgrade("finalize")
+
+    async def _upgrade(self, action: str) -> JsonObject:
+        request = Request("POST", f"/v1/upgrade/{action}", repeat=Repeat.SAFE)
+        try:
+            return decode(await self._transport.call(request), JsonObject, is_write=True)
+        except RequestFailedError as error:
+            if error.code != _UNKNOWN_PATH:
+                raise
+        # That member has not been upgraded yet, but another may have been.
+        for endpoint in self.endpoints:
+            with suppress(UnreachableError):
+                if "upgrade" in await self.status(endpoint):
+                    response = await self._call_node(endpoint, request)
+                    return decode(response, JsonObject, is_write=True)
+        detail = "no member at the given endpoints has been upgraded yet"
+        raise RequestFailedError(detail, status=404, code=_UNKNOWN_PATH)
 
     async def _change(
         self, method: str, path: str, fields: dict[str, str] | None, config_index: int | None

@@ -477,6 +477,9 @@ class SyncClient:
     transfer_leader = _blocking(Client.transfer_leader)
     snapshot = _blocking(Client.snapshot)
     compact = _blocking(Client.compact)
+    hold_upgrade = _blocking(Client.hold_upgrade)
+    resume_upgrade = _blocking(Client.resume_upgrade)
+    finalize_upgrade = _blocking(Client.finalize_upgrade)
     backup = _factory(Client.backup, SyncBackup)
     restore = _blocking(Client.restore)
 

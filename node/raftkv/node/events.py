@@ -352,6 +352,16 @@ class PollMembers(msgspec.Struct, frozen=True):
     wants_etcd: bool = False  # also ask the leader to enable etcd's API
 
 
+class HoldUpgrade(msgspec.Struct, frozen=True):
+    """Suspend or resume automatic finalizing (`raftkv.node.versions`). This gets no `Reply`."""
+
+    is_held: bool
+
+
+class FinalizeUpgrade(msgspec.Struct, frozen=True):
+    """Ask the leader to finalize the upgrade now. This gets no `Reply`."""
+
+
 # ---- events --------------------------------------------------------------------------------
 
 
@@ -364,7 +374,7 @@ class Tick(msgspec.Struct, frozen=True):
 
     #: Whether this node has watchers, which need each change without delay.
     is_watched: bool = False
-    probes_members: bool = False  # learn which commands the members support (`Reports.probe`)
+    probes_members: bool = False  # follow the members' releases (`Versions.tick`)
     #: Whether changes are made faster than this node can send them to its watchers.
     slows_writes: bool = False
     residency: Residency = Residency.WARM  # how much of the store is in memory
@@ -429,6 +439,8 @@ Event = (
     | CancelRequest
     | BackupEndRequest
     | PollMembers
+    | HoldUpgrade
+    | FinalizeUpgrade
 )
 
 

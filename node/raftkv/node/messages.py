@@ -10,6 +10,7 @@ import msgspec
 
 from raftkv.raft.messages import Index, Message, NodeId, Term
 from raftkv.storage.snapshots import SnapshotInfo
+from raftkv.storage.upgrade_files import Progress
 
 RequestId = int  # chosen by the driver, unique within the process
 
@@ -118,7 +119,15 @@ class ReportRequest(msgspec.Struct, frozen=True, array_like=True, tag=106):
     """A request for the receiver's `Report` (`raftkv.node.reports`)."""
 
     wants_etcd: bool = False  # if set, ask the leader to enable etcd's API instead
-    poll_id: int = 0  # echoed in the report
+    poll_id: int = 1  # echoed in the report
+    wants_finalize: bool = False  # also ask the leader to finalize the upgrade
+
+
+class UpgradeReport(msgspec.Struct, frozen=True, array_like=True):
+    """A member's part in the upgrade to its command level (`raftkv.node.versions`)."""
+
+    progress: Progress
+    remaining_seconds: float | None  # of its waiting period; None if it holds the upgrade
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
@@ -135,6 +144,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=107):
     # The request's `poll_id`, or 0 if the sender does not support etcd's API.
     poll_id: int = 0
     command_level: int = 0  # see `raftkv.kv.commands.COMMAND_LEVEL`
+    upgrade: UpgradeReport | None = None  # None before level 3
 
 
 class SpaceReport(msgspec.Struct, frozen=True, array_like=True, tag=121):

@@ -16,7 +16,7 @@ produces a `Stop` effect: the process exits, and the next one recovers from the 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from raftkv.kv.commands import COMMAND_LEVEL, count_commands
+from raftkv.kv.commands import count_commands
 from raftkv.kv.engine import DamagedError
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.prefetch import Residency, Urgency, fetch_entries
@@ -41,7 +41,9 @@ from raftkv.node.events import (
     DrainRequest,
     Effect,
     Event,
+    FinalizeUpgrade,
     FrameReceived,
+    HoldUpgrade,
     IdAssigned,
     LockRequest,
     PeerDown,
@@ -90,6 +92,7 @@ from raftkv.node.scrubber import Scrubber
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshots import Snapshots
 from raftkv.node.space import Space
+from raftkv.node.versions import Versions
 from raftkv.node.writes import Writes
 from raftkv.raft import (
     Append,
@@ -169,7 +172,8 @@ class Node:
             users_in_force=self._users_in_force,
         )
         self.hash_check = HashCheck(self._send, self._emit)
-        self.reports = Reports(self._send, first_poll_id=incarnation)
+        self.versions = Versions(settings.finalize_after_seconds, self._disk, self._send)
+        self.reports = Reports(self._send, self.versions.own_report)
         self._joining = Joining(self._disk, self._reply)
         self._scrubber = Scrubber(
             settings.tick_seconds, self.snapshots.verify_newest, self._prefetches
@@ -209,6 +213,8 @@ class Node:
             BackupReadRequest: self.snapshots.backups.on_read,
             BackupEndRequest: self.snapshots.backups.on_end,
             PollMembers: self._on_poll_members,
+            HoldUpgrade: self.versions.on_hold,
+            FinalizeUpgrade: self._on_finalize,
         }
 
     # ---- the host's interface ---------------------------------------------------------------
@@ -359,6 +365,7 @@ class Node:
         self._reported_revision = store.revision
         self.writes.user_tracker.is_joining = raft.last_index == 0
         self.snapshots.newest = recovered.snapshot
+        self.versions.recovered(recovered)
         founding = recovered.identity.founding
         if founding is not None and raft.last_index == 0:
             # The node crashed after writing its identity but before the first entry. Resume the
@@ -420,15 +427,10 @@ class Node:
 
     def _check_versions(self, core: Core, *, probes: bool) -> None:
         """Allow new commands once all members support them."""
-        reports, upkeep, store = self.reports, self.writes.upkeep, core.store
-        is_outdated = store.command_level < COMMAND_LEVEL
-        if probes and (is_outdated or not store.etcd_enabled):
-            reports.probe(core.raft, self._now)
-        upkeep.can_enable_etcd = reports.can_enable_etcd(core.raft, self._now)
-        upkeep.can_raise_level = (
-            probes and is_outdated and reports.can_raise_level(core.raft, self._now)
-        )
-        self.writes.admit_long_keys(self._now, store.command_level)
+        if probes:
+            self.versions.tick(core, self._now)
+        self.writes.upkeep.new_commands = self.versions.due(core, self._now)
+        self.writes.admit_long_keys(self._now, core.store.command_level)
 
     def _on_commit_timer(self, _: CommitTimerExpired) -> None:
         for message in self._commit_notices.take_all():
@@ -468,6 +470,7 @@ class Node:
             elif isinstance(message, StateHash):
                 self.hash_check.received(core.store, frame.sender, message)
             elif isinstance(message, ReportRequest | Report):
+                self.versions.received(frame.sender, message, core.raft, self._now)
                 self.reports.received(frame.sender, message, core.raft, core.store, self._now)
             elif isinstance(message, SpaceReport | SpaceTurn):
                 self.space.reports.received(frame.sender, message, self._now)
@@ -522,9 +525,13 @@ class Node:
     def _on_poll_members(self, event: PollMembers) -> None:
         if self.core is not None:
             if event.wants_etcd:
-                self.reports.request_etcd(self.core.raft, self._now)
+                self.versions.request_etcd(self.core.raft, self._now)
             else:
                 self.reports.poll(self.core.raft, self._now)
+
+    def _on_finalize(self, _: FinalizeUpgrade) -> None:
+        if self.core is not None:
+            self.versions.request_finalize(self.core.raft, self._now)
 
     def _on_drain(self, request: DrainRequest) -> None:
         self.hand_over.drain(request.avoid, draining=request.draining)

@@ -3,15 +3,6 @@
 Only a leader knows its followers' progress, and no node knows which role another believes it has.
 So while clients are polling `/v1/cluster`, a node polls all members, and each responds with a
 `Report`.
-
-Reports also gate new commands, which a node of an older version could not apply. The first client
-of etcd's API makes the leader poll the members, and once all have reported support, it proposes
-`EnableEtcd`. A node proposes clients' etcd commands only after applying that entry. From then on
-every leader has it in its log, so no further polling is needed, whichever members are down.
-
-A member may already be down when the first client arrives. So until the API is enabled, every node
-also probes the others in the background, and a silent member counts with its last response. Probes
-also show when all members have been upgraded, and the leader then proposes `RaiseLevel`.
 """
 
 from collections import deque
@@ -23,7 +14,7 @@ import msgspec
 from raftkv.kv.commands import COMMAND_LEVEL
 from raftkv.kv.store import Store
 from raftkv.node.events import Diverged
-from raftkv.node.messages import PeerMessage, Report, ReportRequest, StateHash
+from raftkv.node.messages import PeerMessage, Report, ReportRequest, StateHash, UpgradeReport
 from raftkv.raft import NodeId, RawNode, Role
 from raftkv.raft.messages import Index, Term
 
@@ -33,13 +24,6 @@ POLL_SECONDS_MIN: Final = 0.2
 _STALE_SECONDS: Final = 3.0
 # Reports received within this interval are treated as simultaneous.
 _TOGETHER_SECONDS: Final = 1.0
-# The interval between probes of a member, before and after its first response.
-_FIRST_PROBE_SECONDS: Final = 0.2
-_PROBE_SECONDS: Final = 1.0
-_LEVEL_SECONDS_MAX: Final = 1.5  # how long a reported command level is relied on
-_PROBE_ID: Final = -1  # the `poll_id` of a probe
-# How long members get to respond to a poll, before their responses to probes count instead.
-_SILENT_SECONDS: Final = 0.5
 # How many changes of role, term or leader are kept: enough for several elections.
 ROLE_CHANGES_MAX: Final = 32
 
@@ -71,10 +55,12 @@ class RoleChange(msgspec.Struct, frozen=True):
 class Reports:
     """Polls the members and keeps their reports, along with this node's role changes."""
 
-    def __init__(self, send: Callable[[NodeId, PeerMessage], None], first_poll_id: int = 0) -> None:
-        """``first_poll_id`` is random, so that responses to a previous process are ignored."""
+    def __init__(
+        self, send: Callable[[NodeId, PeerMessage], None], upgrade: Callable[[], UpgradeReport]
+    ) -> None:
+        """``upgrade`` returns the part of this node's report that concerns upgrades."""
         self._send = send
-        self._poll_id = first_poll_id
+        self._upgrade = upgrade
         self._polled_at = float("-inf")
         self._received: dict[NodeId, tuple[float, Report]] = {}
         # The time of the oldest unanswered request to each member.
@@ -84,12 +70,6 @@ class Reports:
             maxlen=ROLE_CHANGES_MAX
         )
         self._change_count = 0
-        self._etcd_requested_at = float("-inf")
-        self._etcd_poll_id = 0  # the first poll since etcd's API was requested
-        self._etcd_first_requested_at = float("-inf")
-        self._probed_at: dict[NodeId, float] = {}
-        self._supports_etcd: dict[NodeId, bool] = {}
-        self._levels: dict[NodeId, tuple[float, int]] = {}  # the last command level, and its time
 
     # ---- reports ----------------------------------------------------------------------------
 
@@ -101,7 +81,6 @@ class Reports:
             self._received.clear()
             self._outstanding.clear()
         self._polled_at = now
-        self._poll_id += 1
         members = {member.id for member in raft.conf_state.members}
         self._received = {
             member: kept for member, kept in self._received.items() if member in members
@@ -110,7 +89,7 @@ class Reports:
             member: self._outstanding.get(member, now) for member in members - {raft.id}
         }
         for member in list(self._outstanding):  # a copy: a response may arrive synchronously
-            self._send(member, ReportRequest(poll_id=self._poll_id))
+            self._send(member, ReportRequest())
 
     def received(
         self,
@@ -123,17 +102,11 @@ class Reports:
         """Respond to a request, or store a report if it comes from a member."""
         if isinstance(message, ReportRequest):
             if not message.wants_etcd:
-                report = own_report(raft, store)
-                self._send(sender, msgspec.structs.replace(report, poll_id=message.poll_id))
-            elif raft.role.kind is Role.LEADER:
-                self.request_etcd(raft, now)
+                report = msgspec.structs.replace(
+                    own_report(raft, store), poll_id=message.poll_id, upgrade=self._upgrade()
+                )
+                self._send(sender, report)
         elif any(member.id == sender for member in raft.conf_state.members):
-            self._levels[sender] = now, message.command_level
-            if message.poll_id == _PROBE_ID:
-                self._supports_etcd[sender] = True
-                return
-            if not message.poll_id:  # an older version, possibly after a rollback
-                self._supports_etcd[sender] = False
             self._received[sender] = (now, message)
             self._received[raft.id] = (now, own_report(raft, store))
             self._outstanding.pop(sender, None)
@@ -183,63 +156,6 @@ class Reports:
         if kept is None or kept[1].term != raft.term:
             return None
         return dict(kept[1].matches).get(member)
-
-    # ---- new commands -----------------------------------------------------------------------
-
-    def probe(self, raft: RawNode, now: float) -> None:
-        """Ask the members that are due which commands they support."""
-        for member in raft.conf_state.members:
-            pause = _PROBE_SECONDS if member.id in self._supports_etcd else _FIRST_PROBE_SECONDS
-            if member.id != raft.id and now - self._probed_at.get(member.id, -pause) >= pause:
-                self._probed_at[member.id] = now
-                self._send(member.id, ReportRequest(poll_id=_PROBE_ID))
-
-    def request_etcd(self, raft: RawNode, now: float) -> None:
-        """Ask the leader to enable etcd's API. The caller repeats this until it is enabled."""
-        if raft.role.kind is Role.LEADER:
-            if now - self._etcd_requested_at > _STALE_SECONDS:
-                self._etcd_poll_id = self._poll_id + 1
-                self._etcd_first_requested_at = now
-            self._etcd_requested_at = now
-            self.poll(raft, now)
-        elif raft.leader_id is not None:
-            self._send(raft.leader_id, ReportRequest(wants_etcd=True))
-
-    def can_enable_etcd(self, raft: RawNode, now: float) -> bool:
-        """Return whether etcd's API was requested, and all members have reported support."""
-        if now - self._etcd_requested_at > _STALE_SECONDS:
-            return False
-        others = {member.id for member in raft.conf_state.members} - {raft.id}
-        has_waited = now - self._etcd_first_requested_at >= _SILENT_SECONDS
-        return all(
-            (member in self._received and self._received[member][1].poll_id >= self._etcd_poll_id)
-            or (has_waited and self._supports_etcd.get(member, False))
-            for member in others
-        )
-
-    def can_raise_level(self, raft: RawNode, now: float) -> bool:
-        """Return whether all members have just reported our `COMMAND_LEVEL`.
-
-        An older report does not count, because that member may have been rolled back since.
-        """
-        reports = (
-            self._levels.get(member.id, (now, 0))
-            for member in raft.conf_state.members
-            if member.id != raft.id
-        )
-        return all(
-            level >= COMMAND_LEVEL and now - at <= _LEVEL_SECONDS_MAX for at, level in reports
-        )
-
-    def all_know_commands(self, raft: RawNode, now: float) -> bool:
-        """Return whether every other member has recently reported our `COMMAND_LEVEL`."""
-        current = {
-            member
-            for member, (at, report) in self._received.items()
-            if now - at <= _STALE_SECONDS and report.command_level >= COMMAND_LEVEL
-        }
-        members = {member.id for member in raft.conf_state.members}
-        return bool(members) and members <= current | {raft.id}
 
     # ---- role changes -----------------------------------------------------------------------
 

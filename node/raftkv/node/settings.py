@@ -75,6 +75,10 @@ class NodeSettings:
     # Disk space that must remain free for the log when a snapshot is created or received.
     snapshot_keep_free_bytes: int = 128 << 20
 
+    # How long all members must have run this release before an upgrade is finalized. None means
+    # only on request.
+    finalize_after_seconds: float | None = 24 * 3600.0
+
     check_invariants: bool = False
 
     def member(self, member_id: NodeId) -> Member:

@@ -21,7 +21,6 @@ from typing import Final
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.kv.engine import CopyReads, DamagedError, Engine
 from raftkv.kv.environment import EngineFactory
-from raftkv.kv.records import FORMAT, OLD_FORMAT
 from raftkv.kv.store import Store
 from raftkv.node.disk_tasks import DiskTasks, Refusal, WalWrites
 from raftkv.node.events import (
@@ -46,6 +45,7 @@ from raftkv.node.messages import (
 from raftkv.node.opening import Core
 from raftkv.node.settings import NodeSettings
 from raftkv.node.snapshot_transfer import IncomingSnapshot, OutgoingSnapshot
+from raftkv.node.versions import SNAPSHOT_FORMATS
 from raftkv.raft import EntryId, InstallSnapshot, NodeId, RawNode, Rng, Role, SnapshotNeeded, Write
 from raftkv.storage.disk import Handle, Lane
 from raftkv.storage.errors import CorruptionError
@@ -200,7 +200,7 @@ class Snapshots:
             chain_hash=store.chain_hash,
             revision=store.revision,
             state_bytes=store.engine.used_bytes(),
-            record_format=OLD_FORMAT if in_format_3 else FORMAT,
+            record_format=SNAPSHOT_FORMATS[store.command_level],
         )
         self.is_creating = True
         requests = self._take_requests()
@@ -380,11 +380,11 @@ class Snapshots:
             # The snapshot is obsolete. The core responds with this node's commit index.
             self._step(core, sender, offer)
             return
-        if meta.record_format not in (0, OLD_FORMAT, FORMAT):
+        if meta.record_format not in (0, *SNAPSHOT_FORMATS.values()):
             # Refuse it before the download, because installing it would stop this node.
             self.last_refusal = (
                 f"the leader's snapshot {offer.info.name} holds records of format "
-                f"{meta.record_format}; this version has {FORMAT}"
+                f"{meta.record_format}; this release cannot read it, and must be upgraded"
             )
             self._send(sender, SnapshotAck(offer.transfer, None))
             return

@@ -14,7 +14,6 @@ from typing import Final
 import msgspec
 
 from raftkv.kv.commands import (
-    COMMAND_LEVEL,
     Compact,
     EnableEtcd,
     LeaderCommand,
@@ -69,10 +68,8 @@ class Upkeep:
         self._paused: tuple[Index, float] | None = None  # the last paused entry, and since when
         self._in_flight: dict[bytes, Index] = {}
         self.is_check_due = False
-        #: A client has requested etcd's API, and all members support it.
-        self.can_enable_etcd = False
-        #: All members support `COMMAND_LEVEL`.
-        self.can_raise_level = False
+        #: The commands that enable new features, if `raftkv.node.versions` allows them now.
+        self.new_commands: tuple[RaiseLevel | EnableEtcd, ...] = ()
 
     def tick(self, now: float) -> None:
         """Schedule a check for due commands."""
@@ -133,11 +130,7 @@ class Upkeep:
         self.is_check_due = self.is_check_due or bool(housekeeping.names)
 
     def _due(self, store: Store) -> list[Compact | LeaderCommand]:
-        due: list[Compact | LeaderCommand] = []
-        if self.can_raise_level and store.command_level < COMMAND_LEVEL:
-            due.append(RaiseLevel(COMMAND_LEVEL))
-        if self.can_enable_etcd and not store.etcd_enabled:
-            due.append(EnableEtcd())
+        due: list[Compact | LeaderCommand] = [*self.new_commands]
         if (compaction := self.retention.due(store, self._now)) is not None:
             due.append(compaction)
         self._measure_delay(store)

@@ -90,7 +90,8 @@ _SKIPPED = Failure(FailureCode.UNKNOWN, "a snapshot replaced the log entry that 
 _LATE = Failure(FailureCode.UNKNOWN, "the deadline passed while the write was being replicated")
 _LONG_KEY = Failure(
     FailureCode.INVALID,
-    f"keys are limited to {SHORT_KEY_BYTES_MAX} bytes until every member has been upgraded",
+    f"keys are limited to {SHORT_KEY_BYTES_MAX} bytes until every member has been upgraded, "
+    "and the upgrade is finalized",
 )
 _GARBLED = Failure(FailureCode.UNKNOWN, "this node cannot decode the leader's response")
 

@@ -20,7 +20,6 @@ from itertools import count
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
-from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.kv.prefetch import Residency
 from raftkv.kv.users import Users
 from raftkv.lmdb_store.page_cache import PageCache
@@ -59,6 +58,7 @@ from raftkv.node.events import (
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.node import Node
 from raftkv.node.status import ClusterStatus, Status, cluster_of, status_of
+from raftkv.node.versions import UpgradeStatus
 from raftkv.raft.messages import NodeId
 from raftkv.server.disk_lanes import DiskLanes
 from raftkv.server.metrics import LogTimes, Metrics
@@ -156,6 +156,7 @@ class Driver:
         self._commit_timer: asyncio.TimerHandle | None = None
         self._commit_due_at = 0.0
         self._is_closing = False
+        self._logged_level = 0
         #: Loop time at which the current drain started.
         self.draining_since: float | None = None
         #: Resolves to the reason when the node cannot continue.
@@ -383,13 +384,19 @@ class Driver:
         """The members with a raised NOSPACE alarm."""
         return () if self._node.core is None else self._node.core.store.alarms
 
-    def all_know_commands(self) -> bool:
-        """Return whether every member is known to support the newest commands."""
+    def upgrade(self) -> UpgradeStatus | None:
+        """Return the state of the upgrade, or None until the node has its cluster's state."""
         core = self._node.core
-        return core is not None and (
-            core.store.command_level >= LEVEL_WITHOUT_LIMITS
-            or self._node.reports.all_know_commands(core.raft, self._loop.time())
-        )
+        if core is None or not core.store.applied_index:
+            return None
+        return self._node.versions.status(core, self._loop.time())
+
+    def is_hold_settled(self, *, needs_all_members: bool) -> bool:
+        """Return whether the last `HoldUpgrade` is on disk and, if needed, known to all members."""
+        core, versions = self._node.core, self._node.versions
+        if core is None or not versions.is_hold_saved():
+            return False
+        return not needs_all_members or versions.is_hold_shared(core.raft, self._loop.time())
 
     @property
     def command_level(self) -> int:
@@ -499,6 +506,9 @@ class Driver:
     def _on_tick_timer(self) -> None:
         now = self._loop.time()
         self._metrics.event_loop_lag_seconds.observe(max(0.0, now - self._tick_due_at))
+        if self.command_level != self._logged_level:
+            self._logged_level = self.command_level
+            _LOG.info("the cluster's data is at level %d", self.command_level)
         # Missed ticks are not replayed, because a pause of this process is no evidence that the
         # leader failed. A tick that is less than one interval late does not shift the schedule.
         next_due_at = self._tick_due_at + self._tick_seconds

@@ -37,6 +37,7 @@ HISTORY_KEEP_DEFAULT: Final = "10m"
 HISTORY_KEEP_FOREVER: Final = "forever"
 HISTORY_KEEP_MS_MIN: Final = 1_000
 HISTORY_KEEP_MS_MAX: Final = 7 * 24 * 3_600_000
+FINALIZE_AFTER_DEFAULT: Final = "24h"
 SNAPSHOT_BYTES_MIN_DEFAULT: Final = 64 << 20
 SNAPSHOT_BYTES_MIN_MAX: Final = 16 << 30
 # A transaction is applied in one turn of the event loop, at about 10 microseconds per operation.
@@ -87,6 +88,7 @@ class Flags:
     quota_bytes: int | None = None
     history_keep: str = HISTORY_KEEP_DEFAULT
     snapshot_min_bytes: int = SNAPSHOT_BYTES_MIN_DEFAULT
+    finalize_after: str = FINALIZE_AFTER_DEFAULT
     tls_cert: Path | None = None
     tls_key: Path | None = None
     tls_ca: Path | None = None
@@ -170,6 +172,7 @@ class ServerSettings:
     quota_bytes: int | None  # None: derived from the size of the volume
     history_keep_ms: int  # 0: only clients compact history
     snapshot_bytes_min: int
+    finalize_after_seconds: float | None  # None: upgrades are finalized only on request
     log_format: str  # "text" or "json"
     log_level: str
 
@@ -230,6 +233,7 @@ class ServerSettings:
             history_keep_ms=self.history_keep_ms,
             compacts_for_space=self.history_keep_ms > 0,
             snapshot_bytes_min=self.snapshot_bytes_min,
+            finalize_after_seconds=self.finalize_after_seconds,
             log_bytes_max=log_bytes_max(memory_bytes()),
         )
 
@@ -320,6 +324,7 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
         quota_bytes=flags.quota_bytes,
         history_keep_ms=_history_keep_ms(flags.history_keep),
         snapshot_bytes_min=flags.snapshot_min_bytes,
+        finalize_after_seconds=_finalize_after_seconds(flags.finalize_after),
         log_format=flags.log_format,
         log_level=flags.log_level,
     )
@@ -425,6 +430,13 @@ def _history_keep_ms(text: str) -> int:
             "--history-retention (--history-keep) must be between 1s and 7d, or 'forever'"
         )
     return keep_ms
+
+
+def _finalize_after_seconds(text: str) -> float | None:
+    try:
+        return None if text == "never" else parse_seconds(text)
+    except ValueError as error:
+        raise SettingsError(f"--finalize-after: {error}, or 'never'") from None
 
 
 def _tls_files(

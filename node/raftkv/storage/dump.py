@@ -28,6 +28,7 @@ from raftkv.storage.layout import (
     parse_snapshot_name,
 )
 from raftkv.storage.snapshots import SnapshotInfo, verify_snapshot
+from raftkv.storage.upgrade_files import PROGRESS, is_marker
 from raftkv.storage.wal import (
     Frame,
     SegmentStart,
@@ -88,6 +89,8 @@ def read_listing() -> DiskTask[Listing]:
     snapshots: list[str] = []
     others: list[str] = []
     for name, size_bytes in (yield from _list(WAL)) if WAL in names else []:
+        if name == PROGRESS or is_marker(name):
+            continue
         parsed = parse_segment_name(name)
         if parsed is None or size_bytes < 0:
             others.append(f"{WAL}/{name}")

@@ -4,6 +4,7 @@
     ├── CorruptionError          the data read differs from the data written
     │   ├── CommittedEntriesLostError
     │   └── SnapshotMissingError
+    ├── DataTooNewError          only a later release can use the data; nothing was changed
     ├── ForeignDirectoryError    the directory has files but no identity; nothing was changed
     ├── UnexpectedFileError      wal/ or snapshots/ has an unknown file; nothing was changed
     ├── DirectoryLockedError     another process is using the directory
@@ -62,6 +63,14 @@ class CommittedEntriesLostError(CorruptionError):
 class SnapshotMissingError(CorruptionError):
     def __init__(self, path: str) -> None:
         super().__init__(path, "the snapshot is missing")
+
+
+class DataTooNewError(StorageError):
+    def __init__(self, release: str) -> None:
+        super().__init__(
+            f"the data needs raftkv {release} or later, because the upgrade to that release was "
+            "finalized. Nothing was changed; start that release again"
+        )
 
 
 class ForeignDirectoryError(StorageError):

@@ -4,6 +4,7 @@
     lock                  held with flock by the running process (`raftkv.storage.os_disk`)
     wal/NNNNNNNN.sealed   a full segment of the write-ahead log
     wal/NNNNNNNN.active   the segment being written; there is always exactly one
+    wal/level-*, wal/upgrade-to-*       the state of upgrades (`.upgrade_files`)
     snapshots/<index>-<term>.snapshot   the state machine as of that entry (`.snapshots`)
     *.tmp                 an incomplete file, removed after a crash
 

@@ -29,6 +29,7 @@ from raftkv.raft.messages import (
     decode_conf_state,
 )
 from raftkv.raft.state import Rng
+from raftkv.storage import upgrade_files
 from raftkv.storage.disk import DiskTask, FsyncDir, Listdir, Mkdir, Unlink
 from raftkv.storage.durable_file import rewrite_file
 from raftkv.storage.errors import (
@@ -95,6 +96,8 @@ class Recovered:
     entries: list[Entry]  # from base.index + 1 on, without gaps
     wal: Wal
     torn_bytes_cut: int  # size of the torn write at the end of the log; 0 after a clean stop
+    upgrade_progress: upgrade_files.Progress | None  # of an upgrade that is not finalized
+    is_finalized: bool  # earlier releases refuse this directory
 
     @property
     def snapshot_index(self) -> Index:
@@ -114,11 +117,14 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
     """
     names = [name for name, _ in (yield from _list(ROOT))]
     refuse_foreign(names)
+    wal_names = (yield from _list(WAL)) if WAL in names else []
+    wal_files = [name for name, _ in wal_names]
+    # This comes first, because the files of a later release may look damaged.
+    upgrade_files.refuse_later_levels(wal_files)
     if IDENTITY in names:
         identity = yield from read_identity()
     else:
         identity = create_identity(rng)
-    wal_names = (yield from _list(WAL)) if WAL in names else []
     segments = _order_segments(wal_names)
     snapshot_names = (yield from _list(SNAPSHOTS)) if SNAPSHOTS in names else []
     _check_snapshot_names(snapshot_names)
@@ -136,7 +142,12 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
     yield from write_identity(identity)
     if SNAPSHOTS not in names:
         yield (Mkdir(SNAPSHOTS), FsyncDir(ROOT))
-    yield from _remove(WAL, [name for name, _ in wal_names if name.endswith(TEMPORARY_SUFFIX)])
+    temporary = [name for name in wal_files if name.endswith(TEMPORARY_SUFFIX)]
+    is_finalized, progress = upgrade_files.MARKER in wal_files, None
+    if upgrade_files.PROGRESS in temporary and not is_finalized:
+        temporary.remove(upgrade_files.PROGRESS)
+        progress = yield from upgrade_files.read_progress()
+    yield from _remove(WAL, temporary)
     if segments:
         active = yield from _make_durable(segments, replay)
     else:
@@ -171,6 +182,8 @@ def open_storage(rng: Rng, *, segment_bytes: int, log_bytes_max: int) -> DiskTas
             bytes_since_snapshot=replay.bytes_since_snapshot,
         ),
         torn_bytes_cut=replay.torn_bytes,
+        upgrade_progress=progress,
+        is_finalized=is_finalized,
     )
 
 
@@ -205,7 +218,7 @@ def _order_segments(names: list[tuple[str, int]]) -> list[SegmentFile]:
     """Sort the segments, and check that there are no gaps and only the last is active."""
     segments: dict[int, SegmentFile] = {}
     for name, size_bytes in names:
-        if name.endswith(TEMPORARY_SUFFIX):
+        if name.endswith(TEMPORARY_SUFFIX) or upgrade_files.is_marker(name):
             continue
         parsed = parse_segment_name(name)
         if parsed is None or size_bytes < 0:

@@ -157,7 +157,7 @@ async def test_calls_that_require_a_leader_end_without_one(client, monkeypatch):
 async def test_negative_id_needs_every_member_upgraded(client, monkeypatch):
     await grant(client, 60, 1)
     monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0.01)
-    client.driver.knows_commands = False
+    client.driver.store.command_level = 0
     with pytest.raises(RpcError) as refused:
         await grant(client, 60, -1)
     assert (refused.value.code, len(client.driver.commands)) == (14, 1)

@@ -129,7 +129,7 @@ async def test_a_node_that_has_not_started_gets_a_reserved_id(client, nodes):
 
 async def test_no_id_is_reserved_while_a_member_runs_an_older_version(client, nodes, monkeypatch):
     monkeypatch.setattr(service, "TIMEOUT_SECONDS", 0)
-    client.driver.knows_commands = False
+    client.driver.store.command_level = 0
     with pytest.raises(RpcError, match="older version"):
         await client.call("Cluster/MemberAdd", rpc.MemberAddRequest(peerURLs=["http://n5:7401"]))
     assert client.driver.changes == []
@@ -163,6 +163,7 @@ async def test_unsafe_change_has_etcds_error(client, nodes, *, method, message, 
 @pytest.mark.parametrize("connected_seconds", [4, 6])
 async def test_strict_check_needs_a_steady_quorum(nodes, method, message, connected_seconds):
     driver = FakeDriver(members=replace(CLUSTER, voters=(NODE_ID, LEADER_ID)))
+    driver.store.command_level = 2
     driver.transport = SimpleNamespace(
         connected=lambda seconds=0: {LEADER_ID} if seconds <= connected_seconds else set()
     )

@@ -34,7 +34,9 @@ from raftkv.node.events import (
     Consistency,
     Drained,
     Event,
+    FinalizeUpgrade,
     Found,
+    HoldUpgrade,
     LockRequest,
     PollMembers,
     Query,
@@ -49,6 +51,7 @@ from raftkv.node.events import (
 )
 from raftkv.node.messages import ConfigChanged, Failure, RequestId, Transferred
 from raftkv.node.status import ClusterStatus, MemberStatus, State, Status
+from raftkv.node.versions import UpgradeState, UpgradeStatus
 from raftkv.raft.configuration import ConfigChange
 from raftkv.raft.messages import Entry, EntryType, Member, NodeId
 from raftkv.server.driver import Done, Driver, Turns
@@ -145,7 +148,9 @@ class FakeDriver:
     backups_ended: int = 0
     piece_failure: Failure | None = None
     knows_etcd: bool = True  # and so do all members
-    knows_commands: bool = True
+    upgrade_status: UpgradeStatus = UpgradeStatus(
+        UpgradeState.PENDING, 2, 3, True, "0.2", False, 60.0
+    )
     is_swept: bool = True
     is_last_sweep_due: bool = False
     client_compaction: int = 0
@@ -300,8 +305,11 @@ class FakeDriver:
     def command_level(self) -> int:
         return self.store.command_level
 
-    def all_know_commands(self) -> bool:
-        return self.knows_commands
+    def upgrade(self) -> UpgradeStatus | None:
+        return self.upgrade_status
+
+    def is_hold_settled(self, *, needs_all_members: bool) -> bool:
+        return True
 
     def knows_users(self) -> bool:
         return self.unapplied is None
@@ -309,6 +317,10 @@ class FakeDriver:
     peer_tls = None
 
     def post(self, event: Event) -> None:
+        if isinstance(event, HoldUpgrade):
+            self.upgrade_status = msgspec.structs.replace(self.upgrade_status, held=event.is_held)
+        elif isinstance(event, FinalizeUpgrade):
+            self.upgrade_status = UpgradeStatus(UpgradeState.FINALIZED, 3, 3, False)
         if isinstance(event, PollMembers) and event.wants_etcd and self.knows_etcd:
             self.apply(encode_command(EnableEtcd()))
         if isinstance(event, BackupEndRequest):

@@ -146,6 +146,9 @@ CALLS = (
     Call("POST", "/v1/maintenance/compact", "boss", b'{"revision":101}'),
     Call("POST", "/v1/maintenance/drain", "boss"),
     Call("DELETE", "/v1/maintenance/drain", "boss"),
+    Call("POST", "/v1/upgrade/hold", "boss"),
+    Call("POST", "/v1/upgrade/resume", "boss"),
+    Call("POST", "/v1/upgrade/finalize", "boss"),
 )
 
 

@@ -119,7 +119,8 @@ TIMED_OUT: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: request timed out")
 STOPPED: Final = RpcStatus(Code.UNAVAILABLE, "etcdserver: server stopped")
 NOT_YET: Final = RpcStatus(
     Code.UNAVAILABLE,
-    "etcdserver: not supported by all members yet: one is down or runs an older version",
+    "etcdserver: not supported by all members yet: one is down or runs an older version, "
+    "or the upgrade is not finalized",
 )
 INVALID_TOKEN: Final = RpcStatus(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
 AUTH_NOT_ENABLED: Final = RpcStatus(

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from raftkv.kv.commands import Command, encode_command
+from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS, Command, encode_command
 from raftkv.kv.outcomes import EtcdRefused, Outcome, PlainOutcome
 from raftkv.kv.users import Users
 from raftkv.node.events import PollMembers, Result
@@ -74,7 +74,6 @@ class EtcdService:
         self._last_header: tuple[object, bytes] = None, b""
         self._need_leader: dict[Call, float] = {}  # streams, and when they were opened
         self._leader_timer: asyncio.TimerHandle | None = None
-        self._has_new_commands = False
 
     def header(self, revision: int) -> ResponseHeader:
         """Return a response header with the store's ``revision``."""
@@ -233,7 +232,7 @@ class EtcdService:
         """Wait until the cluster has enabled etcd's API, and ask the leader to enable it.
 
         This happens once in a cluster's life, for its first etcd client. Older nodes cannot apply
-        the API's commands, so the leader polls all members (`raftkv.node.reports`) before it
+        the API's commands, so the leader polls all members (`raftkv.node.versions`) before it
         proposes `EnableEtcd`. A starting node also waits here until it has opened its store.
 
         ``waits_for_leader`` suppresses the "no leader" error, on which etcd's Go client closes its
@@ -252,15 +251,13 @@ class EtcdService:
             await asyncio.sleep(_POLL_SECONDS)
 
     async def wait_for_new_commands(self) -> None:
-        """Wait until all members have reported our `COMMAND_LEVEL`, before using its commands."""
+        """Wait for command level 2, which a new cluster reaches within moments."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT_SECONDS
-        while not (self._has_new_commands or self.driver.all_know_commands()):
+        while self.driver.command_level < LEVEL_WITHOUT_LIMITS:
             if loop.time() > deadline:
                 raise EtcdError(errors.NOT_YET)
-            self.driver.post(PollMembers())
             await asyncio.sleep(_POLL_SECONDS)
-        self._has_new_commands = True
 
     def check_value(self, value: bytes | None) -> None:
         """Reject a value that exceeds the limit."""

@@ -40,6 +40,7 @@ from raftkv.server.http.calls import (
 )
 from raftkv.server.http.conditions import WEAK_TAG, etag, parse_tags
 from raftkv.server.http.guards import refuse_guards
+from raftkv.server.http.upgrade import upgrade_status
 
 #: Fields of `GET /v1/cluster` that list ids.
 MEMBER_GROUPS: Final = ("voters", "learners", "voters_outgoing", "auto_promote", "removed")
@@ -65,6 +66,7 @@ def _status_body(service: Service, status: Status) -> dict[str, object]:
     body["leader"] = _hex_or_none(status.leader)
     body["uptime_seconds"] = round(time.monotonic() - service.started_at, 3)
     body["warnings"] = (*settings.warnings, *settings.more_warnings())
+    body["upgrade"] = upgrade_status(service)
     body["insecure_listeners"] = settings.insecure_listeners
     body["certificates"] = settings.certificates()
     tls = settings.tls_status()

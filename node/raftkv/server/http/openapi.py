@@ -406,6 +406,7 @@ def _describe_ids(schemas: Json) -> None:
         "leader": maybe_hex,
         "uptime_seconds": {"type": "number"},
         "warnings": {"type": "array", "items": _TEXT},
+        "upgrade": {"anyOf": [{"$ref": _REF.format(name="UpgradeStatus")}, {"type": "null"}]},
         "insecure_listeners": {"type": "array", "items": _TEXT},
         "certificates": {"type": "array", "items": {"$ref": _REF.format(name="CertificateStatus")}},
         "tls": {"$ref": _REF.format(name="TlsStatus")},

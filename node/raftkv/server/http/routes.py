@@ -42,6 +42,7 @@ from raftkv.server.http import (
     probes,
     ranges,
     transactions,
+    upgrade,
     watch,
 )
 from raftkv.server.http.calls import (
@@ -81,6 +82,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *locks.ROUTES,
     *members.ROUTES,
     *maintenance.ROUTES,
+    *upgrade.ROUTES,
     *backup.ROUTES,
     Route(
         "GET",

@@ -1,0 +1,102 @@
+"""Holding and finalizing an upgrade: `/v1/upgrade`. `raftkv.node.versions` has the rules."""
+
+import asyncio
+import time
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from raftkv.node.events import FinalizeUpgrade, HoldUpgrade
+from raftkv.node.versions import UpgradeStatus
+from raftkv.server.api import problems as p
+from raftkv.server.api.problems import Refused
+from raftkv.server.api.service import Service
+from raftkv.server.http import parameters as take
+from raftkv.server.http.calls import ADMIN, JSON, Request, Response, Route, json_response
+from raftkv.server.http.guards import refuse_guards
+from raftkv.server.tls.validity import rfc3339
+
+_POLL_SECONDS: Final = 0.05
+# Long enough for the other members to probe this one, and to be probed in turn.
+PROBES_SECONDS: Final = 2.5
+TIMEOUT_SECONDS: Final = 5.0
+
+
+def upgrade_status(service: Service) -> UpgradeStatus | None:
+    """Return the state of the upgrade with its wall-clock deadline, or None without a cluster."""
+    status = service.driver.upgrade()
+    if status is None or status.finalizes_in_seconds is None:
+        return status
+    deadline = rfc3339(time.time() + status.finalizes_in_seconds)
+    return msgspec.structs.replace(status, finalizes_at=deadline)
+
+
+def _known_status(service: Service) -> UpgradeStatus:
+    status = upgrade_status(service)
+    if status is None:
+        raise Refused(p.UNINITIALISED, "the node is starting, or is in no cluster")
+    return status
+
+
+async def _check_request(request: Request) -> None:
+    take.parse_query(request.query, ())
+    refuse_guards(request.headers)
+    await request.refuse_body()
+
+
+async def set_hold(service: Service, request: Request, *, is_held: bool) -> Response:
+    """Start or end a hold. Respond once it is on disk, and the members that are up know of it."""
+    await _check_request(request)
+    driver, started_at = service.driver, time.monotonic()
+    while _known_status(service).rollback_possible:
+        # This is repeated, because the node may learn of a later hold or its end meanwhile.
+        driver.post(HoldUpgrade(is_held))
+        await asyncio.sleep(_POLL_SECONDS)
+        elapsed = time.monotonic() - started_at
+        status = _known_status(service)
+        is_set = status.rollback_possible and status.held == is_held
+        if is_set and driver.is_hold_settled(needs_all_members=elapsed < PROBES_SECONDS):
+            return json_response(status, service.revision)
+        if elapsed > TIMEOUT_SECONDS:
+            raise Refused(p.UNKNOWN, "the node could not save the change: is its disk full?")
+    if is_held:
+        raise Refused(p.CONFLICT, "there is no upgrade to hold: the last one is finalized")
+    return json_response(_known_status(service), service.revision)
+
+
+async def finalize(service: Service, request: Request) -> Response:
+    """Finalize the upgrade, and respond once this node has applied that."""
+    await _check_request(request)
+    started_at, is_requested = time.monotonic(), False
+    while (status := _known_status(service)).rollback_possible:
+        elapsed = time.monotonic() - started_at
+        if elapsed > TIMEOUT_SECONDS:
+            raise Refused(p.UNKNOWN, "the leader has not finalized the upgrade yet")
+        if not status.waiting_for:
+            service.driver.post(FinalizeUpgrade())
+            is_requested = True
+        elif not is_requested and elapsed > PROBES_SECONDS:
+            names = ", ".join(status.waiting_for)
+            raise Refused(p.CONFLICT, f"these members are down or not upgraded yet: {names}")
+        await asyncio.sleep(_POLL_SECONDS)
+    return json_response(status, service.revision)
+
+
+ROUTES: Final = tuple(
+    Route(
+        "POST",
+        f"/v1/upgrade/{action}",
+        ADMIN,
+        handler,
+        summary,
+        {200: {JSON: UpgradeStatus}},
+        problems=(p.CONFLICT, p.UNINITIALISED, p.UNKNOWN),
+        is_local=True,
+    )
+    for action, handler, summary in (
+        ("hold", partial(set_hold, is_held=True), "keep the upgrade from being finalized"),
+        ("resume", partial(set_hold, is_held=False), "end the hold on the upgrade"),
+        ("finalize", finalize, "finalize the upgrade now, which rules out a rollback"),
+    )
+)

@@ -1,0 +1,48 @@
+"""The released commits. Every test of upgrades and compatibility takes them from here."""
+
+import os
+import subprocess
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).parents[1]
+
+
+class Release(NamedTuple):
+    commit: str
+    version: str
+    level: int  # the command level that its clusters reach
+
+    def __str__(self) -> str:
+        return self.commit
+
+
+FIRST = Release("e7c7c86", "0.1.0", 0)
+WITH_ETCD = Release("5fe8548", "0.1.0", 0)  # adds etcd's API, TLS and archives of changes
+WITH_LEVEL_2 = Release("564bc76", "0.2.0", 2)
+
+#: Oldest first. Add each new release here.
+RELEASES = (FIRST, WITH_ETCD, WITH_LEVEL_2)
+LATEST = RELEASES[-1]
+
+each_release = pytest.mark.parametrize("release", RELEASES, ids=str)
+each_release_with_etcd = pytest.mark.parametrize("release", RELEASES[1:], ids=str)
+
+
+def extract(release: Release, directory: Path, *paths: str) -> Path:
+    """Extract ``paths`` of a release, by default all, into ``directory``, and return that.
+
+    If the clone lacks the commit, the test is skipped, except in CI, where it fails.
+    """
+    command = ["git", "archive", release.commit, *paths]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if done.returncode:
+        reason = f"release {release.commit} is not in this clone: run `git fetch --unshallow`"
+        if os.environ.get("CI", "").lower() in ("true", "1"):
+            pytest.fail(reason)
+        pytest.skip(reason)
+    directory.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "x"], input=done.stdout, cwd=directory, check=True)
+    return directory
