@@ -95,8 +95,8 @@ def fetch_changes(query: ChangesAfter) -> Fetch:
 # ---- commands -------------------------------------------------------------------------------
 
 
-def fetch_entries(entries: Sequence[Entry], swept: bytes) -> Fetch:
-    """Fetch what applying ``entries`` reads and modifies. ``swept`` is the sweep's position."""
+def fetch_entries(entries: Sequence[Entry], swept: int) -> Fetch:
+    """Fetch what applying ``entries`` reads and modifies. ``swept`` is the last swept revision."""
 
     def fetch(_: EngineReader) -> Iterator[Fetch]:
         for entry in entries:
@@ -107,7 +107,7 @@ def fetch_entries(entries: Sequence[Entry], swept: bytes) -> Fetch:
     return fetch
 
 
-def fetches_of(part: object, swept: bytes = b"") -> Iterator[Fetch]:  # noqa: C901, PLR0912
+def fetches_of(part: object, swept: int = 0) -> Iterator[Fetch]:  # noqa: C901, PLR0912
     """Yield the fetches of a command, or of a part of a transaction. Both branches are fetched."""
     match part:
         case commands.Put() | commands.EtcdPut():
@@ -191,9 +191,11 @@ def _touch_attached(lease: int, reader: EngineReader) -> Iterable[Fetch]:
     return _each(reader, read, keys, _COMMAND_BYTES_MAX)
 
 
-def _touch_swept(swept: bytes, count: int, reader: EngineReader) -> Iterable[Fetch]:
+def _touch_swept(swept: int, count: int, reader: EngineReader) -> Iterable[Fetch]:
     read = partial(_read_change, with_previous=True)
-    return _each(reader, read, _positions(reader, swept + b"\0", count), 2 * _COMMAND_BYTES_MAX)
+    return _each(
+        reader, read, _positions(reader, rev_key(swept + 1, 0), count), 2 * _COMMAND_BYTES_MAX
+    )
 
 
 # ---- records --------------------------------------------------------------------------------

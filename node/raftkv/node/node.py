@@ -835,7 +835,7 @@ class Applying:
                 self._is_prefetching, self._prefetched_index = False, entries[-1].index
 
             self._is_prefetching = True
-            fetch = fetch_entries(entries[count:], core.store.swept)
+            fetch = fetch_entries(entries[count:], core.store.swept_revision)
             self._prefetches.start(fetch, Urgency.APPLY, done)
         return entries[:count]
 
