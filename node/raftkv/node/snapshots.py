@@ -64,6 +64,7 @@ from raftkv.storage.snapshots import (
 
 # Backoff after a snapshot failed for lack of disk space.
 RETRY_SECONDS: Final = 30.0
+_SOON_SECONDS: Final = 1.0
 # Backoff after a follower refused a snapshot.
 REFUSED_SECONDS: Final = 5.0
 # The in-memory log may be this many times longer while a follower catches up. It must cover the
@@ -171,6 +172,10 @@ class Snapshots:
     def may_create(self) -> bool:
         """Whether the backoff after a failure is over."""
         return self._clock() >= self._not_before
+
+    def retry_soon(self) -> None:
+        """Shorten that backoff, because there is space again and writes may be waiting."""
+        self._not_before = min(self._not_before, self._clock() + _SOON_SECONDS)
 
     def create(self, core: Core) -> None:
         """Start to create a snapshot, unless that is impossible or needless at the moment."""

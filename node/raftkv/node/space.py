@@ -69,6 +69,8 @@ class Space:
         self._snapshots = snapshots
         self._respond = respond
         self._usable: deque[int] = deque(maxlen=_MEASUREMENTS_KEPT)
+        self._keep_free_bytes = 0
+        self._is_tight = False  # this node's volume is short, or nearly so
         self._written_when_measured = 0
         self._used = (-1, 0)  # an applied index, and the bytes of pages in use at that index
         self._dense_at = float("inf")  # when the store's file was last mostly in use
@@ -86,12 +88,11 @@ class Space:
 
     def on_measured(self, core: Core, volume: VolumeMeasured) -> None:
         self.volume = volume
+        self._keep_free_bytes = budget.keep_free_bytes(volume.total_bytes)
         self._usable.append(volume.free_bytes + volume.own_bytes)
         self._written_when_measured = _written_bytes(core)
-        self._snapshots.keep_free_bytes = budget.keep_free_bytes(volume.total_bytes)
-        if volume.free_bytes < 2 * self._snapshots.keep_free_bytes:
-            # Only a snapshot can shorten the log now, so it may use most of what is left.
-            self._snapshots.keep_free_bytes = 2 * self._settings.segment_bytes
+        # Writes wait while the volume is short, so the log needs little more than this.
+        self._snapshots.keep_free_bytes = 2 * self._settings.segment_bytes
 
     def on_request(self, request: DefragmentRequest, now: float) -> None:
         if not self._requests:
@@ -110,21 +111,21 @@ class Space:
         if store.is_paused or self._used[0] != store.applied_index:
             self._used = store.applied_index, store.engine.used_bytes()
         room_bytes = self._room_bytes(core)
-        is_tight = self.volume is not None and room_bytes < budget.keep_free_bytes(
-            self.volume.total_bytes
-        )
+        self._is_tight = is_tight = room_bytes < self._keep_free_bytes
+        if is_tight and self._fits(core, self._used[1]):
+            snapshots.retry_soon()
         if store.rewrite is not None and not self._fits(core, 0):
             self.reclaiming.cancel(store)
 
         is_busy = snapshots.is_creating or snapshots.is_installing or self.reclaiming.is_running
-        log_share = core.wal.bytes_since_snapshot / self._log_bytes_max(is_tight=is_tight)
+        log_share = core.wal.bytes_since_snapshot / self._log_bytes_max()
         is_outdated = (
             is_tight and self._snapshot_bytes > self._used[1] + 2 * self._settings.segment_bytes
         )
         is_snapshot_due = snapshots.may_create and (
             log_share > 1 or is_outdated or self._is_snapshot_wanted
         )
-        is_rewrite_due = self._is_rewrite_due(core, is_tight=is_tight)
+        is_rewrite_due = self._is_rewrite_due(core)
         # After its turn, a member goes to the end of the queue even if more work is due.
         wants_turn = is_busy or (not self._has_started and (is_snapshot_due or is_rewrite_due))
         self._has_started = self._has_started and is_busy
@@ -132,8 +133,9 @@ class Space:
 
         if is_busy or not (self.reports.has_turn or is_tight or log_share > _OVERDUE_FACTOR):
             return
-        # A rewrite goes first, since it would otherwise starve under heavy load.
-        if is_rewrite_due and log_share <= _OVERDUE_FACTOR:
+        # If both are due, start with the one that frees more. A client must not starve.
+        frees_more = store.engine.size_bytes() - self._used[1] > core.wal.bytes_since_snapshot
+        if is_rewrite_due and (frees_more or self._requests or not is_snapshot_due):
             self._start_rewrite(core)
         elif is_snapshot_due:
             snapshots.create(core)
@@ -143,14 +145,14 @@ class Space:
     def continue_rewrite(self, core: Core, *, is_ticking: bool, is_writing: bool) -> bool:
         """Take a step of the running rewrite if one is due. Return whether to come back at once.
 
-        One step per tick copies up to 25 MB a second. If a client is waiting for the rewrite, it
-        also gets the turns in which the log is idle.
+        One step per tick copies up to 25 MB a second. If a client is waiting or space is tight,
+        the rewrite also gets the turns in which the log is idle.
         """
         rewrite = core.store.rewrite
         assert rewrite is not None
         if self._snapshots.is_creating:
             return False  # a backup or a follower needed it, and it reads the current engine
-        is_hurried = bool(self._served or self.is_short) and not is_writing
+        is_hurried = bool(self._served or self._is_tight) and not is_writing
         if is_ticking or is_hurried or rewrite.is_falling_behind:
             self.reclaiming.step(core.store)
         return is_hurried
@@ -187,12 +189,11 @@ class Space:
         elif self._snapshots.has_allocated:
             # The one after it can use the space of the last one, which is about to be removed.
             needed_bytes = max(0, needed_bytes - self._snapshot_bytes)
-        keep_free_bytes = budget.keep_free_bytes(self.volume.total_bytes)
-        return self._free_bytes(core) - needed_bytes - keep_free_bytes
+        return self._free_bytes(core) - needed_bytes - self._keep_free_bytes
 
     def _fits(self, core: Core, size_bytes: int) -> bool:
         """Return whether a new file would leave enough space for the log's next segments."""
-        return self._free_bytes(core) - size_bytes > 2 * self._settings.segment_bytes
+        return self._free_bytes(core) - size_bytes > self._snapshots.keep_free_bytes
 
     def _exchange_reports(self, core: Core, *, is_short: bool, wants_turn: bool) -> None:
         store, fitting_bytes = core.store, None
@@ -220,16 +221,16 @@ class Space:
         newest = self._snapshots.newest
         return 0 if newest is None else newest.size_bytes
 
-    def _log_bytes_max(self, *, is_tight: bool) -> int:
+    def _log_bytes_max(self) -> int:
         """Return by how much the log may grow before a snapshot is due."""
         least_bytes = self._settings.snapshot_bytes_min
         if self._usable:
             least_bytes = min(least_bytes, budget.log_bytes_max(max(self._usable)))
         usual = max(1, least_bytes, self._snapshot_bytes // _GROWTH_DIVISOR)
         # If space is tight, a snapshot is worth its cost as soon as it frees a segment.
-        return min(usual, self._settings.segment_bytes) if is_tight else usual
+        return min(usual, self._settings.segment_bytes) if self._is_tight else usual
 
-    def _is_rewrite_due(self, core: Core, *, is_tight: bool) -> bool:
+    def _is_rewrite_due(self, core: Core) -> bool:
         store, now, used_bytes = core.store, self._now, self._used[1]
         if self._requests:
             return store.is_swept or now - self._requested_at > _SWEEP_SECONDS_MAX
@@ -240,7 +241,9 @@ class Space:
         self._dense_at = now if gain_bytes < used_bytes else min(self._dense_at, now)
         if now < self._rewrite_not_before or not self._fits(core, used_bytes):
             return False
-        return now - self._dense_at > _SPARSE_SECONDS or (is_tight and gain_bytes > used_bytes // 8)
+        return now - self._dense_at > _SPARSE_SECONDS or (
+            self._is_tight and gain_bytes > used_bytes // 8
+        )
 
     def _start_rewrite(self, core: Core) -> None:
         self._served, self._requests = self._requests, []

@@ -324,7 +324,7 @@ class NodeProcess:
         if identity is None:
             return  # the node stopped during recovery
         loop = asyncio.get_running_loop()
-        self._volume.start(partial(loop.call_soon_threadsafe, self._driver.post))
+        self._volume.start(lambda volume: loop.call_soon_threadsafe(self._driver.post, volume))
         self._watch_loop()
         self._tune_gc()
         _LOG.info(
