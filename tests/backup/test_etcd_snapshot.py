@@ -297,7 +297,7 @@ async def test_the_way_back_keeps_revisions_leases_and_roles(tmp_path: Path) -> 
         (url,) = cluster.urls
         lease = fill_with_users(url)
         async with Client([url]) as client:
-            await client.put("expiring", b"1", ttl=8)
+            await client.put("expiring", b"1", ttl_seconds=15)
         etcdctl(url, "auth", "enable")
         etcdctl(url, "snapshot", "save", str(backup), root)
         expected = everything(url, root)

@@ -137,18 +137,19 @@ def restore(
     previous = read_origin(engine)
     ancestors = (*(previous.ancestors if previous else ()), parent_id)[-_ANCESTORS_MAX:]
     with engine.write() as writer:
+        # Alarms name members of the old cluster. The first etcd client enables its API again.
+        writer.delete(Table.META, (HASHES_KEY, ETCD_KEY, ALARMS_KEY, SKIPPED_KEY))
         if keeps_history:
+            # Without this, the first sweep would remove the changes at the compacted revision.
+            writer.put(Table.META, ETCD_KEY, b"1")
             skipped = encode_number(first_skipped) + encode_number(meta.revision)
             writer.put(Table.META, SKIPPED_KEY, skipped)
         else:
-            writer.delete(Table.META, (SKIPPED_KEY,))
             meta = replace(meta, compacted_revision=meta.revision)
         writer.put(Table.META, META_KEY, encode_meta(meta))
         writer.put(Table.META, _ORIGIN_KEY, msgspec.msgpack.encode(Origin(ancestors, now_ms)))
         # The keys may need this level, and only this version can read the new cluster's snapshot.
         writer.put(Table.META, LEVEL_KEY, bytes((COMMAND_LEVEL,)))
-        # Alarms name members of the old cluster. The first etcd client enables its API again.
-        writer.delete(Table.META, (HASHES_KEY, ETCD_KEY, ALARMS_KEY))
 
 
 def check_continuity(
