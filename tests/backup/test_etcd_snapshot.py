@@ -63,7 +63,8 @@ async def running_etcd(data: Path, snapshot: Path | None = None) -> AsyncIterato
         assert await (await asyncio.create_subprocess_exec(*command)).wait() == 0
     elif snapshot is not None:  # a new member also adopts a database that it finds
         (data / "member/snap").mkdir(parents=True)
-        os.truncate(shutil.copy(snapshot, data / "member/snap/db"), os.stat(snapshot).st_size - 32)
+        content = await asyncio.to_thread(snapshot.read_bytes)
+        (data / "member/snap/db").write_bytes(content[:-32])
     process = await asyncio.create_subprocess_exec(
         *("etcd", *member, "--listen-peer-urls", peer),
         *("--listen-client-urls", url, "--advertise-client-urls", url, "--bcrypt-cost", "4"),

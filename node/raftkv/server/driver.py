@@ -291,7 +291,9 @@ class Driver:
 
     def cancel(self, request_id: RequestId) -> None:
         """Cancel a request that its caller abandoned. Its callback will not be called."""
-        if self._pending.pop(request_id, None) is not None:
+        if (pending := self._pending.pop(request_id, None)) is not None:
+            if type(pending[0]) is WriteRequest:
+                self._metrics.count_failed_write(is_refusal=False)
             self.post(CancelRequest(request_id))
 
     async def drain(self, *, draining: bool, avoid: tuple[NodeId, ...] = ()) -> Drained | Failure:

@@ -21,11 +21,9 @@ ALIASES: Final = {
     "raftkv_has_leader": "etcd_server_has_leader",
     "raftkv_is_leader": "etcd_server_is_leader",
     "raftkv_is_learner": "etcd_server_is_learner",
-    "raftkv_leader_changes": "etcd_server_leader_changes_seen",
     "raftkv_commit_index": "etcd_server_proposals_committed_total",  # a gauge in etcd, too
     "raftkv_applied_index": "etcd_server_proposals_applied_total",
     "raftkv_proposals_pending": "etcd_server_proposals_pending",
-    "raftkv_proposals_failed": "etcd_server_proposals_failed",
     "raftkv_quota_bytes": "etcd_server_quota_backend_bytes",
     "raftkv_logical_bytes": "etcd_mvcc_db_total_size_in_use_in_bytes",
     "raftkv_keys": "etcd_debugging_mvcc_keys_total",
@@ -42,6 +40,8 @@ _CODES: Final = (
     "OutOfRange", "Unimplemented", "Internal", "Unavailable", "DataLoss", "Unauthenticated",
 )  # fmt: skip
 _RPC_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
+# These calls last as long as another client holds the lock, so their duration is not a latency.
+_UNTIMED: Final = ("/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign")
 _RTT_SECONDS: Final = tuple(0.0001 * 2**power for power in range(16))  # etcd's buckets
 _WHOLE_SAMPLE: Final = re.compile(rb"^((?:etcd|grpc)_.* [0-9]+)\.0$", re.MULTILINE)
 
@@ -64,6 +64,10 @@ class EtcdMetrics:
     def __init__(self) -> None:
         #: Finished gRPC calls, by path, status code and the client's API version.
         self.handled: Counter[tuple[str, int, str]] = Counter()
+        #: Writes that timed out, were interrupted or were abandoned. etcd counts no refusals.
+        self.proposals_failed = 0
+        self._leader: NodeId | None = None
+        self._leader_changes = 0
         self.client_traffic = Traffic()
         self.peer_traffic: Callable[[], Mapping[NodeId, Traffic]] = dict
         self._types: dict[str, str] = {}
@@ -86,6 +90,12 @@ class EtcdMetrics:
             for code in ("OK",) if kind == "unary" else ("OK", "Canceled", "Unavailable"):
                 self.handled.setdefault((path, _CODES.index(code), "unknown"), 0)
 
+    def observe_leader(self, leader: NodeId | None) -> None:
+        """Count a leader change. As in etcd, finding the same leader again after a gap is one."""
+        if leader is not None and leader != self._leader:
+            self._leader_changes += 1
+        self._leader = leader
+
     def sample(self, members: Iterable[MemberStatus]) -> None:
         """Record the latest round-trip time to each of ``members``."""
         for member in members:
@@ -102,6 +112,14 @@ class EtcdMetrics:
                     yield _renamed(family, "etcd_mvcc_db_total_size_in_bytes")
             elif family.name == "raftkv_http_request_seconds":
                 yield self._handling_seconds(family)
+        yield CounterMetricFamily(
+            "etcd_server_leader_changes_seen",
+            "Times this node found a leader",
+            self._leader_changes,
+        )
+        yield CounterMetricFamily(
+            "etcd_server_proposals_failed", "Writes that did not complete", self.proposals_failed
+        )
         yield from self._calls()
         yield from self._traffic()
         yield from self._rtt.collect()
@@ -114,7 +132,7 @@ class EtcdMetrics:
         for sample in requests.samples:
             labels = dict(sample.labels)
             path, method = labels.pop("route"), labels.pop("method")
-            if method == "gRPC" and path in self._types:
+            if method == "gRPC" and path in self._types and path not in _UNTIMED:
                 name = sample.name.replace(requests.name, family.name)
                 labels |= dict(zip(_RPC_LABELS, self._labels(path), strict=True))
                 family.add_sample(name, labels, sample.value)

@@ -138,7 +138,7 @@ class Metrics:
         self._certificate_expiring = gauge(
             "raftkv_certificate_expiring", "1 if a certificate has expired or will soon", "use"
         )
-        self._leader: NodeId | None = None
+        self._last_election: tuple[int, NodeId] | None = None  # its term and winner
 
         #: Updated by the API handlers.
         self.proposals_committed = Tally(
@@ -218,10 +218,17 @@ class Metrics:
             self._certificate_expiring.labels(use).set(is_expiring)
 
     def observe_role(self, change: RoleChanged) -> None:
-        """Count a change to a different leader. Periods without a leader do not count."""
-        if change.leader is not None and change.leader != self._leader:
-            self._leader = change.leader
+        """Count each election that has a winner, even if that was the leader before."""
+        self.etcd.observe_leader(change.leader)
+        if change.leader is not None and (change.term, change.leader) != self._last_election:
+            self._last_election = change.term, change.leader
             self.leader_changes.inc()
+
+    def count_failed_write(self, *, is_refusal: bool) -> None:
+        """Count a write that was refused, or that timed out, was interrupted or was abandoned."""
+        self.proposals_failed.inc()
+        if not is_refusal:
+            self.etcd.proposals_failed += 1
 
     def render(self, status: Status, cluster: ClusterStatus) -> bytes:
         """Set the gauges from ``status`` and ``cluster``, and return the text of a scrape."""

@@ -8,15 +8,20 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftkv.node.events import RoleChanged
+from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.plain_clients import PlainClients
+from raftkv.server.api.problems import Refused
 from raftkv.server.api.settings import ApiSettings, TlsStatus
 from raftkv.server.etcd import rpc_pb2 as rpc
+from raftkv.server.etcd.methods import RPCS
 from raftkv.server.etcd.rpc_pb2 import RangeRequest
 from raftkv.server.etcd_metrics import ALIASES
 from raftkv.server.metrics import Metrics
 from raftkv.server.tls.certificates import write_ca
 from tests.process.cluster import Cluster, wait_until
 from tests.server.etcd.client import Client, RpcError, connected, etcd
+from tests.server.http.fake_driver import FakeDriver
 from tests.server.http.harness import until
 
 # Every metric that the dashboard and the alerts of etcd's monitoring mixin query.
@@ -168,3 +173,48 @@ async def test_real_cluster_exports_the_metrics_and_lists_safe_urls(tmp_path):
             return total(await metrics(), name, **labels) > before or None
 
         await wait_until("sends to the dead peer fail", failures_grow, 20)
+
+
+def rendered(metrics):
+    driver = FakeDriver()
+    return metrics.render(driver.status(), driver.cluster()).decode()
+
+
+def test_reelecting_the_same_leader_is_a_leader_change():
+    metrics = Metrics()
+    for term, leader in ((2, 1), (2, None), (3, 1), (3, None), (3, 1)):
+        metrics.observe_role(RoleChanged("follower", term, leader))
+    assert total(rendered(metrics), "raftkv_leader_changes_total") == 2
+    assert total(rendered(metrics), "etcd_server_leader_changes_seen_total") == 3
+
+
+async def test_a_refused_write_is_not_a_failed_proposal_of_etcd(client):
+    for code in (FailureCode.QUOTA, FailureCode.OVERLOADED, FailureCode.UNKNOWN):
+        with pytest.raises(Refused):
+            client.served.server.api.service.done(Failure(code, "a test"))
+    assert total(scrape(client), "raftkv_proposals_failed_total") == 3
+    assert total(scrape(client), "etcd_server_proposals_failed_total") == 1
+
+
+async def test_waiting_for_a_lock_is_not_a_slow_request(client):
+    await client.put(b"k")
+    for path in ("/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"):
+        assert path in RPCS
+        client.served.metrics.observe_request(path, "gRPC", 200, 30.0)
+    assert total(scrape(client), "grpc_server_handling_seconds_count") == 1
+
+
+@pytest.mark.long
+@pytest.mark.process
+async def test_an_abandoned_write_is_a_failed_proposal(tmp_path):
+    async with Cluster(tmp_path, 2) as cluster, aiohttp.ClientSession() as session:
+        leader = await cluster.wait_leader()
+        next(node for node in cluster.nodes if node is not leader).kill()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(session.put(f"{leader.url}/v1/kv/a?timeout=60s"), 0.5)
+
+        async def is_counted():
+            async with session.get(f"{leader.url}/metrics") as response:
+                return total(await response.text(), "etcd_server_proposals_failed_total") or None
+
+        assert await wait_until("the write is counted", is_counted, 30) == 1

@@ -86,6 +86,7 @@ _EXTRA_PAGE_KEYS: Final = 16
 _BACKUP_CHUNK_BYTES: Final = 256 << 10
 # An empty range, for reads that only need the store's revision.
 _EMPTY_RANGE: Final = Range(b"", b"")
+_OUTAGES: Final = (FailureCode.NO_LEADER, FailureCode.UNKNOWN, FailureCode.STOPPED)
 
 
 FoundT = TypeVar("FoundT", bound=Found)
@@ -208,7 +209,7 @@ class Service:
     def done(self, reply: Outcome | Failure) -> Done:
         """Interpret the node's reply to a write, and count it. Raise Refused if it failed."""
         if isinstance(reply, Failure):
-            self.metrics.proposals_failed.inc()
+            self.metrics.count_failed_write(is_refusal=reply.code not in _OUTAGES)
             if reply.code is FailureCode.QUOTA and not self.driver.alarms:
                 self.full_at_bytes = self.driver.status().logical_bytes
             raise Refused.because(problem_of(reply))
