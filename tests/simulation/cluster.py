@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+import msgspec
 from typing_extensions import override
 
 from raftkv.kv.slice import CHUNK_KEYS
@@ -22,6 +23,8 @@ from raftkv.node.events import (
     Effect,
     Event,
     PeersChanged,
+    Prefetch,
+    Prefetched,
     Reply,
     Result,
     RoleChanged,
@@ -45,6 +48,7 @@ from tests.simulation.disk import Crash, SimDisk
 from tests.simulation.engines import SimulatedEngines, make_engines
 from tests.simulation.network import Network, Weather
 from tests.simulation.old_formats import older_version
+from tests.simulation.page_cache import SimulatedPageCache
 from tests.simulation.world import World
 
 TURN_SECONDS_MAX = 0.0003  # delay between an input and the turn that processes it
@@ -66,6 +70,7 @@ class Climate:
     snapshot_bytes_min: int = 1 << 40  # if tiny, a snapshot follows every few writes
     log_bytes_max: int = 1 << 40  # if tiny, any lagging follower needs a snapshot
     chunk_keys: int = CHUNK_KEYS  # if tiny, any command on several keys is paused
+    loses_pages: bool = False  # whether stores turn cold
 
 
 class SimulatedNode(Node):
@@ -134,6 +139,7 @@ class Cluster:
     ) -> None:
         """Create the cluster. Stores are kept in ``lmdb_directory``, or in memory if it is None."""
         self.world = world
+        self._page_cache = SimulatedPageCache(world.seed, loses_pages=climate.loses_pages)
         self._lmdb_directory = lmdb_directory
         self.climate = climate
         self.network = Network(world, climate.weather)
@@ -356,7 +362,8 @@ class Cluster:
         if not inbox or not any(isinstance(event, Tick) for event in inbox):
             # A late tick counts once.
             tick = Tick(machine is self.machines[0], self.may_probe(process))
-            self.deliver(machine, process, tick)
+            residency = self._page_cache.tick(machine.name, process.node)
+            self.deliver(machine, process, msgspec.structs.replace(tick, residency=residency))
         self.world.after(machine.tick_seconds, partial(self._tick, machine, process))
 
     def may_probe(self, process: Process) -> bool:
@@ -364,7 +371,7 @@ class Cluster:
         may_raise = self.probes_members if self._versions is None else self.is_etcd_wanted
         return may_raise and not process.is_older
 
-    def _perform(self, machine: Machine, process: Process, effect: Effect) -> None:
+    def _perform(self, machine: Machine, process: Process, effect: Effect) -> None:  # noqa: C901
         match effect:
             case RoleChanged() | Diverged() | Stop() if machine.is_copy:
                 pass  # affects only this node
@@ -372,6 +379,10 @@ class Cluster:
                 self.network.send_from_copy(frame, process.life)
             case Send(frame=frame):
                 self.network.send(frame)
+            case Prefetch(number=number):
+                self.reached["prefetch"] += 1
+                done = partial(self.deliver, machine, process, Prefetched(number))
+                self.world.after(self._page_cache.prefetch_seconds(), done)
             case SubmitDisk():
                 self._submit(machine, process, effect)
             case Reply(id=request_id, result=result):

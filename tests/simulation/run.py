@@ -31,6 +31,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.followers import Followers
 from tests.simulation.large_commands import LargeCommands, chunk_keys_of
 from tests.simulation.network import Weather
+from tests.simulation.page_cache import loses_pages
 from tests.simulation.sessions import Sessions, check_tables
 from tests.simulation.tenants import Tenants
 from tests.simulation.volumes import request_rewrites
@@ -173,6 +174,7 @@ class _Run:
             snapshot_bytes_min=rng.choice((1 << 12, 1 << 14, 1 << 40)),
             log_bytes_max=rng.choice((1 << 8, 1 << 12, 1 << 40)),
             chunk_keys=chunk_keys_of(self.world.seed),
+            loses_pages=loses_pages(self.world.seed),
         )
 
     def _after_turn(self, machine: Machine, effects: list[Effect]) -> None:

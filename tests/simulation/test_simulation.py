@@ -45,6 +45,11 @@ def test_duplicated_disk_violates_no_invariant(seed: int) -> None:
     assert report.crashes >= SHORT.crashes
 
 
+@pytest.mark.parametrize("seed", sample((63, 68, 73), quick=(63,)))
+def test_seed_with_a_cold_store_holds_every_invariant(seed: int) -> None:
+    assert run(seed, SHORT).reached["prefetch"] > 0
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [60, 64, 72, 84])
 def test_seed_with_paused_entries_holds_every_invariant(seed: int) -> None:

@@ -311,3 +311,10 @@ async def test_drain_affects_every_listener() -> None:
         assert (await client.ask("GET", "/readyz")).status == 503
         answer = await client.ask("GET", "/v1/kv/a")
         assert answer.headers["Connection"] == "close"
+
+
+async def test_a_node_is_live_but_not_ready_while_it_warms_its_store() -> None:
+    async with serving(FakeDriver(is_warming=True)) as served:
+        ready = await served.ask("GET", "/readyz")
+        assert (ready.status, ready.body) == (503, b"[-] store is warm\n")
+        assert (await served.ask("GET", "/livez")).status == 200
