@@ -110,6 +110,11 @@ def test_labels_are_bounded_whatever_clients_send() -> None:
     assert counted == {("405", "other", "(none)"): 1000, ("200", "GET", "/v1/kv/{key}"): 2}
 
 
+def test_early_compactions_follow_the_nodes_count():
+    found = samples(Metrics(), early_compactions=2)
+    assert found["raftkv_history_early_compactions_total", ()] == 2
+
+
 def test_idempotency_hits_follow_the_nodes_count() -> None:
     metrics = Metrics()
     assert samples(metrics, idempotency_hits=3)["raftkv_idempotency_hits_total", ()] == 3

@@ -129,6 +129,7 @@ def test_limits_reach_the_node() -> None:
     assert made.api_settings().watchers_max == 7
     plain = settings().node_settings("1")
     assert (plain.history_keep_ms, plain.snapshot_bytes_min) == (600_000, 64 << 20)
+    assert (node.history_budget_bytes, plain.history_budget_bytes) == (0, 32 << 20)
 
 
 def test_a_large_quota_and_etcds_jwt_options_are_accepted() -> None:

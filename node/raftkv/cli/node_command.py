@@ -33,7 +33,6 @@ from raftkv.server.settings import (
     ELECTION_MS_DEFAULT,
     FINALIZE_AFTER_DEFAULT,
     HEARTBEAT_MS_DEFAULT,
-    HISTORY_KEEP_DEFAULT,
     QUANTITIES,
     SNAPSHOT_BYTES_MIN_DEFAULT,
     WATCHERS_MAX_DEFAULT,
@@ -229,10 +228,9 @@ def _effective(
 @_flag(
     "--history-retention",
     metavar="TIME",
-    default=HISTORY_KEEP_DEFAULT,
-    show_default=True,
     help="How long old revisions remain available to reads and watches. With 'forever', only "
-    "clients compact them, and they can fill the quota.",
+    "clients compact them, and they can fill the quota.  [default: 10m, and longer while the "
+    "history fits in 32 MiB and a tenth of the quota]",
 )
 @_flag(
     "--finalize-after",

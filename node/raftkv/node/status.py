@@ -87,6 +87,7 @@ class Status(msgspec.Struct, frozen=True):
     users_revision: int = 1  # counts the changes to the users and roles of etcd's API
     # Since this process started:
     idempotency_hits: int = 0  # responses that replayed an earlier outcome
+    early_compactions: int = 0  # as leader, when the quota ended history before its retention time
     hash_mismatches: int = 0  # found between this node and a peer: see `ClusterStatus`
     # The newest snapshot on this node's disk:
     snapshot_index: int = 0  # its last index, or 0 if there is none
@@ -162,6 +163,7 @@ def status_of(node: Node, now: float) -> Status:
         users_revision=store.users.revision,
         quota_bytes=node.space.quota_bytes,
         idempotency_hits=node.writes.replayed_count,
+        early_compactions=node.writes.upkeep.retention.early_compaction_count,
         hash_mismatches=node.hash_check.mismatch_count,
         snapshot_index=0 if snapshots.newest is None else snapshots.newest.meta.last.index,
         snapshot_age_seconds=None if snapshots.taken_at is None else now - snapshots.taken_at,

@@ -167,7 +167,11 @@ class Metrics:
             "raftkv_idempotency_hits_total",
             "Retried requests served from an idempotency record",
         )
-        self._hits_counted = 0  # the node's count at the last scrape
+        self._early_compactions = counter(
+            "raftkv_history_early_compactions_total",
+            "Compactions by this leader of history within its retention time, to free space",
+        )
+        self._hits_counted = self._compactions_counted = 0  # the node's counts at the last scrape
 
         #: Set at scrape time.
         self._gauges = [
@@ -240,6 +244,8 @@ class Metrics:
             gauge.set(state == status.state)
         self._idempotency_hits.inc(max(0, status.idempotency_hits - self._hits_counted))
         self._hits_counted = status.idempotency_hits
+        self._early_compactions.inc(max(0, status.early_compactions - self._compactions_counted))
+        self._compactions_counted = status.early_compactions
         self._peer_rtt_seconds.clear()
         self._peer_lag_entries.clear()
         self._peer_last_contact_seconds.clear()

@@ -33,7 +33,9 @@ VALUE_BYTES_MAX_MAX: Final = 16 << 20
 QUOTA_BYTES_MIN: Final = 1 << 10
 # The store's memory map grows to several times its size, and must fit in the address space.
 QUOTA_BYTES_MAX: Final = 1 << 40
-HISTORY_KEEP_DEFAULT: Final = "10m"
+# Without --history-retention, history is kept this long, and longer while it fits the budget.
+HISTORY_KEEP_MS_DEFAULT: Final = 600_000
+HISTORY_BUDGET_BYTES: Final = 32 << 20
 HISTORY_KEEP_FOREVER: Final = "forever"
 HISTORY_KEEP_MS_MIN: Final = 1_000
 HISTORY_KEEP_MS_MAX: Final = 7 * 24 * 3_600_000
@@ -86,7 +88,7 @@ class Flags:
     max_txn_ops: int = TXN_OPS_DEFAULT
     max_watchers: int = WATCHERS_MAX_DEFAULT
     quota_bytes: int | None = None
-    history_keep: str = HISTORY_KEEP_DEFAULT
+    history_keep: str | None = None
     snapshot_min_bytes: int = SNAPSHOT_BYTES_MIN_DEFAULT
     finalize_after: str = FINALIZE_AFTER_DEFAULT
     tls_cert: Path | None = None
@@ -171,6 +173,7 @@ class ServerSettings:
     watchers_max: int
     quota_bytes: int | None  # None: derived from the size of the volume
     history_keep_ms: int  # 0: only clients compact history
+    history_budget_bytes: int  # 0: history is kept by its age alone
     snapshot_bytes_min: int
     finalize_after_seconds: float | None  # None: upgrades are finalized only on request
     log_format: str  # "text" or "json"
@@ -231,6 +234,7 @@ class ServerSettings:
             segment_bytes=budget.segment_bytes(total_bytes),
             snapshot_keep_free_bytes=budget.keep_free_bytes(total_bytes),
             history_keep_ms=self.history_keep_ms,
+            history_budget_bytes=self.history_budget_bytes,
             compacts_for_space=self.history_keep_ms > 0,
             snapshot_bytes_min=self.snapshot_bytes_min,
             finalize_after_seconds=self.finalize_after_seconds,
@@ -323,6 +327,7 @@ def _resolve(flags: Flags, hostname: str) -> ServerSettings:
         watchers_max=flags.max_watchers,
         quota_bytes=flags.quota_bytes,
         history_keep_ms=_history_keep_ms(flags.history_keep),
+        history_budget_bytes=HISTORY_BUDGET_BYTES if flags.history_keep is None else 0,
         snapshot_bytes_min=flags.snapshot_min_bytes,
         finalize_after_seconds=_finalize_after_seconds(flags.finalize_after),
         log_format=flags.log_format,
@@ -418,7 +423,9 @@ def _progress_seconds(text: str) -> float:
     return seconds
 
 
-def _history_keep_ms(text: str) -> int:
+def _history_keep_ms(text: str | None) -> int:
+    if text is None:
+        return HISTORY_KEEP_MS_DEFAULT
     if text == HISTORY_KEEP_FOREVER:
         return 0
     try:
