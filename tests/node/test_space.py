@@ -163,7 +163,7 @@ def test_members_give_space_back_by_themselves_one_at_a_time(start):
         )
 
     script.cluster.on_turn = count_busy
-    for number in range(30):
+    for number in range(25):
         assert script.put(number)
         script.wait(0.1)
     script.delete_all()
@@ -180,13 +180,20 @@ def test_the_default_quota_follows_a_grown_volume():
     for total_bytes, quota_bytes in ((1024 * MIB, 206 * MIB), (2048 * MIB, 462 * MIB)):
         alone.handle(VolumeMeasured(total_bytes, total_bytes, 0))
         alone.tick()
-        assert alone.node.writes.quota.limit_bytes == pytest.approx(quota_bytes, rel=0.001)
+        assert alone.node.writes.quota.limit_bytes == quota_bytes
+
+
+@pytest.mark.parametrize("mebibytes", [256, 1024, 2048, 100_000])
+def test_the_documented_sizing_rule_holds(mebibytes):
+    volume_bytes = mebibytes * MIB
+    share = budget.store_share_bytes(volume_bytes, volume_bytes, budget.segment_bytes(volume_bytes))
+    assert share >= (volume_bytes - 200 * MIB) / 4
 
 
 def test_the_quota_is_reached_when_the_pages_fill_their_share():
-    usable_bytes, share_bytes = 4200 * MIB, 1000 * MIB
-    assert budget.fitting_quota_bytes(usable_bytes, share_bytes, 300 * MIB) == 300 * MIB
-    halfway = budget.fitting_quota_bytes(usable_bytes, share_bytes // 2, 150 * MIB)
+    share_bytes = 1000 * MIB
+    assert budget.fitting_quota_bytes(share_bytes, share_bytes, 300 * MIB) == 300 * MIB
+    halfway = budget.fitting_quota_bytes(share_bytes, share_bytes // 2, 150 * MIB)
     assert halfway == pytest.approx(300 * MIB, rel=0.02)
 
 

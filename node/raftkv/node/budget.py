@@ -19,11 +19,13 @@ from typing import Final
 QUOTA_BYTES_DEFAULT: Final = 2 << 30
 _DEFAULT_BYTES_MIN: Final = 1 << 20
 _TIMES_STORE: Final = 4
-# For the log's segments, the shortest log that causes a snapshot, and `keep_free_bytes`.
+# An upper bound on what `store_share_bytes` sets aside.
 _SPARE_BYTES: Final = 200 << 20
 _SEGMENT_BYTES_MIN: Final = 1 << 20
 _SEGMENT_BYTES_MAX: Final = 16 << 20
 _KEEP_FREE_BYTES_MAX: Final = 128 << 20
+#: For the identity file and the store's next commit.
+MARGIN_BYTES: Final = 4 << 20
 # Added to both sizes of the store, whose ratio means nothing while it is almost empty.
 _SMOOTHING_BYTES: Final = 4 << 20
 
@@ -48,13 +50,23 @@ def log_bytes_max(usable_bytes: int) -> int:
     return max(_SEGMENT_BYTES_MIN, usable_bytes // 10)
 
 
-def fitting_quota_bytes(usable_bytes: int, used_bytes: int, logical_bytes: int) -> int:
-    """Return the logical size at which the store's pages will fill their share of the volume.
+def reserve_bytes(segment_bytes: int) -> int:
+    """Return the size of the reserve: a segment for recovery, and one for the log to continue."""
+    return 2 * segment_bytes + MARGIN_BYTES
 
-    ``usable_bytes`` is the free space plus this node's own files. The store has ``logical_bytes``
-    on ``used_bytes`` of pages.
+
+def store_share_bytes(usable_bytes: int, volume_bytes: int, segment_bytes: int) -> int:
+    """Return the limit on the store's pages, given the free space plus this node's own files."""
+    # The log's first and last segment are only partly in use.
+    spare_bytes = 2 * segment_bytes + reserve_bytes(segment_bytes) + keep_free_bytes(volume_bytes)
+    return (usable_bytes - spare_bytes) // _TIMES_STORE
+
+
+def fitting_quota_bytes(share_bytes: int, used_bytes: int, logical_bytes: int) -> int:
+    """Return the logical size at which the store's pages will reach ``share_bytes``.
+
+    The store now has ``logical_bytes`` on ``used_bytes`` of pages.
     """
-    share_bytes = (usable_bytes - min(_SPARE_BYTES, usable_bytes // 8)) // _TIMES_STORE
     logical_per_used = (logical_bytes + _SMOOTHING_BYTES) / (used_bytes + _SMOOTHING_BYTES)
     # Never 0, which stands for an unknown quota in the status.
     return max(1, logical_bytes + int((share_bytes - used_bytes) * min(1.0, logical_per_used)))

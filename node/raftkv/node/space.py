@@ -198,9 +198,11 @@ class Space:
     def _exchange_reports(self, core: Core, *, is_short: bool, wants_turn: bool) -> None:
         store, fitting_bytes = core.store, None
         if self.volume is not None:
-            usable_bytes = max(self._usable)
+            share_bytes = budget.store_share_bytes(
+                max(self._usable), self.volume.total_bytes, self._settings.segment_bytes
+            )
             fitting_bytes = budget.fitting_quota_bytes(
-                usable_bytes, self._used[1], store.logical_bytes
+                share_bytes, self._used[1], store.logical_bytes
             )
             if self._settings.quota_follows_volume:
                 self._configured_bytes = budget.default_quota_bytes(self.volume.total_bytes)

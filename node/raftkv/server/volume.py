@@ -23,8 +23,6 @@ _LOG: Final = logging.getLogger(__name__)
 _MEASURE_SECONDS: Final = 0.2
 _RESERVE: Final = "reserve"
 _BLOCK_BYTES: Final = 512  # the unit of `st_blocks`
-# For the identity file and the store's next commit.
-_MARGIN_BYTES: Final = 4 << 20
 
 
 def volume_bytes(data: Path) -> int:
@@ -40,7 +38,9 @@ def make_room_to_start(data: Path) -> None:
         return
     with contextlib.suppress(OSError):  # recovery reports a disk that does not work
         segments = sorted((data / WAL).glob("*"))[-2:]  # the last may be temporary
-        needed_bytes = max((path.stat().st_size for path in segments), default=0) + _MARGIN_BYTES
+        needed_bytes = (
+            max((path.stat().st_size for path in segments), default=0) + budget.MARGIN_BYTES
+        )
         unfinished = [*data.glob(f"{SNAPSHOTS}/*{TEMPORARY_SUFFIX}"), data / "store" / "env.new"]
         # The store goes last, because it takes time to rebuild from the snapshot and the log.
         for path in (*unfinished, data / _RESERVE, data / "store"):
@@ -72,13 +72,14 @@ class VolumeMonitor:
     def measure(self) -> VolumeMeasured:
         volume = shutil.disk_usage(self._data)
         own_bytes = sum(_tree_bytes(self._data / name) for name in (WAL, SNAPSHOTS, "store"))
+        with contextlib.suppress(FileNotFoundError):
+            own_bytes += self._reserve.stat().st_blocks * _BLOCK_BYTES
         return VolumeMeasured(volume.total, volume.free, own_bytes)
 
     def adjust_reserve(self, volume: VolumeMeasured) -> None:
-        """Keep two segments in reserve: one for recovery, and one for the log to continue in."""
-        reserve_bytes = 2 * self._segment_bytes + _MARGIN_BYTES
+        reserve_bytes = budget.reserve_bytes(self._segment_bytes)
         exists = self._reserve.exists()
-        if exists and volume.free_bytes < self._segment_bytes + _MARGIN_BYTES:
+        if exists and volume.free_bytes < self._segment_bytes + budget.MARGIN_BYTES:
             _LOG.warning("the volume is full: removing %s to keep running", self._reserve)
             self._reserve.unlink()
         elif not exists and volume.free_bytes > 2 * reserve_bytes + budget.keep_free_bytes(
