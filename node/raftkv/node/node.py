@@ -579,6 +579,8 @@ class Node:
         has_work = self.applying.can_continue or are_reads_left or has_next
         if writes.awaits_users and self._users_in_force() is not None:
             writes.awaits_users, has_work = False, True
+        if writes.upkeep.wants_turn:
+            writes.upkeep.wants_turn, has_work = False, True
         if has_work or (core_has_input and core.raft.has_ready()):
             self._effects.append(Continue())
 

@@ -68,6 +68,8 @@ class Upkeep:
         self._paused: tuple[Index, float] | None = None  # the last paused entry, and since when
         self._in_flight: dict[bytes, Index] = {}
         self.is_check_due = False
+        #: A command has been applied, and the next sweep or expiry should not wait for a tick.
+        self.wants_turn = False
         #: The commands that enable new features, if `raftkv.node.versions` allows them now.
         self.new_commands: tuple[RaiseLevel | EnableEtcd, ...] = ()
 
@@ -83,7 +85,8 @@ class Upkeep:
             done = [name for name, at in self._in_flight.items() if at <= index]
             for name in done:
                 del self._in_flight[name]
-            self.is_check_due = self.is_check_due or bool(done)
+            if done:
+                self.is_check_due = self.wants_turn = True
         if store.is_paused:
             # A follower notes this delay too, because it may be the next leader.
             if self._paused is None or self._paused[0] != store.applied_index:
