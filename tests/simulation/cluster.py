@@ -51,7 +51,6 @@ from tests.simulation.old_formats import older_version
 from tests.simulation.page_cache import SimulatedPageCache
 from tests.simulation.world import World
 
-TURN_SECONDS_MAX = 0.0003  # delay between an input and the turn that processes it
 MIXED_EVERY = 7  # one seed in this many mixes versions
 
 
@@ -70,6 +69,8 @@ class Climate:
     snapshot_bytes_min: int = 1 << 40  # if tiny, a snapshot follows every few writes
     log_bytes_max: int = 1 << 40  # if tiny, any lagging follower needs a snapshot
     chunk_keys: int = CHUNK_KEYS  # if tiny, any command on several keys is paused
+    quota_bytes: int = 2 << 30
+    turn_seconds_max: float = 0.0003  # delay between an input and the turn that processes it
     loses_pages: bool = False  # whether stores turn cold
 
 
@@ -198,6 +199,7 @@ class Cluster:
             snapshot_bytes_min=self.climate.snapshot_bytes_min,
             log_bytes_max=self.climate.log_bytes_max,
             chunk_keys=self.climate.chunk_keys,
+            quota_bytes=self.climate.quota_bytes,
             finalize_after_seconds=0.0,
             check_invariants=True,
         )
@@ -306,7 +308,7 @@ class Cluster:
     def _make_turn_due(self, machine: Machine, process: Process) -> None:
         if not process.is_turn_due and not process.is_paused:
             process.is_turn_due = True
-            delay = self.world.rng.random() * TURN_SECONDS_MAX
+            delay = self.world.rng.random() * self.climate.turn_seconds_max
             self.world.after(delay, partial(self._turn, machine, process))
 
     def _turn(self, machine: Machine, process: Process) -> None:
