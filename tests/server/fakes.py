@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 import msgspec
 
@@ -71,6 +72,7 @@ class FakeNode:
     turns: list[list[Event]] = field(default_factory=list)
     patient: Sequence[Event] = ()
     is_closed: bool = False
+    applying: SimpleNamespace = field(default_factory=SimpleNamespace)
     core: None = None  # as during recovery
     settings: NodeSettings = field(
         default_factory=lambda: NodeSettings("n1", "n1:1", "http://n1", "0")

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
+from raftkv.server.api.availability import Availability, AvailabilityMonitor
 from raftkv.server.api.problems import Refused
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings
@@ -42,6 +43,9 @@ class ApiServer(HttpServer):
         self._fast = FastServer(self, api, PREFACE, self._start_grpc) if is_fast else None
         self._grpc: GrpcServer | None = None
         self._gateway: Gateway | None = None
+        self._availability = AvailabilityMonitor(
+            api.service.driver, self.settings, self._on_availability
+        )
 
     # ---- choosing the protocol --------------------------------------------------------------
 
@@ -50,7 +54,22 @@ class ApiServer(HttpServer):
         return super().__call__() if self._fast is None else FastConnection(self._fast)
 
     def _start_grpc(self, transport: asyncio.Transport, data: bytes) -> None:
-        self._grpc_server().take_over(transport, data)
+        availability = self._availability.current()
+        if availability is Availability.NO_LONGER:
+            transport.close()
+        else:
+            is_held = availability is Availability.NOT_YET
+            self._grpc_server().take_over(transport, data, is_held=is_held)
+
+    def _on_availability(self, availability: Availability) -> None:
+        if self._grpc is None:  # the gateway needs it too
+            return
+        if availability is Availability.SERVING:
+            self._grpc.release()
+        elif availability is Availability.NO_LONGER:
+            self._grpc.end_streams()
+            if self._gateway is not None:
+                self._gateway.end_streams()
 
     @override
     async def dispatch(self, request: Request, *, is_guest: bool) -> Response:
@@ -81,6 +100,7 @@ class ApiServer(HttpServer):
 
             self._gateway = Gateway(
                 self._grpc_server().methods,
+                self._availability,
                 must_be_local=self.api.must_be_local,
                 settings=self.settings,
             )
@@ -108,10 +128,7 @@ class ApiServer(HttpServer):
         """End all current and future watches and long polls, at the end of a drain."""
         if self.api.serves_keys:
             self.api.service.watches.close()
-        if self._grpc is not None:
-            self._grpc.end_streams()
-        if self._gateway is not None:
-            self._gateway.end_streams()
+        self._availability.close()
 
     @override
     def pre_shutdown(self) -> None:

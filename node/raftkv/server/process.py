@@ -51,6 +51,7 @@ from raftkv.server.logs import LogContext, configure_logging
 from raftkv.server.metrics import Metrics, TimedEngineFactory
 from raftkv.server.peers.connection import ProbeReply, probe
 from raftkv.server.recovery import Recovery
+from raftkv.server.removal import RemovalCheck
 from raftkv.server.security import Security, SecurityError
 from raftkv.server.settings import ServerSettings
 from raftkv.server.tls.contexts import LiveContext
@@ -173,6 +174,7 @@ class NodeProcess:
         if self._plain_clients is not None:
             self._metrics.registry.register(self._plain_clients)
         end = partial(self._on_signal, 0.0)
+        self._removal_check = RemovalCheck(driver)
         self._recovery = Recovery(settings.data, driver, end)
         # The first signal resolves this to the drain time. A second one shortens the drain.
         self._shutdown: asyncio.Future[float] = asyncio.get_running_loop().create_future()
@@ -189,12 +191,14 @@ class NodeProcess:
             async with asyncio.TaskGroup() as group:
                 starting = group.create_task(self._start())
                 admitting = group.create_task(admit_reserved(self._driver))
+                checking_removal = group.create_task(self._removal_check.run())
                 await asyncio.wait((self._shutdown, stopped), return_when=asyncio.FIRST_COMPLETED)
                 if not stopped.done():
                     seconds = self._shutdown.result()
                     await drain(self._driver, self._listeners, seconds, self._forced_exit)
                 starting.cancel()
                 admitting.cancel()
+                checking_removal.cancel()
         finally:
             await self._close()
         if stopped.done():
@@ -273,6 +277,7 @@ class NodeProcess:
             plain_clients=self._plain_clients if is_for_clients else None,
             tls_status=self._tls_status,
             certificates=security.certificates,
+            is_unlisted=self._removal_check.is_unlisted,
         )
         server = create_server(
             listener,

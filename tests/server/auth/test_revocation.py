@@ -59,9 +59,14 @@ async def test_grpc_stream_ends_before_the_next_change(
     stream.send(request_)
     await stream.next()
     revoke(served.driver, change)
+    if change.roles and response_type is rpc.WatchResponse:
+        response = await stream.next()
+        assert (response.canceled, len(response.events)) == (True, 0)
+        assert response.cancel_reason.endswith("permission denied")
+        return
     with pytest.raises(RpcError) as refused:
         await stream.next()
-    assert refused.value.code in (7, 16)
+    assert refused.value.code == (7 if change.roles else 14)
 
 
 @REVOCATIONS
@@ -75,7 +80,7 @@ async def test_keepalive_stream_ends(cluster, change):
     served.driver.apply(encode_command(change))
     with pytest.raises(RpcError) as refused:
         await stream.next()
-    assert refused.value.code in (7, 16)
+    assert refused.value.code == (7 if change.roles else 14)
 
 
 @REVOCATIONS
@@ -91,7 +96,8 @@ async def test_etcd_lock_waiter_leaves_the_queue(cluster, change):
     with pytest.raises(RpcError) as refused:
         await stream.next()
     assert refused.value.code in (7, 16)
-    await until(lambda: set(served.driver.items) == keys)
+    # The client may call again at once, and must not find the key that is about to be deleted.
+    assert set(served.driver.items) == keys
 
 
 @REVOCATIONS

@@ -125,7 +125,7 @@ async def test_anonymous_watch_ends_when_users_are_enabled(client):
     watch.send(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k")))
     assert (await watch.next()).created
     await enable(client)
-    with pytest.raises(RpcError, match="user name is empty"):
+    with pytest.raises(RpcError, match="log in again"):
         await watch.next()
 
 

@@ -91,6 +91,11 @@ class Backlog:
 class Watch(ABC):
     """A subscriber. Its methods translate for its protocol, and only the hub calls them."""
 
+    __slots__ = (
+        "after", "backlog", "checked", "feed", "is_busy", "progress_at", "progress_seconds",
+        "subscription",
+    )  # fmt: skip
+
     #: Whether a live watch that is not ready may catch up later. If not, it is aborted.
     may_fall_behind = True
 

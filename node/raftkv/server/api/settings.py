@@ -52,6 +52,9 @@ class ApiSettings:
     more_warnings: Callable[[], tuple[str, ...]] = tuple
     insecure_listeners: tuple[str, ...] = ()  # plain-text listeners on non-loopback addresses
 
+    #: Returns whether the node's peers say that it is not a member: see `raftkv.server.removal`.
+    is_unlisted: Callable[[], bool] = lambda: False
+
     # The port serves both http and https, so member URLs use the scheme of each caller.
     serves_both_schemes: bool = False
     plain_clients: PlainClients | None = None  # counts the clients that use http

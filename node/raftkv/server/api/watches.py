@@ -57,6 +57,8 @@ _LOG: Final = logging.getLogger(__name__)
 SLICE_SECONDS: Final = 0.001
 # How often to recheck permissions, and whether the node is draining or isolated.
 CHECK_SECONDS: Final = 1.0
+# Each check covers the permissions of this many watches. All are checked before they get an event.
+CHECKED_WATCHES_MAX: Final = 2000
 # After this long without a leader, the node's data is too stale for watches.
 LEADER_SEEN_SECONDS_MAX: Final = 10.0
 #: A watch is not ready while its client leaves more than this unread.
@@ -101,6 +103,8 @@ class Watches:
         #: The store's revision.
         self.revision = driver.status().revision
         self._watches: set[Watch] = set()
+        self._reporting: set[Watch] = set()  # those that want progress reports
+        self._unchecked: list[Watch] = []  # the rest of a round of permission checks
         self._live = Feed(self.revision)
         self._lagging: list[Feed] = []
         self._steps = 0  # of the lagging feeds
@@ -146,7 +150,9 @@ class Watches:
     def add(self, watch: Watch) -> None:
         """Start sending events to ``watch``."""
         self._watches.add(watch)
-        watch.progress_at = self._loop.time()
+        if watch.progress_seconds is not None:
+            self._reporting.add(watch)
+            watch.progress_at = self._loop.time()
         self._start()
         if self._is_closing:
             watch.on_unavailable()
@@ -161,6 +167,7 @@ class Watches:
         """Stop sending events to ``watch``, if it has not been removed yet."""
         if watch in self._watches:
             self._watches.remove(watch)
+            self._reporting.discard(watch)
             self._move(watch)
 
     @asynccontextmanager
@@ -268,6 +275,7 @@ class Watches:
             for watch in watches:
                 watch.abort()
         finally:
+            self._reporting, self._unchecked = set(), []
             if self._timer is not None:
                 self._timer.cancel()
 
@@ -580,17 +588,24 @@ class Watches:
             self._permission_changes += 1
         was_draining, self._was_draining = self._was_draining, status.state is State.DRAINING
         starts_draining = self._was_draining and not was_draining
-        is_unavailable = self._is_closing or starts_draining or is_isolated(status)
+        is_removed = status.removed or self._settings.is_unlisted()
         self._set_timer()
-        for watch in list(self._watches):
+        unchecked = self._unchecked or list(self._watches)
+        self._unchecked = unchecked[CHECKED_WATCHES_MAX:]
+        for watch in unchecked[:CHECKED_WATCHES_MAX]:
             await self._pace()
-            if not self._is_allowed(watch):
-                continue
-            seconds = watch.progress_seconds
-            is_due = seconds is not None and now - watch.progress_at >= seconds
-            if is_unavailable:
+            self._is_allowed(watch)
+        if self._is_closing or starts_draining or is_removed or is_isolated(status):
+            for watch in list(self._watches):
+                await self._pace()
                 watch.on_unavailable()
-            if is_due and watch.feed is not None and watch.is_ready and watch in self._watches:
+        await self._report_progress(now)
+
+    async def _report_progress(self, now: float) -> None:
+        due = [w for w in self._reporting if now - w.progress_at >= (w.progress_seconds or 0)]
+        for watch in due:
+            await self._pace()
+            if self._is_allowed(watch) and watch.feed is not None and watch.is_ready:
                 watch.progress_at = now
                 watch.send_progress()
 

@@ -5,11 +5,11 @@ holds the lock or leads. These are ordinary keys, unrelated to the locks of the 
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Coroutine
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from raftkv.kv.changes import Changes, ChangesAfter, KeyChange
 from raftkv.kv.commands import (
@@ -64,13 +64,15 @@ _SESSION_SECONDS: Final = 60
 # How often an observer checks the election for changes.
 _POLL_SECONDS: Final = 0.1
 
+T = TypeVar("T")
+
 _creation: Final = attrgetter("create_revision")
 
 
 class Concurrency:
     def __init__(self, etcd: EtcdService) -> None:
         self._etcd = etcd
-        self._leaving: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
 
     # ---- locks ------------------------------------------------------------------------------
 
@@ -139,7 +141,7 @@ class Concurrency:
         service = self._etcd.service
         await service.confirm_users(caller)
         caller.must_be_allowed(ReadRange(prefix, end_of_prefix(prefix)))
-        async with service.until_revoked(caller):
+        async with self._etcd.while_permitted(caller):
             await self._send_leaders(call, caller, prefix)
 
     async def _send_leaders(self, call: Call, caller: Caller, prefix: bytes) -> None:
@@ -220,17 +222,17 @@ class Concurrency:
         caller.must_be_allowed(WriteKey(key), ReadRange(prefix, end_of_prefix(prefix)))
         await self._etcd.service.must_be_allowed_lease(caller, lease, WriteLease)
         put, read_back = EtcdPut(key, value or b"", lease), EtcdRange(key)
-        joined = await self._transact(
-            EtcdBranch((_created_at(key, 0),), (put, read_back), (read_back,)), caller
-        )
-        found = joined.results[-1]
-        assert isinstance(found, Selected), "both branches read the caller's key"
-        (own,) = found.items
-        if value is not None and own.value != value:
-            await self._transact(
-                EtcdBranch((_created_at(key, own.create_revision),), (put,)), caller
-            )
+        join = EtcdBranch((_created_at(key, 0),), (put, read_back), (read_back,))
+        joining = self._in_background(self._transact(join, caller))
         try:
+            own = _own_key(await asyncio.shield(joining))
+        except asyncio.CancelledError:  # the write may be in the log already
+            self._in_background(self._undo(joining))
+            raise
+        try:
+            if value is not None and own.value != value:
+                update = EtcdBranch((_created_at(key, own.create_revision),), (put,))
+                await self._transact(update, caller)
             while True:
                 before = await self._predecessor(prefix, own)
                 caller.recheck()
@@ -238,14 +240,30 @@ class Concurrency:
                     return own
                 async with self._etcd.service.until_revoked(caller):
                     await self._wait_until_deleted(before)
-        except (asyncio.CancelledError, Refused, EtcdError):
-            # Leave the queue, so that later contenders do not wait for an abandoned key.
-            leaving = asyncio.get_running_loop().create_task(self._leave(own))
-            self._leaving.add(leaving)
-            leaving.add_done_callback(self._leaving.discard)
+        except asyncio.CancelledError:
+            self._in_background(self._leave(own))
+            raise
+        except (Refused, EtcdError):
+            # Respond only afterward. Clients log in and call again at once, and that call would
+            # find the old key and then lose it.
+            await asyncio.shield(self._in_background(self._leave(own)))
             raise
 
+    def _in_background(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run ``work`` in a task that outlives the call."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _undo(self, joining: Awaitable[Branched]) -> None:
+        """Leave the queue again if ``joining`` creates a key."""
+        with suppress(Refused, EtcdError):
+            if (joined := await joining).succeeded:
+                await self._leave(_own_key(joined))
+
     async def _leave(self, own: Item) -> None:
+        """Leave the queue, so that later contenders do not wait for an abandoned key."""
         delete = EtcdDelete(own.key)
         with suppress(Refused):  # the key then expires with its lease
             await self._transact(
@@ -308,6 +326,13 @@ def _prefix(name: bytes) -> bytes:
     if not name:
         raise EtcdError(errors.EMPTY_KEY)
     return bounds(name + b"/", b"")[0]
+
+
+def _own_key(joined: Branched) -> Item:
+    found = joined.results[-1]
+    assert isinstance(found, Selected), "both branches read the caller's key"
+    (own,) = found.items
+    return own
 
 
 def _leader_of(request: ProclaimRequest | ResignRequest) -> LeaderKey:

@@ -11,20 +11,24 @@ import struct
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Final
 
 from aiohttp import WSMsgType, web
 from typing_extensions import override
 
+from raftkv.server.api.availability import Availability, AvailabilityMonitor
 from raftkv.server.api.problems import UNKNOWN, Refused
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import errors
+from raftkv.server.etcd.errors import EtcdError, RpcStatus
 from raftkv.server.etcd.json_requests import parse_requests
 from raftkv.server.etcd.json_responses import JsonEncoder
 from raftkv.server.etcd.maintenance import API_VERSION
 from raftkv.server.etcd.methods import RPCS, Rpc, Style
+from raftkv.server.etcd.service import TIMEOUT_SECONDS
 from raftkv.server.grpc.call import Call, Code, Method
-from raftkv.server.grpc.headers import RequestHeaders
+from raftkv.server.grpc.headers import RequestHeaders, parse_timeout
 from raftkv.server.http.calls import JSON, Request, Response
 from raftkv.server.http.routes import check_headers
 
@@ -172,8 +176,14 @@ class Gateway:
     """The JSON gateway of one listener."""
 
     def __init__(
-        self, methods: Mapping[str, Method], *, must_be_local: bool, settings: ApiSettings
+        self,
+        methods: Mapping[str, Method],
+        availability: AvailabilityMonitor,
+        *,
+        must_be_local: bool,
+        settings: ApiSettings,
     ) -> None:
+        self._availability = availability
         self._methods = methods
         self._must_be_local = must_be_local
         self._body_bytes_max = settings.etcd_request_bytes_max * 4 // 3  # base64
@@ -190,15 +200,38 @@ class Gateway:
         path = _PATHS.get(json_path)
         if path is None:
             return _error_response(Code.NOT_FOUND, "Not Found")
-        if request.headers.get("Upgrade", "").lower() == "websocket":
-            return Response(101, {}, upgrade=partial(self._serve_websocket, path, request))
-        if request.method != "POST":
+        is_websocket = request.headers.get("Upgrade", "").lower() == "websocket"
+        if request.method != "POST" and not is_websocket:
             return _error_response(Code.UNIMPLEMENTED, "Method Not Allowed")
+        try:
+            deadline = await self._wait_until_available(request)
+        except EtcdError as error:
+            return _error_response(*error.status, is_stream=_is_streamed(RPCS[path]))
+        if is_websocket:
+            upgrade = partial(self._serve_websocket, path, request, deadline)
+            return Response(101, {}, upgrade=upgrade)
+        return await self._serve_post(path, request, deadline)
+
+    async def _wait_until_available(self, request: Request) -> float:
+        """Return the loop time of the request's deadline, once this node can serve it."""
+        timeout = request.headers.get("Grpc-Timeout")
+        seconds = inf if timeout is None else parse_timeout(timeout)
+        if seconds is None:
+            text = "invalid Grpc-Timeout: expected up to 8 digits and a unit (H, M, S, m, u or n)"
+            raise EtcdError(RpcStatus(Code.INVALID_ARGUMENT, text))
+        deadline = asyncio.get_running_loop().time() + seconds
+        availability = await self._availability.wait(min(seconds, TIMEOUT_SECONDS))
+        if availability is not Availability.SERVING:
+            is_starting = availability is Availability.NOT_YET
+            raise EtcdError(errors.NO_LEADER if is_starting else errors.STOPPED)
+        return deadline
+
+    async def _serve_post(self, path: str, request: Request, deadline: float) -> Response:
         try:
             messages = await self._parse(await request.read_body(self._body_bytes_max), RPCS[path])
         except ValueError as error:
             return _error_response(Code.INVALID_ARGUMENT, str(error))
-        call = self._open(path, request)
+        call = self._open(path, request, deadline)
         if call.method.is_stream:
             call.run(call.deliver_all(messages, is_last=True))
         else:
@@ -219,11 +252,15 @@ class Gateway:
         for call in list(self._streams):
             call.stop(*errors.STOPPED)
 
-    def _open(self, path: str, request: Request) -> _JsonCall:
+    def _open(self, path: str, request: Request, deadline: float) -> _JsonCall:
         """Create a call that lives as long as the current task, which serves the request."""
         call = _JsonCall(path, self._methods[path], request)
         if call.method.is_stream:
             self._streams.add(call)
+            if self._availability.current() is Availability.NO_LONGER:  # since the body was read
+                call.end(*errors.STOPPED)
+        if deadline < inf:
+            call.expire_after(deadline - asyncio.get_running_loop().time())
 
         def close(_task: object) -> None:
             self._streams.discard(call)
@@ -235,7 +272,7 @@ class Gateway:
         return call
 
     async def _serve_websocket(
-        self, path: str, request: Request, handshake: web.BaseRequest
+        self, path: str, request: Request, deadline: float, handshake: web.BaseRequest
     ) -> web.StreamResponse:
         """Serve one call, with a WebSocket message for each request and response."""
         socket = web.WebSocketResponse(
@@ -244,7 +281,7 @@ class Gateway:
         if not socket.can_prepare(handshake):
             return web.Response(status=400, text="invalid WebSocket handshake\n")
         await socket.prepare(handshake)
-        call = self._open(path, request)
+        call = self._open(path, request, deadline)
         call.run(self._receive(socket, call))
         with suppress(ConnectionError, Refused):
             is_first = True

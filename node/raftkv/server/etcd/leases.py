@@ -197,7 +197,7 @@ class _KeepAlives:
         call, queue = self._call, self._queue
         await self._etcd.wait_until_enabled(waits_for_leader=True)
         batches: deque[_Batch] = deque()
-        async with self._etcd.service.until_revoked(self._caller):
+        async with self._etcd.while_permitted(self._caller):
             while batches or queue or not call.is_half_closed:
                 while queue and len(batches) < _BATCHES_MAX:
                     batch = [queue.popleft() for _ in range(min(len(queue), _BATCH_MAX))]

@@ -22,6 +22,7 @@ from raftkv.server.etcd.leases import Leases
 from raftkv.server.etcd.maintenance import Maintenance
 from raftkv.server.etcd.members import Members
 from raftkv.server.etcd.service import EtcdService
+from raftkv.server.etcd.stream_ends import status_of_stream
 from raftkv.server.etcd.strict import strict_handler
 from raftkv.server.etcd.users import Accounts
 from raftkv.server.etcd.watch import Watches
@@ -200,7 +201,10 @@ def _bind(etcd: EtcdService, rpc: Rpc, handler: Callable[..., Any]) -> Method:
         handler = etcd.async_method(rpc.request_type, handler, is_gated=rpc.style is Style.ASYNC)
     if etcd.service.settings.strict_etcd:
         handler = strict_handler(etcd, rpc.name, handler)
-    return Method(handler, rpc.style is Style.STREAM, status_of, require_leader=etcd.require_leader)
+    is_stream = rpc.style is Style.STREAM
+    return Method(
+        handler, is_stream, status_of_stream if is_stream else status_of, etcd.require_leader
+    )
 
 
 def create_grpc_server(

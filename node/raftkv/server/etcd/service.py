@@ -6,7 +6,8 @@ task, which is canceled when the client cancels the call.
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from functools import lru_cache, partial
 from typing import Any, Final, TypeVar, cast
 
@@ -26,6 +27,7 @@ from raftkv.server.driver import LINEARIZABLE
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import EtcdError, status_of_reason
 from raftkv.server.etcd.rpc_pb2 import ResponseHeader
+from raftkv.server.etcd.stream_ends import LOG_IN_AGAIN
 from raftkv.server.etcd.wire import field
 from raftkv.server.grpc.call import Call, Code
 
@@ -221,12 +223,24 @@ class EtcdService:
         for call, opened_at in list(self._need_leader.items()):
             seconds = status.seconds_since_leader
             if (loop.time() - opened_at if seconds is None else seconds) > _LEADERLESS_SECONDS_MAX:
-                call.end(*errors.NO_LEADER)
+                call.stop(*errors.NO_LEADER)
             if call.is_over:
                 del self._need_leader[call]
         self._leader_timer = None
         if self._need_leader:
             self._leader_timer = loop.call_later(_LEADER_POLL_SECONDS, self._check_leader)
+
+    @asynccontextmanager
+    async def while_permitted(self, caller: Caller) -> AsyncIterator[None]:
+        """Run a stream until ``caller`` loses permission, or must log in again to keep it."""
+        was_valid = caller.identify is None or caller.identify().problem is None
+        try:
+            async with self.service.until_revoked(caller):
+                yield
+        except Refused as refused:
+            if was_valid and refused.problem.kind is UNAUTHENTICATED:
+                raise EtcdError(LOG_IN_AGAIN) from None
+            raise
 
     async def wait_until_enabled(self, *, waits_for_leader: bool = False) -> None:
         """Wait until the cluster has enabled etcd's API, and ask the leader to enable it.

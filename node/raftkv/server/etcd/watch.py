@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from raftkv.kv.changes import KeyChange
 from raftkv.server.api.feeds import Backlog, EncodedEvent, Pages, Subscription, Watch
-from raftkv.server.api.problems import Refused
+from raftkv.server.api.problems import UNAUTHENTICATED, Refused
 from raftkv.server.api.watches import UNREAD_BYTES_MAX
 from raftkv.server.auth.access import Caller, ReadKey, ReadRange
 from raftkv.server.etcd import errors
@@ -28,6 +28,7 @@ from raftkv.server.etcd.rpc_pb2 import (
     WatchResponse,
 )
 from raftkv.server.etcd.service import EtcdService
+from raftkv.server.etcd.stream_ends import LOG_IN_AGAIN
 from raftkv.server.etcd.wire import MESSAGE_BYTES_MAX, encode_items, field, varint
 from raftkv.server.grpc.call import Call
 
@@ -88,8 +89,16 @@ def _fragments(events: Iterable[EncodedEvent]) -> list[bytes]:
     return [b"".join(fragment) for fragment in fragments]
 
 
+def _cancel_reason(refused: Refused) -> str:
+    """Return etcd's text for a watch that is not permitted. Clients compare all of it."""
+    code, text = status_of_problem(refused.problem)
+    return f"rpc error: code = {code.name.title().replace('_', '')} desc = {text}"
+
+
 class _Watch(Watch):
     """One of the watches of a stream."""
+
+    __slots__ = ("_allows_fragments", "_caller", "_id_field", "_resumes_after", "_stream", "id")
 
     def __init__(
         self,
@@ -175,6 +184,7 @@ class _Watch(Watch):
     def send_last_progress(self) -> None:
         """Tell the client where to resume, since its last event may have been compacted."""
         if self.position > self._resumes_after:
+            self._resumes_after = self.position
             self._stream.reply(self.position, self.id)
 
     @override
@@ -185,8 +195,7 @@ class _Watch(Watch):
 
     @override
     def on_refused(self, refused: Refused) -> None:
-        self._stream.call.failed(refused)
-        self._stream.close()
+        self._stream.revoke(self, refused)
 
     @override
     def on_compacted(self, oldest_revision: int) -> None:
@@ -215,18 +224,29 @@ class WatchStream:
         self.waiting: deque[tuple[WatchRequest, int | None]] = deque()
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
+        self._was_authenticated = False
         self._progress_requests = 0
         self._deferred: list[bytes] | None = None  # messages that wait while `reserved`
         self._deferred_bytes = 0
         call.on_cancel = self.close
-        call.on_stop = lambda code, text: self._stop(iter(list(self._watches.values())), code, text)
+        call.on_stop = self._stop
 
     def create(self, request: WatchCreateRequest, revision: int) -> None:
         """Start a watch, at ``revision`` if the request has no start revision."""
         start = request.key or b"\0"  # an empty key means the smallest key
         end = None if request.range_end == b"\0" else request.range_end
         caller = self.caller.fork()
-        reason = self._rejection(request, start, end, caller)
+        try:
+            reason = self._rejection(request, start, end, caller)
+        except Refused as refused:
+            self.etcd.record(self.call, caller, refused.problem.kind.status)
+            # etcd's Go client logs in only when it opens a stream. It would give this watch up, and
+            # all later ones. On a new stream, it creates them all again.
+            is_go_client = self.call.headers.api_version != "unknown"
+            if refused.problem.kind is UNAUTHENTICATED and self._was_authenticated and is_go_client:
+                self.call.stop(*LOG_IN_AGAIN)
+                return
+            reason = _cancel_reason(refused)
         if reason:
             self.reply(revision, NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
@@ -252,7 +272,7 @@ class WatchStream:
     def _rejection(
         self, request: WatchCreateRequest, start: bytes, end: bytes | None, caller: Caller
     ) -> str:
-        """Return the reason to reject a watch, or an empty string."""
+        """Return the reason to reject a watch, or "". Raise Refused if it is not permitted."""
         if request.watch_id in self._watches and request.watch_id:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if end and end <= start:
@@ -261,14 +281,23 @@ class WatchStream:
             return errors.COMPACTED.text
         if self.hub.is_full:
             return errors.TOO_MANY_REQUESTS.text
-        try:
-            caller.must_be_allowed(ReadKey(start) if end == b"" else ReadRange(start, end))
-        except Refused as refused:
-            self.etcd.record(self.call, caller, refused.problem.kind.status)
-            code, text = status_of_problem(refused.problem)
-            # etcd's Go client compares the whole text to decide whether to log in again.
-            return f"rpc error: code = {code.name.title().replace('_', '')} desc = {text}"
+        caller.must_be_allowed(ReadKey(start) if end == b"" else ReadRange(start, end))
+        self.etcd.caller(self.call).grants()  # open watches outlive the token, but new ones do not
+        self._was_authenticated = True
         return ""
+
+    def revoke(self, watch: _Watch, refused: Refused) -> None:
+        """End a watch that is no longer permitted, without ending the others for good."""
+        self.etcd.record(self.call, self.caller, refused.problem.kind.status)
+        if refused.problem.kind is UNAUTHENTICATED:
+            if self.has(watch):  # report it now: its feed moves on without it
+                watch.send_last_progress()
+                del self._watches[watch.id]
+            self.call.stop(*LOG_IN_AGAIN)
+            return
+        self.cancel(watch.id, cancel_reason=_cancel_reason(refused))
+        if self.call.is_half_closed and not (self._watches or self.waiting):
+            self.call.end(*status_of_problem(refused.problem))  # nothing can follow
 
     def allocate_id(self) -> int:
         while self._next_id in self._watches:
@@ -291,13 +320,17 @@ class WatchStream:
             self.hub.remove(self._watches.popitem()[1])
         self.backlog.cancel()
 
-    def _stop(self, watches: Iterator[_Watch], code: int, text: str) -> None:
+    def _stop(self, code: int, text: str) -> None:
+        self.call.on_stop = lambda _code, _text: None
+        self._send_last_progress(iter(list(self._watches.values())), code, text)
+
+    def _send_last_progress(self, watches: Iterator[_Watch], code: int, text: str) -> None:
         """Report the progress of ``watches``, some in each turn, and end the call."""
         for number, watch in enumerate(watches, 1):
             if self.has(watch):
                 watch.send_last_progress()
             if number == _WATCHES_PER_TURN:
-                asyncio.get_running_loop().call_soon(self._stop, watches, code, text)
+                asyncio.get_running_loop().call_soon(self._send_last_progress, watches, code, text)
                 return
         self.call.end(code, text)
         self.close()
@@ -403,11 +436,13 @@ class Watches:
                 # Wait as long as it takes: "no leader" makes etcd's Go client give up the watch.
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
-            self._handle(stream, request, revision)
             stream.waiting.popleft()
+            self._handle(stream, request, revision)
         stream.call.resume()
 
     def _handle(self, stream: WatchStream, request: WatchRequest, revision: int | None) -> None:
+        if stream.call.is_over:
+            return
         match request.WhichOneof("request_union"):
             case "create_request":
                 revision = self._hub.revision if revision is None else max(revision, 1)

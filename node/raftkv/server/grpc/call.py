@@ -185,6 +185,18 @@ class Call(ABC):
         self._tasks.add(task)
         task.add_done_callback(self._done)
 
+    def expire_after(self, seconds: float) -> None:
+        """End the call after ``seconds``, and abandon its work as if the client had canceled."""
+        self.run(self._expire(seconds))
+
+    async def _expire(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        if not self.is_over:
+            self.end(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+            self.cancel_tasks()
+            if self.on_cancel is not None:
+                self.on_cancel()
+
     def cancel_tasks(self) -> None:
         """Cancel the tasks that `run` started."""
         for task in self._tasks:

@@ -24,6 +24,7 @@ from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Turns
 from raftkv.server.etcd_metrics import Traffic
 from raftkv.server.grpc.call import Code, Method
+from raftkv.server.grpc.deadlines import Deadlines, NewCalls
 from raftkv.server.grpc.frames import (
     ACK,
     END_HEADERS,
@@ -82,8 +83,14 @@ class GrpcConnection(asyncio.Protocol):
         connections: "set[GrpcConnection]",
         *,
         traffic: Traffic | None = None,
+        deadlines: Deadlines | None = None,
+        is_held: bool = False,
     ) -> None:
-        """Register in ``connections``, the server's set, for as long as the connection is open."""
+        """Register in ``connections``, the server's set, for as long as the connection is open.
+
+        A connection that ``is_held`` sends and processes nothing until `release`.
+        """
+        self._is_held = is_held
         self.observe = observe
         self._traffic = traffic or Traffic()
         self._settings = settings
@@ -97,12 +104,13 @@ class GrpcConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._header_cache = HeaderCache(methods)
         self._input = b""  # received, but not yet processed
-        self._is_input_due = False
+        self._is_input_due = is_held  # while this is set, new input schedules no turn
         self._turn_ends_at = 0.0
         # The undelivered end of a DATA frame: call, bytes, whether they end the stream.
         self._undelivered: tuple[GrpcCall, bytes, bool] | None = None
         self._buffer = b""  # an incomplete frame
         self._calls: dict[int, GrpcCall] = {}
+        self._new_calls = NewCalls(self._calls, deadlines or Deadlines())
         self._last_stream = 0
         self._ended: deque[int] = deque(maxlen=_REMEMBERED_MAX)
         self._abandoned: deque[int] = deque(maxlen=_REMEMBERED_MAX)  # reset by us
@@ -142,7 +150,7 @@ class GrpcConnection(asyncio.Protocol):
 
     @property
     def is_idle(self) -> bool:
-        if self._calls or self._input:
+        if self._calls or (self._input and not self._is_held):
             return False
         return self._transport is None or not self._transport.get_write_buffer_size()
 
@@ -198,11 +206,19 @@ class GrpcConnection(asyncio.Protocol):
 
     def end(self) -> None:
         """Accept no new calls, and close once the current ones have finished."""
-        if not self._is_closing:
+        if not (self._is_closing or self._is_held):
             self._is_closing = True
             self._send_goaway(ErrorCode.NO_ERROR, "")
         if not self._calls:
             self.force_close()
+
+    def release(self) -> None:
+        """Start to serve a connection that was held."""
+        if self._is_held:
+            self._is_held = False
+            self._opened_at = self._idle_since = perf_counter()
+            self._send_settings()
+            self._turns.before(self._process_input)
 
     def end_streams(self) -> None:
         """End the long-lived streams, then the connection."""
@@ -219,6 +235,10 @@ class GrpcConnection(asyncio.Protocol):
         self._connections.add(self)
         keep_alive(transport)
         limit_unread(transport, self._settings.unread_seconds_max)
+        if not self._is_held:
+            self._send_settings()
+
+    def _send_settings(self) -> None:
         settings = {
             Setting.HEADER_TABLE_SIZE: 0,
             Setting.MAX_CONCURRENT_STREAMS: self._calls_max,
@@ -431,7 +451,9 @@ class GrpcConnection(asyncio.Protocol):
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, str(error), stream) from error
         if self._is_closing or len(self._calls) >= self._calls_max:
             raise Http2Error(ErrorCode.REFUSED_STREAM, "not accepting new streams", stream)
-        call = self._calls[stream] = GrpcCall(self, stream, headers)
+        call = self._calls[stream] = GrpcCall(self, stream, headers, block)
+        if not self._new_calls.is_scheduled:
+            self._new_calls.schedule()
         if self.plain_client is not None:
             self.plain_client.count(call.started_at)
         if (

@@ -22,8 +22,9 @@ _REQUIRED: Final = (":method", ":scheme", ":path")
 _CONNECTION_HEADERS: Final = frozenset(
     {"connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade"}
 )
-# This header varies per call. It is ignored, because the client resets the stream at its deadline.
-_TIMEOUT: Final = b"grpc-timeout"
+_TIMEOUT: Final = b"grpc-timeout"  # the only header that varies per call
+_TIMEOUT_VALUE: Final = re.compile(r"([0-9]{1,8})([HMSmun])")
+_UNIT_SECONDS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _API_VERSION: Final = re.compile(r"3\.[0-9]{1,2}")
 
 Method = TypeVar("Method")
@@ -49,6 +50,8 @@ class RequestHeaders(NamedTuple, Generic[Method]):
     body_bytes: int | None  # content-length
     encoding: str = "identity"  # how the request messages are compressed
     api_version: str = "unknown"  # of etcd's Go client; other values would be unbounded as labels
+    #: None if there is no timeout, or if the headers come from the cache: see `timeout_in`.
+    timeout_seconds: float | None = None
 
 
 class HeaderCache(Generic[Method]):
@@ -71,7 +74,7 @@ class HeaderCache(Generic[Method]):
         if not self._has_table and len(key) <= _BLOCK_BYTES_MAX:
             if len(self._cache) >= _BLOCKS_MAX:
                 self._cache.clear()
-            self._cache[key] = parsed
+            self._cache[key] = parsed if key == block else parsed._replace(timeout_seconds=None)
         return parsed
 
     def decode(self, block: bytes) -> list[tuple[str, str]]:
@@ -124,7 +127,14 @@ class HeaderCache(Generic[Method]):
             body_bytes=None if length is None else int(length),
             encoding=named.get("grpc-encoding") or "identity",
             api_version=version if _API_VERSION.fullmatch(version) else "unknown",
+            timeout_seconds=parse_timeout(named.get("grpc-timeout", "")),
         )
+
+
+def parse_timeout(text: str) -> float | None:
+    """Return the seconds of a grpc-timeout such as "250m", or None if it is malformed."""
+    match = _TIMEOUT_VALUE.fullmatch(text)
+    return None if match is None else int(match[1]) * _UNIT_SECONDS[match[2]]
 
 
 def _status(headers: Mapping[str, str]) -> int:
@@ -173,3 +183,17 @@ def _without_timeout(block: bytes) -> bytes:
             if end <= len(block) and end - value_at < 128:
                 return block[:value_at] + block[end:]
     return block
+
+
+def timeout_in(block: bytes) -> float | None:
+    """Return the seconds of the grpc-timeout that `_without_timeout` removes from ``block``."""
+    size = len(block) - len(_without_timeout(block))
+    if not size:
+        return None
+    value_at = next(block.find(name) + len(name) for name in _TIMEOUT_NAMES if name in block)
+    try:
+        header = b"\0" + _string(_TIMEOUT) + block[value_at : value_at + size]
+        ((_, value),) = hpack.Decoder().decode(header, raw=True)
+    except hpack.HPACKError:
+        return None
+    return parse_timeout(bytes(value).decode("latin-1"))

@@ -10,6 +10,7 @@ from raftkv.server.driver import Turns
 from raftkv.server.etcd_metrics import Traffic
 from raftkv.server.grpc.call import Method
 from raftkv.server.grpc.connection import GrpcConnection
+from raftkv.server.grpc.deadlines import Deadlines
 from raftkv.server.grpc.stream import GrpcCall
 
 _SWEEP_SECONDS: Final = 1.0
@@ -32,12 +33,15 @@ class GrpcServer:
         self.turns = turns
         self.observe = observe
         self._traffic = traffic
+        self._deadlines = Deadlines()
         self.connections: set[GrpcConnection] = set()
         self.loop = asyncio.get_running_loop()
         self._sweeping: asyncio.TimerHandle | None = None
 
-    def take_over(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Serve a connection that has sent `PREFACE`, followed by ``data``."""
+    def take_over(
+        self, transport: asyncio.Transport, data: bytes, *, is_held: bool = False
+    ) -> None:
+        """Serve a connection that has sent `PREFACE` and ``data``: now, or after `release`."""
         connection = GrpcConnection(
             self.methods,
             self.settings,
@@ -45,6 +49,8 @@ class GrpcServer:
             self.observe,
             self.connections,
             traffic=self._traffic,
+            deadlines=self._deadlines,
+            is_held=is_held,
         )
         transport.set_protocol(connection)
         connection.connection_made(transport)
@@ -52,6 +58,11 @@ class GrpcServer:
             self._sweeping = self.loop.call_later(_SWEEP_SECONDS, self._sweep)
         if data:
             connection.data_received(data)
+
+    def release(self) -> None:
+        """Start to serve the connections that were held."""
+        for connection in self.connections:
+            connection.release()
 
     def end_streams(self) -> None:
         """End the long-lived streams, so that clients resume them on another node."""

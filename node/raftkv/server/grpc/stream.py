@@ -110,15 +110,17 @@ class GrpcCall(Call):
 
     __slots__ = (
         "_headers_sent", "_is_buffering", "_message_started_at", "_received", "buffer",
-        "connection", "receive_window", "send_window", "started_at", "stream", "unsent",
+        "connection", "header_block", "receive_window", "send_window", "started_at", "stream",
+        "unsent",
     )  # fmt: skip
 
     def __init__(
-        self, connection: Connection, stream: int, headers: RequestHeaders[Method]
+        self, connection: Connection, stream: int, headers: RequestHeaders[Method], block: bytes
     ) -> None:
         super().__init__(headers)
         self.connection = connection
         self.stream = stream
+        self.header_block = block  # `headers` as they were sent
         self.send_window = connection.initial_send_window
         self.started_at = perf_counter()
         self.buffer = bytearray()  # received bytes that are not yet a whole message
