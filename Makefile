@@ -133,8 +133,8 @@ screenshots-dashboards: $(DEV) ## take the screenshots of the dashboards for doc
 
 ##@ Benchmarks
 
-bench: $(DEV) ## compare with etcd and write docs/benchmarks.md: about an hour
-	$(BIN)/python -m benchmarks
+bench: $(DEV) ## compare with etcd and write docs/benchmarks.md: about an hour; VOLUMES="DIR DIR DIR" adds cold starts
+	$(BIN)/python -m benchmarks $(addprefix --volume ,$(VOLUMES))
 
 bench-quick: $(DEV) ## measure the targets only, and write nothing: seven minutes
 	$(BIN)/python -m benchmarks --quick

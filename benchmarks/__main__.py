@@ -21,7 +21,7 @@ from benchmarks.machine import Machine, inspect_machine
 from benchmarks.parts import NAMES, QUICK, QUICK_NAMES, Part, Settings, parts
 from benchmarks.results import Conditions, Result
 from benchmarks.samples import Measured, Recorder, rows
-from benchmarks.systems import Etcd, RaftKV, SystemType
+from benchmarks.systems import NODES, Etcd, RaftKV, SystemType
 
 _ETCD_HINT: Final = (
     "etcd is not on the path, so RaftKV runs alone. Releases: https://github.com/etcd-io/etcd;"
@@ -45,6 +45,14 @@ _TOOL_HINT: Final = (
     default=results.ROOT / ".bench",
     help="Data directory for all nodes, on a real disk.  [default: .bench]",
 )
+@click.option(
+    "--volume",
+    "volumes",
+    multiple=True,
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    help="A directory on an otherwise idle volume, once for each of three members.",
+)
+@click.option("--volume-kind", default="separate volumes", help="Their description on the page.")
 @click.option("--write/--no-write", default=True, help="Replace the parts in docs/benchmarks.md.")
 @click.option("--again", is_flag=True, help="Only rewrite the page from the saved results.")
 def main(  # noqa: PLR0917 - click passes them by name
@@ -54,6 +62,8 @@ def main(  # noqa: PLR0917 - click passes them by name
     keys: int | None,
     megabytes: int | None,
     directory: Path,
+    volumes: tuple[Path, ...],
+    volume_kind: str,
     write: bool,
     again: bool,
 ) -> None:
@@ -61,6 +71,11 @@ def main(  # noqa: PLR0917 - click passes them by name
     if again:
         report.write()
         return
+    if (volumes or "volumes" in only) and len(volumes) != NODES:
+        raise click.UsageError(f"the part `volumes` needs --volume {NODES} times")
+    names = only or [
+        name for name in (QUICK_NAMES if quick else NAMES) if volumes or name != "volumes"
+    ]
     if wrk.binary() is None:
         raise click.ClickException("wrk is not on the path; Debian and Ubuntu: apt install wrk")
     # Stop the nodes on any kind of interruption.
@@ -72,13 +87,15 @@ def main(  # noqa: PLR0917 - click passes them by name
         long_rounds=rounds or settings.long_rounds,
         keys=keys or settings.keys,
         backup_megabytes=megabytes or settings.backup_megabytes,
+        volumes=volumes,
+        volume_kind=volume_kind,
     )
     directory.mkdir(parents=True, exist_ok=True)
     machine, commit, etcd = _machine(directory), results.current_commit(), _etcd_version()
     systems: list[SystemType] = [RaftKV, Etcd] if etcd else [RaftKV]
     saved, new = results.load(), dict[str, Result]()
     with TemporaryDirectory(dir=directory) as scratch:
-        for name in only or (QUICK_NAMES if quick else NAMES):
+        for name in names:
             part = parts(systems, Path(scratch), settings, saved | new)[name]
             measured = asyncio.run(_run(part))
             date = datetime.now(UTC).strftime("%Y-%m-%d")

@@ -40,6 +40,7 @@ _AREAS: Final = {
     "server/disk_lanes.py": "log",
     "storage/": "log",
     "kv/": "store",
+    "lmdb_store/": "store",
 }
 
 

@@ -19,6 +19,7 @@ from benchmarks.tool import output_of
 
 PART: Final = "Application workloads"
 OBJECTS: Final = 50_000
+ELECTIONS: Final = "elections"
 _SOURCE: Final = Path(__file__).with_name("application_client")
 _BUILD_SECONDS_MAX: Final = 600.0
 _ROUND_SECONDS_MAX: Final = 300.0
@@ -43,13 +44,9 @@ async def run_all(
     objects: int = OBJECTS,
 ) -> None:
     """Run all rounds, alternating the order of the systems."""
-    if shutil.which("go") is None:
-        recorder.log("go is not on the path, so the client cannot be built")
+    client = await build_client(directory, recorder)
+    if client is None:
         return
-    client = directory / _SOURCE.name
-    await output_of(
-        ["go", "build", "-buildvcs=false", "-o", str(client)], _BUILD_SECONDS_MAX, _SOURCE
-    )
     recorder.note(
         "**Application workloads** are sent by etcd's Go client to all members. The longest write "
         "is that of another client, which puts a small key every 5 ms. A separate process probes "
@@ -60,13 +57,26 @@ async def run_all(
             with recorder.guard(system.name, f"round {number + 1}"):
                 async with system(directory) as running, asyncio.timeout(_ROUND_SECONDS_MAX):
                     command = [str(client), f"-objects={objects}"]
-                    for metric, value in await _round(running, command, recorder):
+                    for metric, value in await run_client(running, command, recorder):
                         recorder.add(metric, system.name, value)
 
 
-async def _round(
-    system: System, command: Sequence[str], recorder: Recorder
+async def build_client(directory: Path, recorder: Recorder) -> Path | None:
+    """Build the Go program in ``directory`` and return its path, or None without Go."""
+    if shutil.which("go") is None:
+        recorder.log("go is not on the path, so the client cannot be built")
+        return None
+    client = directory / _SOURCE.name
+    await output_of(
+        ["go", "build", "-buildvcs=false", "-o", str(client)], _BUILD_SECONDS_MAX, _SOURCE
+    )
+    return client
+
+
+async def run_client(
+    system: System, command: Sequence[str], recorder: Recorder, part: str = PART
 ) -> list[tuple[Metric, float]]:
+    """Run the client against all members, and return its figures for the table ``part``."""
     nodes = await leader_first(system)
     pipe = asyncio.subprocess.PIPE
     found: list[tuple[Metric, float]] = []
@@ -78,7 +88,7 @@ async def _round(
         assert process.stdout is not None
         async for line in process.stdout:
             reported = msgspec.json.decode(line, type=Reported)
-            figures = metrics_of(reported, max(each.livez_seconds for each in probe.take()))
+            figures = metrics_of(reported, max(each.livez_seconds for each in probe.take()), part)
             shown = "  ".join(f"{metric.column} {value:>7,.0f}" for metric, value in figures)
             recorder.log(f"{system.name:<8}{reported.name:<48}{reported.unit:<4}{shown}")
             found += figures
@@ -93,16 +103,18 @@ async def _round(
     return found
 
 
-def metrics_of(reported: Reported, livez_seconds: float) -> list[tuple[Metric, float]]:
+def metrics_of(
+    reported: Reported, livez_seconds: float, part: str = PART
+) -> list[tuple[Metric, float]]:
     """Return the cells of one workload's line in the table."""
     what = f"{reported.name}, {reported.unit}" if reported.unit else reported.name
     better = "higher" if reported.unit == "/s" else "lower"
-    found = [(Metric(PART, what, "", better, column="result"), reported.value)]
+    found = [(Metric(part, what, "", better, column="result"), reported.value)]
     if reported.unit:
         for column, value in (
             ("longest `/livez`", livez_seconds * 1e3),
             ("longest write", reported.longest_write_ms),
         ):
             if value is not None:
-                found.append((Metric(PART, what, "ms", "lower", column=column), value))
+                found.append((Metric(part, what, "ms", "lower", column=column), value))
     return found

@@ -11,14 +11,15 @@ from benchmarks import (
     api_server,
     applications,
     backups,
+    ceiling,
     closed_loop,
     failover,
     fan_out,
     large_requests,
     latency,
-    overload,
     same_clients,
     store,
+    volumes,
 )
 from benchmarks.results import Result
 from benchmarks.samples import JSON, Recorder
@@ -26,8 +27,8 @@ from benchmarks.systems import SystemType
 
 #: In the order in which they run and appear on the page.
 NAMES: Final = (
-    "small", "applications", "large", "kubernetes", "grpc", "closed", "open", "failover", "store",
-    "watch", "overload", "alone", "backup",
+    "small", "applications", "volumes", "ceiling", "large", "kubernetes", "grpc", "closed", "open",
+    "failover", "store", "watch", "alone", "backup",
 )  # fmt: skip
 QUICK_NAMES: Final = ("small", "closed", "open", "failover", "store")
 _CLOSED_SECONDS: Final = 2.0
@@ -46,6 +47,8 @@ class Settings(msgspec.Struct, frozen=True):
     keys: int = 1_000_000
     idle_seconds: float = 30.0
     backup_megabytes: int = 2000
+    volumes: tuple[Path, ...] = ()  # a directory for each member
+    volume_kind: str = ""  # their description on the page
 
 
 QUICK: Final = Settings(
@@ -69,13 +72,13 @@ class Part(NamedTuple):
 def parts(
     systems: Sequence[SystemType], scratch: Path, settings: Settings, known: Mapping[str, Result]
 ) -> dict[str, Part]:
-    """Return the parts by name. Two of them derive their load from the ``known`` results."""
+    """Return the parts by name. One of them derives its load from the ``known`` results."""
     rounds, long_rounds, is_quick = settings.rounds, settings.long_rounds, settings.is_quick
     small = closed_loop.Plan(long_rounds, _CLOSED_SECONDS, closed_loop.SMALL)
     cases = closed_loop.QUICK if is_quick else closed_loop.FULL
     closed = closed_loop.Plan(rounds, _CLOSED_SECONDS, cases)
-    peaks = _peaks(known)
-    scheduled = latency.cases(peaks.get(JSON), is_quick=is_quick)
+
+    scheduled = latency.cases(_peaks(known).get(JSON), is_quick=is_quick)
     half = next(case.rate for case in scheduled if case.name == latency.HALF_OF_PEAK)
 
     async def watched(recorder: Recorder) -> None:
@@ -100,6 +103,21 @@ def parts(
             f"{_rounds(long_rounds)} with {applications.OBJECTS:,} objects of 3 kB",
             600.0 + 700.0 * long_rounds,
             lambda recorder: applications.run_all(systems, scratch, long_rounds, recorder),
+        ),
+        "volumes": Part(
+            "Separate volumes",
+            f"{_rounds(long_rounds)} with {applications.OBJECTS:,} objects of 3 kB, on "
+            f"{settings.volume_kind}",
+            600.0 + 1500.0 * long_rounds,
+            lambda recorder: volumes.run_all(
+                systems, scratch, settings.volumes, settings.volume_kind, long_rounds, recorder
+            ),
+        ),
+        "ceiling": Part(
+            ceiling.PART,
+            _rounds(long_rounds),
+            600.0 + 600.0 * long_rounds,
+            lambda recorder: ceiling.run_all(systems, scratch, long_rounds, recorder),
         ),
         "large": Part(
             large_requests.PART,
@@ -157,12 +175,6 @@ def parts(
             f"{_rounds(rounds)} with 100 watchers and one with 1,000",
             300.0 + 60.0 * rounds,
             watched,
-        ),
-        "overload": Part(
-            overload.PART,
-            _rounds(1),
-            240.0,
-            lambda recorder: overload.run_all(systems, scratch, peaks, recorder),
         ),
         "alone": Part(
             alone.PART,

@@ -6,8 +6,9 @@ from pathlib import Path
 from textwrap import fill
 from typing import Final
 
-from benchmarks import closed_loop, failover, latency, plots, results
+from benchmarks import ceiling, closed_loop, failover, latency, plots, results
 from benchmarks.bars import BARS
+from benchmarks.conclusions import conclusions
 from benchmarks.parts import NAMES
 from benchmarks.results import Result
 from benchmarks.samples import (
@@ -97,8 +98,10 @@ def markdown(saved: Mapping[str, Result], more: Sequence[str] = ()) -> str:
     lines = [
         "# Benchmarks",
         "",
+        *(_paragraph(item, "   ") for item in conclusions(ordered)),
+        "",
         _paragraph(
-            "RaftKV compared with etcd on the same machine. `make bench` generates this page. Its "
+            "Both systems run on the same machine. `make bench` generates this page. Its "
             "sections are measured separately and may differ in their commits, so compare "
             "figures only within a section. Each figure is the median of all rounds, with the "
             "range in parentheses. "
@@ -107,7 +110,7 @@ def markdown(saved: Mapping[str, Result], more: Sequence[str] = ()) -> str:
         "",
         "## Targets",
         "",
-        "RaftKV is measured over HTTP. The ratio is its median divided by etcd's.",
+        "RaftKV is measured over HTTP. Each ratio is its median divided by etcd's in the same run.",
         "",
         *_targets(ordered),
         "",
@@ -120,8 +123,8 @@ def markdown(saved: Mapping[str, Result], more: Sequence[str] = ()) -> str:
 
 def _targets(saved: Mapping[str, Result]) -> list[str]:
     lines = [
-        "| | unit | RaftKV | etcd | ratio | target | | measured at |",
-        "|---|---|---:|---:|---:|---:|---|---|",
+        "| | ratio | target | | measured at |",
+        "|---|---:|---:|---|---|",
     ]
     sources = {row.metric: result for result in saved.values() for row in result.rows}
     for verdict in judge(BARS, _all_rows(saved)):
@@ -133,11 +136,7 @@ def _targets(saved: Mapping[str, Result]) -> list[str]:
             conditions = sources[bar.metric].conditions
             ratio, source = f"{verdict.ratio:.2f}", f"{conditions.commit}, {conditions.etcd}"
             source += "" if conditions.machine.is_quiet else ", **busy machine**"
-        lines.append(
-            f"| {bar.title} | {bar.metric.unit} | {cell(bar.metric, verdict.ours)}"
-            f" | {cell(bar.metric, verdict.theirs)} | {ratio} | {sign} {bar.limit:g} | {status}"
-            f" | {source} |"
-        )
+        lines.append(f"| {bar.title} | {ratio} | {sign} {bar.limit:g} | {status} | {source} |")
     return lines
 
 
@@ -162,10 +161,37 @@ def sections(result: Result) -> list[str]:
             lines += ["**Some runs failed or broke an invariant, and are omitted:**", ""]
             lines += [*(f"- {fault.system}: {fault.what}" for fault in result.faults), ""]
         lines += [*part_table(table), ""]
+        if title == ceiling.PART:
+            lines += _estimates(table)
         if title in _PLOTS:
             name = _PLOTS[title][0]
             lines += [f"![{name.removesuffix('.svg')}](benchmarks/{name})", ""]
     return lines
+
+
+def _estimates(table: Sequence[Row]) -> list[str]:
+    estimates = ceiling.estimates(table)
+    if not estimates:
+        return []
+    headings = [f"etcd, {cores} core{'s' * (cores > 1)}" for cores in ceiling.CORES]
+    headings = ["", "RaftKV, 1 to 8 cores", *headings, "etcd overtakes above, cores"]
+    lines = [
+        "### Estimated ceiling, requests/s",
+        "",
+        _paragraph(
+            "**This is an estimate, not a measurement:** the cores of the busiest member, divided "
+            "by its CPU time per request. RaftKV uses one core, however many it has. etcd is "
+            "assumed to use all of them without loss, and the disk and the network to keep up."
+        ),
+        "",
+        "| " + " | ".join(headings) + " |",
+        "|---|" + "---:|" * (len(headings) - 1),
+    ]
+    for each in estimates:
+        rates = each.ours, *(each.theirs_per_core * cores for cores in ceiling.CORES)
+        cells = [each.what, *(f"{round(rate, -2):,.0f}" for rate in rates)]
+        lines.append(f"| {' | '.join(cells)} | {each.cores_to_overtake:.1f} |")
+    return [*lines, ""]
 
 
 def _conditions(result: Result, table: Sequence[Row]) -> list[str]:
@@ -299,7 +325,9 @@ def _method(saved: Mapping[str, Result]) -> list[str]:
         "To repeat it, run `make bench` (about an hour), or `make bench-quick` for the targets (7 "
         "minutes). `python -m benchmarks --only PART` measures one part and replaces only its "
         f"sections. In the order of this page, the parts are {', '.join(f'`{n}`' for n in NAMES)}. "
-        "`python -m benchmarks.large_requests --help` shows how to measure single large requests."
+        "`python -m benchmarks.large_requests --help` shows how to measure single large requests. "
+        "The part `volumes` runs only if it is given a directory for each member: `make bench "
+        'VOLUMES="/mnt/a /mnt/b /mnt/c"`.'
     )
     needs = (
         "You need these programs on the path: `wrk`, `go`, `etcd` 3.7 (or set `ETCD`), "

@@ -182,4 +182,5 @@ class Recorder:
             yield
         except Exception as error:  # noqa: BLE001 - reported on the page
             said = str(error).strip().splitlines()
-            self.fault(system, f"{what} failed: {type(error).__name__} {said[0] if said else ''}")
+            unexplained = "it timed out" if isinstance(error, TimeoutError) else repr(error)
+            self.fault(system, f"{what} failed: {said[0] if said else unexplained}")

@@ -1,11 +1,13 @@
-"""Three-node clusters of RaftKV and etcd on loopback, behind one interface.
+"""Clusters of RaftKV and etcd on loopback, behind one interface.
 
 Nodes run with fsync and default settings, and their data is removed afterwards. Only this module,
 `dialects` and `watchers` know the two APIs.
 """
 
+import asyncio
 import os
 import shutil
+import signal
 import subprocess
 import time
 from base64 import b64encode
@@ -33,7 +35,7 @@ _CLIENT_SECONDS_MAX: Final = 2.0
 
 
 class System(Protocol):
-    """A three-node cluster that runs while its context is entered."""
+    """A cluster that runs while its context is entered."""
 
     @property
     def name(self) -> str:
@@ -69,6 +71,10 @@ class System(Protocol):
         ...
 
     async def leader(self) -> NodeProcess: ...
+
+    async def stop(self) -> None:
+        """Shut all nodes down cleanly. They can be started again."""
+        ...
 
     async def revision(self) -> int:
         """Return the leader's store revision."""
@@ -107,6 +113,29 @@ def resident_bytes(nodes: Sequence[NodeProcess]) -> list[int]:
     return [psutil.Process(node.pid).memory_info().rss for node in nodes]
 
 
+async def _stop(nodes: Sequence[NodeProcess], number: signal.Signals) -> None:
+    for node in nodes:
+        node.send_signal(number)
+    async with asyncio.timeout(_START_SECONDS_MAX):
+        while any(node.is_running for node in nodes):  # noqa: ASYNC110 - processes have no event
+            await asyncio.sleep(0.05)
+
+
+class _Directories:
+    """A temporary directory, with a data directory per member. Those link to any ``volumes``."""
+
+    def __init__(self, directory: Path, members: int, volumes: Sequence[Path]) -> None:
+        self._all = [TemporaryDirectory(dir=each) for each in (directory, *volumes)]
+        self.place = Path(self._all[0].name)
+        self.names = [f"n{number}" for number in range(1, members + 1)]
+        for name, on_volume in zip(self.names, self._all[1:], strict=False):
+            (self.place / name).symlink_to(on_volume.name)
+
+    def remove(self) -> None:
+        for each in self._all:
+            each.cleanup()
+
+
 class RaftKV:
     """RaftKV from this checkout."""
 
@@ -118,12 +147,19 @@ class RaftKV:
         put_many=lambda items: Request("POST", "/v1/txn", _raftkv_txn(items)),
     )
 
-    def __init__(self, directory: Path, *, is_encrypted: bool = False) -> None:
-        self._directory = TemporaryDirectory(dir=directory)
-        place = Path(self._directory.name)
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        is_encrypted: bool = False,
+        members: int = NODES,
+        volumes: Sequence[Path] = (),
+    ) -> None:
+        self._directories = _Directories(directory, members, volumes)
+        place = self._directories.place
         self.trusted = _make_certificates(place) if is_encrypted else None
         extra = ("--authority", str(place / _CERTIFICATES)) if is_encrypted else ()
-        self._cluster = Cluster(place, NODES, extra)
+        self._cluster = Cluster(place, members, extra)
         for node in self._cluster.nodes:
             node.is_forked = False  # startup time and memory are measured
         self._session: aiohttp.ClientSession | None = None
@@ -147,13 +183,16 @@ class RaftKV:
         if self._session is not None:
             await self._session.close()
         await self._cluster.__aexit__(None, None, None)
-        self._directory.cleanup()
+        self._directories.remove()
 
     def load_url(self, node: NodeProcess) -> str:
         return node.url if self.trusted is None else node.url.replace("http:", "https:")
 
     async def leader(self) -> NodeProcess:
         return await self._cluster.wait_leader()
+
+    async def stop(self) -> None:
+        await _stop(self.nodes, signal.SIGINT)  # skips the wait for a load balancer
 
     async def revision(self) -> int:
         return int((await self._status())["revision"])
@@ -217,9 +256,16 @@ class Etcd:
         put_many=lambda items: Request("POST", "/v3/kv/txn", _etcd_txn(items)),
     )
 
-    def __init__(self, directory: Path, *, is_encrypted: bool = False) -> None:
-        self._directory = TemporaryDirectory(dir=directory)
-        place = Path(self._directory.name)
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        is_encrypted: bool = False,
+        members: int = NODES,
+        volumes: Sequence[Path] = (),
+    ) -> None:
+        self._directories = _Directories(directory, members, volumes)
+        place = self._directories.place
         self.trusted = _make_certificates(place) if is_encrypted else None
         self._session: aiohttp.ClientSession | None = None
         self.nodes: list[NodeProcess] = []
@@ -239,7 +285,7 @@ class Etcd:
         return said.stdout.splitlines()[0].replace(" Version:", "")
 
     async def __aenter__(self) -> Self:
-        self.nodes = self._new_nodes(Path(self._directory.name))
+        self.nodes = self._new_nodes(self._directories.place)
         timeout = aiohttp.ClientTimeout(total=_CLIENT_SECONDS_MAX)
         self._session = aiohttp.ClientSession(timeout=timeout)
         try:
@@ -256,7 +302,7 @@ class Etcd:
             node.kill()
         if self._session is not None:
             await self._session.close()
-        self._directory.cleanup()
+        self._directories.remove()
 
     def load_url(self, node: NodeProcess) -> str:
         port = self._tls_ports.get(node.name)
@@ -264,6 +310,9 @@ class Etcd:
 
     async def leader(self) -> NodeProcess:
         return await wait_until("etcd has a leader", self._find_leader, _START_SECONDS_MAX)
+
+    async def stop(self) -> None:
+        await _stop(self.nodes, signal.SIGTERM)
 
     async def revision(self) -> int:
         return int((await self._leader_status()).header.revision)
@@ -306,7 +355,7 @@ class Etcd:
     def _new_nodes(self, path: Path) -> list[NodeProcess]:
         binary = Etcd.binary()
         assert binary is not None, "etcd is not installed"
-        names = [f"e{number}" for number in range(1, NODES + 1)]
+        names = self._directories.names
         ports = {name: (free_port(), free_port()) for name in names}
         tls: tuple[str, ...] = ()
         if self.trusted is not None:

@@ -3,14 +3,13 @@
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
-from benchmarks import closed_loop, failover, plots, results
+from benchmarks import ceiling, closed_loop, failover, plots, results, volumes
 from benchmarks.applications import Reported, metrics_of
 from benchmarks.closed_loop import revision_fault
 from benchmarks.judge import Operation
 from benchmarks.latency import HALF_OF_PEAK, cases, self_test_note
 from benchmarks.machine import Machine, cpu_model
 from benchmarks.open_loop import Result
-from benchmarks.overload import return_to_normal
 from benchmarks.parts import NAMES, Settings, parts
 from benchmarks.report import files, markdown, part_table, section, summary
 from benchmarks.results import Conditions
@@ -45,7 +44,7 @@ def test_target_is_reported_as_reached_or_missed() -> None:
         "PUT, 64 clients, against JSON", markdown_text
     )
     assert "reached" in line_with("PUT, 64 clients, against gRPC", page(measured(15)))
-    assert "| operations/s | 15 | 10 |" in line_with("PUT, 64 clients, against gRPC", markdown_text)
+    assert "| 15 | 10 | 5 |" in line_with("| PUT, 64 clients: throughput |", markdown_text)
     assert "not measured" in line_with("resident memory per key", markdown_text)
     assert "MISSED   PUT, 64 clients, against gRPC: 1.49 (target 1.5)" in summary(
         {"small": measured(14.9)}
@@ -205,14 +204,45 @@ def test_slow_generator_is_reported() -> None:
     assert "That is less" in self_test_note(1000, slow)
 
 
-def test_recovery_time_ends_after_the_last_slow_window() -> None:
-    due = [n / 100 for n in range(800)]
-    history = [put(each, each + (0.5 if each < 1.4 else 0.01)) for each in due]
-    seconds, p99 = return_to_normal(Result(history, due, 0, 0.0))
-    assert seconds == 1.5
-    assert round(p99, 3) == 0.01
-
-
 def test_the_processor_is_named() -> None:
     assert cpu_model("processor : 0\nmodel name\t: An  X 7\nflags : a") == "An X 7"
     assert cpu_model("") == "of an unknown kind"
+
+
+def saved(*samples: Sample, machine: Machine = QUIET) -> Saved:
+    conditions = Conditions("2025-01-02", "aaaaaaa", "etcd 3.7", "one round", machine)
+    return Saved(conditions, [], [], rows(samples))
+
+
+def test_the_ceiling_follows_from_the_busiest_member() -> None:
+    cpu_us = {
+        (OURS, "leader"): 50,
+        (OURS, "follower"): 20,
+        (ETCD, "leader"): 100,
+        (ETCD, "follower"): 125,
+    }
+    samples = [
+        Sample(ceiling.metric(request, 3, role), system, value)
+        for request in ("put", "linearizable get")
+        for (system, role), value in cpu_us.items()
+    ]
+    text = markdown({"ceiling": saved(*samples)})
+    assert "| put, 3 members | 20,000 | 8,000 | 16,000 | 32,000 | 64,000 | 2.5 |" in text
+    assert "overtake that above 2.5 cores per member for puts" in " ".join(text.split())
+
+
+def test_the_conclusions_name_losses_busy_machines_and_missing_parts() -> None:
+    samples = [
+        Sample(metric, system, value)
+        for name, ours in (("list", 10), ("delete", 30))
+        for system, result in ((OURS, ours), (ETCD, 20))
+        for metric, value in metrics_of(Reported(name, "ms", result), 0.01)
+    ]
+    opening = " ".join(markdown({"applications": saved(*samples, machine=BUSY)}).split())
+    assert "ahead in 1 of 2 figures, level in 0, and behind in 1 (delete). **This was" in opening
+    assert "3. **Cloud volumes.** Not measured" in opening
+
+
+def test_flushes_are_not_counted_as_writes() -> None:
+    stat = "5 0 40 1 2286 7 28672 900 0 800 950 0 0 0 0 1002 49"
+    assert volumes.parse_stat(stat) == (1284, 14 << 20)

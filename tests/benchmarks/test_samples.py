@@ -90,7 +90,7 @@ def test_failed_step_is_reported_and_later_steps_run() -> None:
     with recorder.guard("etcd", "step"):
         recorder.add(PUT, "etcd", 1.0)
     assert [fault.what for fault in measured.faults] == [
-        "step failed: ValueError invalid literal for int() with base 10: 'it is gone'"
+        "step failed: invalid literal for int() with base 10: 'it is gone'"
     ]
     assert len(measured.samples) == 1
     assert "INVALID" in told[0]
