@@ -139,6 +139,16 @@ def test_lease_reads_wait_for_a_paused_entry_while_key_reads_are_served(filled):
     assert filled.replies[6].found.leases == ()
 
 
+def test_lease_reads_are_served_between_two_large_entries(filled):
+    compare = EtcdCompare(b"k", b"l", Target.VERSION, Comparison.EQUAL, 1)
+    for number in (3, 4):
+        filled.write(number, EtcdTxn(EtcdBranch((compare,)), 0, KEY_COUNT, 0))
+    filled.handle(ReadRequest(5, GetLease(LEASE), Consistency.LOCAL, 0, 100.0))
+    while 5 not in filled.replies:
+        filled.handle()
+    assert list(filled.replies) == [3, 5]
+
+
 def test_only_a_large_write_outlives_its_deadline_while_an_entry_is_paused(filled):
     filled.write(3, DeleteRange(b"k", b"l", KEY_COUNT), seconds=0.1)
     filled.write(4, Put(b"other", b"v"), seconds=0.1)

@@ -16,8 +16,9 @@ Source: Raft paper 5.3 (apply in log order), thesis 5.1 (memory or disk state ma
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from enum import Enum, auto
 from itertools import islice
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, Literal, TypeVar, cast
 
 import msgspec
 
@@ -102,6 +103,8 @@ from raftkv.raft.messages import Entry, EntryType
 __all__ = ["AppliedEntry", "ApplyError", "RevisionCompacted", "Store", "StoreError"]
 
 T = TypeVar("T")
+# The result is one outcome per command, or None for an entry without a batch.
+_EntrySteps = Steps[tuple[Outcome, ...] | None]
 
 #: The chain hash is saved at multiples of this index, for comparison with peers.
 HASH_INTERVAL: Final = 1024
@@ -148,7 +151,7 @@ class Store:
         #: An entry is paused after working on more than this many keys.
         self.chunk_keys = chunk_keys
         self.pins = Pins()
-        self._paused: tuple[Slice, Steps[tuple[Outcome, ...]]] | None = None
+        self._paused: tuple[Slice, _EntrySteps] | None = None
         with engine.read() as reader:
             if reader.get(Table.META, PAUSED_KEY) is not None:
                 raise StoreError("the previous process stopped in the middle of an entry")
@@ -336,8 +339,8 @@ class Store:
                 if steps is None:
                     slice_.effects.is_folded = not slice_.has_key_limits
                     steps = _start_entry(slice_, entry, is_late)
-                outcomes = None if steps is None else _run(slice_, steps, self.chunk_keys, is_late)
-                if steps is not None and outcomes is None:
+                outcomes = _run(slice_, steps, self.chunk_keys, is_late)
+                if outcomes is _PAUSED:
                     break
                 encoded = b"" if outcomes is None else _ENCODER.encode(outcomes)
                 index, chain_hash = index + 1, slice_.effects.link(chain_hash, entry, encoded)
@@ -348,6 +351,10 @@ class Store:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
                 size_bytes += len(entry.data) + len(encoded)
                 if size_bytes > SLICE_BYTES_MAX or slice_.work > SLICE_WORK_MAX:
+                    break
+                if was_paused:
+                    # Some reads and all snapshots wait for a store that is not paused. They would
+                    # starve if the next large entry started in the same slice.
                     break
                 if not is_warm:
                     slice_.write()
@@ -414,7 +421,9 @@ class Store:
             # members, so their command level does not matter.
             slice_ = self._start_slice(cast("EngineWriter", reader), COMMAND_LEVEL)
             outcome = _run(slice_, etcd.transact(slice_, txn), _READ_WORK_MAX)
-        return outcome or EtcdRefused(self.revision, EtcdReason.TOO_MANY_KEYS)
+        if outcome is _PAUSED:
+            return EtcdRefused(self.revision, EtcdReason.TOO_MANY_KEYS)
+        return outcome
 
     def get(self, key: bytes) -> Item | None:
         with self.engine.read() as reader:
@@ -460,22 +469,31 @@ class Store:
 # ---- running an entry's commands ------------------------------------------------------------
 
 
-def _start_entry(
-    slice_: Slice, entry: Entry, is_late: Callable[[], bool]
-) -> Steps[tuple[Outcome, ...]] | None:
-    """Return the steps that apply the commands of an entry, or None if it has no batch."""
+class _Run(Enum):
+    PAUSED = auto()  # the steps have not reached their result yet
+
+
+_PAUSED: Final = _Run.PAUSED  # a global is faster to look up than a member of an enum
+
+
+def _start_entry(slice_: Slice, entry: Entry, is_late: Callable[[], bool]) -> _EntrySteps:
+    """Return the steps that apply the commands of an entry."""
     if entry.type != EntryType.NORMAL:
-        return None
+        return _no_commands()
     try:
         return _execute(slice_, decode_batch(entry.data), is_late)
     except ValueError as error:
         raise ApplyError(f"entry {entry.index} cannot be decoded: {error}") from error
 
 
+def _no_commands() -> Steps[None]:
+    yield from ()
+
+
 def _run(
     slice_: Slice, steps: Steps[T], work_max: int, is_late: Callable[[], bool] = bool
-) -> T | None:
-    """Return the result of ``steps``, or None if they exceed ``work_max`` or the time first."""
+) -> T | Literal[_Run.PAUSED]:
+    """Return the result of ``steps``, unless they exceed ``work_max`` or the time first."""
     work_max += slice_.work
     try:
         while slice_.work <= work_max:
@@ -484,7 +502,7 @@ def _run(
                 break
     except StopIteration as done:
         return cast("T", done.value)
-    return None
+    return _PAUSED
 
 
 def _execute(
