@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftkv.kv.commands import Put, RaiseLevel, encode_command
+from raftkv.kv import pins
+from raftkv.kv.commands import Compact, Put, RaiseLevel, Sweep, encode_command
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Packed
 from raftkv.kv.records import encode_current, rev_key
@@ -137,6 +138,53 @@ async def test_deferred_results_equal_gathered_ones(
     monkeypatch.setattr(ranges, "_PAGE_BYTES", 30)
     monkeypatch.setattr(ranges, "_BUFFERED_BYTES_MAX", buffered_bytes)
     assert await responses(filled(40)) == gathered
+
+
+def compact_between_reads(monkeypatch, *, times=1000):
+    """Overwrite a key, and compact and sweep all history, before every page but the first."""
+    read_page, count = FakeDriver.read, 0
+
+    async def compact_and_read(driver, request):
+        nonlocal count
+        if getattr(request.query, "revision", 0) and (count := count + 1) <= times:
+            commands = Put(b"k0039", b"later"), Compact(driver.revision + 1), Sweep(1000)
+            driver.apply(*map(encode_command, commands))
+        return await read_page(driver, request)
+
+    monkeypatch.setattr(FakeDriver, "read", compact_and_read)
+
+
+@pytest.mark.parametrize(
+    ("method", "message"),
+    [
+        *(("KV/Range", op.request_range) for op in READS),
+        ("KV/Txn", TRANSACTION),
+        ("KV/DeleteRange", rpc.DeleteRangeRequest(**ALL, prev_kv=True)),
+    ],
+)
+async def test_a_compaction_does_not_change_a_result_that_is_being_read(
+    monkeypatch, method, message
+):
+    async def response():
+        async with etcd(filled(40)) as client:
+            return await client.call(method, message)
+
+    expected = await response()
+    monkeypatch.setattr(keys, "_GATHERED_KEYS_MAX", 3)
+    for name in ("_PAGE_KEYS", "_PAGE_KEYS_SORTED", "COUNTED_KEYS"):
+        monkeypatch.setattr(ranges, name, 6)
+    monkeypatch.setattr(ranges, "_BUFFERED_BYTES_MAX", 100)
+    compact_between_reads(monkeypatch)
+    assert await response() == expected
+
+
+async def test_a_range_without_a_revision_starts_over_if_its_pin_is_lost(monkeypatch):
+    monkeypatch.setattr(pins, "SAVED_BYTES_MAX", 0)
+    monkeypatch.setattr(ranges, "_PAGE_KEYS", 6)
+    compact_between_reads(monkeypatch, times=1)
+    async with etcd(filled(40)) as client:
+        response = await client.call("KV/Range", rpc.RangeRequest(**ALL))
+    assert (len(response.kvs), response.kvs[-1].value) == (40, b"later")
 
 
 async def test_an_unbuffered_range_keeps_its_size_if_keys_are_added(
