@@ -1,11 +1,13 @@
-"""etcd's procedure for a full store, with aetcd against a real node."""
+"""etcd's procedure for a full store, with aetcd and etcdctl against real nodes."""
 
+import json
 from pathlib import Path
 
 import aetcd
 import pytest
 
-from tests.process.cluster import Cluster
+from tests.compatibility.programs import require, run
+from tests.process.cluster import Cluster, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -30,3 +32,41 @@ async def test_history_fills_the_quota_until_a_client_compacts_it(tmp_path: Path
         await client.compact(revisions[-1], physical=True)
         await client.put(b"a", bytes(4096))
         assert [alarm async for alarm in client.list_alarms()] == []
+
+
+@pytest.mark.parametrize("retention", [(), ("--history-retention", "forever")], ids=len)
+async def test_etcds_procedure_for_a_full_store_works_step_by_step(tmp_path, retention):
+    require("etcdctl", "version", (3, 6))
+    flags = ("--quota-bytes", "1MiB", *retention)
+    async with Cluster(tmp_path, 3, flags) as cluster:
+
+        async def etcdctl(*arguments, stdin="", succeeds=True):
+            endpoint = f"--endpoints={cluster.nodes[-1].url}"
+            code, output = await run(
+                "etcdctl", endpoint, "--command-timeout=30s", *arguments, stdin=stdin
+            )
+            assert code == 0 or not succeeds, output
+            return output
+
+        async def status():
+            return json.loads(await etcdctl("endpoint", "status", "-w", "json"))[0]["Status"]
+
+        for number in range(11):
+            output = await etcdctl("put", f"job/{number}", stdin="x" * 100_000, succeeds=False)
+        assert "database space exceeded" in output
+        assert "NOSPACE" in await etcdctl("alarm", "list")
+        assert (await etcdctl("del", "--prefix", "job/")).strip() == "10"
+
+        async def is_freed():
+            return await etcdctl("alarm", "list") == "" or None
+
+        if not retention:  # the leader is faster than the administrator
+            await wait_until("the alarm has ended by itself", is_freed, 30)
+        revision = (await status())["header"]["revision"]
+        assert "compacted revision" in await etcdctl("compact", "--physical", str(revision))
+        assert "has been compacted" in await etcdctl("compact", str(revision), succeeds=False)
+        assert "Finished defragmenting" in await etcdctl("defrag")
+        await etcdctl("alarm", "disarm")
+        assert (await status())["dbSizeInUse"] < 200_000
+        assert await etcdctl("alarm", "list") == ""
+        assert "OK" in await etcdctl("put", "job/new", stdin="x" * 100_000)
