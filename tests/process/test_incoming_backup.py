@@ -229,6 +229,12 @@ async def test_restore_run_does_not_discard_the_backups_of_a_later_cluster(
     finally:
         second.kill()
 
+    wrong = ("restore", "run", "--from", str(tmp_path / "wrong"), "--if-present")
+    refused = await run(empty, *wrong, "--backups-to", str(folder))
+    assert str(folder / "second") in str(refused["error"])
+    absent = await run(empty, *wrong, "--backups-to", str(folder), "--discard-newer", "second")
+    assert absent == {"restored": False}
+
     stale = ("restore", "run", "--from", str(backup), "--backups-to", str(folder))
     refused = await run(empty, *stale, "--discard-newer", "first")
     assert refused["code"] == "newer_backups"

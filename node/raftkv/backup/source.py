@@ -97,6 +97,13 @@ def find_newer(source: Source, backups_to: str | None = None) -> History | None:
     return find_successor(histories, source.cluster_id)
 
 
+def find_latest(folder: str) -> History | None:
+    """Return the most recently changed cluster that has backups in ``folder``."""
+    with suppress(NoBackupError):
+        return max(_read_histories(folder), key=lambda each: each.changed_ms, default=None)
+    return None
+
+
 def _read_histories(url: str) -> list[History]:
     repository = Repository(url)
     histories = [each for each in find_histories(repository, repository.scan()) if not each.place]

@@ -22,7 +22,7 @@ from raftkv.backup.restore import (
     restore_member,
     schedule,
 )
-from raftkv.backup.source import Source, find_newer, open_file, open_source
+from raftkv.backup.source import Source, find_latest, find_newer, open_file, open_source
 from raftkv.backup.times import format_time, parse_time
 from raftkv.cli.backup import access_wait_option, run_with_access
 from raftkv.cli.common import CommandError, OutputFormat, Session, client_options, note_unused
@@ -238,19 +238,6 @@ def restore_run_command(
     For credentials, see `raftkv backup run --help`.
     """
 
-    def select() -> Source:
-        source = open_source(url, before_ms)
-        newer = find_newer(source, backups_to)
-        if newer is not None and newer.cluster_id != discard_newer:
-            source.content.close()
-            raise BackupError(
-                f"this restore would discard the newer data in {newer.describe()}. Restore the "
-                "newest state instead, or confirm the loss with --discard-newer "
-                f"(spec.restore.discardNewer) set to {newer.cluster_id}",
-                "newer_backups",
-            )
-        return _with_checksum(source, None) if skip_hash_check else source
-
     async def call(client: Client) -> dict[str, Any]:
         result: dict[str, Any] = {"restored": True, "cluster_id": cluster_id, "url": url}
         current = upload.cluster_id_of(await client.status(client.endpoints[0]))
@@ -258,11 +245,13 @@ def restore_run_command(
             raise BackupError(f"the node belongs to cluster {current}; its data is unchanged")
         if current is None:
             try:
-                source = await asyncio.to_thread(select)
+                source = await asyncio.to_thread(_select, url, before_ms, backups_to, discard_newer)
             except NoBackupError:
                 if if_present:
                     return {"restored": False}
                 raise
+            if skip_hash_check:
+                source = await asyncio.to_thread(_with_checksum, source, None)
             with source.content:
                 await upload.send(client, source, cluster_id, bar)
             result |= {"url": source.url, "source_cluster_id": source.cluster_id}
@@ -318,6 +307,34 @@ def to_etcd_command(source: str, file: Path) -> None:
         )
     summary = f"{file}: {restored.keys} keys at revision {restored.revision}"
     print_outcome(OutputFormat.TABLE, None, summary)
+
+
+def _select(
+    url: str, before_ms: int | None, backups_to: str | None, discard_newer: str | None
+) -> Source:
+    """Open the source, unless using it, or starting empty, would discard other backups."""
+    try:
+        source = open_source(url, before_ms)
+    except NoBackupError as error:
+        own = None if backups_to is None else find_latest(backups_to)
+        if own is None or own.cluster_id == discard_newer:
+            raise
+        raise BackupError(
+            f"{error}, but there are backups in {own.describe()}. Set --from "
+            f"(spec.restore.from) to {backups_to}, or confirm their loss with --discard-newer "
+            f"(spec.restore.discardNewer) set to {own.cluster_id}",
+            "newer_backups",
+        ) from None
+    newer = find_newer(source, backups_to)
+    if newer is not None and newer.cluster_id != discard_newer:
+        source.content.close()
+        raise BackupError(
+            f"this restore would discard the newer data in {newer.describe()}. Restore the "
+            "newest state instead, or confirm the loss with --discard-newer "
+            f"(spec.restore.discardNewer) set to {newer.cluster_id}",
+            "newer_backups",
+        )
+    return source
 
 
 @click.command("new-cluster")
