@@ -10,6 +10,9 @@ import hashlib
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftkv.server.api.settings import CertificateStatus, TlsStatus
@@ -28,6 +31,9 @@ _LOG: Final = logging.getLogger(__name__)
 
 # A rejected client usually retries forever, so its failures are logged at most this often.
 LOG_INTERVAL_SECONDS: Final = 30.0
+# The CAs in access.client-ca.crt are added to the `client_authorities` of access.json. The operator
+# mounts a Secret there, which it is not allowed to read and copy.
+CLIENT_CA_SUFFIX: Final = ".client-ca.crt"
 
 
 class SecurityError(Exception):
@@ -69,6 +75,7 @@ class Security:
         self._rules = AccessRules(clients=TlsMode.OPTIONAL if tls is None else TlsMode.REQUIRED)
         self._access_sha256: str | None = None
         self._client_cas: tuple[Validity, ...] = ()  # from the access file
+        self._more_client_cas = ""  # PEM, from the file next to it
         self._ca: Ca | None = None
         self._leaf: Leaf | None = None
         self._renewal_error = ""
@@ -87,6 +94,10 @@ class Security:
                 add(WatchedFiles("authority", paths, self._load_ca))
             if settings.access_file is not None:
                 add(WatchedFiles("access", (settings.access_file,), self._load_access))
+                if (path := settings.access_file.with_suffix(CLIENT_CA_SUFFIX)).exists():
+                    # It only admits more clients, so the node can start without it.
+                    load = partial(self._load_client_ca, path)
+                    add(WatchedFiles("client_ca", (path,), load), is_required=False)
             if clients is not None and clients.files is not None:
                 # An external issuer may deliver the certificate late. Until then, a node with
                 # the cluster's CA presents its own.
@@ -233,6 +244,9 @@ class Security:
         if len(data) > FILE_BYTES_MAX:
             raise ValueError(f"the access file is larger than {FILE_BYTES_MAX} bytes")
         rules = parse_access(data)
+        if self._more_client_cas:
+            cas = f"{rules.client_authorities or ''}\n{self._more_client_cas}"
+            rules = replace(rules, client_authorities=cas)
         self._check_access(rules)
         self.tokens.set_rules(rules)
         # The leaf is reused, so that grants can be revoked even after the CA has expired.
@@ -245,6 +259,16 @@ class Security:
         self._rules, self._access_sha256 = rules, hashlib.sha256(data).hexdigest()
         self._set_modes()
         self.on_rules()
+
+    def _load_client_ca(self, path: Path) -> None:
+        previous, cas = self._more_client_cas, path.read_text(encoding="ascii")
+        check_cas(cas, str(path))
+        self._more_client_cas = cas
+        try:
+            self._load_access()
+        except (OSError, ValueError):
+            self._more_client_cas = previous
+            raise
 
     def _check_access(self, rules: AccessRules) -> None:
         """Raise ValueError if the node cannot enforce ``rules``, or they would bypass a flag."""

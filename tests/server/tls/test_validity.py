@@ -218,3 +218,20 @@ def test_access_file_makes_client_certificates_optional(
         node.metrics.registry.get_sample_value("raftkv_certificate_expiring", {"use": "tls_ca"})
         is None
     )
+
+
+def test_client_cas_next_to_the_access_file_are_trusted_and_reloaded(tmp_path: Path) -> None:
+    node = Node(tmp_path, has_ca_dir=True)
+    del node.flags["tls_ca"]
+    path = tmp_path / "access.client-ca.crt"
+    path.write_text("broken")
+    node.start()
+    assert str(path) in " ".join(node.security.warnings())
+    for name in ("first", "second"):
+        ca = create(name, -1, 3650, is_ca=True)
+        path.write_text(ca.pem)
+        node.write_access(grants=[])
+        node.security.poll()
+        client = ssl.create_default_context(cadata=node.ca.pem)
+        client.load_cert_chain(create(f"app-{name}", issuer=ca).write(tmp_path / "app"))
+        assert name_of(shake(node.security.clients.context, client)[0]) == f"app-{name}"
