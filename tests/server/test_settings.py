@@ -260,3 +260,11 @@ def test_loopback(host: str, is_loopback: bool) -> None:
 def test_a_node_with_little_memory_keeps_less_log(monkeypatch, memory_mib, log_mib):
     monkeypatch.setattr("raftkv.server.settings.memory_bytes", lambda: memory_mib << 20)
     assert settings().node_settings("1").log_bytes_max == log_mib << 20
+
+
+@pytest.mark.parametrize(
+    ("mebibytes", "limit"), [(64, 10_000), (128, 10_000), (256, 104_857), (4096, 1_000_000)]
+)
+def test_default_watch_limit_follows_the_memory(monkeypatch, mebibytes, limit) -> None:
+    monkeypatch.setattr("raftkv.server.settings.memory_bytes", lambda: mebibytes << 20)
+    assert settings().api_settings().watchers_max == limit

@@ -35,7 +35,6 @@ from raftkv.server.settings import (
     HEARTBEAT_MS_DEFAULT,
     QUANTITIES,
     SNAPSHOT_BYTES_MIN_DEFAULT,
-    WATCHERS_MAX_DEFAULT,
     Flags,
     ServerSettings,
     SettingsError,
@@ -216,9 +215,8 @@ def _effective(
 @_flag(
     "--max-watchers",
     type=int,
-    default=WATCHERS_MAX_DEFAULT,
-    show_default=True,
-    help="Maximum number of concurrent watches and long polls.",
+    help="Maximum number of concurrent watches and long polls.  [default: 819 per MiB of memory "
+    "beyond 128 MiB, from 10000 to 1000000]",
 )
 @_flag(
     "--quota-bytes",

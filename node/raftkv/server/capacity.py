@@ -1,4 +1,4 @@
-"""Connection and log limits, derived from the process's file descriptor and memory limits.
+"""Connection, watch and log limits, derived from the process's descriptor and memory limits.
 
 Clients may use most file descriptors but never all. Without a spare one, the node could not start a
 log segment, write a snapshot, connect to a peer or serve a health check. Connections also cost
@@ -35,6 +35,12 @@ _ENCRYPTED_BYTES: Final = 64 << 10
 _PROCESS_BYTES: Final = 64 << 20
 _LOG_PART: Final = 16
 _LOG_BYTES_MIN: Final = 4 << 20  # the most that can be in flight to a follower
+# Watches may use the memory beyond that of the smallest supported node. An idle etcd watch of a
+# 40-byte key was measured at 1,212 bytes.
+_SMALLEST_NODE_BYTES: Final = 128 << 20
+_WATCH_BYTES: Final = 1280
+_WATCHERS_MIN: Final = 10_000
+WATCHERS_MAX_MAX: Final = 1_000_000
 _WAIT_SECONDS: Final = 0.05
 _LOG_INTERVAL_SECONDS: Final = 30.0
 
@@ -84,6 +90,12 @@ def client_connections_max(open_files: int, memory: int, *, is_encrypted: bool) 
 def other_connections_max(open_files: int) -> int:
     """Return the connection limit of the admin listener, and of the metrics listener."""
     return min(CONNECTIONS_MAX, max(open_files // _OTHER_PART, _OTHER_MIN))
+
+
+def watchers_max(memory: int) -> int:
+    """Return the default limit on watches and long polls."""
+    fitting = (memory - _SMALLEST_NODE_BYTES) // _WATCH_BYTES
+    return min(WATCHERS_MAX_MAX, max(_WATCHERS_MIN, fitting))
 
 
 def log_bytes_max(memory: int) -> int:

@@ -14,7 +14,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.quantities import parse_bytes, parse_seconds
 from raftkv.server.addresses import Address, parse_address
 from raftkv.server.api.settings import ETCD_VALUE_BYTES_DEFAULT, TXN_OPS_DEFAULT, ApiSettings
-from raftkv.server.capacity import log_bytes_max, memory_bytes
+from raftkv.server.capacity import WATCHERS_MAX_MAX, log_bytes_max, memory_bytes, watchers_max
 from raftkv.server.peers.peer_list import PeerList, is_named, parse_bare, parse_named
 from raftkv.server.tls.contexts import TlsFiles
 from raftkv.server.volume import volume_bytes
@@ -44,8 +44,6 @@ SNAPSHOT_BYTES_MIN_DEFAULT: Final = 64 << 20
 SNAPSHOT_BYTES_MIN_MAX: Final = 16 << 30
 # A transaction is applied in one turn of the event loop, at about 10 microseconds per operation.
 TXN_OPS_MAX_MAX: Final = 10_000
-WATCHERS_MAX_DEFAULT: Final = 10_000
-WATCHERS_MAX_MAX: Final = 1_000_000
 
 _TICKS_PER_HEARTBEAT: Final = 4
 # Election timeouts are drawn from [election, election * 11/6): by default 300 to 550 ms.
@@ -86,7 +84,7 @@ class Flags:
     drain_seconds: float = DRAIN_SECONDS_DEFAULT
     max_value_bytes: int | None = None
     max_txn_ops: int = TXN_OPS_DEFAULT
-    max_watchers: int = WATCHERS_MAX_DEFAULT
+    max_watchers: int | None = None
     quota_bytes: int | None = None
     history_keep: str | None = None
     snapshot_min_bytes: int = SNAPSHOT_BYTES_MIN_DEFAULT
@@ -170,7 +168,7 @@ class ServerSettings:
     value_bytes_max: int
     etcd_value_bytes_max: int
     txn_ops_max: int
-    watchers_max: int
+    watchers_max: int | None  # None follows the node's memory
     quota_bytes: int | None  # None: derived from the size of the volume
     history_keep_ms: int  # 0: only clients compact history
     history_budget_bytes: int  # 0: history is kept by its age alone
@@ -248,7 +246,9 @@ class ServerSettings:
             value_bytes_max=self.value_bytes_max,
             etcd_value_bytes_max=self.etcd_value_bytes_max,
             txn_ops_max=self.txn_ops_max,
-            watchers_max=self.watchers_max,
+            watchers_max=(
+                watchers_max(memory_bytes()) if self.watchers_max is None else self.watchers_max
+            ),
             token_ttl_seconds=self.token_ttl_seconds,
             strict_reconfig_check=self.strict_reconfig_check,
             strict_etcd=self.strict_etcd,
@@ -367,7 +367,7 @@ def _check_numbers(flags: Flags) -> None:
             VALUE_BYTES_MAX_MAX,
         ),
         ("--max-txn-ops", flags.max_txn_ops, 1, TXN_OPS_MAX_MAX),
-        ("--max-watchers", flags.max_watchers, 0, WATCHERS_MAX_MAX),
+        ("--max-watchers", flags.max_watchers or 0, 0, WATCHERS_MAX_MAX),
         (
             "--quota-bytes",
             QUOTA_BYTES_MIN if flags.quota_bytes is None else flags.quota_bytes,

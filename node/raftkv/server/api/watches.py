@@ -462,7 +462,8 @@ class Watches:
             if count != skipped:
                 skipped, events = count, matches.events[count:]
                 joined = topic.subscription.encoder.join(events)
-            if watch.is_ready:
+            is_ready = watch.is_ready
+            if is_ready:
                 watch.send(events, joined, revision)
                 watch.after = max(watch.after, page.revision)
                 if watch.is_busy and not watch.is_ready:  # do not read more than it can take

@@ -227,7 +227,7 @@ class Concurrency:
         try:
             own = _own_key(await asyncio.shield(joining))
         except asyncio.CancelledError:  # the write may be in the log already
-            self._in_background(self._undo(joining))
+            _ = self._in_background(self._undo(joining))
             raise
         try:
             if value is not None and own.value != value:
@@ -241,7 +241,7 @@ class Concurrency:
                 async with self._etcd.service.until_revoked(caller):
                     await self._wait_until_deleted(before)
         except asyncio.CancelledError:
-            self._in_background(self._leave(own))
+            _ = self._in_background(self._leave(own))
             raise
         except (Refused, EtcdError):
             # Respond only afterward. Clients log in and call again at once, and that call would
