@@ -8,6 +8,7 @@ from raftkv.kv import commands as c
 from raftkv.kv.changes import ChangesAfter, read_changes
 from raftkv.kv.engine import Table
 from raftkv.kv.ranges import GetEach, Range, read_each, read_range
+from raftkv.kv.rewrite import Rewrite
 from raftkv.kv.scrub import Scrub
 from raftkv.kv.store import Store
 from tests.kv.memory_engine import MemoryEngine
@@ -69,6 +70,15 @@ def test_the_scrub_verifies_one_value_per_step(late):
         while not scrub.step(reader, 256, late.engine.time_limit):
             steps += 1
         assert steps > sum(1 for _ in reader.scan(Table.REV, b"", None))
+
+
+def test_a_rewrite_copies_one_record_per_step(late):
+    rewrite, steps = Rewrite(late.engine, MemoryEngine()), 0
+    while not rewrite.is_complete:
+        rewrite.step()
+        steps += 1
+    assert dump(rewrite.target) == dump(late.engine)
+    assert steps >= sum(map(len, dump(late.engine)))
 
 
 @pytest.mark.parametrize("commands", [[DELETE_ALL], [c.Put(key, b"new") for key in KEYS[:100]]])

@@ -54,13 +54,19 @@ class Rewrite:
         """Copy the next records. Raise `DamagedError` if one of them is damaged."""
         table, start = Table(self._position[0]), self._position[1]
         self._position = min((each for each in Table if each > table), default=_END), b""
-        self._added_steps = 0.0
+        added_steps, self._added_steps = self._added_steps, 0.0
+        time_limit = self._source.time_limit
+        time_limit.start()
         pairs: list[Pair] = []
         records_left, bytes_left = records_max, _STEP_BYTES
         with self._source.read() as reader:
             for key, value in reader.scan(table, start, None):
                 if records_left <= 0 or bytes_left <= 0:
                     self._position = (table, key)
+                    break
+                if pairs and time_limit.is_exceeded():
+                    # Too little was copied to make up for the writes.
+                    self._position, self._added_steps = (table, key), added_steps
                     break
                 pairs.append((key, value))
                 records_left -= cost_of_key(key)
