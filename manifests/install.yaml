@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: 80e7ba33a17a0a4e37125f621cb8ea5a5e027136f2e78e35e2b6c7ceed2a019c
+# Digest of the chart's sources: cc270dec13610da92b7345d52b6e5e843df3717b77e337b963b18fdc31325cc6
 ---
 apiVersion: v1
 kind: Namespace
@@ -25,7 +25,7 @@ metadata:
   name: raftkvclusters.raftkv.io
   annotations:
     helm.sh/resource-policy: keep
-    raftkv.io/schema: c6c403c0e8323305
+    raftkv.io/schema: 836e3d6a1e40f79d
   labels:
     app.kubernetes.io/name: raftkv-operator
 spec:
@@ -113,6 +113,7 @@ spec:
             type: object
           spec:
             type: object
+            x-kubernetes-preserve-unknown-fields: true
             description: The desired state of the cluster.
             properties:
               replicas:
@@ -131,6 +132,7 @@ spec:
                 description: The image of the nodes.
               storage:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Persistent storage of the nodes.
                 properties:
                   size:
@@ -177,7 +179,8 @@ spec:
                       message: must be a duration from 1s to 168h, such as 10m or 1h30m
                     nullable: true
                     description: How long overwritten and deleted values can still be read and watched.
-                      Defaults to 10m. Changing it triggers a rolling restart.
+                      Defaults to 10m, and longer while the history fits in 32Mi. Changing it triggers
+                      a rolling restart.
                 x-kubernetes-validations:
                 - rule: '!has(self.quota) || !isQuantity(self.quota) || quantity(self.size).compareTo(quantity(''200Mi'').add(quantity(self.quota)).add(quantity(self.quota)).add(quantity(self.quota)).add(quantity(self.quota)))
                     >= 0'
@@ -189,6 +192,7 @@ spec:
                   whenDeleted: Retain
               resources:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Container resources. There is no default CPU limit, because throttling causes
                   elections.
                 properties:
@@ -215,6 +219,7 @@ spec:
                     memory: 128Mi
               raft:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Raft timing and snapshot settings.
                 properties:
                   heartbeatIntervalMs:
@@ -247,6 +252,7 @@ spec:
                   snapshotMinBytes: 64Mi
               settings:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Sets the `raftkv node` flags of the same names. A change triggers a rolling
                   restart.
                 properties:
@@ -288,6 +294,7 @@ spec:
                     - json
               inheritedMetadata:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Added to every object, pod and claim of the cluster. A change triggers a
                   rolling restart.
                 properties:
@@ -301,6 +308,7 @@ spec:
                       type: string
               service:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: The client Service.
                 properties:
                   type:
@@ -318,6 +326,7 @@ spec:
                   type: ClusterIP
               podTemplate:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Additions to the pods. Affinity and spread constraints replace the defaults.
                 properties:
                   labels:
@@ -354,6 +363,7 @@ spec:
                 format: date-time
               podDisruptionBudget:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Limits evictions so that the cluster keeps its quorum.
                 properties:
                   enabled:
@@ -363,6 +373,7 @@ spec:
                   enabled: true
               nodeFailure:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: How to handle a pod whose machine has failed.
                 properties:
                   replaceAfter:
@@ -387,6 +398,7 @@ spec:
                   maxPerHour: 1
               networkPolicy:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Ingress rules. An empty list allows all sources. Peer and admin ports are
                   always limited.
                 properties:
@@ -418,6 +430,7 @@ spec:
                 type: array
                 items:
                   type: object
+                  x-kubernetes-preserve-unknown-fields: true
                   description: A Secret in the same namespace.
                   properties:
                     name:
@@ -426,6 +439,7 @@ spec:
                   - name
               monitoring:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Objects for the Prometheus operator.
                 properties:
                   podMonitor:
@@ -435,6 +449,7 @@ spec:
                   podMonitor: false
               backup:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Scheduled backups. Each backup is verified by a test restore.
                 properties:
                   secretName:
@@ -448,6 +463,7 @@ spec:
                     description: ServiceAccount of the pods, for workload identity.
                   resources:
                     type: object
+                    x-kubernetes-preserve-unknown-fields: true
                     description: Resources of these pods.
                     properties:
                       requests:
@@ -473,6 +489,7 @@ spec:
                         memory: 128Mi
                   podTemplate:
                     type: object
+                    x-kubernetes-preserve-unknown-fields: true
                     description: Additions to these pods. They also get the labels, annotations, nodeSelector
                       and tolerations of spec.podTemplate, unless overridden here.
                     properties:
@@ -552,6 +569,7 @@ spec:
                 nullable: true
               restore:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: The backup to bootstrap from. Ignored if the volumes already hold data.
                 properties:
                   secretName:
@@ -565,6 +583,7 @@ spec:
                     description: ServiceAccount of the pods, for workload identity.
                   resources:
                     type: object
+                    x-kubernetes-preserve-unknown-fields: true
                     description: Resources of these pods.
                     properties:
                       requests:
@@ -590,6 +609,7 @@ spec:
                         memory: 128Mi
                   podTemplate:
                     type: object
+                    x-kubernetes-preserve-unknown-fields: true
                     description: Additions to these pods. They also get the labels, annotations, nodeSelector
                       and tolerations of spec.podTemplate, unless overridden here.
                     properties:
@@ -655,6 +675,7 @@ spec:
                   from a surviving member. The value has no effect afterwards.
               tls:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: TLS settings. The operator creates a CA, and the nodes renew their own certificates.
                 properties:
                   mode:
@@ -681,6 +702,29 @@ spec:
                     pattern: '-----BEGIN CERTIFICATE-----'
                     maxLength: 65536
                     description: The CA certificates, in PEM format, that verify client certificates.
+                  clientCAFrom:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    description: Like clientCA, but from a Secret or ConfigMap, whose changes the nodes
+                      load. Changing the reference triggers a rolling restart.
+                    properties:
+                      secretName:
+                        type: string
+                        pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                        maxLength: 253
+                      configMapName:
+                        type: string
+                        pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                        maxLength: 253
+                      key:
+                        type: string
+                        pattern: ^[-._a-zA-Z0-9]+$
+                        maxLength: 253
+                        description: The key that holds the certificates. Defaults to ca.crt.
+                    x-kubernetes-validations:
+                    - rule: has(self.secretName) != has(self.configMapName)
+                      message: tls.clientCAFrom needs either secretName or configMapName
+                    nullable: true
                   rotateAt:
                     type: string
                     description: Change this value to rotate the CA without downtime.
@@ -690,12 +734,15 @@ spec:
                   message: 'tls.secretName and tls.rotateAt need tls.mode: set it to Optional or Required'
                 - rule: has(self.mode) || !has(self.clientCA)
                   message: 'tls.clientCA needs tls.mode: set it to Optional or Required'
+                - rule: has(self.mode) || !has(self.clientCAFrom)
+                  message: 'tls.clientCAFrom needs tls.mode: set it to Optional or Required'
                 - rule: has(self.secretName) || !has(self.secretForServices) || !self.secretForServices
                   message: tls.secretForServices needs tls.secretName
               access:
                 type: array
                 items:
                   type: object
+                  x-kubernetes-preserve-unknown-fields: true
                   description: The permissions of one ServiceAccount, static token or client certificate.
                   properties:
                     serviceAccount:
@@ -743,6 +790,46 @@ spec:
                 description: 'What the audit log records in addition to rejected requests. Changes (the
                   default): administrative operations and backups. Writes: also key writes. Changing it
                   triggers a rolling restart.'
+              override:
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+                description: 'Patches to the generated objects. Lists of named items are merged, and null
+                  deletes a field.
+
+
+                  A patch that sets a protected field is not applied, and the Degraded condition names
+                  the field.'
+                properties:
+                  podTemplate:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    description: Patches the members' pods. A change triggers a rolling restart.
+                  service:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    description: Patches the client Service.
+                  podMonitor:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    description: Patches the PodMonitor.
+                nullable: true
+              upgrade:
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+                description: When an upgrade is finalized. Until then, spec.image can be set back.
+                properties:
+                  hold:
+                    type: boolean
+                    nullable: true
+                    description: Do not finalize automatically.
+                  finalizeLevel:
+                    type: integer
+                    format: int64
+                    minimum: 1
+                    nullable: true
+                    description: Set this to status.upgrade.supportedLevel to finalize now, despite a
+                      hold. The value has no effect on later upgrades.
+                nullable: true
               paused:
                 type: boolean
                 description: Update the status, but change nothing.
@@ -754,17 +841,18 @@ spec:
                 && self.tls.mode != ''Disabled'')'
               message: access needs tls.mode Optional or Required, or tokens would be sent in clear text
             - rule: '!has(self.access) || dyn(self.access) == null || !self.access.exists(grant, has(grant.commonName))
-                || (has(self.tls) && has(self.tls.clientCA))'
-              message: a grant with commonName needs tls.clientCA
+                || (has(self.tls) && (has(self.tls.clientCA) || has(self.tls.clientCAFrom)))'
+              message: a grant with commonName needs tls.clientCA or tls.clientCAFrom
           status:
             type: object
+            x-kubernetes-preserve-unknown-fields: true
             description: 'The observed state of the cluster.
 
 
-              The planner reads `bootstrap`, `clusterID`, `hibernated`, `replacements` and `tls` back
-              as its
+              The planner reads `bootstrap`, `clusterID`, `hibernated`, `replacements`, `template` and
+              `tls`
 
-              persistent state, and `members` while there is no leader.'
+              back as its persistent state, and `members` while there is no leader.'
             properties:
               observedGeneration:
                 type: integer
@@ -775,6 +863,7 @@ spec:
                 nullable: true
               bootstrap:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: Recorded before bootstrapping, which makes the bootstrap request idempotent.
                 properties:
                   clusterID:
@@ -783,6 +872,7 @@ spec:
                     type: array
                     items:
                       type: object
+                      x-kubernetes-preserve-unknown-fields: true
                       description: A member, identified by its pod and the member ID stored on its volume.
                       properties:
                         pod:
@@ -806,6 +896,7 @@ spec:
                     type: array
                     items:
                       type: object
+                      x-kubernetes-preserve-unknown-fields: true
                       description: A member that is being replaced, with the UIDs of the pod and claim
                         to delete.
                       properties:
@@ -863,6 +954,7 @@ spec:
                 type: array
                 items:
                   type: object
+                  x-kubernetes-preserve-unknown-fields: true
                   description: One member of the cluster.
                   properties:
                     name:
@@ -899,6 +991,7 @@ spec:
                 type: array
                 items:
                   type: object
+                  x-kubernetes-preserve-unknown-fields: true
                   description: A member, identified by its pod and the member ID stored on its volume.
                   properties:
                     pod:
@@ -913,6 +1006,7 @@ spec:
                 type: array
                 items:
                   type: object
+                  x-kubernetes-preserve-unknown-fields: true
                   description: A member that is being replaced, with the UIDs of the pod and claim to
                     delete.
                   properties:
@@ -936,10 +1030,12 @@ spec:
                 description: Members replaced after a machine failure in the last hour.
               backup:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: The state of backups and continuous archiving.
                 properties:
                   lastVerified:
                     type: object
+                    x-kubernetes-preserve-unknown-fields: true
                     description: A backup that passed a test restore.
                     properties:
                       at:
@@ -961,6 +1057,7 @@ spec:
                     nullable: true
                   lastFailure:
                     type: object
+                    x-kubernetes-preserve-unknown-fields: true
                     description: A failed backup.
                     properties:
                       at:
@@ -974,6 +1071,7 @@ spec:
                     nullable: true
                   archiveGap:
                     type: object
+                    x-kubernetes-preserve-unknown-fields: true
                     description: An interruption of continuous archiving.
                     properties:
                       since:
@@ -997,6 +1095,7 @@ spec:
                 nullable: true
               restore:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: The backup that the cluster was restored from, or why the last attempt failed.
                 properties:
                   url:
@@ -1018,6 +1117,7 @@ spec:
                 nullable: true
               recovery:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: The recovery that is possible after a loss of quorum.
                 properties:
                   from:
@@ -1039,6 +1139,7 @@ spec:
                 nullable: true
               tls:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: The progress of the TLS rollout.
                 properties:
                   mode:
@@ -1063,6 +1164,7 @@ spec:
                     type: array
                     items:
                       type: object
+                      x-kubernetes-preserve-unknown-fields: true
                       description: A CA that clients trust. Its key is in a Secret that only the nodes
                         read.
                       properties:
@@ -1103,8 +1205,67 @@ spec:
                 - since
                 - step
                 nullable: true
+              template:
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+                description: What a replaced pod falls back to while an update has not worked yet.
+                properties:
+                  working:
+                    type: string
+                    description: The pod settings that last worked on all members, as JSON.
+                  withdrawn:
+                    type: string
+                    nullable: true
+                    description: A hash of the pod settings that are not tried again.
+                  failure:
+                    type: string
+                    nullable: true
+                    description: Why they were withdrawn.
+                required:
+                - working
+                nullable: true
+              upgrade:
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+                description: Whether the members can return to the previous release.
+                properties:
+                  state:
+                    type: string
+                    enum:
+                    - Upgrading
+                    - Pending
+                    - Held
+                    - Finalized
+                  level:
+                    type: integer
+                    format: int64
+                    description: The command level that the cluster uses.
+                  supportedLevel:
+                    type: integer
+                    format: int64
+                    description: The level after finalizing.
+                  rollbackPossible:
+                    type: boolean
+                  rollbackTo:
+                    type: string
+                    nullable: true
+                    description: The oldest release that can read the data.
+                  rollbackUntil:
+                    type: string
+                    nullable: true
+                    description: When the upgrade is finalized automatically.
+                    format: date-time
+                  heldBySpec:
+                    type: boolean
+                required:
+                - level
+                - rollbackPossible
+                - state
+                - supportedLevel
+                nullable: true
               operation:
                 type: object
+                x-kubernetes-preserve-unknown-fields: true
                 description: A multi-step operation in progress.
                 properties:
                   type:
@@ -1135,6 +1296,7 @@ spec:
                 type: array
                 items:
                   type: object
+                  x-kubernetes-preserve-unknown-fields: true
                   description: A standard Kubernetes condition.
                   properties:
                     type:
@@ -1167,6 +1329,54 @@ spec:
                 - type
             default:
               observedGeneration: -1
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: raftkv-operator-edit
+  labels:
+    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/managed-by: kubectl
+    app.kubernetes.io/name: raftkv-operator
+    app.kubernetes.io/version: 0.2.0
+    rbac.authorization.k8s.io/aggregate-to-edit: 'true'
+    rbac.authorization.k8s.io/aggregate-to-admin: 'true'
+rules:
+- apiGroups:
+  - raftkv.io
+  resources:
+  - raftkvclusters
+  - raftkvclusters/scale
+  verbs:
+  - get
+  - list
+  - watch
+  - create
+  - update
+  - patch
+  - delete
+  - deletecollection
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: raftkv-operator-view
+  labels:
+    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/managed-by: kubectl
+    app.kubernetes.io/name: raftkv-operator
+    app.kubernetes.io/version: 0.2.0
+    rbac.authorization.k8s.io/aggregate-to-view: 'true'
+rules:
+- apiGroups:
+  - raftkv.io
+  resources:
+  - raftkvclusters
+  - raftkvclusters/scale
+  verbs:
+  - get
+  - list
+  - watch
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -13,6 +13,9 @@ import click
 
 from raftkv_operator import __version__
 
+# Each of these means all addresses of every IP family that the machine has.
+_ALL_ADDRESSES = ("", "0.0.0.0", "::", "[::]")  # noqa: S104 - chosen by the user
+
 
 @click.command(
     context_settings={
@@ -102,7 +105,7 @@ def main(
         release=release or None,
         assigns_users={"true": True, "false": False}.get(openshift),
         identity=identity or socket.gethostname(),
-        metrics_host=host or "0.0.0.0",  # noqa: S104 - no host given
+        metrics_host=None if host in _ALL_ADDRESSES else host.strip("[]"),
         metrics_port=int(port),
         resync_seconds=resync_seconds,
     )

@@ -66,7 +66,7 @@ class FakeKubernetes:
         self.refused_pods: dict[str, str] = {}  # rejection messages, by pod name
         self.broken_classes: set[str] = set()  # storage classes that provision nothing
         self.stuck_volumes: set[str] = set()  # claims that are never resized
-        self.webhook: Callable[[JsonObject], None] = lambda _item: None  # mutates applied objects
+        self.webhook: Callable[[JsonObject], None] = lambda _item: None  # may mutate or refuse
         self.signing_key = "k1"  # signs new tokens
         self.published_keys = ["k1"]
         self.now = lambda: datetime.now(UTC)
@@ -307,6 +307,7 @@ class FakeKubernetes:
     def _create(
         self, kind: ResourceKind, namespace: str, body: JsonObject, *, is_dry_run: bool
     ) -> JsonObject:
+        self.webhook(body)  # admission comes first
         if (kind.plural, namespace, body["metadata"]["name"]) in self.objects:
             raise RefusedError(409, "AlreadyExists", "the name is taken")
         return body if is_dry_run else self.put(kind.plural, body)
@@ -356,6 +357,8 @@ class FakeKubernetes:
         else:
             _check_uid(live, body)
         item = _merged(live, body)
+        if kind.name == "StatefulSet":
+            _own_template(item, body)
         self.webhook(item)
         return self.put(kind.plural, item)
 
@@ -482,8 +485,17 @@ def _check_uid(live: JsonObject, body: JsonObject) -> None:
 
 def _merged(live: Any, applied: Any) -> Any:
     if isinstance(live, dict) and isinstance(applied, dict):
-        return {**live, **{key: _merged(live.get(key), value) for key, value in applied.items()}}
+        merged = {**live, **{key: _merged(live.get(key), value) for key, value in applied.items()}}
+        return {key: value for key, value in merged.items() if value is not None}
     return copy.deepcopy(applied)
+
+
+def _own_template(item: JsonObject, applied: JsonObject) -> None:
+    """Remove what is no longer applied from the pod template, except kubectl's annotation."""
+    annotations = item["spec"]["template"]["metadata"]["annotations"]
+    template = item["spec"]["template"] = copy.deepcopy(applied["spec"]["template"])
+    if restarted_at := annotations.get(names.ANNOTATION_RESTARTED_AT):
+        template["metadata"]["annotations"][names.ANNOTATION_RESTARTED_AT] = restarted_at
 
 
 def _owner(stateful_set: JsonObject) -> JsonObject:

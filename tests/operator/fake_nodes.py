@@ -6,8 +6,16 @@ AssertionError, because the operator must never send one.
 
 from collections.abc import Callable, Sequence
 
+from msgspec import structs
+
 from raftkv_operator.model.errors import NodeError, NodeRefusedError
-from raftkv_operator.model.observed import NodeCluster, NodeMember, NodeStatus
+from raftkv_operator.model.observed import (
+    NodeCluster,
+    NodeMember,
+    NodeProblem,
+    NodeStatus,
+    NodeUpgrade,
+)
 from raftkv_operator.nodes.client import BootstrapTarget, Channel
 from tests.operator.fake_tls import FakeTls
 
@@ -49,6 +57,8 @@ class FakeNodes:
         self.bootstraps: list[tuple[str, str]] = []  # pod, cluster id
         self.leaderless_seconds = 0.0  # of every node that has no leader
         self.log_ends: dict[str, int] = {}  # the last index, by pod; else 0
+        self.problems: Callable[[str], tuple[NodeProblem, ...]] = lambda _pod: ()
+        self.upgrade: NodeUpgrade | None = None
         self.asked = 0  # number of status and configuration requests
         self.calls: list[str] = []  # log of all changes
         self._pod_uid = pod_uid
@@ -129,6 +139,8 @@ class FakeNodes:
             seconds_since_leader=self.leaderless_seconds if leader is None else 0.0,
             last_log_index=self.log_ends.get(pod, 0),
             tls=None if self.tls is None else self.tls.status_of(pod),
+            problems=self.problems(pod),
+            upgrade=self.upgrade,
         )
 
     async def cluster(self, ip: str) -> NodeCluster:
@@ -262,6 +274,18 @@ class FakeNodes:
         assert volume.cluster_id == cluster_id
         volume.draining_pod = self._pod_uid(pod) if is_draining else None
         self.calls.append(f"{'drain' if is_draining else 'undrain'} {pod}")
+
+    async def control_upgrade(self, ip: str, cluster_id: str, request: str) -> None:
+        assert self._at(ip)[1].cluster_id == cluster_id
+        assert self.upgrade is not None
+        assert self.upgrade.rollback_possible
+        changes = {
+            "hold": {"state": "held", "held": True, "finalizes_at": None},
+            "resume": {"state": "pending", "held": False, "finalizes_at": "2026-11-22T10:00:00Z"},
+            "finalize": {"state": "finalized", "level": 3, "rollback_possible": False},
+        }
+        self.upgrade = structs.replace(self.upgrade, **changes[request])
+        self.calls.append(request)
 
     # ---- helpers ----------------------------------------------------------------------------
 

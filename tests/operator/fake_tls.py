@@ -110,7 +110,7 @@ class FakeTls:
         return True
 
     def _issuer(self, pod: JsonObject) -> str | None:
-        (container,) = pod["spec"]["containers"]
+        container = pod["spec"]["containers"][0]
         env = {item["name"]: item.get("value") for item in container["env"]}
         if "RAFTKV_AUTHORITY" not in env or container["image"] in self.old_images:
             return None
@@ -129,7 +129,8 @@ class FakeTls:
         is_old = pod["spec"]["containers"][0]["image"] in self.old_images
         if is_old or not volumes or not (is_new or is_due):
             return
-        config_map = self._kubernetes.get("configmaps", volumes[0]["configMap"]["name"])
+        source = volumes[0]["projected"]["sources"][0] if "projected" in volumes[0] else volumes[0]
+        config_map = self._kubernetes.get("configmaps", source["configMap"]["name"])
         assert config_map is not None
         text = config_map["data"]["access.json"]
         process.access, process.prompted = json.loads(text), prompted

@@ -13,20 +13,30 @@ from pathlib import Path
 
 import yaml
 
-from raftkv_operator.model.crd import build_crd
+from raftkv_operator.model.crd import build_crd, field_validations
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "charts" / "raftkv-operator"
 CRD_IN_CHART = CHART / "files" / "raftkvclusters.yaml"
+KNOWN_FIELDS = CHART / "files" / "known-fields.yaml"
 CRD = ROOT / "manifests" / "crd.yaml"
 INSTALL = ROOT / "manifests" / "install.yaml"
 
 NAMESPACE = "raftkv-system"
+OLDEST_KUBERNETES = "1.29.0"
 _DIGEST_MARK = "# Digest of the chart's sources: "
 
 
 def crd_yaml() -> str:
-    text = yaml.safe_dump(build_crd(), sort_keys=False, width=100)
+    return _generated(build_crd())
+
+
+def known_fields_yaml() -> str:
+    return _generated(list(field_validations()))
+
+
+def _generated(value: object) -> str:
+    text = yaml.safe_dump(value, sort_keys=False, width=100)
     return (
         "# Generated from operator/raftkv_operator/model by `make manifests`. Do not edit.\n" + text
     )
@@ -71,7 +81,8 @@ def install_yaml() -> str:
             "labels": {"pod-security.kubernetes.io/enforce": "restricted"},
         },
     }
-    documents = [namespace, *(item for item in yaml.safe_load_all(render_chart()) if item)]
+    chart = render_chart("--kube-version", OLDEST_KUBERNETES)
+    documents = [namespace, *(item for item in yaml.safe_load_all(chart) if item)]
     for item in documents:
         labels = item["metadata"].get("labels", {})
         if labels.get("app.kubernetes.io/managed-by") == "Helm":
@@ -92,7 +103,8 @@ def main() -> int:
     parser.add_argument("--write", action="store_true", help="write instead of comparing")
     is_writing = parser.parse_args().write
     CRD_IN_CHART.parent.mkdir(exist_ok=True)
-    outdated = _update({CRD_IN_CHART: crd_yaml(), CRD: crd_yaml()}, is_writing=is_writing)
+    generated = {CRD_IN_CHART: crd_yaml(), CRD: crd_yaml(), KNOWN_FIELDS: known_fields_yaml()}
+    outdated = _update(generated, is_writing=is_writing)
     if not has_helm():
         sys.stderr.write("helm is not installed: manifests/install.yaml was left as it is\n")
         return 1

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.model.observed import NodeUpgrade
 from raftkv_operator.model.status import CaRecord
 from raftkv_operator.planner.encryption import fingerprint
 from tests.operator.world import CrashError, Operator, World
@@ -219,6 +220,21 @@ def stall_backup(world: World) -> None:
     world.apply_cluster(backup={"to": "s3://other"})
 
 
+PENDING = NodeUpgrade(
+    state="pending",
+    level=2,
+    supported_level=3,
+    rollback_possible=True,
+    rollback_to="0.2",
+    finalizes_at="2026-11-22T10:00:00Z",
+)
+
+
+def hold_upgrade(world: World) -> None:
+    world.nodes.upgrade = PENDING
+    world.apply_cluster(upgrade={"hold": True})
+
+
 OPTIONAL = {"tls": {"mode": "Optional"}}
 DISABLED = {"tls": {"mode": "Disabled"}}
 # Longer than any wait in a TLS change.
@@ -306,6 +322,9 @@ SCENARIOS = {
         {"backup": {"to": "s3://backups"}},
         stall_backup,
         settled(3, deleted=lambda world: world.kubernetes.of("jobs") == []),
+    ),
+    "upgrade-held": Scenario(
+        {}, hold_upgrade, settled(3, held=lambda world: world.nodes.calls == ["hold"])
     ),
     "growth": Scenario({}, apply(storage={"size": "2Gi"}), settled(3, grown=grown)),
 }

@@ -12,12 +12,13 @@ import yaml
 
 from raftkv.server.settings import Flags, resolve
 from raftkv_operator.model.cluster import parse_cluster
-from raftkv_operator.model.crd import build_crd
+from raftkv_operator.model.crd import build_crd, field_validations
 from raftkv_operator.model.spec import Spec
 from raftkv_operator.model.status import ClusterStatus
 from raftkv_operator.resources import OWNED_KINDS, WATCHED_KINDS, config_map
 from tests.operator import render_manifests as rendered
 from tests.operator.examples import cluster
+from tests.releases import Release, each_release, extract
 
 NEEDS_HELM = pytest.mark.skipif(not rendered.has_helm(), reason="helm is not installed")
 
@@ -88,19 +89,22 @@ def test_api_server_adds_nothing_to_a_status() -> None:
     assert [path for path, schema in schemas(status) if path and "default" in schema] == []
 
 
-def test_schema_is_closed_except_for_kubernetes_types() -> None:
-    is_open = {
-        path for path, schema in schemas(ROOT) if "x-kubernetes-preserve-unknown-fields" in schema
-    }
-    assert is_open == {
-        *(
-            f"{parent}.podTemplate.{name}"
-            for parent in (".spec", ".spec.backup", ".spec.restore")
-            for name in ("affinity", "tolerations[]", "topologySpreadConstraints[]")
-        ),
-        ".spec.networkPolicy.clientFrom[]",
-        ".spec.networkPolicy.metricsFrom[]",
-    }
+def test_schema_keeps_the_fields_of_later_versions() -> None:
+    """Otherwise `helm rollback` would prune them from every resource."""
+    closed = [
+        path
+        for path, schema in schemas(ROOT)
+        if "properties" in schema and "x-kubernetes-preserve-unknown-fields" not in schema
+    ]
+    assert closed == [""]
+
+
+def test_policy_rejects_unknown_fields_in_every_object_of_the_spec() -> None:
+    assert rendered.KNOWN_FIELDS.read_text() == rendered.known_fields_yaml()
+    checked = {item["messageExpression"].split("'")[1] for item in field_validations()}
+    spec = schemas(ROOT["properties"]["spec"], "spec")
+    paths = [path.removesuffix("[]") for path, schema in spec if "properties" in schema]
+    assert checked == {f"unknown field {path}." for path in paths}
 
 
 def test_every_field_of_the_types_is_in_the_schema() -> None:
@@ -122,6 +126,7 @@ def test_example_cluster_is_valid() -> None:
 # ---- the chart, as it stands in install.yaml ------------------------------------------------
 
 INSTALLED = [item for item in yaml.safe_load_all(rendered.INSTALL.read_text()) if item]
+ROLES = [item for item in INSTALLED if item["kind"] in ("ClusterRole", "Role")]
 
 
 def one(kind: str, name: str | None = None) -> dict[str, Any]:
@@ -136,8 +141,8 @@ def one(kind: str, name: str | None = None) -> dict[str, Any]:
 
 def test_rbac_has_no_wildcards_and_cannot_read_secrets() -> None:
     """`patch`, `delete` and `update` return the object, so they count as reads."""
-    for kind in ("ClusterRole", "Role"):
-        for rule in one(kind)["rules"]:
+    for role in ROLES:
+        for rule in role["rules"]:
             granted = [*rule["apiGroups"], *rule["resources"], *rule["verbs"]]
             assert "*" not in granted
             assert not {"pods/exec", "nodes"} & set(rule["resources"])
@@ -149,15 +154,28 @@ def test_operator_may_request_tokens_only_for_its_own_account() -> None:
     account = one("Deployment")["spec"]["template"]["spec"]["serviceAccountName"]
     rules = [
         rule
-        for kind in ("ClusterRole", "Role")
-        for rule in one(kind)["rules"]
+        for role in ROLES
+        for rule in role["rules"]
         if "serviceaccounts/token" in rule["resources"]
     ]
     assert [(rule["resourceNames"], rule["verbs"]) for rule in rules] == [([account], ["create"])]
 
 
+def test_built_in_roles_gain_the_resource_but_not_its_status() -> None:
+    verbs = {}
+    for role in ROLES:
+        for label in role["metadata"]["labels"]:
+            if label.startswith("rbac.authorization.k8s.io/aggregate-to-"):
+                (rule,) = role["rules"]
+                assert rule["apiGroups"] == ["raftkv.io"]
+                assert rule["resources"] == ["raftkvclusters", "raftkvclusters/scale"]
+                verbs[label.rpartition("-")[2]] = set(rule["verbs"])
+    assert verbs["view"] == {"get", "list", "watch"}
+    assert verbs["edit"] == verbs["admin"] > {*verbs["view"], "create", "patch", "delete"}
+
+
 def test_rights_cover_every_kind_that_is_applied() -> None:
-    rules = one("ClusterRole")["rules"]
+    rules = one("ClusterRole", "raftkv-operator")["rules"]
     for kind in OWNED_KINDS:
         group = kind.api_version.rpartition("/")[0]
         verbs = {
@@ -170,7 +188,7 @@ def test_rights_cover_every_kind_that_is_applied() -> None:
 
 
 def test_rights_cover_every_kind_that_is_watched() -> None:
-    rules = one("ClusterRole")["rules"]
+    rules = one("ClusterRole", "raftkv-operator")["rules"]
     for kind in WATCHED_KINDS:
         group = kind.api_version.rpartition("/")[0] if "/" in kind.api_version else ""
         verbs = {
@@ -194,7 +212,7 @@ def test_operator_pod_leaves_a_lost_node_within_a_minute() -> None:
 
 @NEEDS_HELM
 def test_namespaced_install_has_a_role_in_each_namespace_and_no_cluster_rights() -> None:
-    text = rendered.render_chart("--set", "watchNamespaces={team-a,team-b}")
+    text = rendered.render_chart("--set", "watchNamespaces={team-a,team-b},crds.install=false")
     items = [item for item in yaml.safe_load_all(text) if item]
     assert not [item for item in items if item["kind"].startswith("ClusterRole")]
     roles = [item["metadata"]["namespace"] for item in items if item["kind"] == "Role"]
@@ -328,15 +346,12 @@ def test_the_notes_can_be_pasted() -> None:
 
 
 @NEEDS_HELM
-@pytest.mark.parametrize("release", ["e7c7c86", "5fe8548"])
-def test_chart_renders_with_only_the_values_of_a_release(release: str, tmp_path: Path) -> None:
+@each_release
+def test_chart_renders_with_only_the_values_of_a_release(release: Release, tmp_path: Path) -> None:
     """`helm upgrade --reuse-values` replaces the chart's defaults with the release's values."""
-    command = ["git", "show", f"{release}:charts/raftkv-operator/values.yaml"]
-    values = subprocess.run(command, cwd=rendered.ROOT, capture_output=True, check=False)
-    if values.returncode != 0:
-        pytest.skip("the clone lacks the released commits")
+    values = "charts/raftkv-operator/values.yaml"
     chart = shutil.copytree(rendered.CHART, tmp_path / "chart")
-    (chart / "values.yaml").write_bytes(values.stdout)
+    shutil.copy(extract(release, tmp_path / "release", values) / values, chart)
     everything = "serviceMonitor.enabled=true,prometheusRule.enabled=true,dashboards.enabled=true"
     command = ["helm", "template", "raftkv", str(chart), "--set", everything]
     text = subprocess.run(command, capture_output=True, text=True, check=True).stdout

@@ -4,7 +4,7 @@
 """
 
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -162,6 +162,7 @@ class World:
         kubernetes.now = lambda: self.now
         self.idle = timedelta()  # how far the wall clock advances while nothing happens
         self.may_lose_quorum = False  # set if the test itself breaks the quorum
+        self.on_pods: Callable[[], None] = lambda: None  # called once missing pods are created
         self._operators = 0
 
     def operator(self, own_namespace: str = "raftkv-system") -> Operator:
@@ -222,6 +223,7 @@ class World:
     async def step(self, *operators: Operator) -> None:
         """Simulate one second: run Kubernetes' controllers, then one pass of each operator."""
         self.kubernetes.run_stateful_sets()
+        self.on_pods()
         self.nodes.broken |= self.tls.run(self.nodes.silent | self.nodes.starting)
         self.kubernetes.run_jobs()
         self.sync_readiness()

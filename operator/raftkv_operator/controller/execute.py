@@ -5,12 +5,13 @@ rejects is reported without blocking the others. Any other failure ends the pass
 """
 
 import logging
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import assert_never
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from raftkv_operator.controller.failpoints import Failpoints
 from raftkv_operator.controller.repair_limit import REPAIR_INTERVAL_SECONDS, RepairLimit
@@ -29,8 +30,11 @@ from raftkv_operator.model.errors import (
     NotFoundError,
     RejectedError,
 )
+from raftkv_operator.model.fields import keep_unknown
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.reasons import Reason
+from raftkv_operator.model.status import ClusterStatus
+from raftkv_operator.nodes.ca import ca_secret
 from raftkv_operator.nodes.client import BootstrapTarget, Channel, Nodes
 from raftkv_operator.planner.actions import (
     Action,
@@ -38,6 +42,7 @@ from raftkv_operator.planner.actions import (
     Apply,
     Bootstrap,
     CleanUp,
+    ControlUpgrade,
     CreateCa,
     Delete,
     DeleteClaim,
@@ -110,18 +115,17 @@ class Executor:
         """Perform ``actions`` for the cluster object ``body``, reaching nodes over ``channel``."""
         outcome = Outcome()
         nodes = self._nodes.through(channel)
-        has_refusal = False
-        for action in actions:
+        is_object_missing = False
+        pending = deque(actions)
+        while pending:
+            action = pending.popleft()
             if not self._gate.is_open:
                 outcome.is_stale = True
                 break
-            if isinstance(action, Apply):
-                if has_refusal and _starts_pods(action):
-                    continue  # no pod starts without its settings and its network policy
-                if self._repair_limit.is_contested(action):
-                    outcome.problems.append(_contested(action))
-                if not self._repair_limit.take(action):
-                    continue
+            if is_object_missing and _starts_pods(action):
+                continue  # no pod starts without its access file and its network policy
+            if isinstance(action, Apply) and not self._may_repair(action, outcome):
+                continue
             try:
                 await self._perform(body, action, nodes, now)
             except (ConflictError, NotFoundError) as error:
@@ -136,12 +140,20 @@ class Executor:
                     break
                 logger.warning("%s/%s: %s failed: %s", *cluster_key(body), action.point, error)
                 outcome.problems.append(_problem(action, error))
+                if isinstance(action, Apply):
+                    self._repair_limit.forget(action)
+                    is_object_missing |= action.live_uid is None and action.fallback is None
+                    pending.extendleft(_alternatives(action))
                 if not _is_about_the_object(action, error):
                     break
-                has_refusal = True
             else:
                 outcome.performed.append(action)
         return outcome
+
+    def _may_repair(self, action: Apply, outcome: Outcome) -> bool:
+        if self._repair_limit.is_contested(action):
+            outcome.problems.append(_contested(action))
+        return self._repair_limit.take(action)
 
     async def _perform(self, body: JsonObject, action: Action, nodes: Nodes, now: datetime) -> None:
         logger.log(
@@ -179,6 +191,7 @@ class Executor:
                 | RemoveMember()
                 | TransferLeader()
                 | SetDrain()
+                | ControlUpgrade()
             ):
                 await self._change_members(body, action, nodes)
             case Bootstrap() | Recover():
@@ -218,7 +231,8 @@ class Executor:
         | ReplaceMember
         | RemoveMember
         | TransferLeader
-        | SetDrain,
+        | SetDrain
+        | ControlUpgrade,
         nodes: Nodes,
     ) -> None:
         """Send a membership request. Its preconditions let only one of two operators succeed."""
@@ -241,6 +255,8 @@ class Executor:
                 if (status.name, status.member_id) != (action.pod, action.member_id):
                     raise ConflictError(f"{ip} now belongs to {status.name} {status.member_id}")
                 await nodes.drain(ip, cluster_id, is_draining=action.is_draining)
+            case ControlUpgrade(ip=ip, cluster_id=cluster_id, request=request):
+                await nodes.control_upgrade(ip, cluster_id, request)
             case _:
                 assert_never(action)
 
@@ -289,33 +305,15 @@ class Executor:
     async def _create(self, body: JsonObject, action: CreateCa | StartRestore) -> None:
         """Create an immutable object."""
         if isinstance(action, CreateCa):
-            await self._create_ca(body, action)
+            secret = ca_secret(parse_cluster(body), action.secret, action.certificate, action.key)
+            await self._kube.create(SECRET, secret)
             return
         with suppress(ConflictError):
             await self._kube.create(JOB, action.job)
 
-    async def _create_ca(self, body: JsonObject, action: CreateCa) -> None:
-        """Create the CA's Secret. Like the claims, it outlives the cluster by default."""
-        cluster = parse_cluster(body)
-        owners = [] if cluster.retains_data else [names.owner_reference(cluster.name, cluster.uid)]
-        secret = {
-            "apiVersion": SECRET.api_version,
-            "kind": SECRET.name,
-            "metadata": {
-                "name": action.secret,
-                "namespace": cluster.namespace,
-                **cluster.metadata(names.labels(cluster.name), names.ARGO_ANNOTATIONS),
-                "ownerReferences": owners,
-            },
-            "type": f"{names.GROUP}/ca",
-            "immutable": True,
-            "stringData": {"ca.crt": action.certificate, "ca.key": action.key},
-        }
-        await self._kube.create(SECRET, secret)
-
     async def _write_status(self, body: JsonObject, status: JsonObject) -> None:
         """Replace the status, conditional on the resourceVersion of ``body``."""
-        item = {**body, "status": status}
+        item = {**body, "status": keep_unknown(status, body.get("status") or {}, ClusterStatus)}
         result = await self._kube.replace(names.CLUSTER_KIND, item, subresource="status")
         self._clusters.put(result)
 
@@ -390,14 +388,23 @@ def _target(key: ClusterKey, pod: str, member_id: str) -> BootstrapTarget:
     )
 
 
-def _starts_pods(action: Apply) -> bool:
-    return action.item["kind"] == STATEFUL_SET.name and action.live_uid is None
+def _alternatives(rejected: Apply) -> list[Apply]:
+    if rejected.fallback is None:
+        return []
+    return [structs.replace(rejected, item=rejected.fallback, fallback=None)]
+
+
+def _starts_pods(action: Action) -> bool:
+    is_creation = isinstance(action, Apply) and action.live_uid is None
+    return is_creation and action.point == "apply-statefulset"
 
 
 def _is_about_the_object(action: Action, error: Exception) -> bool:
     """Return whether only this object was rejected, so that the other actions can proceed."""
     is_object = isinstance(action, Apply | Delete | GrowClaim | OwnClaim | RefreshPod | CleanUp)
-    return is_object and isinstance(error, RejectedError | ForbiddenError)
+    # Status 500 usually means that an admission webhook for this kind is down.
+    is_refusal = isinstance(error, KubeError) and error.code in (400, 401, 403, 422, 500)
+    return is_object and is_refusal
 
 
 def _contested(action: Apply) -> Fault:

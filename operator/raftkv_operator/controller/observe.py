@@ -349,6 +349,7 @@ def _pod_view(
     metadata = pod["metadata"]
     ordinal = names.ordinal_of(cluster.name, metadata["name"])
     assert ordinal is not None
+    restarts, last_exit = pod_status.crashes(pod)
     return PodView(
         name=metadata["name"],
         ordinal=ordinal,
@@ -357,12 +358,17 @@ def _pod_view(
         is_ready=is_ready(pod),
         is_deleting=is_deleting(pod),
         template_hash=annotations_of(pod).get(names.ANNOTATION_TEMPLATE_HASH),
+        pull_hash=annotations_of(pod).get(names.ANNOTATION_PULL_HASH),
+        machine=pod.get("spec", {}).get("nodeName"),
         restarted_at=annotations_of(pod).get(names.ANNOTATION_RESTARTED_AT),
         down_reason=down_reason,
         is_plain=isinstance(error, NodeWithoutTlsError),
         rejection=str(error) if isinstance(error, NodeRefusedError) else None,
         access_hash=annotations_of(pod).get(names.ANNOTATION_ACCESS_HASH),
         is_stuck=is_stuck(pod, now.timestamp()),
+        unready_seconds=pod_status.unready_seconds(pod, now.timestamp()),
+        restarts=restarts,
+        last_exit=last_exit,
         node=status,
         config=config,
         lost_seconds=lost_seconds(pod, now.timestamp()),

@@ -21,6 +21,7 @@ from raftkv_operator.kube.watch import Caches
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import parse_cluster, parse_status, to_json
 from raftkv_operator.model.errors import InvalidSpecError, NotFoundError
+from raftkv_operator.model.fields import keep_unknown
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import ClusterStatus
@@ -162,7 +163,8 @@ class Reconciler:
         if outcome.problems:
             self._metrics.reconcile_errors_total.inc()
             self._metrics.count_failed_pass(cluster_key(body))
-            return FAILED_SECONDS
+            # A rejected object does not slow down an operation that continues without it.
+            return STALE_SECONDS if planned.operation and outcome.performed else FAILED_SECONDS
         if planned.actions:
             return STALE_SECONDS  # observe the results soon
         return None if planned.wait is None else planned.wait.seconds
@@ -199,7 +201,8 @@ class Reconciler:
         self, body: JsonObject, last: ClusterStatus, status: ClusterStatus, now: datetime
     ) -> bool:
         """Post Events and write the status if it changed. Return False on a conflict."""
-        if to_json(status) == (body.get("status") or {}):
+        stored = body.get("status") or {}
+        if keep_unknown(to_json(status), stored, ClusterStatus) == stored:
             return True
         uid = body["metadata"]["uid"]
         actions: list[Action] = [*events_between(uid, last, status), WriteStatus(status)]

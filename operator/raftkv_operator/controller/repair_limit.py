@@ -42,6 +42,10 @@ class RepairLimit:
             self._last[repair.live_uid] = _Repair(repair.item, self._monotonic())
         return True
 
+    def forget(self, repair: Apply) -> None:
+        """Forget a repair that failed: the object differs again without anyone's help."""
+        self._last.pop(repair.live_uid or "", None)
+
     def _seconds_since(self, repair: Apply) -> float | None:
         """Return the time since the same repair, or None if there is no recent one."""
         now = self._monotonic()

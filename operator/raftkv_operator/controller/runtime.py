@@ -60,7 +60,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     assigns_users: bool | None  # whether the platform assigns user IDs; None to detect it
     release: str | None  # None for a single active operator per Lease namespace
     identity: str
-    metrics_host: str
+    metrics_host: str | None  # None for all addresses
     metrics_port: int
     resync_seconds: float
 

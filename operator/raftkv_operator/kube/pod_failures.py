@@ -5,7 +5,7 @@ attached, appear only in Events. Events are read only while a pod is missing or 
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from datetime import datetime
 
 from msgspec import Struct
@@ -16,6 +16,7 @@ from raftkv_operator.model.errors import KubeError
 from raftkv_operator.model.objects import JsonObject, is_deleting, true_condition
 from raftkv_operator.model.pod_status import STARTING_SECONDS
 from raftkv_operator.resources import EVENT
+from raftkv_operator.resources.stateful_set import live_template_hash
 
 # "create Pod demo-0 in StatefulSet demo failed error: ...", possibly after "Claim data-demo-0".
 _FAILED_CREATE = re.compile(r"Pod (\S+) in StatefulSet \S+ failed error: (.*)", re.DOTALL)
@@ -31,6 +32,7 @@ _STALLED_SECONDS = 15.0
 class _Missing(Struct):
     since: datetime
     seen: datetime
+    template: str | None  # the hash of the template that the pod is created from
 
 
 class _Cached(Struct, frozen=True):
@@ -47,18 +49,19 @@ class PodFailures:
         self._missing: dict[tuple[str, str], _Missing] = {}  # by the StatefulSet's uid and the pod
 
     async def of_missing(
-        self, stateful_set: JsonObject, missing: Iterable[str], now: datetime
+        self, stateful_set: JsonObject, missing: Collection[str], now: datetime
     ) -> dict[str, str]:
         """Return the reason why each of the ``missing`` pods was not created, where known."""
-        metadata = stateful_set["metadata"]
+        metadata, template = stateful_set["metadata"], live_template_hash(stateful_set)
         self._missing = {
-            key: item
-            for key, item in self._missing.items()
+            (uid, name): item
+            for (uid, name), item in self._missing.items()
             if (now - item.seen).total_seconds() < _EXPIRE_SECONDS
+            and (uid != metadata["uid"] or (name in missing and item.template == template))
         }
         seconds: dict[str, float] = {}
         for name in missing:
-            item = self._missing.setdefault((metadata["uid"], name), _Missing(now, now))
+            item = self._missing.setdefault((metadata["uid"], name), _Missing(now, now, template))
             item.seen = now
             seconds[name] = (now - item.since).total_seconds()
         found = {
@@ -70,7 +73,13 @@ class PodFailures:
             return found
         for event in reversed(await self._warnings(stateful_set, now)):  # the latest Event wins
             matched = _FAILED_CREATE.search(str(event.get("message", "")))
-            if matched is not None and seconds.get(matched[1], 0.0) >= _MISSING_SECONDS:
+            if matched is None or matched[1] not in seconds:
+                continue
+            # An Event from before the pod went missing may be about an earlier template.
+            at = _last_time(event)
+            age = (now - datetime.fromisoformat(at)).total_seconds() if at else 0.0
+            is_recent = age <= seconds[matched[1]] + _MISSING_SECONDS
+            if seconds[matched[1]] >= (_MISSING_SECONDS if is_recent else STARTING_SECONDS):
                 found[matched[1]] = matched[2][:_TEXT_MAX]
         return found
 

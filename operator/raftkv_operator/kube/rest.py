@@ -133,18 +133,14 @@ class Kube:
         """Return the public keys for ServiceAccount tokens as a JWK set."""
         return await self._call("GET", "/openid/v1/jwks")
 
-    async def is_taken(self, kind: ResourceKind, namespace: str, name: str) -> bool:
+    async def is_taken(self, kind: ResourceKind, item: JsonObject) -> bool:
         """Check whether an object exists with a dry-run create, which needs no read permission.
 
         Raises KubeError if the create is rejected for any other reason.
         """
-        item = {
-            "apiVersion": kind.api_version,
-            "kind": kind.name,
-            "metadata": {"name": name, "namespace": namespace},
-        }
+        path = _path(kind, item["metadata"]["namespace"])
         try:
-            await self._call("POST", _path(kind, namespace), query={"dryRun": "All"}, body=item)
+            await self._call("POST", path, query={"dryRun": "All"}, body=item)
         except ConflictError:
             return True
         return False
@@ -302,6 +298,8 @@ def _error_of(code: int, status: JsonObject) -> KubeError:
     """Convert a Status object to an exception with the API server's message."""
     message = str(status.get("message") or f"HTTP status {code}")
     kind = _ERRORS.get(code, KubeError)
+    if message.startswith("failed to create typed patch object"):
+        kind = RejectedError  # server-side apply reports a misspelled field with status 500
     causes = (status.get("details") or {}).get("causes") or ()
     if any(cause.get("field") == "metadata.uid" for cause in causes):
         kind = ConflictError  # patching a recreated object fails with "field is immutable"

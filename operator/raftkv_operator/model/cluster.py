@@ -6,6 +6,7 @@ import msgspec
 from msgspec import Struct
 
 from raftkv_operator.model.errors import InvalidSpecError
+from raftkv_operator.model.fields import unknown_paths
 from raftkv_operator.model.objects import JsonObject, is_deleting
 from raftkv_operator.model.spec import Retention, Rule, Spec, TlsMode
 from raftkv_operator.model.status import CaRecord, ClusterStatus, TlsStatus
@@ -57,6 +58,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     is_deleting: bool
     spec: Spec
     status: ClusterStatus
+    unknown_fields: tuple[str, ...] = ()  # paths in the spec
 
     def metadata(
         self, labels: Mapping[str, str], annotations: Mapping[str, str] | None = None
@@ -131,6 +133,7 @@ def parse_cluster(body: JsonObject) -> Cluster:
         is_deleting=is_deleting(body),
         spec=spec,
         status=parse_status(body),
+        unknown_fields=tuple(dict.fromkeys(unknown_paths(body["spec"], Spec, "spec"))),
     )
 
 

@@ -6,6 +6,7 @@ nested default makes the whole CRD invalid.
 
 import hashlib
 import json
+from collections.abc import Iterator
 from inspect import cleandoc
 from typing import Any
 
@@ -14,6 +15,7 @@ from msgspec import inspect
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import ROOT_RULES
+from raftkv_operator.model.fields import fields_of
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.spec import Rule, Spec
 from raftkv_operator.model.status import ClusterStatus
@@ -109,6 +111,36 @@ def root_schema() -> JsonObject:
     }
 
 
+def field_validations(
+    kind: type[msgspec.Struct] = Spec, path: str = "spec", *, is_list: bool = False
+) -> Iterator[JsonObject]:
+    """Yield the rules of the admission policy that rejects misspelled fields.
+
+    The schema cannot, because it keeps unknown fields. A field that the resource already has stays
+    allowed, so that the resource can be edited after a rollback.
+    """
+
+    def objects_in(root: str) -> str:
+        """Return the CEL list of the objects at the path."""
+        value = f"{root}.?{path.replace('.', '.?')}.orValue(null)"
+        objects = f"({value} == null ? [] : {value})" if is_list else f"[{value}]"
+        return f"{objects}.filter(v, v != null)"
+
+    known = fields_of(kind)
+    is_old = f"oldObject != null && {objects_in('oldObject')}.exists(old, k in old)"
+    is_unknown = f"!(k in {json.dumps(list(known))}) && !({is_old})"
+    unknown = (
+        f"{objects_in('object')}.map(v, v.filter(k, {is_unknown})).filter(found, size(found) > 0)"
+    )
+    yield {
+        "expression": f"size({unknown}) == 0",
+        "messageExpression": f"'unknown field {path}.' + {unknown}[0][0]",
+    }
+    for name, (inner, has_items) in known.items():
+        if inner is not None:
+            yield from field_validations(inner, f"{path}.{name}", is_list=has_items)
+
+
 def schema_of(kind: type[msgspec.Struct]) -> JsonObject:
     """Return the structural schema of an API type."""
     return _schema(inspect.type_info(kind))
@@ -149,7 +181,8 @@ def _schema(info: inspect.Type) -> JsonObject:
 
 
 def _struct_schema(info: inspect.StructType) -> JsonObject:
-    schema: JsonObject = {"type": "object"}
+    # Otherwise a rollback to this CRD would delete the fields that later versions have added.
+    schema: JsonObject = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
     if info.cls.__doc__:
         schema["description"] = cleandoc(info.cls.__doc__)
     # If the API server filled in defaults that the type omits, the stored status would never equal

@@ -17,10 +17,14 @@ MANAGED_BY_SELECTOR = f"{LABEL_MANAGED_BY}={FIELD_MANAGER}"
 
 # On the pod template: identifies the configuration that a pod was started with.
 ANNOTATION_TEMPLATE_HASH = f"{GROUP}/template-hash"
+# On the pod template: identifies its image pull settings, unless they are the defaults.
+ANNOTATION_PULL_HASH = f"{GROUP}/pull-hash"
 # Set on the pod template by `kubectl rollout restart`.
 ANNOTATION_RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
 # On claims and their template: the size and class that the spec had at creation.
 ANNOTATION_STORAGE = f"{GROUP}/storage"
+# On claims and their template: the inherited labels and annotations, so that they can be removed.
+ANNOTATION_INHERITED = f"{GROUP}/inherited"
 # On claims: the CA, which a cluster that is recreated on these claims keeps using.
 ANNOTATION_CA = f"{GROUP}/ca"
 # On claims: these stop Argo CD from pruning them. It prunes objects that have an application's

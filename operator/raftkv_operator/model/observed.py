@@ -40,6 +40,27 @@ class NodeCertificate(Struct, frozen=True, kw_only=True):
     expiring: bool
 
 
+class NodeProblem(Struct, frozen=True, kw_only=True):
+    """A problem that a node reports. Its code serves as the reason of a condition."""
+
+    code: str  # such as "QuotaExceeded"
+    severity: str  # "error" if clients cannot connect, read or write; otherwise "warning"
+    message: str
+
+
+class NodeUpgrade(Struct, frozen=True, kw_only=True):
+    """The state of an upgrade, as a node reports it."""
+
+    state: str
+    level: int
+    supported_level: int
+    rollback_possible: bool
+    rollback_to: str | None = None
+    held: bool = False
+    finalizes_at: str | None = None  # RFC 3339
+    waiting_for: tuple[str, ...] = ()  # members that are older or silent
+
+
 class NodeStatus(Struct, frozen=True, kw_only=True):
     """The fields of ``GET /v1/status`` that the operator uses."""
 
@@ -62,6 +83,12 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     tls: NodeTls | None = None  # None if the node has no CA or its image predates TLS
     certificates: tuple[NodeCertificate, ...] = ()
     warnings: tuple[str, ...] = ()
+    problems: tuple[NodeProblem, ...] | None = None  # older images report only `warnings`
+    upgrade: NodeUpgrade | None = None
+
+    @property
+    def errors(self) -> list[NodeProblem]:
+        return [item for item in self.problems or () if item.severity == "error"]
 
     @property
     def leaderless_seconds(self) -> float:
@@ -111,12 +138,17 @@ class PodView(Struct, frozen=True, kw_only=True):
     is_ready: bool
     is_deleting: bool
     template_hash: str | None
+    pull_hash: str | None = None  # see `names.ANNOTATION_PULL_HASH`
+    machine: str | None = None
     restarted_at: str | None = None  # the annotation of `kubectl rollout restart`
     down_reason: str | None  # why the pod is not running, as reported by Kubernetes
     is_plain: bool = False  # the node responded to a TLS request in plain text
     rejection: str | None = None  # why its node rejects the operator's credentials
     access_hash: str | None = None  # see `names.ANNOTATION_ACCESS_HASH`
     is_stuck: bool = False  # the pod has been failing to start for a while
+    unready_seconds: float = 0.0
+    restarts: int = 0  # of a container that has crashed since the pod became unready
+    last_exit: str | None = None  # how that container ended
     node: NodeStatus | None  # None if the node did not respond in this pass
     config: NodeCluster | None  # read from the leader, or from all members if there is none
     lost_seconds: float = 0.0  # time since its machine failed; see `pod_status`
@@ -127,6 +159,10 @@ class PodView(Struct, frozen=True, kw_only=True):
     @property
     def is_draining(self) -> bool:
         return self.node is not None and self.node.state == DRAINING
+
+    @property
+    def is_unschedulable(self) -> bool:
+        return (self.down_reason or "").startswith("Unschedulable")
 
 
 class TokenKeys(Struct, frozen=True, kw_only=True):

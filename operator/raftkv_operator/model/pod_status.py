@@ -4,8 +4,11 @@ The operator may not read Node objects, and a failed connection proves nothing, 
 is inferred from the kubelet's inactivity.
 """
 
+import json
 import re
+from contextlib import suppress
 
+from raftkv_operator.model import names
 from raftkv_operator.model.objects import JsonObject, is_deleting, seconds_of
 
 # The limit of the startup probe. Replaying a large log can take this long.
@@ -17,8 +20,10 @@ _BOUND_ELSEWHERE = re.compile(r"volume('s)? node affinity", re.IGNORECASE)
 STARTING_SECONDS = 10.0
 # Waiting reasons of a pod that is starting normally.
 _STARTING_REASONS = ("ContainerCreating", "PodInitializing")
+_JOB_CONTAINERS = ("backup", "restore")
 # The exit code after a signal is 128 plus its number.
 _SIGNALS = {137: "killed", 143: "terminated"}
+_MESSAGE_MAX = 500
 
 
 def is_pending(pod: JsonObject) -> bool:
@@ -41,20 +46,52 @@ def is_ready(pod: JsonObject) -> bool:
 
 def down_reason(pod: JsonObject) -> str | None:
     """Return Kubernetes' reason why the pod is not running, or None if it is."""
-    for container in _containers(pod):
+    for container in (*_failing_init_containers(pod), *_containers(pod)):
         waiting = container.get("state", {}).get("waiting")
         if waiting is not None:
             last = container.get("lastState", {}).get("terminated")
             if last is not None and waiting.get("reason") == "CrashLoopBackOff":
-                return f"CrashLoopBackOff: {describe_exit(last)}"
+                return f"CrashLoopBackOff: {_explain_exit(container, last)}"
             return _describe(waiting)
         terminated = container.get("state", {}).get("terminated")
         if terminated is not None:
-            return describe_exit(terminated)
+            return _explain_exit(container, terminated)
     condition = _condition(pod, "PodScheduled")
     if condition is not None and condition["status"] == "False":
         return _describe(condition)
     return None
+
+
+def unready_seconds(pod: JsonObject, now_seconds: float) -> float:
+    if is_ready(pod):
+        return 0.0
+    created = {"lastTransitionTime": pod["metadata"].get("creationTimestamp")}
+    return _seconds_since(_condition(pod, "Ready") or created, now_seconds)
+
+
+def crashes(pod: JsonObject) -> tuple[int, str | None]:
+    """Return the restart count and last exit of a container that ended while the pod is unready."""
+    since = (_condition(pod, "Ready") or {}).get("lastTransitionTime") or ""
+    for container in (*_failing_init_containers(pod), *_containers(pod)):
+        last = container.get("lastState", {}).get("terminated")
+        # The exit that made the pod unready does not count: the container started before that.
+        if last is not None and not is_ready(pod) and (last.get("startedAt") or "") >= since:
+            return container.get("restartCount", 0), _explain_exit(container, last)
+    return 0, None
+
+
+def _explain_exit(container: JsonObject, terminated: JsonObject) -> str:
+    """Describe an exit with the container's termination message, or the last line of its log."""
+    name, text = container.get("name", names.CONTAINER), describe_exit(terminated)
+    if name not in (names.CONTAINER, *_JOB_CONTAINERS):
+        text = f"container {name} {text}"
+    lines = str(terminated.get("message") or "").strip().splitlines()
+    if not lines or terminated.get("exitCode") in (0, *_SIGNALS) or name in _JOB_CONTAINERS:
+        return text
+    line = lines[-1]
+    with suppress(ValueError, TypeError, KeyError):
+        line = str(json.loads(line)["message"])
+    return f"{text}: {line[:_MESSAGE_MAX]}"
 
 
 def describe_exit(terminated: JsonObject) -> str:
@@ -68,7 +105,7 @@ def termination(pod: JsonObject, *earlier: str) -> JsonObject | None:
     """Return how a backup or restore container ended, also checking ``earlier`` states."""
     # An injected sidecar may come first in the list, and its exit status is irrelevant.
     for container in _containers(pod):
-        if container.get("name", "backup") not in ("backup", "restore"):
+        if container.get("name", "backup") not in _JOB_CONTAINERS:
             continue
         for state in ("state", *earlier):
             ended = container.get(state, {}).get("terminated")
@@ -116,6 +153,16 @@ def lost_seconds(pod: JsonObject, now_seconds: float) -> float:
 
 def _containers(pod: JsonObject) -> list[JsonObject]:
     return pod.get("status", {}).get("containerStatuses") or []
+
+
+def _failing_init_containers(pod: JsonObject) -> list[JsonObject]:
+    return [
+        container
+        for container in pod.get("status", {}).get("initContainerStatuses") or ()
+        if container.get("state", {}).get("terminated", {}).get("exitCode")
+        or container.get("state", {}).get("waiting", {}).get("reason")
+        not in (None, *_STARTING_REASONS)
+    ]
 
 
 def _condition(pod: JsonObject, kind: str) -> JsonObject | None:

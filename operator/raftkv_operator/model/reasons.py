@@ -54,6 +54,8 @@ class Reason(StrEnum):
     TOKENS_UNAVAILABLE = "TokensUnavailable"
     POD_MONITOR_UNKNOWN = "PodMonitorUnknown"
     NODE_REFUSED = "NodeRefused"
+    UPDATE_STALLED = "UpdateStalled"
+    UNKNOWN_FIELDS = "UnknownFields"
 
     # QuorumAtRisk and EvenVoters
     NO_SPARE_VOTER = "NoSpareVoter"
@@ -81,6 +83,21 @@ class Reason(StrEnum):
     EXPIRES_SOON = "ExpiresSoon"
     EXPIRED = "Expired"
     NONE_EXPIRING = "NoneExpiring"
+
+    # NodeWarning; its other reasons are the nodes' problem codes
+    NO_WARNINGS = "NoWarnings"
+    UNCLASSIFIED = "Unclassified"
+
+    # SharedMachine
+    SINGLE_POINT_OF_FAILURE = "SinglePointOfFailure"
+    SPREAD = "Spread"
+
+    # RollbackPossible
+    UPGRADING = "Upgrading"
+    PENDING = "Pending"
+    HELD = "Held"
+    FINALIZED = "Finalized"
+    NOT_REPORTED = "NotReported"
 
     # BackedUp
     VERIFIED = "Verified"

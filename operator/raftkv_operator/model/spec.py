@@ -2,6 +2,9 @@
 
 Class docstrings and field descriptions appear in `kubectl explain`. Each CEL rule belongs to the
 class that it validates.
+
+A new field must default to None. The API server stores any other default in every resource, and
+after a rollback the previous operator would then stop changing all of them.
 """
 
 import re
@@ -107,7 +110,8 @@ class StorageSpec(Value, frozen=True, kw_only=True):
         | None,
         Meta(
             description="How long overwritten and deleted values can still be read and watched. "
-            "Defaults to 10m. Changing it triggers a rolling restart."
+            "Defaults to 10m, and longer while the history fits in 32Mi. Changing it triggers a "
+            "rolling restart."
         ),
     ] = None
 
@@ -395,12 +399,68 @@ class MonitoringSpec(Value, frozen=True, kw_only=True):
     pod_monitor: bool = False
 
 
+class Override(Value, frozen=True, kw_only=True):
+    """Patches to the generated objects. Lists of named items are merged, and null deletes a field.
+
+    A patch that sets a protected field is not applied, and the Degraded condition names the field.
+    """
+
+    pod_template: Annotated[
+        JsonObject,
+        Meta(description="Patches the members' pods. A change triggers a rolling restart."),
+    ] = field(default_factory=dict)
+    service: Annotated[JsonObject, Meta(description="Patches the client Service.")] = field(
+        default_factory=dict
+    )
+    pod_monitor: Annotated[JsonObject, Meta(description="Patches the PodMonitor.")] = field(
+        default_factory=dict
+    )
+
+
+class UpgradeSpec(Value, frozen=True, kw_only=True):
+    """When an upgrade is finalized. Until then, spec.image can be set back."""
+
+    hold: Annotated[bool | None, Meta(description="Do not finalize automatically.")] = None
+    finalize_level: Annotated[
+        Annotated[int, Meta(ge=1)] | None,
+        Meta(
+            description="Set this to status.upgrade.supportedLevel to finalize now, despite a "
+            "hold. The value has no effect on later upgrades."
+        ),
+    ] = None
+
+
+_OBJECT_NAME = Annotated[str, Meta(pattern=r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$", max_length=253)]
+
+
 class TlsMode(StrEnum):
     """Whether members and the operator use TLS, and whether clients must."""
 
     OPTIONAL = "Optional"
     REQUIRED = "Required"
     DISABLED = "Disabled"
+
+
+class CaSource(Value, frozen=True, kw_only=True):
+    """CA certificates in a Secret or ConfigMap of the same namespace."""
+
+    rules: ClassVar[tuple[Rule, ...]] = (
+        Rule(
+            "has(self.secretName) != has(self.configMapName)",
+            "tls.clientCAFrom needs either secretName or configMapName",
+        ),
+    )
+
+    secret_name: _OBJECT_NAME = ""
+    config_map_name: _OBJECT_NAME = ""
+    key: Annotated[
+        str,
+        Meta(
+            description="The key that holds the certificates. Defaults to ca.crt.",
+            pattern=r"^[-._a-zA-Z0-9]+$",
+            max_length=253,
+        ),
+    ] = ""
 
 
 class TlsSpec(Value, frozen=True, kw_only=True):
@@ -414,6 +474,10 @@ class TlsSpec(Value, frozen=True, kw_only=True):
         Rule(
             "has(self.mode) || !has(self.clientCA)",
             "tls.clientCA needs tls.mode: set it to Optional or Required",
+        ),
+        Rule(
+            "has(self.mode) || !has(self.clientCAFrom)",
+            "tls.clientCAFrom needs tls.mode: set it to Optional or Required",
         ),
         Rule(
             "has(self.secretName) || !has(self.secretForServices) || !self.secretForServices",
@@ -450,6 +514,13 @@ class TlsSpec(Value, frozen=True, kw_only=True):
             max_length=65536,
         ),
     ] = field(default="", name="clientCA")
+    client_ca_from: Annotated[
+        CaSource | None,
+        Meta(
+            description="Like clientCA, but from a Secret or ConfigMap, whose changes the nodes "
+            "load. Changing the reference triggers a rolling restart."
+        ),
+    ] = field(default=None, name="clientCAFrom")
     rotate_at: Annotated[
         str,
         Meta(
@@ -531,8 +602,8 @@ class Spec(Value, frozen=True, kw_only=True):
         Rule(
             "!has(self.access) || dyn(self.access) == null || "
             "!self.access.exists(grant, has(grant.commonName)) || "
-            "(has(self.tls) && has(self.tls.clientCA))",
-            "a grant with commonName needs tls.clientCA",
+            "(has(self.tls) && (has(self.tls.clientCA) || has(self.tls.clientCAFrom)))",
+            "a grant with commonName needs tls.clientCA or tls.clientCAFrom",
         ),
     )
 
@@ -598,4 +669,6 @@ class Spec(Value, frozen=True, kw_only=True):
             "Changing it triggers a rolling restart."
         ),
     ] = None
+    override: Override | None = None
+    upgrade: UpgradeSpec | None = None
     paused: Annotated[bool, Meta(description="Update the status, but change nothing.")] = False

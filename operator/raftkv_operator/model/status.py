@@ -195,6 +195,45 @@ class RecoveryStatus(_StatusValue, frozen=True, kw_only=True):
     message: str
 
 
+class TemplateStatus(_StatusValue, frozen=True, kw_only=True):
+    """What a replaced pod falls back to while an update has not worked yet."""
+
+    working: Annotated[
+        str, Meta(description="The pod settings that last worked on all members, as JSON.")
+    ]
+    withdrawn: Annotated[
+        str | None, Meta(description="A hash of the pod settings that are not tried again.")
+    ] = None
+    failure: Annotated[str | None, Meta(description="Why they were withdrawn.")] = None
+
+
+class UpgradeState(StrEnum):
+    UPGRADING = "Upgrading"
+    PENDING = "Pending"
+    HELD = "Held"
+    FINALIZED = "Finalized"
+
+
+class UpgradeStatus(_StatusValue, frozen=True, kw_only=True):
+    """Whether the members can return to the previous release."""
+
+    state: UpgradeState
+    level: Annotated[int, Meta(description="The command level that the cluster uses.")]
+    supported_level: Annotated[int, Meta(description="The level after finalizing.")]
+    rollback_possible: bool
+    rollback_to: Annotated[
+        str | None, Meta(description="The oldest release that can read the data.")
+    ] = None
+    rollback_until: Annotated[
+        str | None,
+        Meta(
+            description="When the upgrade is finalized automatically.",
+            extra_json_schema={"format": "date-time"},
+        ),
+    ] = None
+    held_by_spec: bool = False
+
+
 class ConditionType(StrEnum):
     READY = "Ready"
     AVAILABLE = "Available"
@@ -207,6 +246,9 @@ class ConditionType(StrEnum):
     PAUSED = "Paused"
     BACKED_UP = "BackedUp"
     CERTIFICATE_EXPIRING = "CertificateExpiring"
+    NODE_WARNING = "NodeWarning"
+    SHARED_MACHINE = "SharedMachine"
+    ROLLBACK_POSSIBLE = "RollbackPossible"
 
 
 class ConditionStatus(StrEnum):
@@ -229,8 +271,8 @@ class Condition(_StatusValue, frozen=True, kw_only=True):
 class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
     """The observed state of the cluster.
 
-    The planner reads `bootstrap`, `clusterID`, `hibernated`, `replacements` and `tls` back as its
-    persistent state, and `members` while there is no leader.
+    The planner reads `bootstrap`, `clusterID`, `hibernated`, `replacements`, `template` and `tls`
+    back as its persistent state, and `members` while there is no leader.
     """
 
     observed_generation: int | None = None
@@ -261,6 +303,8 @@ class ClusterStatus(_StatusValue, frozen=True, kw_only=True):
     restore: RestoreStatus | None = None
     recovery: RecoveryStatus | None = None
     tls: TlsStatus | None = None
+    template: TemplateStatus | None = None
+    upgrade: UpgradeStatus | None = None
     operation: OperationStatus | None = None
     plan: Annotated[tuple[str, ...], Meta(description="The operator's next steps.")] = ()
     blocked_by: Annotated[str | None, Meta(description="What the plan is waiting for.")] = None

@@ -16,6 +16,7 @@ from raftkv_operator.kube.rest import Kube
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.errors import KubeError
+from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.planner.actions import CreateCa
 from raftkv_operator.resources import SECRET
 
@@ -82,6 +83,24 @@ def generate_ca(cluster: str, namespace: str, *, cluster_domain: str, now: datet
     )
 
 
+def ca_secret(cluster: Cluster, name: str, certificate: str = "", key: str = "") -> JsonObject:
+    """Build the CA's Secret. Like the claims, it outlives the cluster by default."""
+    owners = [] if cluster.retains_data else [names.owner_reference(cluster.name, cluster.uid)]
+    return {
+        "apiVersion": SECRET.api_version,
+        "kind": SECRET.name,
+        "metadata": {
+            "name": name,
+            "namespace": cluster.namespace,
+            **cluster.metadata(names.labels(cluster.name), names.ARGO_ANNOTATIONS),
+            "ownerReferences": owners,
+        },
+        "type": f"{names.GROUP}/ca",
+        "immutable": True,
+        "stringData": {"ca.crt": certificate, "ca.key": key},
+    }
+
+
 class _Check(Struct, frozen=True):
     at: datetime
     is_gone: bool
@@ -104,7 +123,8 @@ class Secrets:
         if known is not None and now - known.at < interval:
             return known.is_gone
         try:
-            is_gone = not await self._kube.is_taken(SECRET, cluster.namespace, cluster.tls.secret)
+            # Admission runs before the name is checked, so the Secret must look like a real one.
+            is_gone = not await self._kube.is_taken(SECRET, ca_secret(cluster, cluster.tls.secret))
         except KubeError:
             return False  # a rejected dry run proves nothing
         old = now - timedelta(seconds=2 * _CHECK_SECONDS)

@@ -98,6 +98,9 @@ class Nodes(Protocol):
     async def drain(self, ip: str, cluster_id: str, *, is_draining: bool) -> None:
         """Drain or undrain the node."""
 
+    async def control_upgrade(self, ip: str, cluster_id: str, request: str) -> None:
+        """Hold, resume or finalize the upgrade. Idempotent."""
+
 
 class HttpNodes:
     """The HTTP implementation of `Nodes`. The caller owns and closes the session."""
@@ -165,6 +168,9 @@ class HttpNodes:
     async def drain(self, ip: str, cluster_id: str, *, is_draining: bool) -> None:
         method = "POST" if is_draining else "DELETE"
         await self._change(method, ip, "/v1/maintenance/drain", cluster_id)
+
+    async def control_upgrade(self, ip: str, cluster_id: str, request: str) -> None:
+        await self._change("POST", ip, f"/v1/upgrade/{request}", cluster_id)
 
     async def _change(
         self,

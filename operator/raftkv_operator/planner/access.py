@@ -7,7 +7,7 @@ which can take over a minute, so the cluster is not Ready until every node repor
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject, annotations_of, seconds_of
-from raftkv_operator.model.observed import Observed, PodView
+from raftkv_operator.model.observed import NodeStatus, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import RefreshPod
 from raftkv_operator.planner.led_cluster import Fault
@@ -23,9 +23,15 @@ def not_enforced(cluster: Cluster, observed: Observed) -> str | None:
     if not pods:
         return None
     text = f"waiting for {', '.join(pod.name for pod in pods)} to load the current access rules"
-    warnings = (item for pod in pods if pod.node for item in pod.node.warnings)
-    error = next((item for item in warnings if "access" in item), None)
+    error = next(filter(None, (_rejection(pod.node) for pod in pods if pod.node)), None)
     return text if error is None else f"{text}: {error}"
+
+
+def _rejection(node: NodeStatus) -> str | None:
+    """Return why the node cannot use its access file."""
+    if node.problems is None:
+        return next((item for item in node.warnings if item.startswith("access: ")), None)
+    return next((item.message for item in node.problems if item.code == "AccessFileRejected"), None)
 
 
 def refreshes(cluster: Cluster, observed: Observed) -> list[RefreshPod]:

@@ -27,6 +27,7 @@ class Apply(Struct, frozen=True):
     item: JsonObject
     live_uid: str | None
     starts: str | None = None  # the pod that a StatefulSet scale-up creates
+    fallback: JsonObject | None = None  # applied instead if Kubernetes rejects ``item``
 
     @property
     def point(self) -> str:
@@ -225,6 +226,16 @@ class SetDrain(Struct, frozen=True, kw_only=True):
         return "drain" if self.is_draining else "undrain"
 
 
+class ControlUpgrade(Struct, frozen=True, kw_only=True):
+    """Hold an upgrade, end the hold, or finalize the upgrade."""
+
+    point: ClassVar[str] = "control-upgrade"
+
+    ip: str
+    cluster_id: str
+    request: str  # "hold", "resume" or "finalize"
+
+
 class StopPod(Struct, frozen=True, kw_only=True):
     """Delete a drained pod, so that it restarts from the current template."""
 
@@ -281,8 +292,8 @@ class OwnClaim(Struct, frozen=True, kw_only=True):
     name: str
     uid: str
     owners: tuple[JsonObject, ...]  # the complete new list
-    annotations: dict[str, str] = {}  # merged into the existing ones
-    labels: dict[str, str] = {}
+    annotations: dict[str, str | None] = {}  # merged into the existing ones; None removes one
+    labels: dict[str, str | None] = {}
 
 
 class OrphanStatefulSet(Struct, frozen=True, kw_only=True):
@@ -331,6 +342,7 @@ Action = (
     | RemoveMember
     | TransferLeader
     | SetDrain
+    | ControlUpgrade
     | StopPod
     | RefreshPod
     | CleanUp
@@ -395,6 +407,7 @@ def describe(action: Action) -> str:
             | ReplaceMember()
             | RemoveMember()
             | TransferLeader()
+            | ControlUpgrade()
         ):
             return _describe_member(action)
         case _:
@@ -409,7 +422,8 @@ def _describe_member(
     | PromoteLearner
     | ReplaceMember
     | RemoveMember
-    | TransferLeader,
+    | TransferLeader
+    | ControlUpgrade,
 ) -> str:
     match action:
         case Recover():
@@ -430,6 +444,8 @@ def _describe_member(
             return f"remove {action.pod} ({action.member_id})"
         case TransferLeader():
             return f"transfer leadership to {action.pod}"
+        case ControlUpgrade():
+            return f"{action.request} the upgrade"
         case _:
             assert_never(action)
 

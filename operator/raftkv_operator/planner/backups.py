@@ -14,6 +14,7 @@ from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import (
     JsonObject,
     is_deleting,
+    labels_of,
     seconds_of,
     time_text,
     true_condition,
@@ -31,6 +32,8 @@ _USAGE_EXIT_CODE = 2
 _ARCHIVE_START_SECONDS = 600.0
 # A due backup counts as missed after this long, or after half the time until the next one.
 _GRACE_SECONDS = 3600.0
+# How long a sidecar may outlive the container that it accompanies.
+_SIDECAR_SECONDS = 20.0
 
 
 class Freshness(Struct, frozen=True):
@@ -118,6 +121,7 @@ def clean_up(cluster: Cluster, observed: Observed) -> Iterator[CleanUp]:
 
     A failed pod holds its scratch claim. It is deleted once the status has its message.
     """
+    yield from _held_by_sidecars(cluster, observed)
     cron_job = observed.get("CronJob", names.backup_job(cluster.name))
     if cron_job is None:
         return
@@ -132,6 +136,32 @@ def clean_up(cluster: Cluster, observed: Observed) -> Iterator[CleanUp]:
         is_recorded = recorded is not None and str(ended.get("finishedAt") or "") <= recorded.at
         if pod["status"].get("phase") == "Failed" and is_recorded and not is_deleting(pod):
             yield CleanUp.of(pod, "it failed and still holds a scratch claim")
+
+
+def _held_by_sidecars(cluster: Cluster, observed: Observed) -> Iterator[CleanUp]:
+    """Delete finished Jobs that an injected sidecar keeps active, once the status has the result.
+
+    An active backup Job blocks all later ones, and an active restore Job is never retried.
+    """
+    known = cluster.status.backup or BackupStatus()
+    recorded = max(
+        (item.at for item in (known.last_verified, known.last_failure) if item), default=""
+    )
+    for job in observed.jobs:
+        is_backup = labels_of(job).get(names.LABEL_COMPONENT) == names.BACKUP_COMPONENT
+        for pod in observed.pods_of(job):
+            at = (termination(pod) or {}).get("finishedAt")
+            if not at or pod["status"].get("phase") != "Running" or is_deleting(job):
+                continue
+            has_result = at <= recorded if is_backup else _has_restore_result(cluster)
+            if has_result and observed.now_seconds - seconds_of(at) >= _SIDECAR_SECONDS:
+                yield CleanUp.of(job, "it has finished, but a sidecar keeps its pod running")
+                break
+
+
+def _has_restore_result(cluster: Cluster) -> bool:
+    record = cluster.status.bootstrap
+    return cluster.status.restore is not None or (record is not None and not record.restored)
 
 
 def is_archived(observed: Observed) -> bool:

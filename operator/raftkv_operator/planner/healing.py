@@ -28,7 +28,7 @@ from raftkv_operator.planner.scaling import join
 _HOUR_SECONDS = 3600.0
 
 
-def heal(led: LedCluster) -> Step | None:
+def replace_lost_members(led: LedCluster) -> Step | None:
     """Return the next step toward replacing the voters that have lost their data."""
     return _finish_replacement(led) or _replace_lost_volume(led) or _replace_lost_machine(led)
 

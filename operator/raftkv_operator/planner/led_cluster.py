@@ -32,7 +32,7 @@ ENDPOINTS_SECONDS = 3.0
 class Fault(Struct, frozen=True):
     """A problem to report in the Degraded condition."""
 
-    reason: Reason
+    reason: str  # a `Reason`, or a node's problem code
     message: str
 
 

@@ -5,20 +5,21 @@ operator can crash at any point and resume.
 
 A pass does nothing if the cluster is paused, being deleted or has a name conflict. Otherwise it
 repairs the owned objects, then takes at most one step of bootstrap or of an operation. No operation
-starts in a pass that repairs the StatefulSet.
+starts in a pass that repairs the StatefulSet, but lost members are always replaced.
 """
 
 from msgspec import Struct, structs
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
-from raftkv_operator.model.objects import ObjectKey, is_controlled_by, key_of, time_text
+from raftkv_operator.model.objects import JsonObject, ObjectKey, is_controlled_by, key_of, time_text
 from raftkv_operator.model.observed import NodeCluster, NodeMember, Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.status import BootstrapRecord
-from raftkv_operator.planner.access import access_problems, not_enforced, refreshes
+from raftkv_operator.planner.access import not_enforced, refreshes
 from raftkv_operator.planner.actions import (
     Action,
+    Apply,
     Bootstrap,
     CleanUp,
     CreateCa,
@@ -38,10 +39,10 @@ from raftkv_operator.planner.bootstrap import (
     Unconfirmed,
     Waiting,
     assess_formation,
-    foreign_pods,
 )
+from raftkv_operator.planner.canary import Rollout, assess_rollout
 from raftkv_operator.planner.encryption import next_step
-from raftkv_operator.planner.healing import heal
+from raftkv_operator.planner.healing import replace_lost_members
 from raftkv_operator.planner.hibernation import hibernate, wake
 from raftkv_operator.planner.led_cluster import (
     Fault,
@@ -52,31 +53,39 @@ from raftkv_operator.planner.led_cluster import (
     find_leader,
     waiting,
 )
+from raftkv_operator.planner.problems import find_problems, node_errors
 from raftkv_operator.planner.recovery import discard_old_members, recover
-from raftkv_operator.planner.repairs import name_conflict, removals, repairs
+from raftkv_operator.planner.repairs import has_drifted, name_conflict, removals, repairs
 from raftkv_operator.planner.restore import (
     finishing_restore,
     is_restoring,
-    restore_problems,
     restore_step,
 )
-from raftkv_operator.planner.rolling import WAIT_FOR_POD, cure, roll
+from raftkv_operator.planner.rolling import WAIT_FOR_POD, replace_broken_pods, roll
 from raftkv_operator.planner.scaling import desired_pods, newcomers, scale_down, scale_up
 from raftkv_operator.planner.storage import (
-    claim_problems,
     empty_claims,
     leftover,
     new_template,
     ownership,
-    resize_problems,
     resizes,
     unfinished,
 )
-from raftkv_operator.resources import Targets, access_config_map, desired_objects
+from raftkv_operator.planner.upgrades import control_upgrade
+from raftkv_operator.resources import (
+    Targets,
+    access_config_map,
+    desired_objects,
+    fallback,
+    override,
+)
 from raftkv_operator.resources.stateful_set import live_template_hash, template_hash
 
 FORMING_WAIT_SECONDS = 1.0
 UNHEALTHY_WAIT_SECONDS = 3.0
+
+# These operations restore lost voters, so no problem with the spec may hold them up.
+_HEALING = (Reason.REPLACE_MEMBER, Reason.RECOVER_QUORUM)
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -142,9 +151,16 @@ def _plan_all(
 ) -> Plan:
     formation = assess_formation(cluster, observed)
     if cluster.is_deleting:
-        return Plan(formation=formation, problems=_problems(cluster, observed, led, formation))
+        return Plan(formation=formation, problems=find_problems(cluster, observed, led, formation))
     is_formed = isinstance(formation, Formed)
-    targets = _targets(cluster, observed, led, operator_namespace, is_formed=is_formed)
+    if cluster.unknown_fields:
+        return _only_heal(cluster, observed, led, formation, new_cluster_id)
+    rollout = assess_rollout(cluster, observed, led)
+    targets = structs.replace(
+        _targets(cluster, observed, led, operator_namespace, is_formed=is_formed),
+        working=rollout.working,
+        offers_update=rollout.is_proven or rollout.may_try,
+    )
     desired = desired_objects(cluster, targets)
     match name_conflict(cluster, observed, desired):
         case Fault() as problem:
@@ -161,27 +177,24 @@ def _plan_all(
             formation=formation,
             led=led,
             actions=encryption.actions,
-            problems=_problems(cluster, observed, led, formation),
+            problems=find_problems(cluster, observed, led, formation),
             operation=encryption.operation,
         )
-    # These names are reserved from the start, but the objects are created only after bootstrap.
-    later = {
-        ObjectKey("Service", names.client_service(cluster.name)),
-        ObjectKey("CronJob", names.backup_job(cluster.name)),
-        ObjectKey("Deployment", names.archive(cluster.name)),
-    }
-    due = [item for item in desired if is_formed or key_of(item) not in later]
-    if invalid_schedule(cluster):  # an existing CronJob keeps its schedule
-        due = [item for item in due if item["kind"] != "CronJob"]
-    repaired = repairs(observed, due)
+    due = _due(cluster, targets, desired, is_formed=is_formed)
+    repaired, is_held = _with_fallback(cluster, observed, targets, repairs(observed, due))
     template = None if is_formed or repaired else new_template(cluster, observed, led)
     recreated = empty_claims(cluster, observed) if template is None else (template,)
     change = Step()
     if is_formed:
-        change = _next_change(cluster, observed, led, targets, new_cluster_id)
+        change = _next_change(
+            cluster, observed, led, targets, rollout, new_cluster_id=new_cluster_id
+        )
     if change.operation is None and encryption is not None:  # waiting for TLS blocks nothing else
         change = structs.replace(encryption, actions=change.actions)
-    is_held = any(item.item["kind"] == "StatefulSet" for item in repaired)
+    if change.operation is not None and change.operation.type in _HEALING:
+        is_held = False
+    is_settled = change.operation is None and not repaired
+    upgrade = None if led is None else control_upgrade(led, is_settled=is_settled)
     actions: list[Action] = [
         *repaired,
         *removals(cluster, observed, desired),
@@ -191,8 +204,9 @@ def _plan_all(
         *(() if is_held else change.actions),
         *(() if repaired or change.actions else refreshes(cluster, observed)),
         *clean_up(cluster, observed),
+        *(() if upgrade is None else (upgrade,)),
     ]
-    problems = _problems(cluster, observed, led, formation)
+    problems = find_problems(cluster, observed, led, formation)
     return Plan(
         formation=formation,
         led=led,
@@ -205,7 +219,72 @@ def _plan_all(
     )
 
 
+def _only_heal(
+    cluster: Cluster,
+    observed: Observed,
+    led: LedCluster | None,
+    formation: Formation,
+    new_cluster_id: str,
+) -> Plan:
+    """Plan for a spec with unknown fields: objects built without them would undo their effect."""
+    text = (
+        f"this operator does not know {', '.join(cluster.unknown_fields)}. It replaces lost "
+        "members, and changes nothing else until you remove these fields or upgrade it"
+    )
+    change, upgrade = Step(), None
+    if led is not None:
+        change = discard_old_members(led) or replace_lost_members(led) or change
+        upgrade = control_upgrade(led, is_settled=False)  # a hold, at most
+    elif isinstance(formation, Formed):
+        change = recover(cluster, observed, new_cluster_id) or change
+    return Plan(
+        formation=formation,
+        led=led,
+        actions=change.actions if upgrade is None else (*change.actions, upgrade),
+        problems=(Fault(Reason.UNKNOWN_FIELDS, text), *node_errors(observed)),
+        wait=change.wait or _wait(cluster, observed, formation),
+        operation=change.operation,
+        ahead=(*map(describe, change.actions), *change.ahead),
+    )
+
+
 # ---- objects --------------------------------------------------------------------------------
+
+
+def _due(
+    cluster: Cluster, targets: Targets, desired: list[JsonObject], *, is_formed: bool
+) -> list[JsonObject]:
+    """Return the objects to apply now. One that the spec describes wrongly stays as it is."""
+    service = ObjectKey("Service", names.client_service(cluster.name))
+    cron_job = ObjectKey("CronJob", names.backup_job(cluster.name))
+    held = set()
+    if not is_formed:  # these names are reserved from the start
+        held |= {service, cron_job, ObjectKey("Deployment", names.archive(cluster.name))}
+    if invalid_schedule(cluster):
+        held.add(cron_job)
+    for kind in override.errors(cluster):  # all three are named after the cluster
+        if kind != "StatefulSet" or targets.offers_update:
+            held.add(ObjectKey(kind, cluster.name))
+    return [item for item in desired if key_of(item) not in held]
+
+
+def _with_fallback(
+    cluster: Cluster, observed: Observed, targets: Targets, repaired: list[Apply]
+) -> tuple[list[Apply], bool]:
+    """Let the StatefulSet be repaired even if Kubernetes rejects its new template.
+
+    Also return whether operations must wait for that repair. They need not wait for the template.
+    """
+    for index, repair in enumerate(repaired):
+        if repair.item["kind"] != "StatefulSet":
+            continue
+        other, live = fallback(cluster, targets, targets.replicas), targets.live_stateful_set
+        last = observed.applied.get(key_of(repair.item))
+        if other is not None and live is not None and not has_drifted(other, live, last):
+            return repaired, False
+        repair_or_other = structs.replace(repair, fallback=other)
+        return [*repaired[:index], repair_or_other, *repaired[index + 1 :]], True
+    return repaired, False
 
 
 def voters_intended(cluster: Cluster, led: LedCluster | None) -> int:
@@ -279,6 +358,8 @@ def _next_change(
     observed: Observed,
     led: LedCluster | None,
     targets: Targets,
+    rollout: Rollout,
+    *,
     new_cluster_id: str,
 ) -> Step:
     """Return this pass's work for a bootstrapped cluster.
@@ -293,19 +374,22 @@ def _next_change(
       5. A rolling restart.
       6. Claim maintenance, which runs alongside any operation.
     """
-    replacements = cure(cluster, observed, led)
+    replacements = replace_broken_pods(cluster, observed, led, rollout)
     claim_actions = _claim_actions(cluster, observed, led)
     if cluster.spec.replicas == 0:
         change = hibernate(cluster, observed, led)
         if led is not None and change.is_stuck:
-            change = heal(led) or roll(led) or change
+            change = replace_lost_members(led) or roll(led, rollout) or change
+        is_asleep = change.operation is None and not claim_actions
+        if is_asleep and (template := new_template(cluster, observed, led)) is not None:
+            return Step(actions=(template,))
         return structs.replace(change, actions=(*change.actions, *claim_actions))
     if led is None:
         change = recover(cluster, observed, new_cluster_id) or wake(cluster, led) or Step()
         return structs.replace(change, actions=(*replacements, *change.actions, *claim_actions))
     change = _membership(led, targets) or Step()
     if change.operation is None or change.is_stuck:
-        change = roll(led) or change
+        change = roll(led, rollout) or change
     if replacements and not change.actions:
         operation = change.operation or Operation(
             Reason.ROLLING_RESTART, "ReplacePod", replacements[0].name
@@ -328,7 +412,7 @@ def _membership(led: LedCluster, targets: Targets) -> Step | None:
     if led.view.voters_outgoing:
         operation = Operation(Reason.REPLACE_MEMBER, "LeaveJoint")
         return waiting(operation, "waiting for a member replacement to finish")
-    healing = discard_old_members(led) or heal(led)
+    healing = discard_old_members(led) or replace_lost_members(led)
     if healing is not None:
         return healing
     if newcomers(led):
@@ -437,45 +521,3 @@ def _member_fault(observed: Observed, view: NodeCluster, member: NodeMember) -> 
     if pod is None or not pod.is_ready or pod.is_deleting:
         return observed.why_unresponsive(member.name) or "not ready"
     return None if view.is_healthy(member) else "no contact with the leader"
-
-
-# ---- problems -------------------------------------------------------------------------------
-
-
-def _problems(
-    cluster: Cluster, observed: Observed, led: LedCluster | None, formation: Formation
-) -> tuple[Fault, ...]:
-    """Collect the problems that need the user's attention."""
-    problems: list[Fault] = []
-    match formation:
-        case Foreign(message=message):
-            problems.append(Fault(Reason.FOREIGN_DATA, message))
-        case TargetLost(message=message):
-            problems.append(Fault(Reason.BOOTSTRAP_TARGET_LOST, message))
-        case Unconfirmed(record=record) if record.restored:
-            problems += restore_problems(cluster, observed)
-        case Formed():
-            problems += claim_problems(cluster, observed, led)
-            problems += resize_problems(cluster, observed, led)
-            foreign = foreign_pods(cluster, observed)
-            if foreign:
-                claims = ", ".join(names.claim(pod.name) for pod in foreign)
-                text = f"the claims {claims} hold data of another cluster"
-                problems.append(Fault(Reason.FOREIGN_DATA, text))
-        case _:
-            pass
-    for name, why in observed.refused.items():
-        problems.append(Fault(Reason.POD_REFUSED, f"{name} cannot be created: {why}"))
-    if not isinstance(formation, Formed):
-        problems += [
-            Fault(Reason.POD_NOT_RUNNING, f"{pod.name} is not running: {pod.down_reason}")
-            for pod in observed.pods
-            if observed.is_stuck(pod.name)
-        ]
-    problems += access_problems(cluster, observed)
-    if error := invalid_schedule(cluster):
-        problems.append(Fault(Reason.INVALID_SPEC, error))
-    if cluster.spec.monitoring.pod_monitor and not observed.has_pod_monitors:
-        text = "monitoring.podMonitor is set, but the PodMonitor CRD is not installed"
-        problems.append(Fault(Reason.POD_MONITOR_UNKNOWN, text))
-    return tuple(problems)

@@ -1,8 +1,9 @@
 """Rolling restarts that fail no requests.
 
 A pod is outdated if its template hash differs from the spec's. Pods that are not running are
-replaced immediately, then followers one at a time, and the leader last, after a leadership
-transfer. Each restart waits until all other voters are healthy, caught up and receiving traffic.
+replaced first, then followers one at a time, and the leader last, after a leadership transfer.
+Each restart waits until all other voters are healthy, caught up and receiving traffic, and
+`canary.py` decides how far an untested template may spread.
 """
 
 from raftkv_operator.model import names
@@ -11,6 +12,7 @@ from raftkv_operator.model.objects import annotations_of
 from raftkv_operator.model.observed import NodeMember, Observed, PodView
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.planner.actions import ReplacePod, StopPod
+from raftkv_operator.planner.canary import Rollout, has_failed, is_current
 from raftkv_operator.planner.encryption import has_plain_connection
 from raftkv_operator.planner.led_cluster import (
     LedCluster,
@@ -36,13 +38,15 @@ def outdated_pods(cluster: Cluster, observed: Observed) -> list[PodView]:
     return [
         pod
         for pod in observed.pods
-        if pod.template_hash != current
+        if not is_current(cluster, pod)
         or (requested is not None and pod.restarted_at != requested)
         or has_plain_connection(cluster, observed, pod)
     ]
 
 
-def cure(cluster: Cluster, observed: Observed, led: LedCluster | None) -> tuple[ReplacePod, ...]:
+def replace_broken_pods(
+    cluster: Cluster, observed: Observed, led: LedCluster | None, rollout: Rollout
+) -> tuple[ReplacePod, ...]:
     """Replace outdated pods that are not running. This needs no quorum.
 
     Without a leader, the pod must be unready and unresponsive. With one, it is enough that the pod
@@ -51,13 +55,35 @@ def cure(cluster: Cluster, observed: Observed, led: LedCluster | None) -> tuple[
     needed = _needed(cluster, observed) if led is None else frozenset()
     return tuple(
         ReplacePod(pod.name, pod.uid)
-        for pod in outdated_pods(cluster, observed)
+        for pod in _replaceable(cluster, observed, led, rollout)
         if not pod.is_deleting
         and not pod.is_ready
         and pod.name not in needed
         and (led is not None or not observed.is_claim_terminating(pod.name))
         and (pod.node is None or (led is not None and not _is_healthy_voter(led, pod)))
     )
+
+
+def _replaceable(
+    cluster: Cluster, observed: Observed, led: LedCluster | None, rollout: Rollout
+) -> list[PodView]:
+    """Return the pods that would be better off with the StatefulSet's present template."""
+    outdated = outdated_pods(cluster, observed)
+    if rollout.is_proven:
+        return outdated
+    if rollout.may_try:
+        return [pod for pod in outdated if pod == rollout.candidate]
+    live, working = observed.stateful_set(cluster.name), template_hash(rollout.working)
+    if live is None or live_template_hash(live) != working:
+        return []
+    kept = () if rollout.is_stopped else rollout.canaries[:1]
+    return [
+        pod
+        for pod in observed.pods
+        if pod.template_hash != working
+        and pod not in kept
+        and (pod.is_stuck or has_failed(cluster, led, pod))
+    ]
 
 
 def _needed(cluster: Cluster, observed: Observed) -> frozenset[str]:
@@ -78,8 +104,12 @@ def _is_healthy_voter(led: LedCluster, pod: PodView) -> bool:
     return any(member.id == pod.node.member_id and led.is_healthy(member) for member in led.voters)
 
 
-def roll(led: LedCluster) -> Step | None:
+def roll(led: LedCluster, rollout: Rollout) -> Step | None:
     """Return the next step of the rolling restart."""
+    if rollout.is_stopped:
+        return None
+    if not rollout.is_proven and (not rollout.may_try or rollout.candidate is not None):
+        return _wait_for_canary(led, rollout)
     outdated = {pod.name for pod in outdated_pods(led.cluster, led.observed)}
     candidates = [member for member in led.voters if member.name in outdated]
     non_voters = [name for name in sorted(outdated) if name not in _names(candidates)]
@@ -105,6 +135,29 @@ def roll(led: LedCluster) -> Step | None:
             reason = f"waiting for {member.name} to serve again: {why}"
             return waiting(operation, reason, ahead=(f"restart {target.name}", *ahead))
     return _restart(led, target, ahead)
+
+
+def _wait_for_canary(led: LedCluster, rollout: Rollout) -> Step | None:
+    """Wait for the canary to work, or for the voters that keep the trial from starting."""
+    awaited = [
+        *(pod.name for pod in (*rollout.canaries, rollout.candidate) if pod is not None),
+        *(member.name for member in led.voters if not led.serves(member)),
+    ]
+    remaining = [
+        member
+        for member in led.voters
+        if (pod := led.observed.pod(member.name)) is not None and not is_current(led.cluster, pod)
+    ]
+    name = awaited[0]
+    pod = led.observed.pod(name)
+    why = why_not_serving(led.observed, name)
+    if pod is not None and pod.node is not None and pod.node.errors:
+        why = pod.node.errors[0].code
+    return waiting(
+        Operation(Reason.ROLLING_RESTART, WAIT_FOR_POD, name),
+        f"waiting for {name} to serve again: {why}",
+        ahead=tuple(f"restart {each}" for each in _order(led, remaining)),
+    )
 
 
 def _restart(led: LedCluster, target: NodeMember, ahead: tuple[str, ...]) -> Step:

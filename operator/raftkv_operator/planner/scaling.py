@@ -20,7 +20,7 @@ from raftkv_operator.planner.led_cluster import (
     acting,
     waiting,
 )
-from raftkv_operator.resources import Targets, with_pods
+from raftkv_operator.resources import Targets, fallback, with_pods
 
 _PODS_MAX = 10  # caps a StatefulSet that was scaled externally while there is no leader
 
@@ -84,7 +84,12 @@ def scale_up(led: LedCluster, targets: Targets) -> Step | None:
     live = led.observed.stateful_set(led.cluster.name)
     if live is not None and targets.replicas < pods:
         larger = with_pods(led.cluster, targets, pods)
-        start = Apply(larger, live["metadata"]["uid"], starts=name)
+        start = Apply(
+            larger,
+            live["metadata"]["uid"],
+            starts=name,
+            fallback=fallback(led.cluster, targets, pods),
+        )
         return acting(operation, start, ahead=ahead)
     pod = led.observed.pod(name)
     if pod is None or pod.is_deleting or pod.node is None:

@@ -4,7 +4,9 @@ A claim is deleted only after its member has been removed and its pod is gone. H
 deletes claims.
 """
 
-from collections.abc import Iterator
+import json
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from decimal import Decimal
 
 from raftkv_operator.model import names
@@ -31,6 +33,11 @@ from raftkv_operator.planner.bootstrap import is_quorum
 from raftkv_operator.planner.encryption import ca_annotations
 from raftkv_operator.planner.led_cluster import Fault, LedCluster
 from raftkv_operator.planner.scaling import desired_pods
+from raftkv_operator.resources.stateful_set import (
+    inherited_record,
+    live_template_hash,
+    template_hash,
+)
 
 _MEBIBYTE = 1 << 20
 
@@ -69,7 +76,11 @@ def unfinished(cluster: Cluster, observed: Observed, led: LedCluster | None) -> 
     texts = []
     for name, claim in _used(cluster, observed, led):
         capacity = _capacity(claim)
-        if capacity is not None and capacity < desired:
+        # The last step of a resize needs a pod, so it follows when the cluster wakes up.
+        is_deferred = cluster.spec.replicas == 0 and any(
+            item["type"] == "FileSystemResizePending" for item in _resize_conditions(claim)
+        )
+        if capacity is not None and capacity < desired and not is_deferred:
             text = f"{name} has {claim['status']['capacity']['storage']}"
             messages = [
                 item["message"] for item in _resize_conditions(claim) if item.get("message")
@@ -116,7 +127,8 @@ def new_template(
     This waits for existing claims to be resized and for pending claims to be bound, unless a pod is
     stuck, possibly because of the old template.
     """
-    if resizes(cluster, observed, led) or not _has_old_template(cluster, observed):
+    is_outdated = _has_old_template(cluster, observed) or _has_old_metadata(cluster, observed)
+    if resizes(cluster, observed, led) or not is_outdated:
         return None
     for pod in observed.pods:
         claim = observed.claims.get(names.claim(pod.name))
@@ -157,6 +169,33 @@ def _has_old_template(cluster: Cluster, observed: Observed) -> bool:
     return _created_for(live["spec"]["volumeClaimTemplates"][0]) != _desired(cluster)
 
 
+def _has_old_metadata(cluster: Cluster, observed: Observed) -> bool:
+    """Return whether the claim template lacks inherited metadata that the pods already have."""
+    live = observed.stateful_set(cluster.name)
+    if live is None or is_deleting(live) or live_template_hash(live) != template_hash(cluster):
+        return False
+    template = live["spec"]["volumeClaimTemplates"][0]
+    recorded = annotations_of(template).get(names.ANNOTATION_INHERITED)
+    if recorded is not None:
+        return recorded != inherited_record(cluster)
+    inherited = cluster.spec.inherited_metadata  # the StatefulSet is from an older operator
+    return bool(inherited.labels or inherited.annotations or _inherited_keys(template, "labels"))
+
+
+def _inherited_keys(item: JsonObject, section: str) -> set[str]:
+    """Return the labels or annotations that a claim template has inherited."""
+    if names.ANNOTATION_INHERITED in annotations_of(item):
+        return _recorded_keys(item, section)
+    own = {*names.labels(""), *names.ARGO_ANNOTATIONS, names.ANNOTATION_STORAGE}
+    return set(item["metadata"].get(section) or ()) - own
+
+
+def _recorded_keys(item: JsonObject, section: str) -> set[str]:
+    with suppress(KeyError, ValueError, TypeError):  # absent or edited
+        return set(json.loads(annotations_of(item)[names.ANNOTATION_INHERITED])[section])
+    return set()
+
+
 def _desired(cluster: Cluster) -> tuple[Decimal | None, str | None]:
     return quantity(cluster.spec.storage.size), cluster.spec.storage.storage_class_name
 
@@ -176,9 +215,8 @@ def _used(
     cluster: Cluster, observed: Observed, led: LedCluster | None
 ) -> list[tuple[str, JsonObject]]:
     """Return the members' bound claims."""
-    used = {
-        names.claim(names.pod(cluster.name, i)) for i in range(desired_pods(cluster, observed, led))
-    }
+    pods = [names.pod(cluster.name, i) for i in range(desired_pods(cluster, observed, led))]
+    used = {names.claim(pod) for pod in (*pods, *(item.pod for item in cluster.status.hibernated))}
     claims = sorted(observed.claims.items())
     return [(name, item) for name, item in claims if name in used and _capacity(item) is not None]
 
@@ -200,18 +238,41 @@ def ownership(cluster: Cluster, observed: Observed) -> Iterator[OwnClaim]:
     inherited = cluster.spec.inherited_metadata
     labels = {k: v for k, v in inherited.labels.items() if k not in names.labels(cluster.name)}
     annotations = {**inherited.annotations, **ca_annotations(cluster)}
+    live = observed.stateful_set(cluster.name)
+    template = None if live is None else live["spec"]["volumeClaimTemplates"][0]
+
+    def removed(claim: JsonObject, section: str, kept: Collection[str]) -> dict[str, None]:
+        """Return the labels or annotations that the claim no longer inherits."""
+        keys = _recorded_keys(claim, section)
+        if template is not None and names.ANNOTATION_INHERITED not in annotations_of(claim):
+            keys = _inherited_keys(template, section)
+        present = claim["metadata"].get(section) or ()
+        return {key: None for key in sorted(keys) if key in present and key not in kept}
+
     for name, claim in sorted(observed.claims.items()):
         owners = [dict(item) for item in claim["metadata"].get("ownerReferences") or ()]
         others = [item for item in owners if item.get("uid") != cluster.uid]
         is_owned = len(others) < len(owners)
         present = annotations_of(claim)
-        missing = {key: text for key, text in names.ARGO_ANNOTATIONS.items() if key not in present}
-        missing |= {key: text for key, text in annotations.items() if present.get(key) != text}
-        is_labelled = labels.items() <= labels_of(claim).items()
-        if (is_owned != is_deleted_too or missing or not is_labelled) and not is_deleting(claim):
-            desired = (*others, ours) if is_deleted_too else tuple(others)
-            uid = claim["metadata"]["uid"]
-            yield OwnClaim(name=name, uid=uid, owners=desired, annotations=missing, labels=labels)
+        wanted = {**names.ARGO_ANNOTATIONS, **present, **annotations}
+        if inherited.labels or inherited.annotations or names.ANNOTATION_INHERITED in present:
+            wanted[names.ANNOTATION_INHERITED] = inherited_record(cluster)
+        new_annotations = {
+            **{key: text for key, text in wanted.items() if present.get(key) != text},
+            **removed(claim, "annotations", {*annotations, *names.ARGO_ANNOTATIONS}),
+        }
+        new_labels = {
+            **{key: text for key, text in labels.items() if labels_of(claim).get(key) != text},
+            **removed(claim, "labels", {*labels, *names.labels(cluster.name)}),
+        }
+        if (is_owned != is_deleted_too or new_annotations or new_labels) and not is_deleting(claim):
+            yield OwnClaim(
+                name=name,
+                uid=claim["metadata"]["uid"],
+                owners=(*others, ours) if is_deleted_too else tuple(others),
+                annotations=new_annotations,
+                labels=new_labels,
+            )
 
 
 def leftover(led: LedCluster) -> DeleteClaim | None:
@@ -277,7 +338,7 @@ def claim_problems(cluster: Cluster, observed: Observed, led: LedCluster | None)
     }
     left = set(members.values()) - set(lost.values())
     if led is None and lost and not is_quorum(left, tuple(members.values())):
-        remedy = "restore a backup into a new cluster"
+        remedy = _restore_steps(cluster)
         if left:
             remedy = "within a minute, status.recovery will show how to recover"
         text = (
@@ -285,6 +346,17 @@ def claim_problems(cluster: Cluster, observed: Observed, led: LedCluster | None)
         )
         problems.append(Fault(Reason.VOLUMES_LOST, text))
     return problems
+
+
+def _restore_steps(cluster: Cluster) -> str:
+    """Explain how to replace a cluster whose volumes are all empty."""
+    backup, name, namespace = cluster.spec.backup, cluster.name, cluster.namespace
+    source = "URL" if backup is None else f"{backup.to.rstrip('/')}/{namespace}/{name}"
+    setting = "" if cluster.spec.restore else f", with spec.restore.from set to {source}"
+    return (
+        f"to restore a backup into a new cluster, run `kubectl -n {namespace} delete rkv {name} "
+        f"--cascade=foreground` and apply the manifest again{setting}"
+    )
 
 
 def _request(claim: JsonObject) -> str:

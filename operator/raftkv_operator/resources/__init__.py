@@ -81,6 +81,9 @@ class Targets(Struct, frozen=True, kw_only=True):
     tokens: TokenKeys | None = None
     live: Mapping[ObjectKey, JsonObject] = {}
     now: str = ""
+    # During an update, the cluster with the pod settings that last worked; see `planner/canary.py`.
+    working: Cluster | None = None
+    offers_update: bool = True  # the StatefulSet has the spec's pod settings, not those
 
 
 def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
@@ -89,10 +92,10 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
     Settings and the network policy precede the StatefulSet, so that no pod starts without them. The
     client Service and its users come last; the planner defers them until bootstrap is done.
     """
-    spec = cluster.spec
+    spec, working = cluster.spec, targets.working or cluster
     desired = [
         service_account.build(cluster),
-        config_map.build(cluster),
+        config_map.build(working),
         peer_service.build(cluster),
     ]
     if cluster.tls is not None:
@@ -118,31 +121,43 @@ def desired_objects(cluster: Cluster, targets: Targets) -> list[JsonObject]:
         )
     if spec.pod_disruption_budget.enabled and targets.voters > 1:
         desired.append(pod_disruption_budget.build(cluster, voters=targets.voters))
-    desired.append(_build_stateful_set(cluster, targets))
+    desired.append(_build_stateful_set(cluster if targets.offers_update else working, targets))
     if spec.monitoring.pod_monitor and targets.has_pod_monitors:
         desired.append(pod_monitor.build(cluster))
     desired.append(client_service.build(cluster))
     if spec.backup is not None:
-        desired.append(backup_job.build(cluster, spec.backup, assigns_users=targets.assigns_users))
+        desired.append(backup_job.build(working, spec.backup, assigns_users=targets.assigns_users))
         if spec.backup.continuous:
             desired.append(
                 backup_job.build_archive(
-                    cluster,
+                    working,
                     spec.backup,
                     # The archiver stops after the nodes, so it sees the last change.
                     replicas=min(1, targets.replicas),
                     assigns_users=targets.assigns_users,
                     live=targets.live.get(ObjectKey("Deployment", names.archive(cluster.name))),
-                    node_hash=stateful_set.template_hash(cluster),
+                    node_hash=stateful_set.template_hash(working),
                 )
             )
-    return [_finish(cluster, item) for item in desired]
+    # Only the StatefulSet's own metadata waits for the update, so that it can always be applied.
+    is_kept = not targets.offers_update
+    return [
+        _finish(working if is_kept and item["kind"] == STATEFUL_SET.name else cluster, item)
+        for item in desired
+    ]
 
 
 def with_pods(cluster: Cluster, targets: Targets, replicas: int) -> JsonObject:
     """Build the StatefulSet with a different number of replicas."""
-    targets = structs.replace(targets, replicas=replicas)
-    return _finish(cluster, _build_stateful_set(cluster, targets))
+    source = cluster if targets.offers_update else targets.working or cluster
+    return _finish(source, _build_stateful_set(source, structs.replace(targets, replicas=replicas)))
+
+
+def fallback(cluster: Cluster, targets: Targets, replicas: int) -> JsonObject | None:
+    """Build the StatefulSet to apply if Kubernetes rejects an update. Return None without one."""
+    if targets.working in (None, cluster) or not targets.offers_update:
+        return None
+    return with_pods(cluster, structs.replace(targets, offers_update=False), replicas)
 
 
 def _build_stateful_set(cluster: Cluster, targets: Targets) -> JsonObject:
@@ -186,7 +201,8 @@ def _finish(cluster: Cluster, item: JsonObject) -> JsonObject:
     """Add the namespace, labels, owner and applied hash that all owned objects share."""
     metadata = dict(item["metadata"])
     metadata["namespace"] = cluster.namespace
-    metadata |= cluster.metadata(names.labels(cluster.name), metadata.get("annotations"))
+    labels = {**metadata.get("labels", {}), **names.labels(cluster.name)}
+    metadata |= cluster.metadata(labels, metadata.get("annotations"))
     metadata["ownerReferences"] = [names.owner_reference(cluster.name, cluster.uid)]
     built = {**item, "metadata": metadata}
     metadata["annotations"] = {

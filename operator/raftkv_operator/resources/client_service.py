@@ -4,6 +4,7 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.spec import TlsMode
+from raftkv_operator.resources import override
 
 
 def build(cluster: Cluster) -> JsonObject:
@@ -20,7 +21,7 @@ def build(cluster: Cluster) -> JsonObject:
     # Otherwise a mesh must detect the protocol: "http" would make it treat gRPC as HTTP/1.1.
     if cluster.tls_mode is TlsMode.REQUIRED:
         port["appProtocol"] = "https"
-    return {
+    item = {
         "apiVersion": "v1",
         "kind": "Service",
         "metadata": metadata,
@@ -30,3 +31,4 @@ def build(cluster: Cluster) -> JsonObject:
             "ports": [port],
         },
     }
+    return override.patched(cluster, "Service", item)

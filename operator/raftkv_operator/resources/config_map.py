@@ -1,6 +1,7 @@
-"""The ConfigMap with the nodes' settings.
+"""The nodes' settings, and the ConfigMap that lists those in effect.
 
-The pod template references each key by name, so keys added by others never reach the nodes.
+The pod template contains the values themselves, so that a container that restarts during an update
+keeps the settings that it ran with. Only pods created by earlier operators read the ConfigMap.
 """
 
 from msgspec import structs
@@ -14,12 +15,17 @@ from raftkv_operator.model.spec import Audit, duration_seconds
 DRAIN_SECONDS = 8
 # The upper limit of `raftkv node --snapshot-min-bytes`.
 _SNAPSHOT_BYTES_MAX = 16 << 30
+_SNAPSHOT_BYTES_DEFAULT = 64 << 20
+# The log may grow to this share of the volume. Older images would let it fill the volume.
+_VOLUME_PER_SNAPSHOT_BYTE = 8
 
 
 def settings(cluster: Cluster) -> dict[str, str]:
     """Return the environment variables that are always set."""
     raft = cluster.spec.raft
     snapshot_bytes = int(quantity(raft.snapshot_min_bytes) or 0)
+    share = int(quantity(cluster.spec.storage.size) or 0) // _VOLUME_PER_SNAPSHOT_BYTE
+    snapshot_bytes = min(snapshot_bytes, max(share, _SNAPSHOT_BYTES_DEFAULT))
     return {
         "RAFTKV_DRAIN_SECONDS": str(DRAIN_SECONDS),
         "RAFTKV_ELECTION_MS": str(raft.election_timeout_ms),
@@ -47,7 +53,6 @@ def choices(cluster: Cluster) -> dict[str, str]:
 
 
 def build(cluster: Cluster) -> JsonObject:
-    """Build the ConfigMap. Pods read it at startup, so a change needs a rolling restart."""
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",

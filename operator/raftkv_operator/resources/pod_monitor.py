@@ -3,10 +3,11 @@
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
+from raftkv_operator.resources import override
 
 
 def build(cluster: Cluster) -> JsonObject:
-    return {
+    item = {
         "apiVersion": "monitoring.coreos.com/v1",
         "kind": "PodMonitor",
         "metadata": {"name": names.pod_monitor(cluster.name)},
@@ -27,3 +28,4 @@ def build(cluster: Cluster) -> JsonObject:
             ],
         },
     }
+    return override.patched(cluster, "PodMonitor", item)

@@ -7,8 +7,10 @@ It uses OnDelete and Parallel because the operator controls all restarts. Invari
 - The retention policy is Retain, because Delete would remove the claims on hibernation.
 """
 
+import copy
 import hashlib
 import json
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -17,10 +19,12 @@ from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
 from raftkv_operator.model.objects import JsonObject
 from raftkv_operator.model.spec import PodTemplateSpec, TlsMode
-from raftkv_operator.resources import access_config_map, config_map
+from raftkv_operator.resources import access_config_map, config_map, override
 
 TERMINATION_GRACE_SECONDS = 60  # covers the 8 s drain and requests in flight
 _ACCESS_FILE = f"{names.ACCESS_PATH}/{access_config_map.FILE}"
+# A node looks for this file next to its access file.
+_CLIENT_CA_FILE = "access.client-ca.crt"
 
 
 def build(
@@ -76,14 +80,43 @@ def template_hash(cluster: Cluster) -> str:
         "restartAt": spec.restart_at,
         # Omitted when empty, to keep the hashes of existing clusters unchanged.
         **({"limits": choices} if (choices := config_map.choices(cluster)) else {}),
-        **({} if cluster.tls is None else {"tls": [cluster.tls.secret, _certificate(cluster)]}),
+        **(
+            {}
+            if cluster.tls is None
+            else {"tls": [cluster.tls.secret, certificate_secret(cluster)]}
+        ),
     }
     if inherited := _non_defaults(spec.inherited_metadata):
         restart_relevant["inheritedMetadata"] = inherited
     if _has_certificate_for_services(cluster):
         restart_relevant["secretForServices"] = True
-    text = json.dumps(restart_relevant, sort_keys=True)
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
+    if spec.override is not None and spec.override.pod_template:
+        restart_relevant["override"] = spec.override.pod_template
+    if cluster.tls is not None and spec.tls.client_ca_from is not None:
+        restart_relevant["clientCAFrom"] = _non_defaults(spec.tls.client_ca_from)
+    return _digest(restart_relevant)
+
+
+def pull_hash(cluster: Cluster) -> str | None:
+    """Hash the image pull settings, which restart no running pod. Return None for the defaults."""
+    policy, secrets = cluster.spec.image_pull_policy, cluster.spec.image_pull_secrets
+    return _digest([policy, [item.name for item in secrets]]) if policy or secrets else None
+
+
+def inherited_record(cluster: Cluster) -> str:
+    """Return the value of `names.ANNOTATION_INHERITED`: the keys, and a hash of the values."""
+    inherited = cluster.spec.inherited_metadata
+    return json.dumps(
+        {
+            "labels": sorted(inherited.labels),
+            "annotations": sorted(inherited.annotations),
+            "hash": _digest(msgspec.to_builtins(inherited)),
+        }
+    )
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
 
 
 def live_template_hash(live: JsonObject) -> str | None:
@@ -129,6 +162,8 @@ def pod_template(
         "prometheus.io/port": str(names.METRICS_PORT),
         names.ANNOTATION_TEMPLATE_HASH: template_hash(cluster),
     }
+    if (pull := pull_hash(cluster)) is not None:
+        annotations[names.ANNOTATION_PULL_HASH] = pull
     spec: JsonObject = {
         "serviceAccountName": names.service_account(cluster.name),
         "automountServiceAccountToken": False,
@@ -154,13 +189,11 @@ def pod_template(
         spec["volumes"] = [_access_volume(cluster)]
     if cluster.spec.image_pull_secrets:
         spec["imagePullSecrets"] = [{"name": item.name} for item in cluster.spec.image_pull_secrets]
-    return {
-        "metadata": cluster.metadata({**user.labels, **names.labels(cluster.name)}, annotations),
-        "spec": spec,
-    }
+    metadata = cluster.metadata({**user.labels, **names.labels(cluster.name)}, annotations)
+    return override.patched(cluster, "StatefulSet", {"metadata": metadata, "spec": spec})
 
 
-def _certificate(cluster: Cluster) -> str:
+def certificate_secret(cluster: Cluster) -> str:
     """Return the user's certificate Secret, once all nodes are known to support mixed mode.
 
     An older node would accept only TLS if given a certificate. While TLS is being disabled, the
@@ -171,13 +204,15 @@ def _certificate(cluster: Cluster) -> str:
 
 
 def _has_certificate_for_services(cluster: Cluster) -> bool:
-    return bool(cluster.tls and cluster.spec.tls.secret_for_services and _certificate(cluster))
+    return bool(
+        cluster.tls and cluster.spec.tls.secret_for_services and certificate_secret(cluster)
+    )
 
 
 def _tls_volumes(cluster: Cluster) -> list[JsonObject]:
     """Return the TLS volumes. They are mounted whole, since subPath mounts never update."""
     assert cluster.tls is not None
-    secrets = {"authority": cluster.tls.secret, "certificate": _certificate(cluster)}
+    secrets = {"authority": cluster.tls.secret, "certificate": certificate_secret(cluster)}
     return [
         # Readable only by the pod's fsGroup.
         {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440}}
@@ -187,7 +222,15 @@ def _tls_volumes(cluster: Cluster) -> list[JsonObject]:
 
 
 def _access_volume(cluster: Cluster) -> JsonObject:
-    return {"name": "access", "configMap": {"name": access_config_map.name(cluster)}}
+    access = {"configMap": {"name": access_config_map.name(cluster)}}
+    source = cluster.spec.tls.client_ca_from
+    if source is None or cluster.tls is None:
+        return {"name": "access", **access}
+    # Only this key is mounted: the Secret of a CA usually holds its private key too.
+    items = [{"key": source.key or "ca.crt", "path": _CLIENT_CA_FILE}]
+    kind = "secret" if source.secret_name else "configMap"
+    client_ca = {kind: {"name": source.secret_name or source.config_map_name, "items": items}}
+    return {"name": "access", "projected": {"sources": [access, client_ca]}}
 
 
 def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str], dict[str, str]]:
@@ -210,7 +253,7 @@ def _tls_settings(cluster: Cluster, cluster_domain: str) -> tuple[dict[str, str]
         "RAFTKV_IDENTITY": names.CA_PATH,
     }
     folders = {"authority": names.CA_PATH, "access": names.ACCESS_PATH}
-    if _certificate(cluster):
+    if certificate_secret(cluster):
         settings["RAFTKV_TLS_CERT"] = f"{names.CERTIFICATE_PATH}/tls.crt"
         settings["RAFTKV_TLS_KEY"] = f"{names.CERTIFICATE_PATH}/tls.key"
         folders["certificate"] = names.CERTIFICATE_PATH
@@ -236,6 +279,8 @@ def _container(cluster: Cluster, cluster_domain: str, *, has_auth: bool) -> Json
         "startupProbe": _probe("/livez", period_seconds=1, failure_threshold=600),
         "livenessProbe": _probe("/livez", period_seconds=10, failure_threshold=3),
         "readinessProbe": _probe("/readyz", period_seconds=1, failure_threshold=3),
+        # Older images write no termination message.
+        "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": {
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,
@@ -280,6 +325,8 @@ def _environment(cluster: Cluster, tls_settings: dict[str, str]) -> list[JsonObj
         "RAFTKV_ADVERTISE_PEER": advertised_peer,
         "RAFTKV_ADVERTISE_CLIENT": advertised_client,
         **tls_settings,
+        **config_map.settings(cluster),
+        **config_map.choices(cluster),
     }
     return [
         {
@@ -287,15 +334,7 @@ def _environment(cluster: Cluster, tls_settings: dict[str, str]) -> list[JsonObj
             "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.name"}},
         },
         *({"name": name, "value": value} for name, value in fixed.items()),
-        *(_setting(cluster, key) for key in config_map.settings(cluster)),
-        # Optional, because a removed setting leaves the ConfigMap before the pod is replaced.
-        *(_setting(cluster, key, optional=True) for key in config_map.choices(cluster)),
     ]
-
-
-def _setting(cluster: Cluster, key: str, **options: bool) -> JsonObject:
-    reference = {"name": names.config_map(cluster.name), "key": key, **options}
-    return {"name": key, "valueFrom": {"configMapKeyRef": reference}}
 
 
 def _probe(path: str, *, period_seconds: int, failure_threshold: int) -> JsonObject:
@@ -311,7 +350,7 @@ def _placement(cluster: Cluster, user: PodTemplateSpec) -> JsonObject:
     """Return the scheduling fields. By default, pods prefer separate machines and zones."""
     selector = {"matchLabels": names.selector(cluster.name)}
     placement: JsonObject = {
-        "affinity": user.affinity
+        "affinity": _sparing_jobs(user.affinity)
         or {
             "podAntiAffinity": {
                 "preferredDuringSchedulingIgnoredDuringExecution": [
@@ -344,6 +383,23 @@ def _placement(cluster: Cluster, user: PodTemplateSpec) -> JsonObject:
     return placement
 
 
+def _sparing_jobs(affinity: JsonObject) -> JsonObject:
+    """Exempt backup, archive and restore pods from the members' required anti-affinity.
+
+    They share most of the members' labels, so they would be kept off every member's machine.
+    """
+    affinity = copy.deepcopy(affinity)
+    jobs = [names.BACKUP_COMPONENT, names.ARCHIVE_COMPONENT, names.RESTORE_COMPONENT]
+    exemption = {"key": names.LABEL_COMPONENT, "operator": "NotIn", "values": jobs}
+    # The API server rejects an affinity of the wrong shape, with a better message.
+    with suppress(KeyError, TypeError, AttributeError):
+        for term in affinity["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]:
+            selector = term.get("labelSelector")
+            if selector is not None and names.LABEL_COMPONENT not in json.dumps(selector):
+                selector["matchExpressions"] = [*selector.get("matchExpressions", ()), exemption]
+    return affinity
+
+
 def _claim_template(cluster: Cluster) -> JsonObject:
     """Build the claim template. Claims have no owner, so data outlives the cluster by default."""
     storage = cluster.spec.storage
@@ -362,7 +418,11 @@ def _claim_template(cluster: Cluster) -> JsonObject:
             "name": names.CLAIM_TEMPLATE,
             **cluster.metadata(
                 names.labels(cluster.name),
-                {**names.ARGO_ANNOTATIONS, names.ANNOTATION_STORAGE: created_for},
+                {
+                    **names.ARGO_ANNOTATIONS,
+                    names.ANNOTATION_STORAGE: created_for,
+                    names.ANNOTATION_INHERITED: inherited_record(cluster),
+                },
             ),
         },
         "spec": spec,

@@ -1,6 +1,8 @@
 """Evaluate the status conditions, one function each. `report.py` adds the transition times."""
 
-from msgspec import Struct
+from collections import Counter
+
+from msgspec import Struct, structs
 
 from raftkv_operator.model import names
 from raftkv_operator.model.cluster import Cluster
@@ -8,7 +10,7 @@ from raftkv_operator.model.objects import seconds_of
 from raftkv_operator.model.observed import Observed
 from raftkv_operator.model.reasons import Reason
 from raftkv_operator.model.spec import TlsMode
-from raftkv_operator.model.status import ConditionStatus, ConditionType
+from raftkv_operator.model.status import ConditionStatus, ConditionType, UpgradeState
 from raftkv_operator.planner.access import not_enforced
 from raftkv_operator.planner.actions import Apply, describe
 from raftkv_operator.planner.backups import (
@@ -28,9 +30,12 @@ from raftkv_operator.planner.bootstrap import (
     Unconfirmed,
     Waiting,
 )
+from raftkv_operator.planner.canary import has_failed, why_failed
 from raftkv_operator.planner.encryption import CONNECT_BY_TLS, TLS_ONLY, plain_clients, too_old
 from raftkv_operator.planner.led_cluster import Fault
 from raftkv_operator.planner.plan import Plan
+from raftkv_operator.planner.problems import node_errors
+from raftkv_operator.planner.upgrades import upgrade_status
 from raftkv_operator.status.members import Membership
 
 
@@ -39,7 +44,7 @@ class Verdict(Struct, frozen=True):
 
     type: ConditionType
     status: ConditionStatus
-    reason: Reason
+    reason: str  # a `Reason`, or a node's problem code
     message: str
 
 
@@ -52,8 +57,16 @@ def evaluate_all(
 ) -> list[Verdict]:
     """Evaluate all conditions. ``problems`` come from both planning and execution."""
     is_available = available(cluster, plan.formation, problems, membership)
+    if is_available.status is ConditionStatus.TRUE and (errors := node_errors(observed)):
+        text = f"a leader is elected, but requests fail: {errors[0].message}"
+        is_available = structs.replace(is_available, message=text)
     is_progressing = progressing(cluster, plan)
+    warnings = [node_warning(observed), shared_machine(observed, membership)]
     is_degraded = degraded(cluster, observed, plan, problems, membership)
+    raised = [item.type.value for item in warnings if item.status is ConditionStatus.TRUE]
+    if raised and is_degraded.status is ConditionStatus.FALSE:
+        text = f"clients are served, but see {' and '.join(raised)}"
+        is_degraded = structs.replace(is_degraded, message=text)
     is_grown = storage_resize(cluster.spec.storage.size, plan, problems)
     return [
         ready(plan, is_available, is_progressing, is_degraded, is_grown),
@@ -67,6 +80,8 @@ def evaluate_all(
         certificate_expiring(observed),
         paused(cluster),
         backed_up(cluster, observed),
+        *warnings,
+        rollback_possible(cluster, observed),
     ]
 
 
@@ -79,13 +94,15 @@ def ready(
 ) -> Verdict:
     """Ready: the cluster matches its spec and is serving, or is hibernated as specified."""
     kind = ConditionType.READY
-    if is_degraded.reason is Reason.RESTORE_FAILED:
+    if is_degraded.reason in (Reason.RESTORE_FAILED, Reason.INVALID_SPEC, Reason.UNKNOWN_FIELDS):
         return _false(kind, is_degraded.reason, is_degraded.message)
     if is_available.status is ConditionStatus.FALSE and is_available.reason != Reason.HIBERNATED:
         return _false(kind, is_available.reason, is_available.message)
     if plan.held:
         return _false(kind, Reason.PAUSED, f"spec.paused is true; pending: {'; '.join(plan.held)}")
-    for verdict in (is_progressing, is_degraded):
+    # What the operator waits for is rarely the cause, but it says best how a member is returning.
+    is_returning = is_degraded.reason == Reason.MEMBERS_UNHEALTHY
+    for verdict in (is_progressing, is_degraded) if is_returning else (is_degraded, is_progressing):
         if verdict.status is ConditionStatus.TRUE:
             return _false(kind, verdict.reason, verdict.message)
     if is_grown.status is ConditionStatus.FALSE:
@@ -186,7 +203,7 @@ def degraded(
 ) -> Verdict:
     """Degraded: something needs attention. The reason is that of the first problem.
 
-    A requested restart or membership change is not a problem.
+    A requested restart or membership change is not a problem, unless its pod fails.
     """
     kind = ConditionType.DEGRADED
     operation = plan.operation
@@ -209,6 +226,13 @@ def degraded(
         unhealthy = [f"{name} ({text})" if text else name for name, text in why.items()]
         text = f"{observer} cannot reach {', '.join(unhealthy)}"
         found.append(Fault(Reason.MEMBERS_UNHEALTHY, text))
+        reported.update(why)
+    if not any(item.reason in (Reason.UPDATE_STALLED, Reason.POD_NOT_RUNNING) for item in found):
+        found += [
+            Fault(Reason.POD_NOT_RUNNING, f"{pod.name} is not running: {why_failed(pod)}")
+            for pod in observed.pods
+            if has_failed(cluster, plan.led, pod) and pod.name not in reported - {expected}
+        ]
     if found:
         return _true(kind, found[0].reason, "; ".join(item.message for item in found))
     return _false(kind, Reason.HEALTHY, "no known problems")
@@ -324,6 +348,60 @@ def certificate_expiring(observed: Observed) -> Verdict:
     return _true(kind, Reason.EXPIRED if is_expired else Reason.EXPIRES_SOON, text)
 
 
+def node_warning(observed: Observed) -> Verdict:
+    """NodeWarning: a node reports a problem although it serves. This does not affect Ready."""
+    kind = ConditionType.NODE_WARNING
+    found: dict[str, str] = {}
+    for pod in observed.pods:
+        if pod.node is None:
+            continue
+        if pod.node.problems is None and pod.node.warnings:
+            found.setdefault(Reason.UNCLASSIFIED, f"{pod.name}: {'; '.join(pod.node.warnings)}")
+        for item in pod.node.problems or ():
+            # The Encrypted condition reports plain text, which the spec may ask for.
+            if item not in pod.node.errors and item.code != "InsecureListener":
+                found.setdefault(item.code, f"{pod.name}: {item.message}")
+    if not found:
+        return _false(kind, Reason.NO_WARNINGS, "no member reports a warning")
+    return _true(kind, next(iter(found)), "; ".join(found.values()))
+
+
+def shared_machine(observed: Observed, membership: Membership) -> Verdict:
+    """SharedMachine: losing one machine would stop the cluster. This does not affect Ready."""
+    kind = ConditionType.SHARED_MACHINE
+    pods = {member.name: observed.pod(member.name) for member in membership.members if member.voter}
+    if len(pods) <= 2:
+        return _false(kind, Reason.NOT_REDUNDANT, "one or two voters tolerate no failure by design")
+    machines = Counter(pod.machine for pod in pods.values() if pod is not None and pod.machine)
+    for machine, count in machines.most_common(1):
+        if len(pods) - count <= len(pods) // 2:
+            text = (
+                f"{count} of {len(pods)} voters run on {machine}, so its loss would stop the "
+                "cluster, whatever status.faultTolerance says"
+            )
+            return _true(kind, Reason.SINGLE_POINT_OF_FAILURE, text)
+    return _false(kind, Reason.SPREAD, "a majority of the voters survives the loss of any machine")
+
+
+def rollback_possible(cluster: Cluster, observed: Observed) -> Verdict:
+    """RollbackPossible: the members can return to the previous release with their data."""
+    kind = ConditionType.ROLLBACK_POSSIBLE
+    upgrade = upgrade_status(cluster, observed)
+    if upgrade is None:
+        return _false(kind, Reason.NOT_REPORTED, "no member reports an upgrade")
+    if not upgrade.rollback_possible:
+        return _false(kind, Reason.FINALIZED, "earlier releases cannot read the data")
+    until = {
+        UpgradeState.HELD: "while the upgrade is held",
+        UpgradeState.PENDING: f"until {upgrade.rollback_until}",
+    }.get(upgrade.state, "while members are being upgraded")
+    text = (
+        f"spec.image can be set back to release {upgrade.rollback_to} {until}. To finalize the "
+        f"upgrade now, set spec.upgrade.finalizeLevel to {upgrade.supported_level}"
+    )
+    return _true(kind, Reason(upgrade.state.value), text)
+
+
 def paused(cluster: Cluster) -> Verdict:
     if cluster.spec.paused:
         return _true(ConditionType.PAUSED, Reason.REQUESTED, "spec.paused is true")
@@ -373,9 +451,9 @@ def backed_up(cluster: Cluster, observed: Observed) -> Verdict:
     return _true(kind, Reason.VERIFIED, text)
 
 
-def _true(kind: ConditionType, reason: Reason, message: str) -> Verdict:
+def _true(kind: ConditionType, reason: str, message: str) -> Verdict:
     return Verdict(kind, ConditionStatus.TRUE, reason, message)
 
 
-def _false(kind: ConditionType, reason: Reason, message: str) -> Verdict:
+def _false(kind: ConditionType, reason: str, message: str) -> Verdict:
     return Verdict(kind, ConditionStatus.FALSE, reason, message)

@@ -26,6 +26,7 @@ from raftkv_operator.model.status import (
 from raftkv_operator.planner.actions import PostEvent
 from raftkv_operator.planner.backups import backup_status
 from raftkv_operator.planner.bootstrap import Formed
+from raftkv_operator.planner.canary import template_status
 from raftkv_operator.planner.encryption import plain_clients
 from raftkv_operator.planner.healing import recent_replacements
 from raftkv_operator.planner.led_cluster import Fault
@@ -33,6 +34,7 @@ from raftkv_operator.planner.plan import Plan
 from raftkv_operator.planner.recovery import recovery_status
 from raftkv_operator.planner.restore import restore_status
 from raftkv_operator.planner.storage import reached_size
+from raftkv_operator.planner.upgrades import upgrade_status
 from raftkv_operator.status.conditions import Verdict, evaluate_all
 from raftkv_operator.status.members import Membership, assess_membership
 
@@ -61,6 +63,8 @@ def build_status(
         restore=restore_status(cluster, observed, is_formed=isinstance(plan.formation, Formed)),
         recovery=recovery_status(cluster, observed, is_led=plan.led is not None),
         tls=_tls(cluster, observed),
+        template=template_status(cluster, observed, plan.led),
+        upgrade=upgrade_status(cluster, observed),
         operation=_operation(cluster, plan, now),
         plan=plan.ahead[:_AHEAD_MAX] or ((plan.wait.reason,) if plan.wait is not None else ()),
         blocked_by=_blocked_by(plan, problems),
@@ -141,6 +145,8 @@ def events_between(uid: str, last: ClusterStatus, new: ClusterStatus) -> list[Po
         text = recovery.message
         events.append(_event(uid, "Warning", "MajorityLost", text, recovery.accept))
     for condition in new.conditions:
+        if condition in last.conditions:  # unchanged, and possibly written by a later version
+            continue
         before = last.condition(ConditionType(condition.type))
         if before is not None and (before.status, before.reason) == (
             condition.status,
@@ -253,6 +259,10 @@ _EVENT_REASONS: dict[str, str] = {
     Reason.CHANGING: "TLSChanging",
     Reason.OPTIONAL: "TLSOptional",
     Reason.REQUIRED: "TLSRequired",
+    Reason.PENDING: "UpgradePending",
+    Reason.HELD: "UpgradeHeld",
+    Reason.FINALIZED: "UpgradeFinalized",
+    Reason.UNCLASSIFIED: "NodeWarning",
 }
 _PLANNED = frozenset({Reason.ROLLING_RESTART, Reason.SCALE_DOWN})
 # Conditions for which True is a warning.
@@ -262,6 +272,8 @@ _WARNINGS = frozenset(
         ConditionType.QUORUM_AT_RISK,
         ConditionType.EVEN_VOTERS,
         ConditionType.CERTIFICATE_EXPIRING,
+        ConditionType.NODE_WARNING,
+        ConditionType.SHARED_MACHINE,
     }
 )
 
@@ -296,7 +308,7 @@ def _event_type(condition: Condition, before: Condition | None) -> str | None:
         return "Warning" if condition.reason == Reason.IMAGE_TOO_OLD else "Normal"
     if condition.reason in {Reason.STALLED, Reason.OVERDUE}:
         return "Warning"
-    if kind is ConditionType.PAUSED:
+    if kind in (ConditionType.PAUSED, ConditionType.ROLLBACK_POSSIBLE):
         return "Normal" if is_true or was_true else None
     return None
 
@@ -326,7 +338,7 @@ def _condition(last: ClusterStatus, verdict: Verdict, generation: int, now: str)
     return Condition(
         type=verdict.type.value,
         status=verdict.status,
-        reason=verdict.reason.value,
+        reason=str(verdict.reason),
         message=verdict.message,
         last_transition_time=since,
         observed_generation=generation,

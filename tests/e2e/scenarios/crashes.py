@@ -36,6 +36,8 @@ _FOUNDING = frozenset(
     point.partition(":")[2] for point in (*FOUNDING_POINTS, *RESTORE_POINTS, *RECOVERY_POINTS)
 )
 _NEEDS_A_DEAD_MACHINE = frozenset({"record-replacement", "discard-pod"})
+# Needs a cluster of an earlier release; `make test-operator` crashes the operator there.
+_NEEDS_AN_UPGRADE = frozenset({"control-upgrade"})
 _NEVER = frozenset(f"delete-{kind}" for kind in _KEPT_KINDS)
 
 _IN_CI = ("before:promote-learner",)
@@ -176,7 +178,9 @@ _WITHOUT_LOAD = frozenset({"record-adoption", "record-hibernation"})
 def unprovoked(points: Iterable[str]) -> set[str]:
     """Return the actions that no scenario triggers."""
     actions = {point.partition(":")[2] for point in points}
-    return actions - _PROVOKED.keys() - _FOUNDING - _NEEDS_A_DEAD_MACHINE - _NEVER
+    return (
+        actions - _PROVOKED.keys() - _FOUNDING - _NEEDS_A_DEAD_MACHINE - _NEEDS_AN_UPGRADE - _NEVER
+    )
 
 
 def operator_killed(suite: Suite, *, point: str) -> None:

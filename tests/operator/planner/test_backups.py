@@ -71,6 +71,24 @@ async def test_a_cluster_is_backed_up_once_it_is_formed(world: World) -> None:
     assert world.condition("BackedUp") == ("False", "NotConfigured")
 
 
+async def test_finished_job_that_a_sidecar_keeps_active_is_deleted(world: World) -> None:
+    operator = await formed(world, backup={"to": "s3://backups"})
+    world.kubernetes.start_backup()
+    pod = world.kubernetes.objects["pods", "default", "now-x7k2p"]
+    ended = {"exitCode": 0, "finishedAt": "2026-11-21T10:00:00Z", "message": json.dumps(REPORT)}
+    pod["status"]["phase"] = "Running"
+    pod["status"]["containerStatuses"] = [
+        {"name": "proxy", "state": {"running": {}}},
+        {"name": "backup", "state": {"terminated": ended}},
+    ]
+    await world.settle(operator)
+    assert world.kubernetes.get("jobs", "now") is not None, "the sidecar may still exit"
+    world.now += timedelta(minutes=1)
+    await world.settle(operator)
+    assert world.kubernetes.get("jobs", "now") is None
+    assert world.condition("BackedUp") == ("True", "Verified")
+
+
 async def test_backup_reports_are_recorded_in_the_status(world: World) -> None:
     world.apply_cluster(backup={"to": "s3://backups"})
     operator = world.operator()

@@ -16,18 +16,30 @@ from tests.operator.scenarios import (
 from tests.operator.world import Operator, World
 
 
+def crash_loop(world: World, *names: str) -> None:
+    """The pods have been crashing for an hour."""
+    world.may_lose_quorum = True
+    world.nodes.silent |= set(names)
+    for name in names:
+        pod = world.kubernetes.objects["pods", "default", name]
+        pod["metadata"]["creationTimestamp"] = since = "2026-11-21T09:00:00Z"
+        pod["status"]["conditions"][0]["lastTransitionTime"] = since
+        pod["status"]["containerStatuses"] = [
+            {"state": {"waiting": {"reason": "CrashLoopBackOff"}}}
+        ]
+
+
 async def test_only_a_bad_template_is_repaired_without_a_quorum(
     world: World,
 ) -> None:
     operator = await formed(world)
-    world.may_lose_quorum = True
-    world.nodes.silent |= {"demo-1", "demo-2"}
+    crash_loop(world, "demo-1", "demo-2")
     await world.settle(operator)
     before = uids(world)
     world.apply_cluster(image="raftkv:2", replicas=5)
     await world.settle(operator)
     after = uids(world)
-    assert {name for name in before if before[name] != after[name]} == {"demo-1", "demo-2"}
+    assert {name for name in before if before[name] != after[name]} == {"demo-1"}, "one at first"
     assert world.nodes.calls == []
     assert claims(world) == ["data-demo-0", "data-demo-1", "data-demo-2"]
     assert world.condition("Available") == ("False", "QuorumLost")
@@ -283,8 +295,7 @@ async def test_broken_pod_with_a_terminating_claim_is_kept_without_a_quorum(
     world: World,
 ) -> None:
     operator = await formed(world)
-    world.may_lose_quorum = True
-    world.nodes.silent |= {"demo-1", "demo-2"}
+    crash_loop(world, "demo-1", "demo-2")
     delete_claims(world, 1)
     before = uids(world)
     world.apply_cluster(image="raftkv:2")

@@ -245,8 +245,13 @@ def test_client_requirements_wait_until_every_member_supports_tls(step: int) -> 
     [("64Mi", "67108864"), ("1.5Gi", "1610612736"), ("0", "1"), ("1Ti", str(16 << 30))],
 )
 def test_snapshot_size_is_clamped_to_the_node_limits(size: str, number: str) -> None:
-    desired = cluster(raft={"snapshotMinBytes": size})
+    desired = cluster(raft={"snapshotMinBytes": size}, storage={"size": "1Ti"})
     assert config_map.settings(desired)["RAFTKV_SNAPSHOT_MIN_BYTES"] == number
+
+
+def test_snapshot_size_is_bounded_by_the_volume() -> None:
+    desired = cluster(raft={"snapshotMinBytes": "4Gi"}, storage={"size": "1Gi"})
+    assert config_map.settings(desired)["RAFTKV_SNAPSHOT_MIN_BYTES"] == str(128 << 20)
 
 
 def test_quota_history_and_audit_settings_are_valid_for_nodes() -> None:

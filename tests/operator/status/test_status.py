@@ -83,6 +83,9 @@ def test_healthy_cluster() -> None:
         ConditionType.ENCRYPTED: ("False", "PlainText"),
         ConditionType.PAUSED: ("False", "NotRequested"),
         ConditionType.BACKED_UP: ("False", "NotConfigured"),
+        ConditionType.NODE_WARNING: ("False", "NoWarnings"),
+        ConditionType.SHARED_MACHINE: ("False", "Spread"),
+        ConditionType.ROLLBACK_POSSIBLE: ("False", "NotReported"),
     }
 
 

@@ -233,7 +233,7 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: 41c36c129c8ac4aa
+    raftkv.io/applied-hash: 64817af0687bacc0
 spec:
   replicas: 3
   serviceName: demo-peers
@@ -316,25 +316,13 @@ spec:
         - name: RAFTKV_TLS_KEY
           value: /etc/raftkv/tls/tls.key
         - name: RAFTKV_DRAIN_SECONDS
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_DRAIN_SECONDS
+          value: '8'
         - name: RAFTKV_ELECTION_MS
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_ELECTION_MS
+          value: '300'
         - name: RAFTKV_HEARTBEAT_MS
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_HEARTBEAT_MS
+          value: '80'
         - name: RAFTKV_SNAPSHOT_MIN_BYTES
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_SNAPSHOT_MIN_BYTES
+          value: '67108864'
         ports:
         - name: client
           containerPort: 7400
@@ -372,6 +360,7 @@ spec:
           periodSeconds: 1
           timeoutSeconds: 2
           failureThreshold: 3
+        terminationMessagePolicy: FallbackToLogsOnError
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -436,6 +425,7 @@ spec:
         argocd.argoproj.io/compare-options: IgnoreExtraneous
         argocd.argoproj.io/sync-options: Prune=false,Delete=false
         raftkv.io/storage: 1Gi
+        raftkv.io/inherited: '{"labels": [], "annotations": [], "hash": "ac11ab2c845495bb"}'
     spec:
       accessModes:
       - ReadWriteOnce

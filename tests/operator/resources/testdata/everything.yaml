@@ -201,7 +201,7 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: acc91b217fd25e4b
+    raftkv.io/applied-hash: b40ce1d62684dae7
 spec:
   replicas: 5
   serviceName: demo-peers
@@ -230,6 +230,7 @@ spec:
         prometheus.io/scrape: 'true'
         prometheus.io/port: '7402'
         raftkv.io/template-hash: a354e38d2bbfbfab
+        raftkv.io/pull-hash: 02d64782af46a324
     spec:
       serviceAccountName: demo-node
       automountServiceAccountToken: false
@@ -272,25 +273,13 @@ spec:
         - name: RAFTKV_ADVERTISE_CLIENT
           value: http://$(RAFTKV_ID).demo-peers.default.svc:7400
         - name: RAFTKV_DRAIN_SECONDS
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_DRAIN_SECONDS
+          value: '8'
         - name: RAFTKV_ELECTION_MS
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_ELECTION_MS
+          value: '1000'
         - name: RAFTKV_HEARTBEAT_MS
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_HEARTBEAT_MS
+          value: '100'
         - name: RAFTKV_SNAPSHOT_MIN_BYTES
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_SNAPSHOT_MIN_BYTES
+          value: '67108864'
         ports:
         - name: client
           containerPort: 7400
@@ -328,6 +317,7 @@ spec:
           periodSeconds: 1
           timeoutSeconds: 2
           failureThreshold: 3
+        terminationMessagePolicy: FallbackToLogsOnError
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -372,6 +362,7 @@ spec:
         argocd.argoproj.io/compare-options: IgnoreExtraneous
         argocd.argoproj.io/sync-options: Prune=false,Delete=false
         raftkv.io/storage: 20Gi fast
+        raftkv.io/inherited: '{"labels": [], "annotations": [], "hash": "ac11ab2c845495bb"}'
     spec:
       accessModes:
       - ReadWriteOnce

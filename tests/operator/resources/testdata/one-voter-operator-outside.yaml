@@ -146,7 +146,7 @@ metadata:
     controller: true
     blockOwnerDeletion: true
   annotations:
-    raftkv.io/applied-hash: d852b46376b4e349
+    raftkv.io/applied-hash: fb55e3e5d0463e06
 spec:
   replicas: 1
   serviceName: demo-peers
@@ -215,25 +215,13 @@ spec:
         - name: RAFTKV_ADVERTISE_CLIENT
           value: http://$(RAFTKV_ID).demo-peers.default.svc:7400
         - name: RAFTKV_DRAIN_SECONDS
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_DRAIN_SECONDS
+          value: '8'
         - name: RAFTKV_ELECTION_MS
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_ELECTION_MS
+          value: '300'
         - name: RAFTKV_HEARTBEAT_MS
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_HEARTBEAT_MS
+          value: '80'
         - name: RAFTKV_SNAPSHOT_MIN_BYTES
-          valueFrom:
-            configMapKeyRef:
-              name: demo-config
-              key: RAFTKV_SNAPSHOT_MIN_BYTES
+          value: '67108864'
         ports:
         - name: client
           containerPort: 7400
@@ -271,6 +259,7 @@ spec:
           periodSeconds: 1
           timeoutSeconds: 2
           failureThreshold: 3
+        terminationMessagePolicy: FallbackToLogsOnError
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -314,6 +303,7 @@ spec:
         argocd.argoproj.io/compare-options: IgnoreExtraneous
         argocd.argoproj.io/sync-options: Prune=false,Delete=false
         raftkv.io/storage: 1Gi
+        raftkv.io/inherited: '{"labels": [], "annotations": [], "hash": "ac11ab2c845495bb"}'
     spec:
       accessModes:
       - ReadWriteOnce

@@ -1,0 +1,235 @@
+"""Each bad spec, combined with each fault: the operator does no harm, and its status is true.
+
+The seed chooses the cluster's size, the victim, and the order and distance of the two events.
+"""
+
+from collections.abc import Callable
+from itertools import product
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec import structs
+
+from raftkv_operator.planner import canary, plan, problems, rolling
+from raftkv_operator.planner.led_cluster import LedCluster
+from raftkv_operator.status import conditions
+from tests.operator.kubelets import Kubelets, is_bad
+from tests.operator.scenarios import assert_settled, delete_claims, formed, message
+from tests.operator.world import Operator, new_world
+
+# The change, and what the Degraded condition must say about it.
+MISTAKES: dict[str, tuple[dict[str, Any], str]] = {
+    "missing-image": ({"image": "missing"}, "ImagePullBackOff"),
+    "old-image": ({"image": "older"}, "DataTooNew: level 4 is not supported; spec.image is too"),
+    "little-memory": ({"resources": {"limits": {"memory": "24Mi"}}}, "out of memory"),
+    "fatal-setting": ({"settings": {"maxWatchers": 13}}, "--max-watchers is unlucky"),
+    "no-such-machine": ({"podTemplate": {"nodeSelector": {"a": "b"}}}, "Unschedulable"),
+    "refused-pod": ({"podTemplate": {"priorityClassName": "none"}}, "no PriorityClass"),
+    "rejected-value": ({"podTemplate": {"tolerations": [{"operator": "Equals"}]}}, '"Equals"'),
+    "misspelled-key": ({"podTemplate": {"tolerations": [{"operater": "Exists"}]}}, ".operater"),
+    "invalid-label": ({"inheritedMetadata": {"labels": {"not valid": "x"}}}, '"not valid"'),
+    "wrong-key": ({"tls": {"mode": "Optional", "secretName": "mismatched"}}, "key mismatch"),
+    "bad-override": ({"override": {"podTemplate": {"spec": {"hostPID": True}}}}, "hostPID"),
+    "unknown-field": ({"shards": 2}, "spec.shards"),
+}
+
+
+def lose_volume(kubelets: Kubelets, victim: str) -> None:
+    delete_claims(kubelets.world, int(victim[-1]))
+    kubelets.world.kubernetes.remove("pods", victim)
+
+
+def delete_all_pods(kubelets: Kubelets, _victim: str) -> None:
+    for pod in kubelets.world.kubernetes.of("pods"):
+        kubelets.world.kubernetes.remove("pods", pod["metadata"]["name"])
+
+
+FAULTS: dict[str, Callable[[Kubelets, str], None]] = {
+    "nothing": lambda _kubelets, _victim: None,
+    "container-restarts": Kubelets.restart_container,
+    "pod-evicted": lambda kubelets, victim: kubelets.world.kubernetes.remove("pods", victim),
+    "volume-lost": lose_volume,
+    "machine-lost": lambda kubelets, victim: kubelets.lost.add(victim),
+    "all-pods-deleted": delete_all_pods,
+}
+
+
+class Run:
+    """One cluster, checked after each pass of the operator."""
+
+    def __init__(self, kubelets: Kubelets, operator: Operator, size: int) -> None:
+        self.kubelets, self.world, self.operator, self.size = (
+            kubelets,
+            kubelets.world,
+            operator,
+            size,
+        )
+        self._failing_steps = 0
+        reconcile = operator.reconcile
+
+        async def checked_reconcile() -> float | None:
+            before, is_served = self.lasting_voters(), self.is_served()
+            delay = await reconcile()
+            self._check_harm(before)
+            self._check_status(is_served=is_served)
+            return delay
+
+        operator.reconcile = checked_reconcile  # type: ignore[method-assign]
+
+    async def steps(self, count: int) -> None:
+        await self.kubelets.run(self.operator, count)
+
+    def template(self) -> dict[str, Any]:
+        (stateful_set,) = self.world.kubernetes.of("statefulsets")
+        return dict(stateful_set["spec"]["template"])
+
+    def lasting_voters(self) -> int:
+        """Count the voters that would work in the end if the operator did nothing from now on."""
+        (cluster,) = self.world.nodes.formed.values()
+        count = 0
+        for member_id, name in cluster.voters.items():
+            pod = self.world.kubernetes.get("pods", name) or self.template()
+            volume = self.world.nodes.volumes.get(name)
+            has_data = volume is not None and volume.member_id == member_id
+            count += has_data and name not in self.kubelets.lost and not is_bad(pod["spec"])
+        return count
+
+    def is_served(self) -> bool:
+        """Return whether every request to the Service succeeds."""
+        nodes = self.world.nodes
+        routed = filter(nodes.is_ready, nodes.voters())
+        return nodes.has_quorum() and not any(map(nodes.problems, routed))
+
+    def _check_harm(self, before: int) -> None:
+        # A template can only be tried on a pod, so a cluster with all its voters may risk one.
+        after = self.lasting_voters()
+        assert after >= min(before, self.size - 1), f"harm: from {before} voters to {after}"
+        pods = self.world.kubernetes.of("pods")
+        is_known = any(is_bad(pod["spec"]) for pod in pods)
+        assert not (is_known and is_bad(self.template()["spec"])), "harm: the template can spread"
+
+    def _check_status(self, *, is_served: bool) -> None:
+        self._failing_steps = 0 if is_served else self._failing_steps + 1
+        if self._failing_steps > 1:  # a pass that records a decision writes no conditions
+            assert self.world.condition("Ready")[0] == "False", "untrue: Ready, but requests fail"
+            assert self.world.condition("Degraded")[0] == "True", "untrue: requests fail"
+
+
+async def combine(mistake: str, fault: str, seed: int) -> None:
+    random = Random(f"{mistake}/{fault}/{seed}")
+    size = 3 if seed % 2 == 0 else 5
+    change, cause = MISTAKES[mistake]
+    async with new_world() as world:
+        secret = {"metadata": {"name": "mismatched", "namespace": "default"}}
+        world.kubernetes.put("secrets", secret)
+        operator = await formed(world, replicas=size, nodeFailure={"replaceAfter": "2m"})
+        run = Run(Kubelets(world), operator, size)
+        await run.steps(1)
+        (good,) = world.kubernetes.of("raftkvclusters")
+
+        def break_something() -> None:
+            pods = [pod for pod in world.kubernetes.of("pods") if not is_bad(pod["spec"])]
+            FAULTS[fault](run.kubelets, random.choice(pods)["metadata"]["name"])
+
+        events = [lambda: world.apply_cluster(**change), break_something]
+        # With seed 0, the update is held at one pod when the fault happens.
+        if seed % 3 == 2:
+            events.reverse()
+        events[0]()
+        await run.steps(random.randrange(6) if seed else 8)
+        events[1]()
+        await run.steps(40 if fault == "machine-lost" else 20)
+
+        has_canary = any(is_bad(pod["spec"]) for pod in world.kubernetes.of("pods"))
+        assert run.lasting_voters() == size - has_canary, "harm: a voter was not restored"
+        assert world.condition("Ready")[0] == "False", "untrue: the spec is not in effect"
+        assert world.condition("Degraded")[0] == "True", "untrue: the spec cannot work"
+        assert cause in message(world, "Degraded"), "untrue: the cause is not named"
+        assert "Does another" not in message(world, "Degraded"), "untrue: the wrong cause"
+
+        (live,) = world.kubernetes.of("raftkvclusters")
+        world.kubernetes.put("raftkvclusters", {**live, "spec": good["spec"]})
+        await run.steps(10)
+        await world.settle(operator)
+        assert_settled(world, size)
+        assert run.is_served()
+        assert world.condition("Ready")[0] == "True", "untrue: all is well"
+
+
+QUICK = {("missing-image", "container-restarts", 0), ("rejected-value", "volume-lost", 0)}
+
+
+def cases():
+    """Run one seed of each combination in `make test-long`, and more in `make test-operator`."""
+    for number, (mistake, fault) in enumerate(product(MISTAKES, FAULTS)):
+        for seed in range(6):
+            is_sampled = seed == (number + number // len(FAULTS)) % 3
+            mark = pytest.mark.long if is_sampled else pytest.mark.slow
+            marks = [] if (mistake, fault, seed) in QUICK else [mark]
+            yield pytest.param(mistake, fault, seed, marks=marks)
+
+
+@pytest.mark.parametrize(("mistake", "fault", "seed"), list(cases()))
+async def test_a_mistake_and_a_fault_do_no_harm(mistake: str, fault: str, seed: int) -> None:
+    await combine(mistake, fault, seed)
+
+
+def _every_template_is_trusted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(plan, "assess_rollout", lambda c, *_: plan.Rollout(working=c, is_proven=True))
+
+
+def _restarts_ignore_lost_voters(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(canary, "_can_spare_a_voter", lambda _led: True)
+    patch.setattr(LedCluster, "serves", lambda led, member: True)
+    patch.setattr(rolling, "_choose", lambda led, members: next(filter(led.is_healthy, members)))
+    patch.setattr(rolling, "_restart", _stop_at_once)
+
+
+def _stop_at_once(led, target, _ahead):
+    operation = rolling.Operation(rolling.Reason.ROLLING_RESTART, "RestartPod")
+    return rolling.acting(operation, rolling.StopPod(name=target.name, uid=led.pod_of(target).uid))
+
+
+def _healing_waits_for_the_spec(patch: pytest.MonkeyPatch) -> None:
+    def only_with_a_valid_spec(led, original=plan.replace_lost_members):
+        return None if led.cluster.spec.pod_template.tolerations else original(led)
+
+    patch.setattr(plan, "replace_lost_members", only_with_a_valid_spec)
+
+
+def _node_errors_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(problems, "node_errors", lambda _observed: [])
+    patch.setattr(problems, "rollout_problems", lambda *_: [])
+
+
+def _ready_only_needs_a_leader(patch: pytest.MonkeyPatch) -> None:
+    def ready(_plan, is_available, *_):
+        return structs.replace(is_available, type=conditions.ConditionType.READY)
+
+    patch.setattr(conditions, "ready", ready)
+
+
+def _a_stalled_update_is_expected(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(problems, "rollout_problems", lambda *_: [])
+    patch.setattr(conditions, "has_failed", lambda *_: False)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("mutate", "mistake", "fault", "finding"),
+    [
+        (_every_template_is_trusted, "missing-image", "pod-evicted", "the template can spread"),
+        (_restarts_ignore_lost_voters, "missing-image", "machine-lost", "from 2 voters to 1"),
+        (_healing_waits_for_the_spec, "rejected-value", "volume-lost", "was not restored"),
+        (_node_errors_are_ignored, "wrong-key", "nothing", "untrue: requests fail"),
+        (_ready_only_needs_a_leader, "wrong-key", "nothing", "Ready, but requests fail"),
+        (_a_stalled_update_is_expected, "little-memory", "nothing", "the spec cannot work"),
+    ],
+)
+async def test_each_check_finds_its_mutant(
+    monkeypatch: pytest.MonkeyPatch, mutate, mistake: str, fault: str, finding: str
+) -> None:
+    mutate(monkeypatch)
+    with pytest.raises(AssertionError, match=finding):
+        await combine(mistake, fault, 2 if fault == "machine-lost" else 0)
