@@ -1,6 +1,10 @@
 """Install the operator with Helm or the plain manifest, and arm its crash points."""
 
+import shutil
+import tempfile
 from pathlib import Path
+
+import yaml
 
 from tests.e2e.kubectl import JsonObject, Kubectl, NotYetError, run_command, wait_until
 from tests.e2e.raft_cluster import is_ready, restart_count
@@ -41,6 +45,25 @@ class OperatorInstall:
     def upgrade_chart(self) -> None:
         """Upgrade to the chart and image under test."""
         self._install(_RELEASE, NAMESPACE, "--reuse-values", command="upgrade")
+        self.wait_running()
+
+    def upgrade_to_later_chart(self, field: str) -> None:
+        """Upgrade to a copy of the chart whose spec has one more field, an integer."""
+        with tempfile.TemporaryDirectory() as folder:
+            charts = shutil.copytree(_ROOT / "charts", Path(folder, "charts"))
+            files = charts / "raftkv-operator" / "files"
+            crd = yaml.safe_load((files / "raftkvclusters.yaml").read_text())
+            schema = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
+            schema["properties"]["spec"]["properties"][field] = {"type": "integer"}
+            (files / "raftkvclusters.yaml").write_text(yaml.safe_dump(crd))
+            rules = yaml.safe_load((files / "known-fields.yaml").read_text())
+            (files / "known-fields.yaml").write_text(yaml.safe_dump(rules[1:]))
+            self._install(_RELEASE, NAMESPACE, command="upgrade", source=Path(folder))
+
+    def return_to_released(self, source: Path, image: str) -> None:
+        """Install the chart and image of an earlier version, but keep the present CRD."""
+        options = ("--reuse-values", "--set", "crds.install=false")
+        self._install(_RELEASE, NAMESPACE, *options, command="upgrade", source=source, image=image)
         self.wait_running()
 
     def roll_back_chart(self) -> None:

@@ -14,6 +14,7 @@ from tests.e2e.scenarios import (
     install,
     lifecycle,
     losses,
+    mistakes,
     network,
     operators,
     platforms,
@@ -26,6 +27,7 @@ __all__ = ["LIGHT_SCENARIOS", "LONG_SCENARIOS", "SCENARIOS", "Scenario"]
 
 # These use their own clusters and no load, so they run concurrently.
 LIGHT_SCENARIOS: tuple[Scenario, ...] = (
+    *mistakes.LIGHT_SCENARIOS,
     *refusals.LIGHT_SCENARIOS,
     *changes.LIGHT_SCENARIOS,
     *operators.LIGHT_SCENARIOS,
@@ -41,19 +43,17 @@ SCENARIOS: tuple[Scenario, ...] = (
     *failures.SCENARIOS,
     *changes.SCENARIOS,
     *losses.SCENARIOS,
-    *copies.SCENARIOS,
     *network.SCENARIOS,
     *operators.SCENARIOS,
     *platforms.SCENARIOS,
     *LIGHT_SCENARIOS,
     *crashes.SCENARIOS,
-    *bootstrap.SCENARIOS,
-    *backups.SCENARIOS,
     *lifecycle.SCENARIOS,
     *upgrades.SCENARIOS,
 )
 
 LONG_SCENARIOS: tuple[Scenario, ...] = (
+    *failures.LONG_SCENARIOS,
     *changes.LONG_SCENARIOS,
     *losses.LONG_SCENARIOS,
     *copies.LONG_SCENARIOS,

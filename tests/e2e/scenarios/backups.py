@@ -225,8 +225,8 @@ def _scenario(point: str) -> Scenario:
 LIGHT_SCENARIOS = (
     Scenario("backup-and-restore", "to S3 and back, by kubectl", backed_up_and_restored),
 )
-SCENARIOS = (_scenario("after:start-restore"),)
 LONG_SCENARIOS = (
+    _scenario("after:start-restore"),
     _scenario("before:start-restore"),
     Scenario("any-moment", "a cluster as it was between two backups", any_moment_restored),
     Scenario("namespace-lost", "one manifest restores itself three times", namespace_lost),

@@ -137,13 +137,8 @@ def _scenario(point: str) -> Scenario:
     )
 
 
-_IN_CI = ("after:create-authority",)
-
-SCENARIOS = (
-    *map(_scenario, _IN_CI),
-    Scenario("founder-lost", "the founder's volume goes after the call", founder_lost),
-)
 LONG_SCENARIOS = (
-    *(_scenario(point) for point in FOUNDING_POINTS if point not in _IN_CI),
+    *map(_scenario, FOUNDING_POINTS),
+    Scenario("founder-lost", "the founder's volume goes after the call", founder_lost),
     Scenario("target-lost", "the founder's volume goes before the call", target_lost),
 )

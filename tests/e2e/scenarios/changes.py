@@ -278,10 +278,7 @@ def _require_voters(demo: RaftCluster, count: int) -> None:
 
 SCENARIOS = (
     Scenario("scale", "3 -> 5 -> 3 under load", scale),
-    Scenario("scale-again", "onto a kept claim, and claims deleted", scale_again),
-    Scenario("down-to-one", "5 -> 1 under load, and back to 3", down_to_one),
     Scenario("roll", "another quota and history under load, leader last", roll),
-    Scenario("roll-broken", "an image that does not exist, then one that does", roll_broken),
     Scenario("grow-storage", "larger volumes, no restart", grow_storage),
     Scenario("hibernate", "no pods, and back", hibernate),
     Scenario("paused", "nothing is changed while paused", paused),
@@ -292,5 +289,8 @@ LIGHT_SCENARIOS = (
     Scenario("delete-with-claims", "one node, and whenDeleted: Delete", delete_with_claims),
 )
 LONG_SCENARIOS = (
+    Scenario("scale-again", "onto a kept claim, and claims deleted", scale_again),
+    Scenario("down-to-one", "5 -> 1 under load, and back to 3", down_to_one),
+    Scenario("roll-broken", "an image that does not exist, then one that does", roll_broken),
     Scenario("scale-long", "1 -> 3 -> 7 -> 3 -> 1 five times under load", scale_for_long),
 )

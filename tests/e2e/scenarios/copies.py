@@ -150,8 +150,8 @@ def _require_powerless(copy: RaftCluster, when: str) -> None:
             raise E2EError(f"{pod} answers a linearizable read with {response.status}")
 
 
-SCENARIOS = (Scenario("volumes-copied", "copies of volumes join nobody", volumes_copied),)
 LONG_SCENARIOS = (
+    Scenario("volumes-copied", "copies of volumes join nobody", volumes_copied),
     Scenario(
         "volumes-copied-with-policies",
         "copies of volumes join nobody, behind network policies",

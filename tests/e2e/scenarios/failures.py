@@ -110,6 +110,6 @@ SCENARIOS = (
     Scenario("kill-leader", "SIGKILL of the leader's container, twice", kill_leader),
     Scenario("pause-leader", "the leader is paused, and goes on under another one", pause_leader),
     Scenario("delete-leader-pod", "the leader's pod is deleted", delete_leader_pod),
-    Scenario("delete-all-pods", "all pods are deleted at once", delete_all_pods),
     Scenario("kill-all", "SIGKILL of all containers at once", kill_all_containers),
 )
+LONG_SCENARIOS = (Scenario("delete-all-pods", "all pods are deleted at once", delete_all_pods),)

@@ -237,9 +237,11 @@ def _spread_again(suite: Suite, demo: RaftCluster) -> None:
 SCENARIOS = (
     Scenario("volume-emptied", "a member without its volume is replaced", volume_emptied),
     Scenario("drain-machine", "kubectl drain waits for the budget", drain_machine),
-    Scenario("machine-returns", "powered off, and on again", machine_returns),
     Scenario("machine-cut", "the leader's machine loses its network", machine_cut),
 )
 
-# One retry is not always enough while the dead machine is still in the Service.
-LONG_SCENARIOS = (Scenario("machine-lost", "powered off, its member replaced", machine_lost),)
+LONG_SCENARIOS = (
+    Scenario("machine-returns", "powered off, and on again", machine_returns),
+    # One retry is not always enough while the dead machine is still in the Service.
+    Scenario("machine-lost", "powered off, its member replaced", machine_lost),
+)

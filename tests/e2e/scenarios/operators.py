@@ -212,15 +212,13 @@ def _require_unharmed(demo: RaftCluster, cluster_id: str, members: dict[str, str
     require_same_members(demo, members)
 
 
-SCENARIOS = (
-    Scenario("drift", "every object edited and deleted under load", drift),
-    Scenario("api-away", "no API server for a minute", api_away),
-    Scenario("two-installs", "a second operator in another namespace", two_installs),
-)
+SCENARIOS = (Scenario("drift", "every object edited and deleted under load", drift),)
 LIGHT_SCENARIOS = (
     Scenario("two-releases", "a second operator in the same namespace", two_releases),
 )
 LONG_SCENARIOS = (
+    Scenario("api-away", "no API server for a minute", api_away),
+    Scenario("two-installs", "a second operator in another namespace", two_installs),
     Scenario("two-replicas", "the operator is scaled to two", two_replicas),
     Scenario("quorum-lost", "two volumes of three; the namespace is deleted", quorum_lost),
 )

@@ -1,12 +1,15 @@
-"""Upgrade from a released version under load, then roll the operator back."""
+"""Upgrade from a released version under load, and go back: the members, then the operator."""
 
-import tarfile
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.environment import build_image
-from tests.e2e.kubectl import CommandError, E2EError, run_command
+from tests.e2e.kubectl import E2EError
 from tests.e2e.operator_install import CRD
 from tests.e2e.operator_install import NAMESPACE as OPERATOR_NAMESPACE
 from tests.e2e.raft_cluster import RaftCluster
@@ -21,72 +24,139 @@ from tests.e2e.scenarios.steps import (
     wait_value,
 )
 from tests.e2e.suite import Suite
+from tests.releases import FIRST, LATEST, RELEASES, Release, extract
 
-_ROOT = Path(__file__).parents[3]
-_RELEASED = "e7c7c8668910a182192893ceba352f5f556b02f5"
-_RELEASED_WITH_TLS = "5fe8548"
 _KEYS = 50
 
 
-def upgrade(suite: Suite, release: str = _RELEASED) -> None:
+def upgrade(suite: Suite, release: Release) -> None:
     """Upgrade the operator, then the nodes, without needless restarts or failed requests."""
-    with tempfile.TemporaryDirectory() as folder:
-        source = Path(folder)
-        if not _extract_released(source, release):
-            suite.row.notes.append("skipped: this is no clone with the released commit")
+    with _installed(suite, release) as released:
+        if released is None:
             return
-        image = build_image(f"{suite.image}-{release[:7]}", suite.kubectl, source)
-        if image is None:
-            suite.row.notes.append("skipped: without E2E_BUILD there is no released image")
-            return
-        suite.uninstall_operator()
-        suite.kubectl.delete("crd", CRD)  # also deletes leftovers of other scenarios
-        suite.create_namespace(OPERATOR_NAMESPACE)
-        suite.operator.install_released(source, image)
-    cluster = suite.cluster("upgraded")
-    cluster.apply(image=image)
-    cluster.wait_settled()
-    for number in range(_KEYS):
-        cluster.put(f"before/{number}", str(number))
-    members, pods = member_ids(cluster), pod_uids(cluster)
-    with no_failed_request(suite, cluster, is_term_bound=False):
+        source, image = released
+        cluster = suite.cluster("upgraded")
+        cluster.apply(image=image)
+        cluster.wait_settled()
+        for number in range(_KEYS):
+            cluster.put(f"before/{number}", str(number))
+        members, pods = member_ids(cluster), pod_uids(cluster)
         suite.operator.upgrade_chart()
-        # the released operator has no Ready condition
-        cluster.wait_condition("Ready", "True", seconds=60)
+        # Only this operator writes the field, so it has seen the cluster.
+        wait_value("the operator is at work", lambda: "template" in cluster.status(), True)
         wait_changed(cluster)
         _require_same_pods(cluster, pods, "the new operator")
-        cluster.patch_spec(image=suite.image)
-        wait_changed(cluster)
-        if pods & pod_uids(cluster):
-            raise E2EError("not all pods have the new image")
-        if release == _RELEASED:
+        with no_failed_request(suite, cluster, is_term_bound=False):
+            cluster.patch_spec(upgrade={"hold": True})
+            _set_image(cluster, suite.image)
+            cluster.wait_condition("RollbackPossible", "True", "Held", seconds=60)
+            if release == LATEST:
+                _set_image(cluster, image)
+                _set_image(cluster, suite.image)
+                cluster.wait_condition("RollbackPossible", "True", "Held", seconds=60)
+            level = cluster.status()["upgrade"]["supportedLevel"]
+            cluster.patch_spec(upgrade={"finalizeLevel": level})
+            cluster.wait_condition("RollbackPossible", "False", "Finalized", seconds=60)
+            suite.client.wait_for_writes(WRITES_BETWEEN)
+        if release == FIRST:
             _require_formed_without_tls(suite.cluster("released"), image)
-        suite.client.wait_for_writes(WRITES_BETWEEN)
-        pods = pod_uids(cluster)
-        suite.operator.roll_back_chart()
-        _require_at_work(suite, cluster)
-        wait_changed(cluster)
-        _require_same_pods(cluster, pods, "the operator of before")
-        suite.client.wait_for_writes(WRITES_BETWEEN)
+        _roll_operator_back(suite, cluster, source, image)
     require_same_members(cluster, members)
     lost = [n for n in range(_KEYS) if cluster.get(f"before/{n}") != str(n)]
     if lost:
         raise E2EError(f"{len(lost)} of {_KEYS} keys are gone")
-    cluster.delete()
+    cluster.discard()
     suite.uninstall_operator()
 
 
-def _extract_released(folder: Path, release: str) -> bool:
-    """Check out the released source. Return False if git does not have it."""
-    archive = folder / "released.tar"
-    try:
-        run_command("git", "archive", f"--output={archive}", release, cwd=_ROOT)
-    except CommandError:
-        return False
-    with tarfile.open(archive) as files:
-        files.extractall(folder, filter="data")
-    archive.unlink()
-    return True
+def too_old(suite: Suite) -> None:
+    """An image that cannot read the data stops at one pod, and the status says why."""
+    with _installed(suite, LATEST) as released:
+        if released is None:
+            return
+    suite.operator.upgrade_chart()
+    cluster = suite.cluster("finalized")
+    cluster.apply()
+    cluster.wait_condition("RollbackPossible", "False", "Finalized", seconds=90)
+    wait_changed(cluster)
+    pods = pod_uids(cluster)
+    cluster.patch_spec(image=released[1])
+    said = cluster.wait_condition("Degraded", "True", "UpdateStalled", seconds=120)["message"]
+    if "too old for the data" not in said or len(pods & pod_uids(cluster)) != 2:
+        raise E2EError(f"{len(pods & pod_uids(cluster))} pods were spared: {said}")
+    cluster.put("served", "by two")
+    cluster.patch_spec(image=suite.image)
+    wait_changed(cluster)
+    cluster.discard()
+    suite.uninstall_operator()
+
+
+def later_fields(suite: Suite) -> None:
+    """`helm rollback` from a chart with one more field keeps that field, and restarts no pod."""
+    suite.need_operator()
+    cluster = suite.cluster("ahead")
+    cluster.apply(replicas=1)
+    cluster.wait_condition("Ready", "True", seconds=90)
+    pods = pod_uids(cluster)
+    suite.operator.upgrade_to_later_chart("shards")
+
+    def set_field() -> object:  # the new policy takes a moment
+        cluster.patch_spec(shards=2)
+        return cluster.object()["spec"].get("shards")
+
+    wait_value("the field is set", set_field, 2)
+    suite.operator.roll_back_chart()
+    cluster.patch_spec(restartAt="2026-11-21T10:00:00Z")
+    cluster.wait_condition("Ready", "False", "UnknownFields", seconds=30)
+    if cluster.object()["spec"].get("shards") != 2:
+        raise E2EError("the rollback pruned a field")
+    _require_same_pods(cluster, pods, "an operator that does not know a field")
+    cluster.discard()
+
+
+@contextmanager
+def _installed(suite: Suite, release: Release) -> Iterator[tuple[Path, str] | None]:
+    """Replace the operator with a released one. Yield its source and image, or None to skip."""
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            source = extract(release, Path(folder))
+        except pytest.skip.Exception:
+            suite.row.notes.append("skipped: this clone lacks the released commit")
+            yield None
+            return
+        image = build_image(f"{suite.image}-{release.commit}", suite.kubectl, source)
+        if image is None:
+            suite.row.notes.append("skipped: without E2E_BUILD there is no released image")
+            yield None
+            return
+        suite.uninstall_operator()
+        suite.kubectl.delete("crd", CRD)  # also deletes leftovers of other scenarios
+        suite.kubectl.delete("pvc", "--all", "-n", suite.cluster("upgraded").namespace, seconds=120)
+        suite.create_namespace(OPERATOR_NAMESPACE)
+        suite.operator.install_released(source, image)
+        yield source, image
+
+
+def _set_image(cluster: RaftCluster, image: str) -> None:
+    cluster.patch_spec(image=image)
+    wait_changed(cluster)
+    if {pod["spec"]["containers"][0]["image"] for pod in cluster.pods()} != {image}:
+        raise E2EError(f"not all pods have the image {image}")
+
+
+def _roll_operator_back(suite: Suite, cluster: RaftCluster, source: Path, image: str) -> None:
+    """Follow the steps in docs/kubernetes.md for the charts whose CRD prunes newer fields."""
+    pods = pod_uids(cluster)
+    cluster.patch_spec(paused=True)
+    spec = cluster.object()["spec"]
+    suite.operator.return_to_released(source, image)
+    wait_value("the old operator is at work", lambda: "template" in cluster.status(), False)
+    if cluster.object()["spec"] != spec:
+        raise E2EError(f"the spec changed to {cluster.object()['spec']}")
+    cluster.patch_spec(upgrade=None, paused=False)
+    _require_at_work(suite, cluster)
+    wait_changed(cluster)
+    _require_same_pods(cluster, pods, "the old operator")
 
 
 def _require_formed_without_tls(cluster: RaftCluster, image: str) -> None:
@@ -109,13 +179,14 @@ def _require_same_pods(cluster: RaftCluster, before: set[str], who: str) -> None
         raise E2EError(f"{who} restarted pods")
 
 
-SCENARIOS = (Scenario("upgrade", "the released version under load, and back", upgrade),)
-
-
+SCENARIOS = (
+    Scenario("upgrade", "hold, roll back, upgrade and finalize", partial(upgrade, release=LATEST)),
+)
 LONG_SCENARIOS = (
-    Scenario(
-        "upgrade-with-tls",
-        "the same from the release with TLS",
-        partial(upgrade, release=_RELEASED_WITH_TLS),
+    Scenario("later-fields", "helm rollback loses no field", later_fields),
+    Scenario("too-old", "an image that cannot read the data stops at one pod", too_old),
+    *(
+        Scenario(f"upgrade-{item}", "from an earlier release", partial(upgrade, release=item))
+        for item in RELEASES[:-1]
     ),
 )
