@@ -23,6 +23,7 @@ from raftkv.node.messages import Failure, FailureCode
 from raftkv.storage.disk import Pread, Run
 from tests.kv.support import dump
 from tests.node.test_large_commands import Stepped
+from tests.node.test_stalls_and_slices import SETTINGS
 from tests.simulation.cluster import Climate, Cluster
 from tests.simulation.engines import LmdbEngines
 from tests.simulation.network import Weather
@@ -267,9 +268,18 @@ def test_a_crash_while_switching_files_leaves_a_whole_store_or_none(
     assert (reopened.applied_index == 0) == (engines.rebuild_reason is not None)
 
 
+def test_a_small_store_is_rewritten_in_the_last_free_space(sparse):
+    alone, _ = sparse
+    alone.handle(VolumeMeasured(100 * MIB, SETTINGS.segment_bytes, 99 * MIB))
+    for _ in range(20):
+        alone.tick()
+    assert alone.store.engine.size_bytes() < MIB
+    assert alone.node.snapshots.made_count == 1
+
+
 def test_defragment_is_refused_if_the_copy_does_not_fit(sparse):
     alone, _ = sparse
-    alone.handle(VolumeMeasured(100 * MIB, MIB, 10 * MIB), DefragmentRequest(100))
+    alone.handle(VolumeMeasured(100 * MIB, MIB // 4, 10 * MIB), DefragmentRequest(100))
     for _ in range(3):
         alone.tick()
     assert alone.replies[100].code is FailureCode.QUOTA

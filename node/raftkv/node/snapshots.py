@@ -407,6 +407,9 @@ class Snapshots:
             self._incoming.take(chunk)
 
     def _start_incoming(self, core: Core, sender: NodeId, offer: SnapshotOffer) -> None:
+        # Installing it builds a store of the same size, after the last snapshot has been removed.
+        freed_bytes = 0 if self.newest is None else self.newest.size_bytes
+        install_bytes = max(0, offer.info.size_bytes - freed_bytes)
         self._incoming = IncomingSnapshot(
             self._disk,
             self._send,
@@ -414,7 +417,7 @@ class Snapshots:
             lambda: self._incoming_ended(core),
             leader=sender,
             offer=offer,
-            keep_free_bytes=self.keep_free_bytes,
+            keep_free_bytes=self.keep_free_bytes + install_bytes,
         )
         self._incoming.start()
 

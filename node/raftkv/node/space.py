@@ -91,8 +91,6 @@ class Space:
         self._keep_free_bytes = budget.keep_free_bytes(volume.total_bytes)
         self._usable.append(volume.free_bytes + volume.own_bytes)
         self._written_when_measured = _written_bytes(core)
-        # Writes wait while the volume is short, so the log needs little more than this.
-        self._snapshots.keep_free_bytes = 2 * self._settings.segment_bytes
 
     def on_request(self, request: DefragmentRequest, now: float) -> None:
         if not self._requests:
@@ -110,11 +108,15 @@ class Space:
         store, snapshots = core.store, self._snapshots
         if store.is_paused or self._used[0] != store.applied_index:
             self._used = store.applied_index, store.engine.used_bytes()
+        if self.volume is not None:
+            # Writes wait while the volume is short, so two segments are enough for the log. A
+            # small store may use even those, or deleting keys could never free a full volume.
+            snapshots.keep_free_bytes = min(2 * self._settings.segment_bytes, self._used[1])
         room_bytes = self._room_bytes(core)
         self._is_tight = is_tight = room_bytes < self._keep_free_bytes
         if is_tight and self._fits(core, self._used[1]):
             snapshots.retry_soon()
-        if store.rewrite is not None and not self._fits(core, 0):
+        if store.rewrite is not None and self._free_bytes(core) < snapshots.keep_free_bytes // 2:
             self.reclaiming.cancel(store)
 
         is_busy = snapshots.is_creating or snapshots.is_installing or self.reclaiming.is_running
@@ -192,7 +194,7 @@ class Space:
         return self._free_bytes(core) - needed_bytes - self._keep_free_bytes
 
     def _fits(self, core: Core, size_bytes: int) -> bool:
-        """Return whether a new file would leave enough space for the log's next segments."""
+        """Return whether a new file would leave enough space for the log."""
         return self._free_bytes(core) - size_bytes > self._snapshots.keep_free_bytes
 
     def _exchange_reports(self, core: Core, *, is_short: bool, wants_turn: bool) -> None:
