@@ -10,9 +10,10 @@ import errno
 import fcntl
 import io
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import BinaryIO, Final
 
@@ -104,15 +105,23 @@ class Pacer:
         reading, writing = os.pipe()
         with suppress(AttributeError, OSError):  # Linux only, and subject to a limit
             fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-        with ThreadPoolExecutor(1, "disk-copy") as thread:
-            stored = thread.submit(self._store, reading, descriptor, offset)
+        stored: Future[int] = Future()
+
+        def store() -> None:
             try:
-                with WholeFile(writing, "wb") as pipe:
-                    write_to(pipe)
-            except Exception:
-                stored.result()  # its error would be the cause of a broken pipe
-                raise
-            return stored.result()
+                stored.set_result(self._store(reading, descriptor, offset))
+            except Exception as error:  # noqa: BLE001 - raised in the calling thread
+                stored.set_exception(error)
+
+        # Unlike an executor's thread, a daemon does not keep the process from exiting.
+        threading.Thread(target=store, name="disk-copy", daemon=True).start()
+        try:
+            with WholeFile(writing, "wb") as pipe:
+                write_to(pipe)
+        except Exception:
+            stored.result()  # its error would be the cause of a broken pipe
+            raise
+        return stored.result()
 
     def _store(self, reading: int, descriptor: int, offset: int) -> int:
         end = offset

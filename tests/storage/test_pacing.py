@@ -2,6 +2,7 @@
 
 import errno
 import os
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -65,3 +66,12 @@ def test_a_copy_reports_the_disks_error_instead_of_a_broken_pipe(tmp_path, monke
     monkeypatch.setattr(pacing, "write_out", fail)
     with (tmp_path / "f").open("wb") as file, pytest.raises(OSError, match="No space left"):
         Pacer().copy(lambda pipe: pipe.write(bytes(8 << 20)), file.fileno(), 0)
+
+
+def test_a_running_copy_does_not_keep_the_process_from_exiting(tmp_path):
+    before, started = set(threading.enumerate()), []
+    with (tmp_path / "f").open("wb") as file:
+        Pacer().copy(
+            lambda _: started.extend(set(threading.enumerate()) - before), file.fileno(), 0
+        )
+    assert [thread.daemon for thread in started] == [True]
