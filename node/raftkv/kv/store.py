@@ -350,11 +350,9 @@ class Store:
                 if index % HASH_INTERVAL == 0:
                     hashes = (*hashes, (index, chain_hash))[-_HASHES_KEPT:]
                 size_bytes += len(entry.data) + len(encoded)
-                if size_bytes > SLICE_BYTES_MAX or slice_.work > SLICE_WORK_MAX:
-                    break
-                if was_paused:
-                    # Some reads and all snapshots wait for a store that is not paused. They would
-                    # starve if the next large entry started in the same slice.
+                # Some reads and all snapshots wait for a store that is not paused. They would
+                # starve if the next large entry started in the slice that ends a paused one.
+                if was_paused or size_bytes > SLICE_BYTES_MAX or slice_.work > SLICE_WORK_MAX:
                     break
                 if not is_warm:
                     slice_.write()
