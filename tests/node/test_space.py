@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftkv.kv.commands import LEVEL_3, Compact, DeleteRange, Put, Txn, encode_command
+from raftkv.kv.commands import LEVEL_3, Compact, Delete, DeleteRange, Put, Txn, encode_command
 from raftkv.kv.store import Store
 from raftkv.node import budget
 from raftkv.node.events import (
@@ -275,6 +275,15 @@ def test_a_small_store_is_rewritten_in_the_last_free_space(sparse):
         alone.tick()
     assert alone.store.engine.size_bytes() < MIB
     assert alone.node.snapshots.made_count == 1
+
+
+def test_the_log_continues_in_less_space_than_a_segment():
+    alone = Stepped()
+    alone.write(1, Put(b"k", bytes(SETTINGS.segment_bytes - 20_000)))
+    alone.disk.capacity_bytes = SETTINGS.segment_bytes * 3 // 2
+    for number in range(2, 100):
+        alone.write(number, Delete(b"k"))
+    assert (alone.stops(), len(alone.replies)) == ([], 99)
 
 
 def test_defragment_is_refused_if_the_copy_does_not_fit(sparse):

@@ -36,6 +36,7 @@ from raftkv.storage.disk import (
     Close,
     DiskTask,
     Fdatasync,
+    FreeBytes,
     FsyncDir,
     Handle,
     Pwrite,
@@ -202,6 +203,9 @@ ZERO_AHEAD_BYTES: Final = 256 << 10
 # Entry data per frame, unless a single entry is larger. Writing or reading a frame takes twice its
 # size in memory, and a temporarily slow disk can let a large write accumulate.
 _FRAME_DATA_BYTES: Final = 4 << 20
+
+# A new segment takes at most a quarter of the free space.
+_FREE_SPACE_DIVISOR: Final = 4
 
 # File sizes are rounded up to whole pages.
 _PAGE_BYTES: Final = 4096
@@ -409,11 +413,14 @@ class Wal:
     def _roll(self, next_frame_bytes: int) -> DiskTask[None]:
         """Switch to a new segment, and seal the old one only once the new one is durable."""
         full = self._segment
+        # On a nearly full volume, the log must still take the deletes that will free it.
+        (free_bytes,) = yield (FreeBytes(WAL),)
+        assert isinstance(free_bytes, int)
         self._segment = yield from create_segment(
             number=full.number + 1,
             rng=self._rng,
             member_id=self._member_id,
-            segment_bytes=self._segment_bytes,
+            segment_bytes=min(self._segment_bytes, free_bytes // _FREE_SPACE_DIVISOR),
             next_frame_bytes=next_frame_bytes,
             tail=self._tail,
         )

@@ -31,6 +31,12 @@ async def test_status_and_alarm(client):
     assert (alarm.memberID, alarm.alarm) == (NODE_ID, rpc.NOSPACE)
 
 
+async def test_status_reports_the_size_that_the_quota_applies_to(client):
+    client.driver.change(db_bytes=1_150_000, logical_bytes=610_000, quota_bytes=1_000_000)
+    response = await client.call("Maintenance/Status", rpc.StatusRequest())
+    assert (response.dbSize, response.dbSizeQuota) == (610_000, 1_000_000)
+
+
 async def test_move_leader_needs_the_leader_and_a_voter(client):
     await client.call("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=LEADER_ID))
     assert client.driver.transfers == [LEADER_ID]

@@ -76,6 +76,14 @@ async def test_requests_are_counted_by_client_version_and_written_as_integers(cl
     assert "raftkv_has_leader 1.0" in lines
 
 
+async def test_the_quota_alert_sees_the_size_that_the_quota_applies_to(client):
+    client.driver.change(db_bytes=115, logical_bytes=61, quota_bytes=100)
+    text = scrape(client)
+    assert total(text, "etcd_mvcc_db_total_size_in_bytes") == 61
+    assert total(text, "etcd_server_quota_backend_bytes") == 100
+    assert total(text, "raftkv_db_bytes") == 115
+
+
 async def test_calls_are_counted_by_method_and_code(client):
     await client.put(b"k", bytes(5000))
     await client.get(b"k")
