@@ -74,7 +74,7 @@ async def test_clients_are_sent_elsewhere(state):
             response = await post(served, path, {})
             assert (response.status, b"server stopped" in response.body) == (503, True)
         async with served.watches.poll(b"k") as changed:
-            served.watches._request_check()
+            served.watches._checks.request()
             assert await changed == 0
         assert (await served.ask("GET", "/v1/status")).status == 200
 

@@ -24,7 +24,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.ranges import end_of_prefix
 from raftkv.node.events import Found, ReadRequest, Stale
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api import feeds, watches
+from raftkv.server.api import backlogs, feeds, watches
 from raftkv.server.api.feeds import Backlog, EncodedEvent, Subscription, Watch
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings
@@ -209,7 +209,7 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "BATCH_REVISIONS_MIN", 3)
     monkeypatch.setattr(watches, "SHARED_REVISIONS_MAX", 10)
     monkeypatch.setattr(watches, "GATHERED_REVISIONS_MIN", 40)
-    monkeypatch.setattr(watches, "UNREAD_BYTES_MAX", 300)
+    monkeypatch.setattr(backlogs, "UNREAD_BYTES_MAX", 300)
     monkeypatch.setattr(watches, "_PAUSE_SECONDS_MAX", 0.0)
     monkeypatch.setattr(watches, "_RETRY_SECONDS", 0.0)
 
@@ -301,8 +301,8 @@ class Recorded(Watch):
         self.send(events, b"".join(event.body for event in events), revision)
 
     def send_progress(self):
-        assert self.position >= self.promised
-        self.promised = self.position
+        assert self.revision >= self.promised
+        self.promised = self.revision
 
     def on_compacted(self, oldest_revision):
         self.oldest = oldest_revision
@@ -336,19 +336,19 @@ async def run_against_model(seed):
         for _ in range(rng.choice((0, 1, 9, 60))):
             await asyncio.sleep(0)
     async with asyncio.timeout(60):
-        while not all(w.oldest or w.position >= driver.revision for w in followed):  # noqa: ASYNC110
+        while not all(w.oldest or w.revision >= driver.revision for w in followed):  # noqa: ASYNC110
             await asyncio.sleep(0)
     for watch in followed:
         subscription = watch.subscription
         assert watch.events == [
             encoder.encode(change, with_previous=subscription.with_previous)
             for change in history
-            if watch.start < change.revision <= watch.position
+            if watch.start < change.revision <= watch.revision
             and subscription.start <= change.key < (subscription.end or b"\xff\xff")
             and (subscription.wants_puts if change.item else subscription.wants_deletes)
         ]
         if watch.oldest is not None:
-            assert watch.position < watch.oldest <= driver.store.compacted_revision
+            assert watch.revision < watch.oldest <= driver.store.compacted_revision
         hub.remove(watch)
     await hub._task
     assert not hub._live.topics
@@ -373,7 +373,7 @@ async def test_watches_that_resume_share_one_pass_and_one_encoding():
     ]
     for watch in followed:
         hub.add(watch)
-    await until(lambda: all(watch.position == hub.revision for watch in followed))
+    await until(lambda: all(watch.revision == hub.store_revision for watch in followed))
     for watch in followed:
         hub.remove(watch)
     assert all(len(watch.events) == 1 for watch in followed)
@@ -406,7 +406,7 @@ async def test_quiet_watch_does_not_wait_for_a_busy_one(monkeypatch, resumes):
         while not quiet.events:  # noqa: ASYNC110
             await asyncio.sleep(0)
     assert len(busy.events) < 1000
-    await until(lambda: hub.is_current(busy) and hub.position == driver.revision)
+    await until(lambda: hub.is_current(busy) and hub.live_revision == driver.revision)
     assert len(busy.events) == 4000
     for watch in (busy, quiet):
         hub.remove(watch)
@@ -428,7 +428,7 @@ async def test_writers_are_slowed_for_the_hub_but_not_for_a_client(monkeypatch, 
         write_busy_keys(driver, 1)
         await asyncio.sleep(0)
     assert driver.slows_writes() != is_client_slow
-    await until(lambda: is_client_slow or watch.position == driver.revision)
+    await until(lambda: is_client_slow or watch.revision == driver.revision)
     assert not driver.slows_writes()
     hub.remove(watch)
     watch.backlog.cancel()

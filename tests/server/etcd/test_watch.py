@@ -5,7 +5,7 @@ import pytest
 from raftkv.kv.commands import Compact, EnableEtcd, EtcdSweep, Put, Sweep, encode_command
 from raftkv.kv.outcomes import Written
 from raftkv.node.messages import Failure, FailureCode
-from raftkv.server.api import feeds, watches
+from raftkv.server.api import backlogs, feeds, watches
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.etcd import service
 from raftkv.server.etcd import watch as module
@@ -442,13 +442,13 @@ async def test_large_revision_is_streamed_as_one_response(client, is_live, fragm
     if not is_live:
         await watching.create(**create, start_revision=revision)
     stream = stream_of(client)
-    await until(lambda: stream.call.unsent_bytes > watches.UNREAD_BYTES_MAX)
+    await until(lambda: stream.call.unsent_bytes > backlogs.UNREAD_BYTES_MAX)
     # Neither a reply nor the events of another watch may interrupt the response.
     watching.ask(key=b"other")
     await until(lambda: client.served.watches.count == 2)
     client.driver.apply_put(b"other")
     client.driver.apply_put(b"p/new")
-    assert stream.call.unsent_bytes < watches.UNREAD_BYTES_MAX + 300_000
+    assert stream.call.unsent_bytes < backlogs.UNREAD_BYTES_MAX + 300_000
     window.open()
     parts = [await watching.next()]
     while parts[-1].fragment:
@@ -472,7 +472,7 @@ async def test_compaction_inside_a_response_resets_the_stream(client):
     await watching.create(key=b"p/", range_end=b"p0", prev_kv=True)
     await client.delete(b"p/", b"p0")
     window, stream = Window(client), stream_of(client)
-    await until(lambda: stream.call.unsent_bytes > watches.UNREAD_BYTES_MAX)
+    await until(lambda: stream.call.unsent_bytes > backlogs.UNREAD_BYTES_MAX)
     client.driver.apply_put(b"k")
     client.driver.apply(encode_command(Compact(client.driver.revision)), encode_command(Sweep(999)))
     window.open()
@@ -500,8 +500,8 @@ async def test_slow_reader_falls_behind_and_catches_up(client):
         await watching.create(key=b"p/", range_end=b"p0")
     window, stream = Window(client), stream_of(client)
     client.driver.apply(*(encode_command(Put(b"p/", bytes(20_000))) for _ in range(50)))
-    await until(lambda: client.served.watches.position == client.driver.revision)
-    assert stream.call.unsent_bytes < watches.UNREAD_BYTES_MAX + 400_000
+    await until(lambda: client.served.watches.live_revision == client.driver.revision)
+    assert stream.call.unsent_bytes < backlogs.UNREAD_BYTES_MAX + 400_000
     window.open()
     events = await watching.events(150)
     for number in range(3):

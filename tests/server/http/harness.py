@@ -11,7 +11,7 @@ from multidict import CIMultiDict
 
 from raftkv.server.addresses import Address
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watches import Watches
+from raftkv.server.api.watches import WatchHub
 from raftkv.server.auth.audit import Audit
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.http.calls import Listener
@@ -101,7 +101,7 @@ class Served:
     port: int
 
     @property
-    def watches(self) -> Watches:
+    def watches(self) -> WatchHub:
         """The listener's watches."""
         return self.server.api.service.watches
 

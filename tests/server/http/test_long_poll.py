@@ -10,9 +10,9 @@ from raftkv.kv.commands import Command, Compact, Delete, Put, Sweep, encode_comm
 from raftkv.node.events import Consistency
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.node.status import State
-from raftkv.server.api import watches
+from raftkv.server.api import watch_checks
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watches import Watches
+from raftkv.server.api.watches import WatchHub
 from tests.server.http.harness import Answer, Served, serving, until
 
 BOTH_LOOPS = True
@@ -20,14 +20,14 @@ BOTH_LOOPS = True
 
 @pytest.fixture(autouse=True)
 def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(watch_checks, "CHECK_SECONDS", 0.02)
 
 
 def change(served: Served, *commands: Command) -> None:
     served.driver.apply(*(encode_command(command) for command in commands))
 
 
-def hub(served: Served) -> Watches:
+def hub(served: Served) -> WatchHub:
     return served.watches
 
 

@@ -16,6 +16,7 @@ from raftkv.kv.ranges import COUNTED_KEYS, Page, Range
 from raftkv.kv.records import rev_key_last
 from raftkv.node.events import Consistency, Stale
 from raftkv.node.messages import Failure, FailureCode
+from raftkv.server.api.change_pages import change_pages
 from raftkv.server.api.problems import Refused, problem_of
 from raftkv.server.driver import Driver, HowToRead
 
@@ -66,22 +67,27 @@ class Counts:
         query = ChangesAfter(known_at, scan.start, scan.end, may_split=True, last=last)
         # Revisions may be large, so give up after as many reads as a new count would take.
         reads_left = 1 + count // COUNTED_KEYS
-        while query.revision < revision:
-            page = await self._read(query, revision, deadline) if reads_left else None
-            if not isinstance(page, Changes):  # compacted, or too many
-                return None
-            for change in page.changes:
-                count += -1 if change.item is None else change.item.version == 1
-            reads_left -= 1
-            query = replace(query, revision=page.revision, resume=page.resume)
+
+        async def read(query: ChangesAfter) -> Changes:
+            page = await self._read(query, revision, deadline)
+            assert isinstance(page, Changes)
+            return page
+
+        try:
+            async for page in change_pages(read, query, revision):
+                for change in page.changes:
+                    count += -1 if change.item is None else change.item.version == 1
+                reads_left -= 1
+                if not reads_left and page.revision < revision:
+                    return None
+        except Refused:  # compacted, or late
+            return None
         return count
 
     async def _count(self, query: Range, deadline: float) -> int:
         count = 0
         while True:
             page = await self._read(query, query.revision, deadline)
-            if isinstance(page, Failure):
-                raise Refused.because(problem_of(page))
             assert isinstance(page, Page)
             count += page.count
             if page.resume is None:
@@ -90,8 +96,9 @@ class Counts:
 
     async def _read(self, query: Range | ChangesAfter, revision: int, deadline: float) -> object:
         seconds = deadline - time.monotonic()
-        if seconds <= 0:
-            return _LATE
         how = HowToRead(Consistency.LOCAL, revision, seconds)
-        result = await self._driver.ask(self._driver.read_request(query, how))
+        request = self._driver.read_request(query, how)
+        result = await self._driver.ask(request) if seconds > 0 else _LATE
+        if isinstance(result, Failure):
+            raise Refused.because(problem_of(result))
         return result.found if isinstance(result, Stale) else result

@@ -1,6 +1,6 @@
 """Watches, and the feeds that match them with changes. `raftkv.server.api.watches` runs them.
 
-A `Feed` is a position in the history and the watches that share it. Equal subscriptions form a
+A `Feed` is one pass over the history, and the watches that share it. Equal subscriptions form a
 `Topic`, and topics are indexed by range. A change therefore costs one lookup, and one encoding for
 each format that is needed. Each protocol supplies an `Encoder` and a subclass of `Watch`.
 """
@@ -102,15 +102,15 @@ class Watch(ABC):
     def __init__(
         self,
         subscription: Subscription,
-        position: int,
+        revision: int,
         backlog: Backlog,
         progress_seconds: float | None = None,
     ) -> None:
         self.subscription = subscription
         self.backlog = backlog
         self.feed: Feed | None = None
-        #: The events up to this revision are not needed, or were sent. See also `position`.
-        self.after = position
+        #: The events up to this revision are not needed, or were sent. See also `revision`.
+        self.after = revision
         #: Set from when its events have held up a feed until it has caught up.
         self.is_busy = False
         self.progress_seconds = progress_seconds
@@ -118,9 +118,9 @@ class Watch(ABC):
         self.checked = -1  # the hub's count of permission changes at the last `check`
 
     @property
-    def position(self) -> int:
+    def revision(self) -> int:
         """The revision up to which all events have been sent."""
-        return self.after if self.feed is None else max(self.after, self.feed.position)
+        return self.after if self.feed is None else max(self.after, self.feed.revision)
 
     @property
     def is_ready(self) -> bool:
@@ -139,7 +139,7 @@ class Watch(ABC):
         """Like `send`, for events of any size, with flow control."""
 
     def send_progress(self) -> None:  # noqa: B027 - optional
-        """Report `position`, because `progress_seconds` have passed."""
+        """Report `revision`, because `progress_seconds` have passed."""
 
     def check(self) -> None:  # noqa: B027 - optional
         """Raise Refused if the client has lost permission."""
@@ -202,9 +202,9 @@ class Feed:
     A feed collects a *batch* of whole revisions from one page or more, which is then delivered.
     """
 
-    def __init__(self, position: int, *, is_busy: bool = False) -> None:
+    def __init__(self, revision: int, *, is_busy: bool = False) -> None:
         #: The events up to this revision have been delivered.
-        self.position = position
+        self.revision = revision
         #: Whether this feed is for busy watches, which no quiet watch must wait for.
         self.is_busy = is_busy
         self.behind: Behind | None = None
@@ -233,7 +233,7 @@ class Feed:
         watch.feed = self
 
     def remove(self, watch: Watch) -> None:
-        watch.after, watch.feed = watch.position, None
+        watch.after, watch.feed = watch.revision, None
         self._has_lost_watches = True
         subscription = watch.subscription
         topic = self.topics[subscription]
@@ -248,7 +248,7 @@ class Feed:
         """Move forward to the watch that is furthest behind, if those before it have left."""
         if self._has_lost_watches:
             self._has_lost_watches = False
-            self.position = max(self.position, min(watch.after for watch in self.watches()))
+            self.revision = max(self.revision, min(watch.after for watch in self.watches()))
 
     @property
     def is_full(self) -> bool:
@@ -261,12 +261,12 @@ class Feed:
         """Return whether the feed has advanced twice as far as the store since it fell behind."""
         behind = self.behind
         return behind is None or (
-            self.position - behind.feed_revision >= 2 * (store_revision - behind.store_revision)
+            self.revision - behind.feed_revision >= 2 * (store_revision - behind.store_revision)
         )
 
     def next_page(self, scale: int = 1) -> ChangesAfter:
         """Return the query that starts or continues the batch, of ``scale`` times the size."""
-        revision, resume = self.cursor or (self.position, None)
+        revision, resume = self.cursor or (self.revision, None)
         subscriptions = self.topics if len(self.topics) <= LOOKED_UP_RANGES_MAX else ()
         records = max(1, PAGE_RECORDS_MAX // (1 + self._index.depth // _LAYERS_PER_RECORD))
         return ChangesAfter(
@@ -302,5 +302,5 @@ class Feed:
             matches.events.append(event)
             self._batch_bytes += _REFERENCE_BYTES
 
-    def end_batch(self, position: int) -> None:
-        self.position, self.batch, self.cursor, self._batch_bytes = position, {}, None, 0
+    def end_batch(self, revision: int) -> None:
+        self.revision, self.batch, self.cursor, self._batch_bytes = revision, {}, None, 0

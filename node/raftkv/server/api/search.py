@@ -12,6 +12,7 @@ from raftkv.kv.ranges import Page, Range
 from raftkv.node.messages import Failure, FailureCode
 from raftkv.server.api.problems import Refused, problem_of
 from raftkv.server.api.service import Service
+from raftkv.server.pacing import Pacer
 
 # A request scans at most this many chunks, or about this many value bytes, then returns a cursor.
 _CHUNKS_MAX: Final = 20
@@ -47,7 +48,7 @@ class Search:
         self._flags = re.IGNORECASE if ignore_case else 0
         is_simple = len(glob) <= _INLINE_CHARACTERS_MAX and (glob.isascii() or "[" not in glob)
         self._segments = self._compile() if is_simple else []
-        self._yield_at = 0.0
+        self._pacer = Pacer(_SLICE_SECONDS)
 
     def _compile(self) -> list[_Segment]:
         groups: list[list[str]] = [[]]
@@ -89,7 +90,7 @@ class Search:
         if not self._segments:
             loop = asyncio.get_running_loop()
             self._segments = await loop.run_in_executor(_COMPILER, self._compile)
-        if time.monotonic() > self._yield_at:
+        if self._pacer.is_due:
             await self._yield(deadline)
         text = data.decode(errors="surrogateescape")
         first, last = self._segments[0], self._segments[-1]
@@ -104,7 +105,7 @@ class Search:
                 position += window
                 if position + length >= end:
                     return False
-                if time.monotonic() > self._yield_at:
+                if self._pacer.is_due:
                     await self._yield(deadline)
             position = hit.end()
         return True
@@ -113,5 +114,4 @@ class Search:
         if time.monotonic() > deadline:
             failure = Failure(FailureCode.DEADLINE, "the deadline passed during the search")
             raise Refused.because(problem_of(failure))
-        await asyncio.sleep(0)
-        self._yield_at = time.monotonic() + _SLICE_SECONDS
+        await self._pacer.pace()

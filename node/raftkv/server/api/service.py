@@ -55,7 +55,8 @@ from raftkv.server.api.problems import (
     problem_of_outcome,
 )
 from raftkv.server.api.settings import ApiSettings
-from raftkv.server.api.watches import Watches, is_isolated
+from raftkv.server.api.watch_checks import is_isolated
+from raftkv.server.api.watches import WatchHub
 from raftkv.server.auth.access import (
     NODE,
     Caller,
@@ -137,9 +138,9 @@ class Service:
         driver.on_users.append(self._recheck_waiting)
 
     @cached_property
-    def watches(self) -> Watches:
+    def watches(self) -> WatchHub:
         """The listener's watches, created on first use."""
-        return Watches(self.driver, self.metrics, self.settings)
+        return WatchHub(self.driver, self.metrics, self.settings)
 
     @property
     def revision(self) -> int:

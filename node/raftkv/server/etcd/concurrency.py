@@ -24,6 +24,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.outcomes import Branched, Item, Selected
 from raftkv.kv.ranges import Page, Range, end_of_prefix
 from raftkv.node.events import Consistency, Get, ReadResult
+from raftkv.server.api.change_pages import change_pages
 from raftkv.server.api.problems import COMPACTED, Refused
 from raftkv.server.auth.access import NODE, Caller, ReadKey, ReadRange, WriteKey, WriteLease
 from raftkv.server.driver import HowToRead
@@ -61,8 +62,8 @@ NO_LEADER: Final = RpcStatus(Code.UNKNOWN, "election: no leader")
 _PAGE_KEYS: Final = 500
 # The TTL of the lease created for a caller that has none, as in etcd. It is never renewed.
 _SESSION_SECONDS: Final = 60
-# How often an observer checks the election for changes.
-_POLL_SECONDS: Final = 0.1
+# How often an observer looks for changes while the hub takes no watches.
+_RETRY_SECONDS: Final = 0.1
 
 T = TypeVar("T")
 
@@ -184,23 +185,31 @@ class Concurrency:
         This ends only if the changes have been compacted.
         """
         service, end = self._etcd.service, end_of_prefix(prefix)
-        resume = None
+
+        async def read(query: ChangesAfter) -> Changes:
+            how = HowToRead(Consistency.LOCAL, query.revision, TIMEOUT_SECONDS)
+            return (await service.read(query, how, Changes, NODE)).found
+
+        hub = service.watches
         while True:
-            how = HowToRead(Consistency.LOCAL, revision, TIMEOUT_SECONDS)
-            query = ChangesAfter(revision, prefix, end, may_split=True, resume=resume)
+            unchanged_until = await hub.wait_for_change(prefix, end, revision)
+            if unchanged_until is None:  # as in etcd, the stream outlasts the loss of a leader
+                await asyncio.sleep(_RETRY_SECONDS)
+            query = ChangesAfter(
+                unchanged_until or revision, prefix, end, may_start_compacted=True, may_split=True
+            )
+            is_inside = False  # whether the last page ended inside a revision
             try:
-                page = (await service.read(query, how, Changes, NODE)).found
+                async for page in change_pages(read, query, hub.store_revision):
+                    for number, changes in groupby(page.changes, attrgetter("revision")):
+                        yield list(changes), number if number <= page.revision else 0
+                    if is_inside and page.resume is None and not page.changes:
+                        yield [], page.revision
+                    revision, is_inside = page.revision, page.resume is not None
             except Refused as refused:
                 if refused.problem.kind is not COMPACTED:
                     raise
                 return
-            for number, changes in groupby(page.changes, attrgetter("revision")):
-                yield list(changes), number if number <= page.revision else 0
-            if resume is not None and page.resume is None and not page.changes:
-                yield [], page.revision
-            revision, resume = page.revision, page.resume
-            if revision >= page.store_revision:
-                await asyncio.sleep(_POLL_SECONDS)
 
     # ---- queues -----------------------------------------------------------------------------
 

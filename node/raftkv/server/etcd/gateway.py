@@ -31,6 +31,7 @@ from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.headers import RequestHeaders, parse_timeout
 from raftkv.server.http.calls import JSON, Request, Response
 from raftkv.server.http.routes import check_headers
+from raftkv.server.pacing import Pacer
 
 #: gRPC paths by JSON path.
 _PATHS: Final = {
@@ -39,7 +40,6 @@ _PATHS: Final = {
     for path, rpc in RPCS.items()
     for json_path in rpc.json_paths.split()
 }
-_MESSAGES_PER_TURN: Final = 64
 # A response with more JSON than this is sent in chunks.
 _CHUNK_BYTES: Final = 256 << 10
 
@@ -51,7 +51,7 @@ class _JsonCall(Call):
     """A call whose responses are queued for the gateway."""
 
     __slots__ = (
-        "_delivered", "_encoder", "_request", "_responses", "_resumed", "method", "rpc", "status"
+        "_encoder", "_pacer", "_request", "_responses", "_resumed", "method", "rpc", "status"
     )  # fmt: skip
 
     def __init__(self, path: str, method: Method, request: Request) -> None:
@@ -67,7 +67,7 @@ class _JsonCall(Call):
         self._responses: asyncio.Queue[int | bytes | None] = asyncio.Queue()
         self._encoder = JsonEncoder(self._next_part)
         self._resumed = asyncio.Event()
-        self._delivered = 0
+        self._pacer = Pacer()
         request.is_audited = True
         if needs_leader and method.require_leader is not None:
             method.require_leader(self)
@@ -143,9 +143,7 @@ class _JsonCall(Call):
                 self._resumed.clear()
                 await self._resumed.wait()
             self.deliver(message)
-            self._delivered += 1
-            if self._delivered % _MESSAGES_PER_TURN == 0:
-                await asyncio.sleep(0)
+            await self._pacer.pace()
         self.is_half_closed = is_last
         if is_last and self.on_half_close is not None:
             self.on_half_close()

@@ -8,7 +8,6 @@ The parser follows the schema and lets the event loop run as it goes. `json.load
 interrupted, and needs over 100 ms for a body that consists of small values.
 """
 
-import asyncio
 import base64
 import json
 import re
@@ -22,12 +21,12 @@ from google.protobuf.message import Message
 
 from raftkv.server.etcd.errors import TOO_MANY_OPS
 from raftkv.server.etcd.rpc_pb2 import TxnRequest
+from raftkv.server.pacing import Pacer
 
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?")
 _URL_SAFE: Final = str.maketrans("-_", "+/", "\r\n")
 _DEPTH_MAX: Final = 100  # protobuf's limit for nested messages
 _MESSAGES_MAX: Final = 100_000
-_VALUES_PER_TURN: Final = 500
 _RANGES: Final = {
     FieldDescriptor.TYPE_INT64: range(-(1 << 63), 1 << 63),
     FieldDescriptor.TYPE_UINT64: range(1 << 64),
@@ -49,7 +48,7 @@ async def parse_requests(
             raise ValueError("the body must be a single JSON object")
         if len(messages) >= _MESSAGES_MAX:
             raise ValueError(f"the body has more than {_MESSAGES_MAX} requests")
-        await parser.count_value()
+        await parser.pacer.pace()
         message = kind()
         await parser.read_message(message, "the request", 0)
         messages.append(message.SerializeToString())
@@ -63,17 +62,12 @@ class _Parser:
         self._text = text
         self._txn_ops_max = txn_ops_max
         self._position = 0
-        self._values = 0
+        self.pacer = Pacer()
 
     def peek(self) -> str:
         """Skip white space, and return the next character, or "" at the end."""
         self._position = _SPACE.match(self._text, self._position).end()  # type: ignore[union-attr]
         return self._text[self._position : self._position + 1]
-
-    async def count_value(self) -> None:
-        self._values += 1
-        if self._values % _VALUES_PER_TURN == 0:
-            await asyncio.sleep(0)
 
     async def read_message(self, message: Message, name: str, depth: int) -> None:
         if self.peek() != "{":
@@ -126,7 +120,7 @@ class _Parser:
             return
         name, names = "", set()
         while True:
-            await self.count_value()
+            await self.pacer.pace()
             if closer == "}":
                 if self.peek() != '"':
                     raise json.JSONDecodeError("Expecting a name", self._text, self._position)

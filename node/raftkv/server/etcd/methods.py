@@ -25,7 +25,7 @@ from raftkv.server.etcd.service import EtcdService
 from raftkv.server.etcd.stream_ends import status_of_stream
 from raftkv.server.etcd.strict import strict_handler
 from raftkv.server.etcd.users import Accounts
-from raftkv.server.etcd.watch import Watches
+from raftkv.server.etcd.watch import WatchService
 from raftkv.server.grpc.call import Call, Code, Method
 from raftkv.server.grpc.server import GrpcServer
 from raftkv.server.grpc.stream import GrpcCall
@@ -69,7 +69,7 @@ class Rpc(NamedTuple):
     @property
     def grpc_type(self) -> str:
         """The kind of call, as reported in the `grpc_type` metric label."""
-        if self.handler in (Watches.watch, Leases.keep_alive):
+        if self.handler in (WatchService.watch, Leases.keep_alive):
             return "bidi_stream"
         return "server_stream" if self.style in (Style.CHUNKED, Style.STREAM) else "unary"
 
@@ -93,7 +93,9 @@ _SERVICES: Final[dict[tuple[str, type], tuple[Rpc, ...]]] = {
         Rpc("Txn", "kv/txn", Keys.txn, _WRITE, _CALLBACK),
         Rpc("Compact", "kv/compaction", Keys.compact, _CHANGE, _ASYNC, ADMIN, "Compaction"),
     ),
-    ("etcdserverpb.Watch", Watches): (Rpc("Watch", "watch", Watches.watch, _READ, _STREAM),),
+    ("etcdserverpb.Watch", WatchService): (
+        Rpc("Watch", "watch", WatchService.watch, _READ, _STREAM),
+    ),
     ("etcdserverpb.Lease", Leases): (
         Rpc("LeaseGrant", "lease/grant", Leases.grant, _WRITE),
         Rpc("LeaseRevoke", "lease/revoke kv/lease/revoke", Leases.revoke, _WRITE),

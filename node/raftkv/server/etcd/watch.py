@@ -15,9 +15,9 @@ from typing import Final
 from typing_extensions import override
 
 from raftkv.kv.changes import KeyChange
+from raftkv.server.api.backlogs import UNREAD_BYTES_MAX
 from raftkv.server.api.feeds import Backlog, EncodedEvent, Pages, Subscription, Watch
 from raftkv.server.api.problems import UNAUTHENTICATED, Refused
-from raftkv.server.api.watches import UNREAD_BYTES_MAX
 from raftkv.server.auth.access import Caller, ReadKey, ReadRange
 from raftkv.server.etcd import errors
 from raftkv.server.etcd.errors import status_of_problem
@@ -105,19 +105,19 @@ class _Watch(Watch):
         stream: "WatchStream",
         request: WatchCreateRequest,
         subscription: Subscription,
-        position: int,
+        revision: int,
         caller: Caller,
     ) -> None:
         seconds = stream.etcd.service.settings.etcd_progress_seconds
         super().__init__(
-            subscription, position, stream.backlog, seconds if request.progress_notify else None
+            subscription, revision, stream.backlog, seconds if request.progress_notify else None
         )
         self.id = request.watch_id or stream.allocate_id()
         self._id_field = WatchResponse(watch_id=self.id).SerializeToString()
         self._allows_fragments = request.fragment
         self._stream = stream
         self._caller = caller
-        self._resumes_after = position  # where the client would continue on a new stream
+        self._resumes_after = revision  # where the client would continue on a new stream
 
     @property
     @override
@@ -179,13 +179,13 @@ class _Watch(Watch):
     @override
     def send_progress(self) -> None:
         if self._stream.hub.is_current(self):
-            self._stream.reply(self.position, self.id)
+            self._stream.reply(self.revision, self.id)
 
     def send_last_progress(self) -> None:
         """Tell the client where to resume, since its last event may have been compacted."""
-        if self.position > self._resumes_after:
-            self._resumes_after = self.position
-            self._stream.reply(self.position, self.id)
+        if self.revision > self._resumes_after:
+            self._resumes_after = self.revision
+            self._stream.reply(self.revision, self.id)
 
     @override
     def check(self) -> None:
@@ -202,7 +202,7 @@ class _Watch(Watch):
         if self._stream.has(self):
             # Clients watch again from the reported revision, so it must be after the one that
             # failed. At the quota, even the changes at the compacted revision are removed.
-            oldest_revision = max(oldest_revision, self.position + 2)
+            oldest_revision = max(oldest_revision, self.revision + 2)
             self._stream.cancel(self.id, compact_revision=oldest_revision)
 
     @override
@@ -312,7 +312,7 @@ class WatchStream:
         watch = self._watches.pop(watch_id, None)
         if watch is not None:
             self.hub.remove(watch)
-            self.reply(self.hub.revision, watch_id, canceled=True, **fields)
+            self.reply(self.hub.store_revision, watch_id, canceled=True, **fields)
 
     def close(self) -> None:
         """Remove all watches, because the call has ended."""
@@ -345,7 +345,7 @@ class WatchStream:
         count, self._progress_requests = self._progress_requests, 0
         if all(map(self.hub.is_current, self._watches.values())):
             for _ in range(count):
-                self.reply(self.hub.position, NO_WATCH)
+                self.reply(self.hub.live_revision, NO_WATCH)
 
     @property
     def is_ready(self) -> bool:
@@ -388,7 +388,7 @@ def _needs_revision(request: WatchRequest, revision: int | None) -> bool:
     return is_from_now and revision is None
 
 
-class Watches:
+class WatchService:
     """Handles the requests of watch streams."""
 
     def __init__(self, etcd: EtcdService) -> None:
@@ -416,7 +416,7 @@ class Watches:
 
     def _current_revision(self) -> int:
         """Return the store's revision, or that of a write we acknowledged before applying it."""
-        return max(self._hub.revision, self.etcd.service.acknowledged_revision)
+        return max(self._hub.store_revision, self.etcd.service.acknowledged_revision)
 
     def _must_confirm_users(self, stream: WatchStream, request: WatchRequest) -> bool:
         is_create = request.HasField("create_request")
@@ -445,7 +445,7 @@ class Watches:
             return
         match request.WhichOneof("request_union"):
             case "create_request":
-                revision = self._hub.revision if revision is None else max(revision, 1)
+                revision = self._hub.store_revision if revision is None else max(revision, 1)
                 stream.create(request.create_request, revision)
             case "cancel_request":
                 stream.cancel(request.cancel_request.watch_id)

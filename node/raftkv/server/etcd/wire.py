@@ -1,6 +1,23 @@
 """Protobuf's wire format, for the fields that are too numerous for the protobuf library.
 
 The library takes about two microseconds to build each message, which would dominate a list.
+
+A message is a sequence of fields. Each starts with the byte `number << 3 | type`, where the type is
+0 for a number, or 2 for bytes and messages, which start with their size. Numbers and sizes are
+varints: seven bits per byte, lowest first, with the top bit set in all bytes but the last.
+
+Key a has the value 1, and was created at revision 5 and changed once, at revision 300. As an item
+of a `RangeResponse`, it is:
+
+    12 0D       field 2 (kvs): a KeyValue of 13 bytes
+    0A 01 61      field 1 (key): 1 byte, "a"
+    10 05         field 2 (create_revision): 5
+    18 AC 02      field 3 (mod_revision): 0x2C + (2 << 7) = 300
+    20 02         field 4 (version): 2
+    2A 01 31      field 5 (value): 1 byte, "1"
+
+Fields may come in any order, and a repeated field is just repeated. So a response is the
+concatenation of its header and its items, which are encoded separately, one page at a time.
 """
 
 import struct
@@ -128,7 +145,11 @@ def _wire_leases(columns: list[bytes]) -> list[bytes]:
 
 
 def _varint_columns(columns: list[bytes]) -> list[bytes]:
-    """Regroup columns of eight bits into the columns of seven bits that varints consist of."""
+    """Regroup columns of eight bits into the columns of seven bits that varints consist of.
+
+    The numbers 300 and 5 become AC 02 and 85 00. The second is padded to the width of the first,
+    so the columns are AC 85 and 02 00.
+    """
     count = len(columns[0])
     # Each column becomes one large integer, so that one operation shifts or masks all of its bytes.
     ones, lanes = int.from_bytes(b"\x01" * count), [*map(int.from_bytes, columns), 0]

@@ -19,10 +19,10 @@ from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.ranges import end_of_prefix
 from raftkv.node.events import Consistency
 from raftkv.server.api import problems as p
+from raftkv.server.api.backlogs import UNREAD_BYTES_MAX
 from raftkv.server.api.feeds import Backlog, EncodedEvent, Pages, Subscription, Watch
 from raftkv.server.api.problems import BAD_HEADER, BAD_KEY, BAD_PARAMETER, ApiProblem, Refused
 from raftkv.server.api.service import Service
-from raftkv.server.api.watches import UNREAD_BYTES_MAX
 from raftkv.server.auth.access import NODE, ReadKey, ReadRange
 from raftkv.server.driver import HowToRead
 from raftkv.server.http import parameters as take
@@ -151,7 +151,7 @@ async def watch(service: Service, request: Request) -> Response:
 
     async def serve(connection: LiveConnection) -> None:
         connection.write(encoder.progress(start))
-        stream = _Stream(service, request, parsed, connection, encoder=encoder, position=start)
+        stream = _Stream(service, request, parsed, connection, encoder=encoder, revision=start)
         service.watches.add(stream)
         try:
             await stream.ended.wait()
@@ -174,10 +174,10 @@ class _Stream(Watch):
         connection: LiveConnection,
         *,
         encoder: EventEncoder,
-        position: int,
+        revision: int,
     ) -> None:
         subscription = Subscription(parsed.key, parsed.end, encoder, parsed.with_previous)
-        super().__init__(subscription, position, Backlog(), service.settings.watch_progress_seconds)
+        super().__init__(subscription, revision, Backlog(), service.settings.watch_progress_seconds)
         self.ended = asyncio.Event()
         self._hub = service.watches
         self._request = request
@@ -216,7 +216,7 @@ class _Stream(Watch):
 
     @override
     def send_progress(self) -> None:
-        self._connection.write(self._encoder.progress(self.position))
+        self._connection.write(self._encoder.progress(self.revision))
 
     @override
     def check(self) -> None:
@@ -228,7 +228,7 @@ class _Stream(Watch):
 
     @override
     def on_unavailable(self) -> None:
-        self.end(self._encoder.bye(self.position))
+        self.end(self._encoder.bye(self.revision))
 
     @override
     def on_compacted(self, oldest_revision: int) -> None:
