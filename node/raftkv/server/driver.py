@@ -163,17 +163,17 @@ class Driver:
         self.stopped: asyncio.Future[str] = self._loop.create_future()
         #: Whether a restart repairs the damage that stopped the node.
         self.is_repairable = False
-        #: Called with each new store revision. Set by `Watches`.
+        #: Called with each new store revision. Set by the hub.
         self.on_revision: Callable[[int], None] = lambda _: None
         #: The users, roles and permissions of etcd's API; None during startup.
         self.users: Users | None = None
         #: Callbacks to run whenever `users` changes.
         self.on_users: list[Callable[[Users], None]] = []
-        #: Returns whether there are any watchers. Set by `Watches`.
+        #: Returns whether there are any watchers. Set by the hub.
         self.is_watched: Callable[[], bool] = lambda: False
-        #: Returns whether the watchers need the writers to slow down. Set by `Watches`.
+        #: Returns whether the watchers need the writers to slow down. Set by the hub.
         self.slows_writes: Callable[[], bool] = lambda: False
-        #: Returns whether watches are still reading the changes up to a revision. Set by `Watches`.
+        #: Returns whether watches are still reading the changes up to a revision. Set by the hub.
         self.is_being_read: Callable[[int], bool] = lambda _: False
         node.applying.is_being_read = lambda revision: self.is_being_read(revision)  # noqa: PLW0108
         # Called after each turn while `_until` waits.
