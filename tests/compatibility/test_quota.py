@@ -70,3 +70,27 @@ async def test_etcds_procedure_for_a_full_store_works_step_by_step(tmp_path, ret
         assert (await status())["dbSizeInUse"] < 200_000
         assert await etcdctl("alarm", "list") == ""
         assert "OK" in await etcdctl("put", "job/new", stdin="x" * 100_000)
+
+
+async def test_the_documented_procedure_purges_a_secret(tmp_path):
+    require("etcdctl", "version", (3, 6))
+    async with Cluster(tmp_path, 1) as cluster:
+
+        async def etcdctl(*arguments):
+            code, output = await run("etcdctl", f"--endpoints={cluster.nodes[0].url}", *arguments)
+            assert code == 0, output
+            return output
+
+        await etcdctl("put", "db/password", "the-leaked-secret")
+        await etcdctl("del", "db/password")
+        revision = json.loads(await etcdctl("put", "purged", "", "-w", "json"))["header"][
+            "revision"
+        ]
+        await etcdctl("compaction", "--physical", str(revision))
+        await etcdctl("defrag")
+        await etcdctl("snapshot", "save", str(tmp_path / "backup"))
+        assert b"purged" in (tmp_path / "backup").read_bytes()
+        stores = list(tmp_path.rglob("data.mdb"))
+        assert stores
+        for file in (tmp_path / "backup", *stores):
+            assert b"the-leaked-secret" not in file.read_bytes()

@@ -8,7 +8,7 @@ import pytest
 from multidict import CIMultiDict
 from typing_extensions import override
 
-from raftkv.kv.commands import DeleteRange, Put, encode_command
+from raftkv.kv.commands import Compact, DeleteRange, Put, Sweep, encode_command
 from raftkv.kv.engine import KEY_BYTES_MAX
 from raftkv.kv.outcomes import Item
 from raftkv.kv.ranges import Range
@@ -174,6 +174,33 @@ class FailsLater(FakeDriver):
         if request.consistency is Consistency.LOCAL:
             return Failure(FailureCode.DEADLINE, "too late")
         return await super().read(request)
+
+
+class PurgesLater(FakeDriver):
+    """Deletes the last key, and compacts and sweeps all history, after the first chunk."""
+
+    @override
+    async def read(self, request: ReadRequest) -> Found | Stale | Failure:
+        if request.consistency is Consistency.LOCAL and self.store.key_count == COUNT:
+            self.apply(encode_command(DeleteRange(b"k%04d" % (COUNT - 1), None, 1)))
+            self.apply(encode_command(Compact(self.revision)), encode_command(Sweep(2 * COUNT)))
+        return await super().read(request)
+
+
+async def test_a_stream_continues_after_a_compaction(driver):
+    async with serving(PurgesLater(store=driver.store)) as served, aiohttp.ClientSession() as http:
+        url = f"http://127.0.0.1:{served.port}/v1/kv"
+        async with http.get(url, headers={"Accept": "application/x-ndjson"}) as response:
+            assert len((await response.read()).splitlines()) == COUNT
+    assert driver.store.swept_revision == driver.revision
+
+
+async def test_a_cursor_continues_after_a_compaction_but_a_new_read_fails(driver):
+    async with serving(PurgesLater(store=driver.store)) as served:
+        first = (await served.ask("GET", "/v1/kv")).json()
+        rest = (await served.ask("GET", f"/v1/kv?cursor={first['next_cursor']}")).json()
+        assert len(first["items"] + rest["items"]) == COUNT
+        assert (await served.ask("GET", f"/v1/kv?revision={first['revision']}")).status == 410
 
 
 async def test_incomplete_stream_aborts_the_connection(driver: FakeDriver) -> None:
