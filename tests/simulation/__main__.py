@@ -9,11 +9,15 @@ from concurrent.futures import ProcessPoolExecutor
 
 import click
 
+from tests.simulation.progress import explain_progress
 from tests.simulation.rare import never_reached
 from tests.simulation.run import LENGTHS, run_or_explain
 
 # A campaign of at least this many standard seeds must take every rare path.
 ALL_REACHED_SEEDS = 200
+# Seeds that are a multiple of this also check progress under load. It is odd, so that they are
+# limited by the quota and by the volume in turn.
+PROGRESS_EVERY = 9
 
 
 @click.command()
@@ -32,7 +36,7 @@ def main(seeds: int, first: int, length: str, copies: bool, jobs: int) -> None:
     """Run whole nodes in virtual time under faults, and check every invariant."""
     began = time.monotonic()
     reached: Counter[str] = Counter()
-    failed: list[int] = []
+    failed: set[int] = set()
     short: list[int] = []
     totals: Counter[str] = Counter()
     virtual_seconds = 0.0
@@ -44,7 +48,7 @@ def main(seeds: int, first: int, length: str, copies: bool, jobs: int) -> None:
             strict=True,
         ):
             if isinstance(result, str):
-                failed.append(seed)
+                failed.add(seed)
                 click.echo(result)
                 click.echo(
                     f"replay: python -m tests.simulation --seeds 1 --first {seed} --length {length}"
@@ -62,6 +66,15 @@ def main(seeds: int, first: int, length: str, copies: bool, jobs: int) -> None:
                 elections=result.elections,
                 crashes=result.crashes,
             )
+        loaded = [seed for seed in numbers if seed % PROGRESS_EVERY == 0]
+        for seed, failure in zip(loaded, pool.map(explain_progress, loaded), strict=True):
+            if failure is None:
+                reached["progress under load"] += 1
+            else:
+                failed.add(seed)
+                click.echo(
+                    f"{failure}\nreplay: python -m tests.simulation --seeds 1 --first {seed}"
+                )
     seconds = time.monotonic() - began
     click.echo(
         f"{seeds} {length} seeds, {virtual_seconds / 3600:.1f} virtual hours, "

@@ -16,6 +16,7 @@ A failure names the invariant that it broke. The first five are those of the pap
 - watch order: watchers see each change of their range once and in order, on any node (`followers`).
 - equal stores: the hashes of all replicas agree, and each store matches the model (`oracle`).
 - liveness: after the faults, a leader emerges, every request ends and replicas agree (`run`).
+- progress: leases, watchers and members keep up under load and at the quota (`progress`).
 - damage: a damaged disk is refused with the location of the damage, and never served (`damage`).
 - bounds: requests and files stay bounded.
 
