@@ -220,8 +220,9 @@ def _effective(
 )
 @_flag(
     "--quota-bytes",
-    help="Store size above which only writes that free space are accepted.  [default: 2 GiB, or a "
-    "quarter of the volume minus 50 MiB if that is smaller]",
+    help="Store size above which only writes that free space are accepted. It is lowered if the "
+    "store would not fit the volume.  [default: 2 GiB, or a quarter of the volume minus 50 MiB if "
+    "that is smaller]",
 )
 @_flag(
     "--history-retention",
