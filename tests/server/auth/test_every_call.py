@@ -306,7 +306,7 @@ async def test_call_is_refused_if_a_change_of_users_overtakes_it(caller, known, 
 
 
 # These change nothing on a member of a cluster.
-WITHOUT_EFFECT = {"POST /v1/cluster/bootstrap", "PUT /v1/cluster/restore", "Defragment"}
+WITHOUT_EFFECT = {"POST /v1/cluster/bootstrap", "PUT /v1/cluster/restore"}
 
 
 @pytest.mark.parametrize("was_enabled", [True, False])

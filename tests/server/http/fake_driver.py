@@ -32,6 +32,8 @@ from raftkv.node.events import (
     BootstrapRequest,
     ConfigChangeRequest,
     Consistency,
+    Defragmented,
+    DefragmentRequest,
     Drained,
     Event,
     FinalizeUpgrade,
@@ -263,6 +265,8 @@ class FakeDriver:
                 return Transferred(target or 2, 8)
             case SnapshotRequest():
                 return SnapshotTaken("100-7.snapshot", 100, self.revision, 4096)
+            case DefragmentRequest():
+                return Defragmented()
             case BackupRequest():
                 self.backups += 1
                 size = len(self.backup_bytes)
