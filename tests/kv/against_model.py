@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raftkv.kv.commands import Command
 from raftkv.kv.engine import Engine, Table
 from raftkv.kv.listing import find_lease, find_lock, list_leases, list_locks
-from raftkv.kv.outcomes import Outcome, Swept
+from raftkv.kv.outcomes import Applied, Outcome
 from raftkv.kv.records import Lease
 from raftkv.kv.store import RevisionCompacted, Store
 from raftkv.kv.users import Users
@@ -92,8 +92,8 @@ def without_swept_history(
         return outcomes
     return tuple(
         replace(outcome, count=requested.count)
-        if isinstance(outcome, Swept)
-        and isinstance(requested, Swept)
+        if isinstance(outcome, Applied)
+        and isinstance(requested, Applied)
         and outcome.count > requested.count
         else outcome
         for outcome, requested in zip(outcomes, expected, strict=True)

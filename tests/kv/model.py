@@ -49,6 +49,7 @@ from raftkv.kv.commands import (
     TxnOp,
 )
 from raftkv.kv.outcomes import (
+    Applied,
     Branched,
     Compacted,
     ConditionFailed,
@@ -79,7 +80,6 @@ from raftkv.kv.outcomes import (
     Replayed,
     Returned,
     Selected,
-    Swept,
     TooLarge,
     TooManyKeys,
     TxnDone,
@@ -220,16 +220,16 @@ class Model:
             return Compacted(self.revision, self.compacted_revision)
         if isinstance(command, RaiseLevel):
             self.command_level = max(self.command_level, command.level)
-            return Swept(self.revision, 0)
+            return Applied(self.revision, 0)
         if isinstance(command, Stamp):
             self.log_time_ms += command.elapsed_ms
-            return Swept(self.revision, 0)
+            return Applied(self.revision, 0)
         over = [(o.ends_at_ms, key) for key, o in self.once.items()]
         over = sorted(pair for pair in over if pair[0] <= self.log_time_ms)
         over = over[: max(command.records_max, 0)]
         for _, key in over:
             del self.once[key]
-        return Swept(self.revision, len(over))
+        return Applied(self.revision, len(over))
 
     # ---- keys -------------------------------------------------------------------------------
 
@@ -409,7 +409,7 @@ class Model:
                 self.etcd_enabled = True
                 if self.revision == 0:
                     self._change()
-                return Swept(self.revision, 0)
+                return Applied(self.revision, 0)
             case EtcdCompact():
                 if command.revision <= self.compacted_revision:
                     return EtcdRefused(self.revision, EtcdReason.COMPACTED)
@@ -438,7 +438,7 @@ class Model:
                 if each is not None:
                     table[name] = each
         self.users = (revision + 1, command.are_needed, *tables)
-        return Swept(self.revision, 0)
+        return Applied(self.revision, 0)
 
     def _branch(self, branch: EtcdBranch, before: list[dict[bytes, Item]]) -> Branched | EtcdReason:
         succeeded = all(self._etcd_compares(compare, before[-1]) for compare in branch.compares)

@@ -38,6 +38,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.history import last_deletion
 from raftkv.kv.listing import find_lease
 from raftkv.kv.outcomes import (
+    Applied,
     Branched,
     Compacted,
     EtcdReason,
@@ -49,7 +50,6 @@ from raftkv.kv.outcomes import (
     Removed,
     Returned,
     Selected,
-    Swept,
     Written,
 )
 from raftkv.kv.store import SWEEP_RECORDS, Store
@@ -89,13 +89,13 @@ def value(key: bytes, comparison: Comparison, wanted: bytes) -> EtcdCompare:
 def test_an_empty_store_takes_its_first_revision_once() -> None:
     store = Store(MemoryEngine())
     assert not store.etcd_enabled
-    assert run(store, EnableEtcd(), EnableEtcd()) == [Swept(1, 0), Swept(1, 0)]
+    assert run(store, EnableEtcd(), EnableEtcd()) == [Applied(1, 0), Applied(1, 0)]
     assert store.etcd_enabled
     assert Store(store.engine).etcd_enabled
     assert one(store, Put(b"k", b"")) == Written(2, 1)
     older = Store(MemoryEngine())
     run(older, Put(b"k", b""), Put(b"k", b""))
-    assert one(older, EnableEtcd()) == Swept(2, 0)
+    assert one(older, EnableEtcd()) == Applied(2, 0)
 
 
 def test_conditional_write_returns_the_current_item_on_failure(store: Store) -> None:
@@ -251,7 +251,7 @@ def test_leases_take_no_revision_unless_keys_end_with_them(store: Store) -> None
     found = find_lease(store.engine, other)
     assert found is not None
     assert found[1] == (b"z", b"b", b"a")
-    assert run(store, Stamp(1000), Expire(other)) == [Swept(4, 0), LeaseRevoked(5, 3)]
+    assert run(store, Stamp(1000), Expire(other)) == [Applied(4, 0), LeaseRevoked(5, 3)]
     changes = read_changes(store.engine, 5, ChangesAfter(4)).changes
     assert [(change.key, change.revision) for change in changes] == [
         (b"a", 5), (b"b", 5), (b"z", 5),
@@ -277,7 +277,7 @@ def test_changes_at_the_compacted_revision_are_kept(store: Store) -> None:
     run(store, Put(b"k", b"1"), Put(b"k", b"2"), Delete(b"k"), Put(b"other", b""))
     run(store, Compact(4))
     assert store.due(0, 9) == [EtcdSweep(SWEEP_RECORDS)]
-    assert one(store, EtcdSweep(SWEEP_RECORDS)) == Swept(5, 1)
+    assert one(store, EtcdSweep(SWEEP_RECORDS)) == Applied(5, 1)
     assert store.due(0, 9) == []
     with store.engine.read() as reader:
         assert last_deletion(reader, b"k", b"\xff") == 4
@@ -290,7 +290,7 @@ def test_changes_at_the_compacted_revision_are_kept(store: Store) -> None:
 def test_the_first_compactions_leave_nothing_to_sweep(store: Store) -> None:
     run(store, Put(b"k", b""), Compact(1))
     assert store.due(0, 9) == []
-    assert one(store, EtcdSweep(9)) == Swept(2, 0)
+    assert one(store, EtcdSweep(9)) == Applied(2, 0)
     older = Store(MemoryEngine())
     run(older, Put(b"k", b""), Put(b"k", b""), Compact(1))
     assert older.due(0, 9) == [Sweep(SWEEP_RECORDS)]
@@ -299,18 +299,18 @@ def test_the_first_compactions_leave_nothing_to_sweep(store: Store) -> None:
 def test_change_of_users_requires_their_current_revision(store: Store) -> None:
     reads = (Permission(b"a", b"b", reads=True, writes=False),)
     add = ChangeUsers(1, False, {"ann": User(("reader",), b"s", b"p")}, {"reader": reads})
-    assert run(store, add, add) == [Swept(1, 0), EtcdRefused(1, EtcdReason.USERS_CHANGED)]
+    assert run(store, add, add) == [Applied(1, 0), EtcdRefused(1, EtcdReason.USERS_CHANGED)]
     known = Users(2, False, {"ann": User(("reader",), b"s", b"p")}, {"reader": reads})
     assert store.users == known
     assert Store(store.engine).users == known
-    assert one(store, ChangeUsers(2, True, {"ann": None})) == Swept(1, 0)
+    assert one(store, ChangeUsers(2, True, {"ann": None})) == Applied(1, 0)
     assert Store(store.engine).users == Users(3, True, {}, {"reader": reads})
 
 
 def test_alarms_survive_a_restart_and_take_no_revision(store: Store) -> None:
     changes = ((9, True), (9, True), ((1 << 64) - 1, True), (0, True), (9, False), (5, False))
     outcomes = run(store, *(SetAlarm(*change) for change in changes))
-    assert outcomes == [Swept(1, count) for count in (1, 0, 1, 1, 1, 0)]
+    assert outcomes == [Applied(1, count) for count in (1, 0, 1, 1, 1, 0)]
     assert store.alarms == Store(store.engine).alarms == (0, (1 << 64) - 1)
 
 

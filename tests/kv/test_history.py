@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from raftkv.kv.commands import Command, Compact, Delete, Put, Stamp, Sweep
 from raftkv.kv.engine import Table
-from raftkv.kv.outcomes import Compacted, NotYetReached, Swept, Written
+from raftkv.kv.outcomes import Applied, Compacted, NotYetReached, Written
 from raftkv.kv.ranges import Range, read_range
 from raftkv.kv.records import rev_key
 from raftkv.kv.store import SWEEP_RECORDS, RevisionCompacted, Store
@@ -60,16 +60,16 @@ def test_a_sweep_is_bounded_resumes_and_frees_the_quota() -> None:
     run(store, Compact(10))
     assert store.logical_bytes == before, "it is gone at once, its room bit by bit"
     assert store.due(0, 9) == [Sweep(SWEEP_RECORDS)]
-    assert one(store, Sweep(4)) == Swept(12, 3)
+    assert one(store, Sweep(4)) == Applied(12, 3)
     assert rev_keys(store)[0] == rev_key(4, 0)
-    assert one(store, Sweep(0)) == Swept(12, 0)
-    assert one(store, Sweep(4)) == Swept(12, 4)
+    assert one(store, Sweep(0)) == Applied(12, 0)
+    assert one(store, Sweep(4)) == Applied(12, 4)
     # Sweep in the same slice as a write that it must see, and a second compaction.
     assert run(store, Put(b"k", b"last"), Compact(13), Sweep(4), Sweep(4)) == [
         Written(13, 11),
         Compacted(13, 13),
-        Swept(13, 4),
-        Swept(13, 1),
+        Applied(13, 4),
+        Applied(13, 1),
     ]
     assert rev_keys(store) == [rev_key(13, 0)]
     assert store.due(0, 9) == []
@@ -86,7 +86,7 @@ def test_sweep_scans_a_bounded_number_of_bytes() -> None:
     counts = []
     while store.due(0, 1):
         outcome = one(store, Sweep(100))
-        assert isinstance(outcome, Swept)
+        assert isinstance(outcome, Applied)
         counts.append(outcome.count)
     assert counts == [0, 2, 4]
 
@@ -133,7 +133,7 @@ def test_swept_store_matches_the_model_and_has_no_obsolete_records(kind: str) ->
 
 def test_log_time_is_the_sum_of_the_stamps() -> None:
     store = Store(MemoryEngine())
-    assert run(store, Stamp(40), Stamp(0), Stamp(2)) == [Swept(0, 0)] * 3
+    assert run(store, Stamp(40), Stamp(0), Stamp(2)) == [Applied(0, 0)] * 3
     assert (store.log_time_ms, store.revision) == (42, 0)
     assert Store(store.engine).log_time_ms == 42
     # No entry may stop a node, whatever number is in it.

@@ -22,6 +22,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import (
+    Applied,
     ConditionFailed,
     Deleted,
     Got,
@@ -39,7 +40,6 @@ from raftkv.kv.outcomes import (
     Outcome,
     Replayed,
     Returned,
-    Swept,
     TooLarge,
     TxnDone,
     TxnFailed,
@@ -144,13 +144,13 @@ def test_record_is_removed_only_by_a_sweep_after_it_expires() -> None:
     assert store.due(999, 9) == []
     assert store.due(1000, 9) == [Sweep(SWEEP_RECORDS)]
     assert run(store, Stamp(999), Sweep(9), requested) == [
-        Swept(1, 0),
-        Swept(1, 0),
+        Applied(1, 0),
+        Applied(1, 0),
         Replayed(1, Written(1, 1)),
     ]
     # Expired but not swept yet, so it is still replayed.
-    assert run(store, Stamp(1), requested) == [Swept(1, 0), Replayed(1, Written(1, 1))]
-    assert run(store, Sweep(9), requested) == [Swept(1, 1), Written(2, 2)]
+    assert run(store, Stamp(1), requested) == [Applied(1, 0), Replayed(1, Written(1, 1))]
+    assert run(store, Sweep(9), requested) == [Applied(1, 1), Written(2, 2)]
 
 
 def test_records_are_counted_and_swept_in_bounded_batches() -> None:
@@ -160,10 +160,10 @@ def test_records_are_counted_and_swept_in_bounded_batches() -> None:
     assert store.once_count == 10
     assert store.once_bytes == counted_bytes(store.engine, tables) > 0
     run(store, Stamp(1000))
-    assert one(store, Sweep(4)) == Swept(10, 4)
+    assert one(store, Sweep(4)) == Applied(10, 4)
     assert store.once_count == 6
     assert store.once_bytes == counted_bytes(store.engine, tables) > 0
-    assert one(store, Sweep(99)) == Swept(10, 6)
+    assert one(store, Sweep(99)) == Applied(10, 6)
     assert (store.once_count, store.once_bytes) == (0, 0)
     assert store.logical_bytes == counted_bytes(store.engine)
     assert not store.is_time_needed

@@ -18,6 +18,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.engine import Table
 from raftkv.kv.outcomes import (
+    Applied,
     Deleted,
     Item,
     LeaseForbidden,
@@ -26,7 +27,6 @@ from raftkv.kv.outcomes import (
     LeaseNotFound,
     LeaseRevoked,
     LockHeld,
-    Swept,
     TxnDone,
     Written,
 )
@@ -51,18 +51,18 @@ def test_expiry_is_checked_again_on_apply() -> None:
     store = Store(MemoryEngine())
     run(store, GrantLease(100, 9), Put(b"k", b"", None, 1))
     assert store.is_time_needed
-    assert run(store, Stamp(99), Expire(1)) == [Swept(2, 0), LeaseRevoked(2, 0)]
+    assert run(store, Stamp(99), Expire(1)) == [Applied(2, 0), LeaseRevoked(2, 0)]
     assert store.due(99, 9) == []
     assert store.due(100, 9) == [Expire(1)]
     # The lease is renewed after the leader proposes the expiry, but before it is applied.
     assert run(store, KeepLeaseAlive(1), Stamp(1), Expire(1)) == [
         LeaseGranted(2, 1, 100),
-        Swept(2, 0),
+        Applied(2, 0),
         LeaseRevoked(2, 0),
     ]
     # Due by log time but not expired yet, so a keepalive renews it.
     assert run(store, Stamp(99), KeepLeaseAlive(1), Expire(1)) == [
-        Swept(2, 0),
+        Applied(2, 0),
         LeaseGranted(2, 1, 100),
         LeaseRevoked(2, 0),
     ]

@@ -17,6 +17,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.engine import Table
 from raftkv.kv.listing import find_lock
 from raftkv.kv.outcomes import (
+    Applied,
     LeaseGranted,
     LeaseRevoked,
     LockBusy,
@@ -26,7 +27,6 @@ from raftkv.kv.outcomes import (
     LockQueued,
     LockReleased,
     Outcome,
-    Swept,
     TooLarge,
     Written,
 )
@@ -152,9 +152,9 @@ def test_lock_is_renewed_by_its_token_or_its_lease() -> None:
     ]
     for keep, outcome in kept:
         assert run(store, Stamp(99), keep, Stamp(99), Expire(1)) == [
-            Swept(1, 0),
+            Applied(1, 0),
             outcome,
-            Swept(1, 0),
+            Applied(1, 0),
             LeaseRevoked(1, 0),
         ]
         run(store, KeepLeaseAlive(1))
@@ -203,7 +203,7 @@ def test_fenced_write_succeeds_only_while_the_lock_is_held_under_its_token() -> 
         LockLost(3),
     ]
     # Due but not expired yet: only an Expire ends the lock.
-    assert run(store, Stamp(100), fenced(1)) == [Swept(3, 0), Written(4, 2)]
+    assert run(store, Stamp(100), fenced(1)) == [Applied(3, 0), Written(4, 2)]
     run(store, Expire(1))
     assert run(store, fenced(1), fenced(5), fenced(5)) == [
         LockLost(5),

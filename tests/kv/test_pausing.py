@@ -213,7 +213,7 @@ def resolved(store, op, result, seen):
     seen[type(op)] += 1
     start, end = (op.key, b"") if isinstance(op, c.EtcdPut) else (op.start, op.end)
     end = start + b"\0" if end == b"" else end
-    query = Range(start, end, result.revision, changes=result.changes, scan_max=3)
+    query = Range(start, end, result.revision, sub_revision=result.sub_revision, scan_max=3)
     items, _ = read_all(store, query)
     assert read_all(store, replace(query, is_descending=True))[0] == items[::-1]
     assert read_all(store, replace(query, count_only=True))[1] == len(items)
@@ -258,8 +258,8 @@ def test_a_revision_may_have_more_than_65535_changes(is_revoked):
             do(store, etcd_txn(c.EtcdDelete(b"k", None), c.EtcdPut(b"k000000", b"last")))
             do(store, c.RevokeLease(c.ETCD_LEASE))
             assert store.revision == written + 1
-            assert read_all(store, Range(revision=written, changes=count - 1))[1] == 1
-            assert read_all(store, Range(revision=written, changes=count))[1] == 0
+            assert read_all(store, Range(revision=written, sub_revision=count - 1))[1] == 1
+            assert read_all(store, Range(revision=written, sub_revision=count))[1] == 0
         *deletions, put = changes_after(store, written)
         assert sorted(change.previous.key for change in deletions if change.item is None) == [
             b"k%06d" % number for number in range(count)

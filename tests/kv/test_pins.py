@@ -81,7 +81,7 @@ def test_deferred_results_survive_a_compaction_in_the_same_entry(store):
     txn = c.EtcdTxn(c.EtcdBranch(success=ops), 0, 5, 1000)
     deferred = apply(store, txn, c.Compact(store.revision + 1), c.Sweep(1000)).results[1]
     assert isinstance(deferred, Deferred)
-    query = Range(revision=deferred.revision, changes=deferred.changes, is_continued=True)
+    query = Range(revision=deferred.revision, sub_revision=deferred.sub_revision, is_continued=True)
     assert [item.value for item in read(store, query).items] == [b"new"] + [b"old"] * 19
 
 

@@ -231,7 +231,11 @@ class LargeCommands:
             return
         op, deferred = txn.branch.success[number], results[number]
         query = Range(
-            op.start, op.end, deferred.revision, scan_max=1 << 20, changes=deferred.changes
+            op.start,
+            op.end,
+            deferred.revision,
+            scan_max=1 << 20,
+            sub_revision=deferred.sub_revision,
         )
 
         def responded(page: Result | None) -> None:

@@ -19,7 +19,7 @@ from raftkv.kv import changes, etcd, idempotency, leases, locks, ranges
 from raftkv.kv.changes import Changes, ChangesAfter, read_changes
 from raftkv.kv.commands import ChangeUsers
 from raftkv.kv.engine import Engine, EngineReader, Table
-from raftkv.kv.outcomes import EtcdRefused, LockGrant, Swept
+from raftkv.kv.outcomes import Applied, EtcdRefused, LockGrant
 from raftkv.kv.records import META_KEY, PAUSED_KEY, current_rev_key, decode_meta, encode_meta
 from raftkv.kv.slice import Slice, WriteBuffer
 from raftkv.kv.store import _IN_ONE_STEP, AppliedEntry, Store
@@ -431,7 +431,7 @@ def last_change_of_users_wins() -> Iterator[None]:
     """A change of users is applied even if it is based on a stale revision."""
     original = etcd.change_users
 
-    def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
+    def change_users(slice_: Slice, command: ChangeUsers) -> Applied | EtcdRefused:
         return original(slice_, replace(command, revision=slice_.users.revision))
 
     with patch.dict(_IN_ONE_STEP, {ChangeUsers: change_users}):

@@ -9,7 +9,7 @@ from functools import partial
 from random import Random
 
 from raftkv.kv.commands import ChangeUsers, Command, Put, encode_command
-from raftkv.kv.outcomes import Swept
+from raftkv.kv.outcomes import Applied
 from raftkv.kv.users import NO_USERS, User, Users
 from raftkv.node.events import Consistency, Get, ReadRequest, Result, WriteRequest
 from raftkv.node.messages import Failure, FailureCode
@@ -73,7 +73,7 @@ class Tenants:
         change = ChangeUsers(users.revision, self._random.random() < 0.8, toggled)
 
         def done(result: Result) -> None:
-            if isinstance(result, Swept):
+            if isinstance(result, Applied):
                 self._acknowledged = max(self._acknowledged, change.revision + 1)
 
         command, deadline = encode_command(change), self._deadline(machine)

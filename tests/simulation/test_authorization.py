@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from raftkv.kv.commands import ChangeUsers, Put, encode_command
-from raftkv.kv.outcomes import Swept, Written
+from raftkv.kv.outcomes import Applied, Written
 from raftkv.kv.users import User
 from raftkv.node.events import (
     ConfigChangeRequest,
@@ -63,7 +63,7 @@ def test_joining_member_waits_for_the_users(request_of):
     leader, (new,) = script.elected(script.voters), script.spares
     for _ in range(20):
         script.call(leader, write("anonymous"))
-    assert isinstance(script.call(leader, change_users(1, ann=User())), Swept)
+    assert isinstance(script.call(leader, change_users(1, ann=User())), Applied)
     anonymous, ann = (script.ask(new, request_of(name)) for name in ("anonymous", "ann"))
     assert isinstance(script.change(leader, AddLearner(member_of(new))), ConfigChanged)
     script.until(lambda: bool(anonymous and ann), "both responses")
@@ -81,7 +81,7 @@ def test_member_that_missed_a_deletion_does_not_serve_the_user(request_of, outag
     script.only_links([machine for machine in script.voters if machine is not follower])
     if outage == "restart":
         script.cluster.kill(follower)
-    assert isinstance(script.call(leader, change_users(2, ann=None)), Swept)
+    assert isinstance(script.call(leader, change_users(2, ann=None)), Applied)
     if outage == "restart":
         script.cluster.start(follower)
     responses = script.ask(follower, request_of("ann"))

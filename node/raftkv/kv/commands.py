@@ -216,6 +216,8 @@ class LeaveLock(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
 ETCD_LEASE: Final = 1 << 63
 #: Lease IDs below this are reserved: they equal the revision that created the lease.
 NEGATIVE_LEASE_MIN: Final = 1 << 46
+#: As the ``end`` of a range, this selects only the key ``start``.
+SINGLE_KEY: Final = b""
 
 
 class SortBy(IntEnum):
@@ -243,12 +245,12 @@ class EtcdCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class EtcdRange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """Read a range inside an `EtcdTxn`. The result is `Selected`.
 
-    An ``end`` of b"" selects only ``start``, and None is unbounded. Numeric options are 0 when
-    unset. Without a sort order, items are in key order.
+    The ``end`` may be `SINGLE_KEY`, or None for no bound. Numeric options are 0 when unset.
+    Without a sort order, items are in key order.
     """
 
     start: _Start
-    end: Bound | None = b""
+    end: Bound | None = SINGLE_KEY
     revision: int = 0
     limit: Annotated[int, msgspec.Meta(ge=0)] = 0
     sort_by: SortBy = SortBy.KEY
@@ -274,7 +276,7 @@ class EtcdDelete(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42)
     """Remove a range (given as in `EtcdRange`) inside an `EtcdTxn`. The result is `Removed`."""
 
     start: _Start
-    end: Bound | None = b""
+    end: Bound | None = SINGLE_KEY
     with_previous: bool = False
 
 
@@ -577,7 +579,7 @@ def effort_of(command: bytes) -> int:
 
 def _effort_of_branch(branch: EtcdBranch) -> int:
     """Estimate a branch's effort. Kubernetes' single-key conditional writes must stay batchable."""
-    effort = sum(1 if compare.end == b"" else _ALONE for compare in branch.compares)
+    effort = sum(1 if compare.end == SINGLE_KEY else _ALONE for compare in branch.compares)
     return effort + max(_effort_of_ops(branch.success), _effort_of_ops(branch.failure))
 
 
@@ -590,5 +592,5 @@ def _effort_of_ops(ops: tuple[EtcdOp, ...]) -> int:
             case EtcdPut():
                 effort += _LARGE if op.with_previous or op.value is None else 1
             case _:
-                effort += _LARGE if op.end == b"" else _ALONE
+                effort += _LARGE if op.end == SINGLE_KEY else _ALONE
     return effort

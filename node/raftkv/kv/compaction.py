@@ -14,7 +14,7 @@ from raftkv.kv.commands import Compact, EtcdSweep, Sweep
 from raftkv.kv.engine import Engine, Table
 from raftkv.kv.history import previous_item, record_at, table_of_predecessor
 from raftkv.kv.idempotency import remove_expired
-from raftkv.kv.outcomes import Compacted, NotYetReached, Swept
+from raftkv.kv.outcomes import Applied, Compacted, NotYetReached
 from raftkv.kv.records import (
     current_rev_key,
     decode_key,
@@ -49,14 +49,14 @@ def compact(slice_: Slice, command: Compact) -> Compacted | NotYetReached:
     return Compacted(slice_.revision, slice_.compacted_revision)
 
 
-def sweep(slice_: Slice, command: Sweep | EtcdSweep) -> Swept:
+def sweep(slice_: Slice, command: Sweep | EtcdSweep) -> Applied:
     """Remove expired and compacted records, up to the command's limit."""
     last_revision = slice_.compacted_revision
     if isinstance(command, EtcdSweep):
         last_revision -= 1
     count = remove_expired(slice_, command.records_max)
     count += _sweep_history(slice_, last_revision, command.records_max - count)
-    return Swept(slice_.revision, count)
+    return Applied(slice_.revision, count)
 
 
 def swept_revision(swept: bytes) -> int:

@@ -15,8 +15,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from raftkv.kv import work
 from raftkv.kv.commands import (
     ETCD_LEASE,
+    SINGLE_KEY,
     ChangeUsers,
     Compact,
     EnableEtcd,
@@ -37,6 +39,7 @@ from raftkv.kv.compaction import compact as compact_history
 from raftkv.kv.engine import Table
 from raftkv.kv.history import deleted_keys, item_before, item_of
 from raftkv.kv.outcomes import (
+    Applied,
     Branched,
     Compacted,
     Deferred,
@@ -49,7 +52,6 @@ from raftkv.kv.outcomes import (
     Removed,
     Returned,
     Selected,
-    Swept,
     Written,
 )
 from raftkv.kv.records import (
@@ -80,14 +82,14 @@ SORT_KEYS: Final[dict[SortBy, Callable[[Item], bytes | int]]] = {
 }
 
 
-def enable_etcd_api(slice_: Slice, _: EnableEtcd) -> Swept:
+def enable_etcd_api(slice_: Slice, _: EnableEtcd) -> Applied:
     """Enable etcd's commands. An empty store moves to revision 1, where etcd starts."""
     if not slice_.etcd_enabled:
         slice_.etcd_enabled = True
         slice_.effects.note(Table.META, ETCD_KEY, b"1")
         if slice_.revision == 0:
             slice_.take_revision()
-    return Swept(slice_.revision, 0)
+    return Applied(slice_.revision, 0)
 
 
 def grant(slice_: Slice, command: EtcdGrant | EtcdGrantNegative) -> LeaseGranted | EtcdRefused:
@@ -111,7 +113,7 @@ def compact(slice_: Slice, command: EtcdCompact) -> Compacted | NotYetReached | 
     return compact_history(slice_, Compact(command.revision))
 
 
-def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
+def change_users(slice_: Slice, command: ChangeUsers) -> Applied | EtcdRefused:
     """Change users and roles, unless they were changed concurrently."""
     before = slice_.users
     if command.revision != before.revision:
@@ -124,16 +126,16 @@ def change_users(slice_: Slice, command: ChangeUsers) -> Swept | EtcdRefused:
         {name: role for name, role in roles.items() if role is not None},
     )
     slice_.effects.note(Table.META, USERS_KEY, encode_number(slice_.users.revision))
-    return Swept(slice_.revision, 0)
+    return Applied(slice_.revision, 0)
 
 
-def set_alarm(slice_: Slice, command: SetAlarm) -> Swept:
+def set_alarm(slice_: Slice, command: SetAlarm) -> Applied:
     """Raise or clear an alarm. The outcome's count is 1 if that changed anything."""
     if (command.member in slice_.alarms) == command.is_raised:
-        return Swept(slice_.revision, 0)
+        return Applied(slice_.revision, 0)
     slice_.alarms = tuple(sorted({*slice_.alarms} ^ {command.member}))
     slice_.effects.note(Table.META, ALARMS_KEY, encode_alarms(slice_.alarms))
-    return Swept(slice_.revision, 1)
+    return Applied(slice_.revision, 1)
 
 
 def encode_alarms(alarms: tuple[int, ...]) -> bytes:
@@ -200,7 +202,7 @@ class _Transaction:
         """Evaluate the comparisons of ``branch``, and of each nested branch that they select."""
         succeeded = True
         for compare in branch.compares:
-            if compare.end == b"":
+            if compare.end == SINGLE_KEY:
                 succeeded = self._holds(self._slice.look_up(compare.start), compare)
             else:
                 succeeded = yield from self._holds_in_range(compare)
@@ -234,7 +236,7 @@ class _Transaction:
             if current is None or not isinstance(operand, bytes):
                 return False
             value = slice_.value(current)
-            slice_.work += len(value) >> 14
+            slice_.work += len(value) // work.COMPARED_BYTES
             return compares(value, compare.comparison, operand)
         if not isinstance(operand, int):
             return False
@@ -265,7 +267,9 @@ class _Transaction:
         current = slice_.look_up(key)
         if current is None and (op.value is None or op.lease is None):
             raise _TxnAbortedError(EtcdReason.KEY_NOT_FOUND)
-        previous = self._unless_too_large(self._gather, key, b"") if op.with_previous else None
+        previous = (
+            self._unless_too_large(self._gather, key, SINGLE_KEY) if op.with_previous else None
+        )
         lease = op.lease
         if lease is None:
             lease = 0 if current is None else current.lease
@@ -279,21 +283,21 @@ class _Transaction:
         value = op.value
         if value is None:
             value = b"" if current is None else slice_.value(current)
-        if self._has_limits and slice_.changes >= self._keys_max:
+        if self._has_limits and slice_.sub_revision >= self._keys_max:
             raise _TxnAbortedError(EtcdReason.TOO_MANY_KEYS)
         written = slice_.store(key, value, current, lease)
         if not op.with_previous:
             return written
         if previous is None:
-            return self._defer(self._revision, slice_.changes - 1, written)
+            return self._defer(self._revision, slice_.sub_revision - 1, written)
         return Returned(written, previous[0] if previous else None)
 
     def _delete(self, op: EtcdDelete) -> Steps[Removed | Deferred]:
-        slice_, changes = self._slice, self._slice.changes
+        slice_, sub_revision = self._slice, self._slice.sub_revision
         previous: list[Item] | None = []
         if self._has_limits or op.with_previous:
             previous = self._unless_too_large(self._gather_previous, op)
-        if op.end != b"":
+        if op.end != SINGLE_KEY:
             count = yield from slice_.remove_range(op.start, op.end)
         elif (current := slice_.look_up(op.start)) is not None:
             slice_.remove(op.start, current)
@@ -301,7 +305,7 @@ class _Transaction:
         else:
             count = 0
         removed = Removed(slice_.revision, count, tuple(previous or ()))
-        return self._defer(self._revision, changes, removed) if previous is None else removed
+        return self._defer(self._revision, sub_revision, removed) if previous is None else removed
 
     def _read(self, op: EtcdRange) -> Selected | Deferred:
         slice_ = self._slice
@@ -313,7 +317,7 @@ class _Transaction:
             raise _TxnAbortedError(EtcdReason.COMPACTED)
         if op.revision <= 0:
             found = self._unless_too_large(self._gather_selected, op)
-            point = self._revision, slice_.changes
+            point = self._revision, slice_.sub_revision
         else:
             found = self._gather_past(op) if self._has_limits else None
             point = op.revision, 0
@@ -323,11 +327,11 @@ class _Transaction:
         return Selected(slice_.revision, chosen, found[1], is_truncated)
 
     def _defer(
-        self, revision: int, changes: int, outcome: Written | Removed | Selected
+        self, revision: int, sub_revision: int, outcome: Written | Removed | Selected
     ) -> Deferred:
         """Leave the items to be read later, even if the next command compacts their revision."""
         self._slice.pins.pin(revision)
-        return Deferred(revision, changes, outcome)
+        return Deferred(revision, sub_revision, outcome)
 
     # ---- gathering results within the limits ------------------------------------------------
 
@@ -342,7 +346,7 @@ class _Transaction:
             return None
 
     def _gather_previous(self, op: EtcdDelete) -> list[Item]:
-        keys_left = self._keys_max - self._slice.changes if self._has_limits else None
+        keys_left = self._keys_max - self._slice.sub_revision if self._has_limits else None
         self._count(op.start, op.end, keys_left)
         return self._gather(op.start, op.end) if op.with_previous else []
 
@@ -353,7 +357,7 @@ class _Transaction:
 
     def _count(self, start: bytes, end: bytes | None, count_max: int | None = None) -> int:
         """Return the number of keys in a range, and charge them to the limit on scans."""
-        if end == b"":
+        if end == SINGLE_KEY:
             return int(self._slice.look_up(start) is not None)
         limit = self._scans_left if count_max is None else min(self._scans_left, count_max)
         count = self._slice.count(start, end, limit)
@@ -365,7 +369,7 @@ class _Transaction:
     def _gather(self, start: bytes, end: bytes | None, count_max: int | None = None) -> list[Item]:
         """Return the first items of a range, and charge them to the limit on bytes."""
         found: Iterator[Item]
-        if end == b"":
+        if end == SINGLE_KEY:
             found = filter(None, [self._slice.item(start)])
         else:
             reader = self._slice.write()
@@ -383,7 +387,7 @@ class _Transaction:
 
     def _keys_to_scan(self, op: EtcdRange) -> list[bytes]:
         reader = self._slice.write()
-        end = op.start + b"\0" if op.end == b"" else op.end
+        end = op.start + b"\0" if op.end == SINGLE_KEY else op.end
         keys = (key for key, _ in reader.scan(Table.CUR, op.start, end))
         deleted = deleted_keys(reader, op.start, end) if op.revision < self._revision else ()
         distinct = (key for key, _ in groupby(heapq.merge(keys, deleted)))

@@ -2,7 +2,17 @@
 
 CUR holds the latest version of each key that exists. When a change supersedes a version, that moves
 to REPLACED or DELETED, under its key and the position of the change. Each version is therefore
-valid for an interval: from its own position to the one that it is filed under.
+valid for an interval: from its own position to the one that it is filed under. A version is
+stored as a CUR record, which has the key's metadata and the position of its value in REV.
+
+Key a is set to 1 at revision 5, set to 2 at revision 7, and deleted at revision 9:
+
+    REV       5: a=1    7: a=2    9: tombstone
+    CUR       no entry for a
+    REPLACED  (a, 7) -> 5
+    DELETED   (a, 9) -> 7
+
+A read at revision 6 finds the first entry after 6, which is (a, 7), and follows it to a=1.
 
 A position is a REV key, and ``before`` selects the state that the changes before it have produced.
 Most keys have not changed since then, so a historical read costs little more than a current one.
@@ -92,9 +102,9 @@ def record_at(reader: EngineReader, at: bytes) -> bytes:
     return record
 
 
-def item_of(reader: EngineReader, version: bytes) -> Item:
+def item_of(reader: EngineReader, cur_record: bytes) -> Item:
     """Return the item of a version, which is a record of CUR, REPLACED or DELETED."""
-    at = current_rev_key(version)
+    at = current_rev_key(cur_record)
     item = decode_item(at, record_at(reader, at))
     assert item is not None, "a version refers to a tombstone"
     return item
@@ -110,28 +120,28 @@ def table_of_predecessor(record: bytes) -> Table | None:
 def previous_item(reader: EngineReader, at: bytes, record: bytes) -> Item | None:
     """Return the item that the change at ``at`` superseded, unless it has been swept."""
     table = table_of_predecessor(record)
-    version = None if table is None else reader.get(table, history_key(decode_key(record), at))
-    return None if version is None else item_of(reader, version)
+    cur_record = None if table is None else reader.get(table, history_key(decode_key(record), at))
+    return None if cur_record is None else item_of(reader, cur_record)
 
 
 def version_before(reader: EngineReader, key: bytes, before: bytes) -> bytes | None:
     """Return the version of ``key`` that was valid just before a position, if any."""
-    version = reader.get(Table.CUR, key)
-    if version is not None and current_rev_key(version) < before:
-        return version
+    cur_record = reader.get(Table.CUR, key)
+    if cur_record is not None and current_rev_key(cur_record) < before:
+        return cur_record
     start, end = history_key(key, before), history_key(key, _AFTER_ALL)
     for table in (Table.REPLACED, Table.DELETED):
-        for _, version in reader.scan(table, start, end):
-            if current_rev_key(version) < before:
-                return version
+        for _, cur_record in reader.scan(table, start, end):
+            if current_rev_key(cur_record) < before:
+                return cur_record
             break
     return None
 
 
 def item_before(reader: EngineReader, key: bytes, before: bytes) -> Item | None:
     """Return the item under ``key`` just before a position, if it existed."""
-    version = version_before(reader, key, before)
-    return None if version is None else item_of(reader, version)
+    cur_record = version_before(reader, key, before)
+    return None if cur_record is None else item_of(reader, cur_record)
 
 
 def last_deletion(reader: EngineReader, key: bytes, before: bytes) -> int:
@@ -166,18 +176,18 @@ def versions_before(
 
     The chunk may have more or fewer than ``limit`` keys; that only bounds the work.
     """
-    keys, versions, resume = reader.chunk(Table.CUR, start, end, limit, reverse=reverse)
+    keys, cur_records, resume = reader.chunk(Table.CUR, start, end, limit, reverse=reverse)
     if resume is not None:
         start, end = (resume, end) if reverse else (start, resume)
     deleted = reader.chunk(Table.DELETED, *history_range(start, end), limit, reverse=reverse)
     # A version starts with its position, so one comparison covers all but the last revision.
-    if not deleted.keys and max(versions, default=b"") < rev_key(revision_of(before), 0):
-        return Chunk(keys, versions, resume)
-    candidates = dict(zip(keys, versions, strict=True))
-    for entry, version in zip(deleted.keys, deleted.values, strict=True):
+    if not deleted.keys and max(cur_records, default=b"") < rev_key(revision_of(before), 0):
+        return Chunk(keys, cur_records, resume)
+    candidates = dict(zip(keys, cur_records, strict=True))
+    for entry, cur_record in zip(deleted.keys, deleted.values, strict=True):
         key, at = split_history_key(entry)
-        if at >= before and (key not in candidates or current_rev_key(version) < before):
-            candidates[key] = version
+        if at >= before and (key not in candidates or current_rev_key(cur_record) < before):
+            candidates[key] = cur_record
     ordered = sorted(candidates)
     if deleted.resume is not None:
         # The chunk ends at the key that DELETED was cut off in, which is looked up in full.
@@ -187,15 +197,15 @@ def versions_before(
             ordered, resume = [last, *ordered[bisect_right(ordered, last) :]], last
         else:
             ordered, resume = [*ordered[: bisect_left(ordered, last)], last], last + b"\0"
-    keys, versions = [], []
+    keys, cur_records = [], []
     for key in reversed(ordered) if reverse else ordered:
         found: bytes | None = candidates[key]
         if current_rev_key(candidates[key]) >= before:
             found = version_before(reader, key, before)
         if found is not None:
             keys.append(key)
-            versions.append(found)
-    return Chunk(keys, versions, resume)
+            cur_records.append(found)
+    return Chunk(keys, cur_records, resume)
 
 
 def first_change(
@@ -210,11 +220,11 @@ def first_change(
     for start, end in ranges:
         for table in (Table.CUR, Table.REPLACED, Table.DELETED):
             bounds = (start, end) if table is Table.CUR else history_range(start, end)
-            entries, versions, resume = reader.chunk(table, *bounds, max(limit, 1))
+            entries, cur_records, resume = reader.chunk(table, *bounds, max(limit, 1))
             if resume is not None:
                 return at
             limit -= len(entries)
-            positions += map(current_rev_key, versions)
+            positions += map(current_rev_key, cur_records)
             if table is Table.DELETED:
                 positions += [split_history_key(entry)[1] for entry in entries]
     return min(position for position in positions if position >= at)
@@ -225,17 +235,17 @@ def count_at(
 ) -> tuple[int, bytes | None]:
     """Count the keys at ``revision`` in the first part of a range. Also return where it ends."""
     before = rev_key(revision + 1, 0)
-    versions, resume = reader.skim(Table.CUR, start, end, limit)
+    cur_records, resume = reader.skim(Table.CUR, start, end, limit)
     deleted = reader.chunk(Table.DELETED, *history_range(start, resume or end), limit)
     if deleted.resume is not None:
         keys, _, resume = versions_before(reader, start, end, limit, before)
         return len(keys), resume
-    if not deleted.keys and max(versions, default=b"") < before:
-        return len(versions), resume
+    if not deleted.keys and max(cur_records, default=b"") < before:
+        return len(cur_records), resume
     # A key existed if it was created up to the revision, and not deleted until after it.
-    for entry, version in zip(deleted.keys, deleted.values, strict=True):
+    for entry, cur_record in zip(deleted.keys, deleted.values, strict=True):
         if split_history_key(entry)[1] >= before:
-            versions.append(version)
-    newer = [version for version in versions if version >= before]
-    created_later = sum([current_create_revision(version) > revision for version in newer])
-    return len(versions) - created_later, resume
+            cur_records.append(cur_record)
+    newer = [cur_record for cur_record in cur_records if cur_record >= before]
+    created_later = sum([current_create_revision(cur_record) > revision for cur_record in newer])
+    return len(cur_records) - created_later, resume

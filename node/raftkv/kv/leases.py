@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final
 
+from raftkv.kv import work
 from raftkv.kv.commands import NEGATIVE_LEASE_MIN, Expire, GrantLease, KeepLeaseAlive, RevokeLease
 from raftkv.kv.engine import Table, cost_of_key
 from raftkv.kv.locks import pass_on
@@ -86,16 +87,19 @@ def end(slice_: Slice, lease: int) -> Steps[LeaseRevoked]:
 def _attached(slice_: Slice, lease: int) -> Iterator[list[bytes]]:
     """Yield the keys of a lease in chunks, least recently written first."""
     for _, keys in slice_.chunks(Table.ATTACHED, *attached_range(lease)):
-        slice_.work += 1 + len(keys) // 4 + (sum(map(len, keys)) >> 8)
+        slice_.work += 1 + len(keys) // work.LISTED_KEYS
+        slice_.work += sum(map(len, keys)) // work.LISTED_KEY_BYTES
         yield keys
 
 
 def _remove(slice_: Slice, keys: Iterator[bytes], lease: int) -> Steps[None]:
     while chunk := _take(keys, slice_.chunk_keys):
         get = slice_.write().get
-        versions = [version for key in chunk if (version := get(Table.CUR, key)) is not None]
-        assert len(versions) == len(chunk), "ATTACHED refers to a key that does not exist"
-        slice_.remove_all(chunk, versions, ended_lease=lease)
+        cur_records = [
+            cur_record for key in chunk if (cur_record := get(Table.CUR, key)) is not None
+        ]
+        assert len(cur_records) == len(chunk), "ATTACHED refers to a key that does not exist"
+        slice_.remove_all(chunk, cur_records, ended_lease=lease)
         yield
 
 

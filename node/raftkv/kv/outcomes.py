@@ -205,8 +205,11 @@ class NotYetReached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     revision: int
 
 
-class Swept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
-    """The outcome of `Sweep` and `Stamp`: ``count`` records were removed."""
+class Applied(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
+    """The outcome of a command that changes no key, such as `Stamp` or `ChangeUsers`.
+
+    ``count`` is the number of records that a sweep removed, or 1 if `SetAlarm` changed an alarm.
+    """
 
     revision: int
     count: int
@@ -250,11 +253,12 @@ class Deferred(msgspec.Struct, frozen=True, array_like=True, tag=34):
     """A result whose items were too many to gather while the transaction was applied.
 
     The requesting node reads them from the history: the operation saw the store at ``revision``,
-    plus the first ``changes`` of the next one. A deferred `Selected` also lacks its count.
+    plus the changes of the next one before ``sub_revision``. A deferred `Selected` also lacks its
+    count.
     """
 
     revision: int
-    changes: int
+    sub_revision: int
     outcome: Written | Selected | Removed
 
 
@@ -306,7 +310,7 @@ PlainOutcome = (
     | LockLost
     | Compacted
     | NotYetReached
-    | Swept
+    | Applied
     | IdempotencyMismatch
     | Branched
     | EtcdRefused

@@ -154,7 +154,7 @@ def fetches_of(part: object, swept: int = 0) -> Iterator[Fetch]:  # noqa: C901, 
 def _bounds(
     op: commands.EtcdDelete | commands.EtcdRange | commands.EtcdCompare,
 ) -> tuple[bytes, bytes | None]:
-    return op.start, op.start + b"\0" if op.end == b"" else op.end
+    return op.start, op.start + b"\0" if op.end == commands.SINGLE_KEY else op.end
 
 
 def _touch_record(table: Table, key: bytes, reader: EngineReader) -> Iterable[Fetch]:

@@ -47,7 +47,7 @@ class Range(msgspec.Struct, frozen=True):
     delimiter: bytes = b""
     prefix_bytes: int = 0
     # Include this many changes of the next revision, to see what an operation within it saw.
-    changes: int = 0
+    sub_revision: int = 0
     # Whether this continues an earlier read at ``revision``, which a compaction must not end.
     is_continued: bool = False
 
@@ -57,7 +57,7 @@ class GetEach(msgspec.Struct, frozen=True):
 
     keys: Sequence[bytes]
     revision: int
-    changes: int
+    sub_revision: int
     bytes_max: int  # the page ends after the value that exceeds this
 
 
@@ -101,7 +101,7 @@ def read_range(engine: Engine, store_revision: int, query: Range, pins: Pins | N
 def read_each(engine: Engine, query: GetEach, pins: Pins) -> Page:
     """Return the first items of ``query``. Raise `RevisionCompacted` if its revision is too old."""
     items: list[Item] = []
-    before, bytes_left = rev_key(query.revision + 1, query.changes), query.bytes_max
+    before, bytes_left = rev_key(query.revision + 1, query.sub_revision), query.bytes_max
     with engine.read() as reader:
         source = pins.reader_at(reader, query.revision)
         for key in query.keys:
@@ -155,14 +155,14 @@ class _PageReader:
 
     def _count_keys(self) -> None:
         query, bounds = self._query, (self._start, self._end)
-        if query.is_descending or query.changes:
+        if query.is_descending or query.sub_revision:
             keys, _, resume = self._next_chunk(query.scan_max)
             self._count = len(keys)
         elif self._is_past:
             self._count, resume = count_at(self._reader, *bounds, query.scan_max, self._revision)
         else:
-            versions, resume = self._reader.skim(Table.CUR, *bounds, query.scan_max)
-            self._count = len(versions)
+            cur_records, resume = self._reader.skim(Table.CUR, *bounds, query.scan_max)
+            self._count = len(cur_records)
         self._advance(resume)
 
     def _collect(self) -> None:
@@ -173,9 +173,9 @@ class _PageReader:
             size = self._limit - self._count + 1
             size = _GROUPED_KEYS if query.delimiter else size
             size = min(max(size, _PAST_KEYS_MIN) if self._is_past else size, scans_left)
-            keys, versions, resume = self._next_chunk(size)
+            keys, cur_records, resume = self._next_chunk(size)
             grouped, prefix = self._first_prefix(keys)
-            taken = self._take_items(keys[:grouped], versions[:grouped])
+            taken = self._take_items(keys[:grouped], cur_records[:grouped])
             if taken == grouped and prefix is not None and self._take_prefix(prefix):
                 scans_left -= taken + 1
                 self._advance(prefix if query.is_descending else end_of_prefix(prefix))
@@ -193,7 +193,7 @@ class _PageReader:
         reader, is_reverse = self._reader, self._query.is_descending
         if not self._is_past:
             return reader.chunk(Table.CUR, self._start, self._end, size, reverse=is_reverse)
-        before = rev_key(self._revision + 1, self._query.changes)
+        before = rev_key(self._revision + 1, self._query.sub_revision)
         return versions_before(reader, self._start, self._end, size, before, reverse=is_reverse)
 
     def _advance(self, resume: bytes | None) -> None:
@@ -223,24 +223,24 @@ class _PageReader:
         self._bytes_left -= len(prefix)
         return True
 
-    def _take_items(self, keys: list[bytes], versions: list[bytes]) -> int:
+    def _take_items(self, keys: list[bytes], cur_records: list[bytes]) -> int:
         """Add as many items as fit, and return their number."""
         count = min(len(keys), self._limit - self._count)
         if self._query.with_values:
-            count = self._take_values(keys[:count], versions)
+            count = self._take_values(keys[:count], cur_records)
         elif count:
             sizes = list(accumulate(map(len, keys[:count]), initial=0))
             count = max(bisect_right(sizes, self._bytes_left) - 1, 0 if self._count else 1)
             self._bytes_left -= sizes[count]
         self._keys += keys[:count]
-        self._records += versions[:count]
+        self._records += cur_records[:count]
         self._count += count
         return count
 
-    def _take_values(self, keys: list[bytes], versions: list[bytes]) -> int:
+    def _take_values(self, keys: list[bytes], cur_records: list[bytes]) -> int:
         get, table, values = self._reader.get, Table.REV, self._values
         bytes_left, count_before = self._bytes_left, len(values)
-        for key, at in zip(keys, map(current_rev_key, versions), strict=False):
+        for key, at in zip(keys, map(current_rev_key, cur_records), strict=False):
             record = get(table, at)
             assert record is not None, "a version refers to a record missing from REV"
             size = len(record) - REV_HEADER_BYTES

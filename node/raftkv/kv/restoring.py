@@ -194,7 +194,7 @@ def _replay_revision(slice_: Slice, revision: Revision, ttls: dict[int, int]) ->
             slice_.remove(key, current)
         else:
             raise StoreError(f"revision {revision.number} deleted a key that the backup lacks")
-        if slice_.changes % _BATCH_RECORDS == 0:
+        if slice_.sub_revision % _BATCH_RECORDS == 0:
             slice_.write()
 
 

@@ -20,6 +20,7 @@ from typing import Final, TypeVar, cast
 import msgspec
 from google_crc32c import extend as crc32c
 
+from raftkv.kv import work
 from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS, NEGATIVE_LEASE_MIN
 from raftkv.kv.engine import EngineWriter, Pair, Table
 from raftkv.kv.outcomes import Item, LockGrant, Written
@@ -60,7 +61,7 @@ CHUNK_KEYS: Final = 512
 _SAVED: Final = (
     "revision",
     "_has_revision",
-    "changes",
+    "sub_revision",
     "key_count",
     "logical_bytes",
     "lease_count",
@@ -109,11 +110,11 @@ class Slice:
         self.grants: list[LockGrant] = []
         #: The last revision that a client of etcd's API has compacted, or 0.
         self.client_compaction = 0
-        #: The work done so far. Changing one small key costs 1.
+        #: The work done so far, in the units of `raftkv.kv.work`.
         self.work = 0
         # State of the current command:
         self._has_revision = False  # whether it has been assigned a revision
-        self.changes = 0  # the number of records at its revision
+        self.sub_revision = 0  # of its next change, which is also the number of its changes
         self._leases_created = 0
         self._savepoint: tuple[tuple[object, ...], Mark] | None = None
 
@@ -132,7 +133,7 @@ class Slice:
     def start_command(self) -> None:
         """Start a command, whose changes will share a new revision."""
         self._has_revision = False
-        self.changes = 0
+        self.sub_revision = 0
         self._leases_created = 0
 
     def take_revision(self) -> int:
@@ -155,7 +156,7 @@ class Slice:
         """Keep the changes since the savepoint."""
         self._savepoint = None
         for size_bytes in self.buffer.end_savepoint(keeps_changes=True):
-            self.work += 1 + (size_bytes >> 12)
+            self.work += 1 + size_bytes // work.COPIED_BYTES
             yield
 
     def roll_back(self) -> Steps[None]:
@@ -163,7 +164,7 @@ class Slice:
         assert self._savepoint is not None, "there is no savepoint"
         (saved, mark), self._savepoint = self._savepoint, None
         for size_bytes in self.buffer.end_savepoint(keeps_changes=False):
-            self.work += size_bytes >> 6
+            self.work += size_bytes // work.UNDONE_BYTES
             yield
         for name, value in zip(_SAVED, saved, strict=True):
             setattr(self, name, value)
@@ -196,7 +197,7 @@ class Slice:
         """
         changes = self.buffer.changes
         revision = self.take_revision()
-        at = rev_key(revision, self.changes)
+        at = rev_key(revision, self.sub_revision)
         if current is None:
             create_revision, version = revision, 1
             self.key_count += 1
@@ -205,8 +206,8 @@ class Slice:
             changes[Table.REPLACED][history_key(key, at)] = current.encoded
         record = changes[Table.REV][at] = encode_stored(key, value, create_revision, version, lease)
         self.effects.records += at, record
-        self.changes += 1
-        self.work += 1 + (len(record) >> 12)
+        self.sub_revision += 1
+        self.work += 1 + len(record) // work.COPIED_BYTES
         self.logical_bytes += len(at) + len(record)
         if lease or (current is not None and current.lease):
             self._move(key, current, at, lease)
@@ -218,27 +219,29 @@ class Slice:
         """Remove ``key``, whose record is ``current``."""
         self.remove_all([key], [current.encoded])
 
-    def remove_all(self, keys: list[bytes], versions: list[bytes], ended_lease: int = 0) -> None:
+    def remove_all(self, keys: list[bytes], cur_records: list[bytes], ended_lease: int = 0) -> None:
         """Remove ``keys``, given their encoded CUR records. ``ended_lease`` no longer exists."""
         changes = self.buffer.changes
-        revision, first = self.take_revision(), self.changes
+        revision, first = self.take_revision(), self.sub_revision
         positions = [rev_key(revision, number) for number in range(first, first + len(keys))]
         tombstones = dict(zip(positions, map(encode_tombstone, keys), strict=True))
         changes[Table.REV].update(tombstones)
-        changes[Table.DELETED].update(zip(map(history_key, keys, positions), versions, strict=True))
+        changes[Table.DELETED].update(
+            zip(map(history_key, keys, positions), cur_records, strict=True)
+        )
         changes[Table.CUR].update(dict.fromkeys(keys))
         self._current.clear()
         records = b"".join(chain.from_iterable(tombstones.items()))
         self.effects.records.append(records)
-        self.changes += len(keys)
-        self.work += len(keys) + (len(records) >> 9)
+        self.sub_revision += len(keys)
+        self.work += len(keys) + len(records) // work.TOMBSTONE_BYTES
         self.key_count -= len(keys)
         self.logical_bytes += len(records)
-        leases = current_leases(versions)
+        leases = current_leases(cur_records)
         if any(leases):
-            for key, version, lease in zip(keys, versions, leases, strict=True):
+            for key, cur_record, lease in zip(keys, cur_records, leases, strict=True):
                 if lease:
-                    self._detach(key, current_rev_key(version), lease)
+                    self._detach(key, current_rev_key(cur_record), lease)
                     if lease != ended_lease:
                         self._count_key(lease, -1)
 
@@ -264,15 +267,15 @@ class Slice:
         count = 0
         resume: bytes | None = start
         while resume is not None and count <= count_max:
-            versions, resume = self.write().skim(Table.CUR, resume, end, count_max + 1 - count)
-            count += len(versions)
+            cur_records, resume = self.write().skim(Table.CUR, resume, end, count_max + 1 - count)
+            count += len(cur_records)
         return count
 
     def remove_range(self, start: bytes, end: bytes | None) -> Steps[int]:
         """Remove the keys of a range, and return their number."""
         count = 0
-        for keys, versions in self.chunks(Table.CUR, start, end):
-            self.remove_all(keys, versions)
+        for keys, cur_records in self.chunks(Table.CUR, start, end):
+            self.remove_all(keys, cur_records)
             count += len(keys)
             yield
         return count
@@ -382,7 +385,7 @@ class Slice:
     def remove_record(self, at: bytes, record: bytes) -> None:
         """Remove a record from REV. This cannot be rolled back."""
         self._replace(Table.REV, at, record, None)
-        self.work += 2 + (len(record) >> 12)
+        self.work += work.UNITS_PER_SWEPT_RECORD + len(record) // work.COPIED_BYTES
 
     def remove_history(self, table: Table, entry: bytes) -> None:
         """Remove an entry of REPLACED or DELETED. This cannot be rolled back."""

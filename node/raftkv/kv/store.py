@@ -61,6 +61,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.engine import Engine, EngineReader, EngineWriter, StoreError, Table
 from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_before
 from raftkv.kv.outcomes import (
+    Applied,
     Branched,
     EtcdReason,
     EtcdRefused,
@@ -70,7 +71,6 @@ from raftkv.kv.outcomes import (
     LockReleased,
     Outcome,
     PlainOutcome,
-    Swept,
 )
 from raftkv.kv.pins import Pins
 from raftkv.kv.records import (
@@ -569,16 +569,16 @@ def _release(slice_: Slice, command: ReleaseLock | LeaveLock) -> Steps[PlainOutc
     return LockReleased(slice_.revision)
 
 
-def _stamp(slice_: Slice, command: Stamp) -> Swept:
+def _stamp(slice_: Slice, command: Stamp) -> Applied:
     slice_.log_time_ms = slice_.after(command.elapsed_ms)
     slice_.effects.note(Table.META, _LOG_TIME_KEY, encode_number(slice_.log_time_ms))
-    return Swept(slice_.revision, 0)
+    return Applied(slice_.revision, 0)
 
 
-def _raise_level(slice_: Slice, command: RaiseLevel) -> Swept:
+def _raise_level(slice_: Slice, command: RaiseLevel) -> Applied:
     slice_.command_level = max(slice_.command_level, command.level)
     slice_.effects.note(Table.META, LEVEL_KEY, bytes((slice_.command_level,)))
-    return Swept(slice_.revision, 0)
+    return Applied(slice_.revision, 0)
 
 
 _IN_ONE_STEP: Final[dict[type, Callable[[Slice, Any], PlainOutcome]]] = {

@@ -51,7 +51,7 @@ def transact(slice_: Slice, txn: Txn) -> Steps[TxnDone | TxnFailed]:
                 gathered_bytes += len(outcome.item.key) + len(outcome.item.value)
             if gathered_bytes > txn.result_bytes_max:
                 outcome = TooLarge(slice_.revision, gathered_bytes)
-        elif slice_.has_key_limits and slice_.changes > txn.keys_max:
+        elif slice_.has_key_limits and slice_.sub_revision > txn.keys_max:
             outcome = TooManyKeys(slice_.revision)
         if not isinstance(outcome, OpOutcome):
             yield from slice_.roll_back()
@@ -68,7 +68,7 @@ def _do(slice_: Slice, op: TxnOp, keys_max: int) -> Steps[KeyOutcome | Got | Too
         case ReadKey():
             return Got(slice_.item(op.key))
         case DeleteRange():
-            keys_left = min(op.keys_max, keys_max - slice_.changes)
+            keys_left = min(op.keys_max, keys_max - slice_.sub_revision)
             return (yield from delete_range(slice_, op, keys_left))
         case _:
             return do_key_command(slice_, op)

@@ -42,8 +42,8 @@ class Counts:
         rest = Range(
             start, end, last.revision, count_only=True, scan_max=COUNTED_KEYS, is_continued=True
         )
-        if scan.changes:
-            return seen + await self._count(replace(rest, changes=scan.changes), deadline)
+        if scan.sub_revision:
+            return seen + await self._count(replace(rest, sub_revision=scan.sub_revision), deadline)
         total = await self._recall(scan, last.revision, deadline)
         if total is None:
             total = seen + await self._count(rest, deadline)

@@ -70,8 +70,8 @@ from raftkv.server.driver import LINEARIZABLE, TIMEOUT_SECONDS_DEFAULT, Driver, 
 from raftkv.server.metrics import Metrics
 from raftkv.server.recovery import Recovery
 
-# These limits are stored in the commands, so that every replica applies the same ones. Ending a
-# lease and deleting a range are single commands, and must not block the event loop for long.
+# These limits are stored in the commands, so that every replica applies the same ones. The two
+# limits on keys apply only below command level 2, where a large command cannot pause.
 LEASE_KEYS_MAX: Final = 10_000
 KEYS_REMOVED_MAX: Final = 10_000
 LOCK_WAITERS_MAX: Final = 1000

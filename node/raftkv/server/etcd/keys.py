@@ -394,7 +394,7 @@ class Keys:
         else:
             query = EtcdRange(op.key) if isinstance(op, EtcdPut) else EtcdRange(op.start, op.end)
         # A follower may still be applying the transaction.
-        revision = result.revision + bool(result.changes)
+        revision = result.revision + bool(result.sub_revision)
         found = await self._ranges.select(
             query,
             HowToRead(Consistency.LOCAL, revision, _CATCH_UP_SECONDS),

@@ -8,7 +8,7 @@ from zlib import crc32
 
 from raftkv.backup.restore import etcd_padding
 from raftkv.kv.commands import SetAlarm
-from raftkv.kv.outcomes import Swept
+from raftkv.kv.outcomes import Applied
 from raftkv.kv.ranges import Page, Range
 from raftkv.node import events
 from raftkv.node.events import TransferRequest
@@ -105,13 +105,13 @@ class Maintenance:
             if len(self._driver.alarms) >= _ALARMS_MAX:
                 raise EtcdError(errors.TOO_MANY_ALARMS)
             await etcd.wait_for_new_commands()
-            await etcd.write(SetAlarm(member, is_raised=True), Swept, caller)
+            await etcd.write(SetAlarm(member, is_raised=True), Applied, caller)
             return True
         if request.action != AlarmRequest.DEACTIVATE or member not in service.alarms():
             return False
         service.full_at_bytes = None
         if member in self._driver.alarms:  # implies that all members support the command
-            await etcd.write(SetAlarm(member, is_raised=False), Swept, caller)
+            await etcd.write(SetAlarm(member, is_raised=False), Applied, caller)
         return True
 
     async def defragment(self, caller: Caller, _request: DefragmentRequest) -> DefragmentResponse:

@@ -102,8 +102,8 @@ class Ranges:
         """
         scan, limit = scan_of(query), query.limit
         if deferred is not None:
-            revision, changes = deferred.revision, deferred.changes
-            scan = replace(scan, revision=revision, changes=changes, is_continued=True)
+            revision, sub_revision = deferred.revision, deferred.sub_revision
+            scan = replace(scan, revision=revision, sub_revision=sub_revision, is_continued=True)
         first = (await self._service.read(scan, how, Page, caller)).found
         if query.count_only:
             total = await self._service.counts.total(scan, first, first.count)
@@ -170,7 +170,7 @@ class Ranges:
                 continue
             keys = [item.key for item in batch]
             while keys:
-                each = GetEach(keys, scan.revision, scan.changes, _PAGE_BYTES)
+                each = GetEach(keys, scan.revision, scan.sub_revision, _PAGE_BYTES)
                 page = (await self._service.read(each, local, Page, NODE)).found
                 keys = keys[page.count :]
                 yield page.items

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from raftkv.kv.commands import ChangeUsers, encode_command
-from raftkv.kv.outcomes import Swept
+from raftkv.kv.outcomes import Applied
 from raftkv.kv.users import Permission, RolePermissions, User, Users, encode_users
 from raftkv.server.auth.access import NODE, USER_NEEDED, Admin, AnyRole, Caller
 from raftkv.server.auth.users import (
@@ -226,7 +226,7 @@ class Accounts:
         if is_growing and len(encode_users(users)) + len(encode_command(command)) > _BYTES_MAX:
             raise EtcdError(errors.TOO_MANY_USERS)
         try:
-            await self._etcd.write(command, Swept, caller)
+            await self._etcd.write(command, Applied, caller)
         except EtcdError as error:
             if error.status is errors.OLD_USERS:
                 return False
