@@ -40,7 +40,7 @@ STREAM_ENDS: Final = (
     StreamEnd(Code.INTERNAL, None, _RETRIED, "a reset, an undecodable request, or a bug"),
     StreamEnd(Code.OK, "", _FINAL, "the client has finished sending, and has all responses"),
     StreamEnd(Code.DEADLINE_EXCEEDED, None, _FINAL, "the client's own deadline has passed"),
-    StreamEnd(*errors.INVALID_TOKEN, _FINAL, "the token was not valid when the stream opened"),
+    StreamEnd(*errors.INVALID_TOKEN, _FINAL, "a bad token at the start, or in a one-time renewal"),
     StreamEnd(Code.PERMISSION_DENIED, None, _FINAL, "nothing on the stream is permitted"),
     StreamEnd(Code.INVALID_ARGUMENT, None, _FINAL, "a bad request, or no credentials at the start"),
     StreamEnd(Code.RESOURCE_EXHAUSTED, None, _FINAL, "a request is too large"),
