@@ -84,6 +84,10 @@ def store(machine):
     return node(machine).core.store
 
 
+def problems(machine):
+    return [each.code for each in node(machine).space.problems(store(machine).logical_bytes)]
+
+
 @pytest.fixture
 def start(tmp_path):
     started = []
@@ -113,6 +117,7 @@ def test_writes_stop_before_the_volume_is_full_and_the_rest_continues(start, siz
     script.fill(*sizes)
     assert VOLUME_BYTES / 6 < store(machine).engine.used_bytes() < VOLUME_BYTES / 4
     assert store(machine).logical_bytes > 0.9 * node(machine).space.quota_bytes
+    assert problems(machine) == ["DiskNearlyFull"]
     assert isinstance(script.call(machine, lambda rid, _: SnapshotRequest(rid)), SnapshotTaken)
     script.delete_all()
     assert any(script.put(0, *sizes) for _ in range(5)), "each attempt waits for the sweep"
@@ -146,6 +151,12 @@ def test_a_follower_with_a_full_volume_stops_writes_only_while_it_runs(start):
     script.volumes.foreign_bytes[full] = script.volumes.measured(full).free_bytes - MIB
     script.wait(0.3)
     assert not script.put(1)
+    script.wait(5.0)
+    assert [problems(each) for each in (script.first, *script.followers)] == [
+        ["DiskFull"],
+        ["DiskFull"],
+        [],
+    ]
     assert not isinstance(script.apply(DeleteRange(b"k", b"l", 1000)), Failure)
     script.cluster.kill(full)
     script.wait(3.1)

@@ -60,18 +60,24 @@ async def get(node: NodeProcess, key: str) -> bytes | None:
         return await response.read() if response.status == 200 else None
 
 
-async def write_until_it_ends(cluster: Cluster, node: NodeProcess) -> dict[str, bytes]:
-    """Write 256 KiB values until the node exits, and return the acknowledged ones."""
+async def write_until_refused(node: NodeProcess) -> dict[str, bytes]:
+    """Write 256 KiB values until the node responds with 507, and return the acknowledged ones."""
     acknowledged: dict[str, bytes] = {}
     for number in range(1000):
         value = VALUE + b"%d" % number
-        status, _ = await put(node, f"big/{number}", value)
-        if status == 201:
-            acknowledged[f"big/{number}"] = value
-        elif not node.is_running or status == 0:
+        result = await put(node, f"big/{number}", value)
+        if result[0] != 201:
             break
-    await cluster.wait_exit(node, 60.0)
+        acknowledged[f"big/{number}"] = value
+    assert result == (507, "quota"), node.log_tail()
     return acknowledged
+
+
+async def wait_for_writes(node: NodeProcess) -> None:
+    async def is_written() -> bool | None:
+        return (await put(node, "after", VALUE))[0] in (200, 201) or None
+
+    await wait_until("writes resume", is_written, 60.0)
 
 
 def fatal_error(node: NodeProcess) -> str:
@@ -86,48 +92,67 @@ async def check_all(node: NodeProcess, acknowledged: dict[str, bytes]) -> None:
         assert await get(node, key) == value, f"{key} is lost"
 
 
-@pytest.mark.parametrize(
-    ("leave_bytes", "what"),
-    [
-        # No space for the next log segment, but some for the store.
-        (100 * MIB, "wal"),
-        # The store runs out of space during an apply, but the log has its segment.
-        (6 * MIB, "store"),
-    ],
-)
-async def test_full_disk_stops_the_node_with_an_error_and_loses_nothing(
-    tmp_path: Path, leave_bytes: int, what: str
-) -> None:
+async def test_other_files_lower_the_quota_until_they_are_removed(tmp_path: Path) -> None:
     async with cluster_on_volumes(tmp_path, 1) as (cluster, made):
         (node,) = cluster.nodes
-        volume = made.of(node)
-        assert (await put(node, "before", b"1"))[0] == 201
-        volume.fill(leave_bytes)
-        acknowledged = await write_until_it_ends(cluster, node)
-        assert node.process is not None
-        assert node.process.returncode == 1
-        assert "No space left on device" in fatal_error(node), what
-        # Restarted on the full disk, it must either serve or report the lack of space.
-        node.start()
-        await refused_or_ready(cluster, node)
+        made.of(node).fill(150 * MIB)
+        await wait_for_quota_below(cluster, node, 50 * MIB)
+        acknowledged = await write_until_refused(node)
+        assert (await snapshot(node))[0] == 200
+        await check_all(node, acknowledged)
+        made.of(node).free()
+        await wait_for_writes(node)
+
+
+async def wait_for_quota_below(cluster: Cluster, node: NodeProcess, size_bytes: int) -> None:
+    async def is_lower() -> bool | None:
+        return (await cluster.status(node))["quota_bytes"] < size_bytes or None
+
+    await wait_until("the quota falls", is_lower, 60.0)
+
+
+@pytest.mark.parametrize("has_reserve", [True, False])
+async def test_a_node_starts_on_a_full_disk(tmp_path: Path, has_reserve: bool) -> None:
+    """Without a reserve, as after an upgrade, it rebuilds its store to make room for recovery."""
+    async with cluster_on_volumes(tmp_path, 1) as (cluster, made):
+        (node,) = cluster.nodes
+        acknowledged = {f"big/{number}": VALUE for number in range(100)}
+        for key in acknowledged:
+            assert (await put(node, key, VALUE))[0] == 201
+        if not has_reserve:
+            for key in acknowledged:  # leaves free pages, which the rebuilt store does not have
+                await put(node, f"old/{key}", VALUE)
+            await purge(cluster, node, "old/")
         node.kill()
-        volume.free()
+        await cluster.wait_exit(node, 60.0)
+        if not has_reserve:
+            (node.data / "reserve").unlink()
+        made.of(node).fill(0)
         node.start()
         await cluster.wait_ready()
-        await check_all(node, {"before": b"1", **acknowledged})
-        assert (await put(node, "after", b"1"))[0] == 201
+        await check_all(node, acknowledged)
+        await wait_for_quota_below(cluster, node, MIB * 25)
+        assert await put(node, "refused", b"1") == (507, "quota")
+        await purge(cluster, node, "big/")
+        assert await get(node, "big/0") is None
+        made.of(node).free()
+        await wait_for_writes(node)
 
 
-async def refused_or_ready(cluster: Cluster, node: NodeProcess) -> None:
-    async def poll() -> bool | None:
-        if not node.is_running:
-            return True
+async def purge(cluster: Cluster, node: NodeProcess, prefix: str) -> None:
+    """Delete keys with their history, and take a snapshot without them."""
+    async with aiohttp.ClientSession(node.url, raise_for_status=True) as session:
+        async with session.delete("/v1/kv", params={"prefix": prefix}) as response:
+            revision = (await response.json())["revision"]
+        async with session.post("/v1/maintenance/compact", json={"revision": revision}):
+            pass
+
+    async def is_swept() -> bool | None:
         status = await cluster.status(node)
-        return (status is not None and status["state"] == "running") or None
+        return status["logical_bytes"] < (status["keys"] + 1) * len(VALUE) or None
 
-    await wait_until("it serves, or says that the disk is full", poll, 60.0)
-    if not node.is_running:
-        assert "No space left on device" in fatal_error(node)
+    await wait_until("the history is removed", is_swept, 60.0)
+    assert (await snapshot(node))[0] == 200
 
 
 async def test_snapshot_without_disk_space_fails_and_the_node_keeps_serving(
@@ -136,16 +161,16 @@ async def test_snapshot_without_disk_space_fails_and_the_node_keeps_serving(
     async with cluster_on_volumes(tmp_path, 1) as (cluster, made):
         (node,) = cluster.nodes
         volume = made.of(node)
-        for number in range(20):
+        for number in range(120):  # 30 MiB
             assert (await put(node, f"big/{number}", VALUE))[0] == 201
-        volume.fill(40 * MIB)
+        volume.fill(20 * MIB)
         status, code = await snapshot(node)
         assert (status, code) == (409, "no_snapshot")
-        assert (await put(node, "after", b"1"))[0] == 201
+        assert await get(node, "big/0") == VALUE
         volume.free()
         assert (await snapshot(node))[0] == 200
         assert not list((node.data / "snapshots").glob("*.tmp"))
-        assert await get(node, "after") == b"1"
+        await wait_for_writes(node)
 
 
 async def snapshot(node: NodeProcess) -> tuple[int, str]:
@@ -157,21 +182,21 @@ async def snapshot(node: NodeProcess) -> tuple[int, str]:
         return response.status, answer.get("reason") or answer.get("code", "")
 
 
-async def test_full_disk_on_the_leader_only_moves_leadership(tmp_path: Path) -> None:
+async def test_a_member_with_a_full_disk_stops_writes_until_it_is_stopped(tmp_path: Path) -> None:
     async with cluster_on_volumes(tmp_path) as (cluster, made):
         leader = await cluster.wait_leader()
-        async with Load(cluster.urls, clients=4, pause_seconds=0.02) as load:
-            await wait_for_traffic(load)
-            made.of(leader).fill(4 * MIB)
-            acknowledged = await write_until_it_ends(cluster, leader)
-            assert "No space left on device" in fatal_error(leader)
-            await wait_for_failover(load)
-            made.of(leader).free()
-            leader.start()
-            await cluster.wait_ready()
-            await check_all(leader, acknowledged)
-        await load.read_back()
-    check_history(load.history, tmp_path)
+        full = next(node for node in cluster.nodes if node is not leader)
+        assert (await put(leader, "before", b"1"))[0] == 201
+        made.of(full).fill(4 * MIB)
+        await wait_for_quota_below(cluster, leader, MIB)
+        assert await put(leader, "refused", b"1") == (507, "quota")
+        assert await get(full, "before") == b"1"
+        full.kill()
+        await wait_for_writes(leader)
+        made.of(full).free()
+        full.start()
+        await cluster.wait_ready()
+        assert await get(full, "after") == VALUE
 
 
 async def test_read_only_disk_stops_the_leader_and_the_quorum_survives(
