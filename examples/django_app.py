@@ -3,11 +3,13 @@
     python examples/django_app.py runserver
     curl -X PUT --data 'buy milk' http://127.0.0.1:8000/notes/today
 
-In a larger project, define `client` in a module that the views import. It is thread-safe, and a
-forking server such as gunicorn can preload it.
+The client is thread-safe, so all views share one. It is created on first use rather than at import,
+so that a test can point it at another store first. Since it outlives a test, use the fixture
+`raftkv_session_server`.
 """
 
 import sys
+from functools import cache
 
 from django.conf import settings
 from django.core.management import execute_from_command_line
@@ -21,13 +23,17 @@ settings.configure(
     DEBUG=False,
     ROOT_URLCONF=__name__,
 )
-client = SyncClient()  # uses RAFTKV_ENDPOINTS, or `raftkv local`
+
+
+@cache
+def store() -> SyncClient:
+    return SyncClient()  # uses RAFTKV_ENDPOINTS, or `raftkv local`
 
 
 def notes(request: HttpRequest, name: str) -> HttpResponse:
     if request.method == "PUT":
-        return JsonResponse({"version": client.put(f"notes/{name}", request.body).version})
-    item = client.get(f"notes/{name}")
+        return JsonResponse({"version": store().put(f"notes/{name}", request.body).version})
+    item = store().get(f"notes/{name}")
     return HttpResponse(item.value) if item else HttpResponse(status=404)
 
 

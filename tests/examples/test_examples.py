@@ -1,5 +1,6 @@
 """Runs each file in `examples/` against a real node."""
 
+import gc
 import importlib
 import os
 import runpy
@@ -28,13 +29,13 @@ def client(raftkv_client: SyncClient) -> SyncClient:
     return raftkv_client
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def programs() -> Iterator[None]:
-    """Close the module-level clients of the examples that a test imported."""
+    """Close the clients that the web applications created during a test."""
     yield
-    for name in ("flask_app", "django_app"):
-        if program := sys.modules.get(name):
-            program.client.close()
+    if program := sys.modules.get("django_app"):
+        program.store.cache_clear()
+    gc.collect()
 
 
 @pytest.fixture
@@ -92,16 +93,16 @@ def test_scripts(client: SyncClient, capsys: pytest.CaptureFixture[str], name: s
     )
 
 
-@pytest.mark.usefixtures("client")
+@pytest.mark.usefixtures("client", "programs")
 def test_flask() -> None:
-    browser = example("flask_app").app.test_client()
+    browser = example("flask_app").create_app().test_client()
     assert browser.get("/notes/today").status_code == 404
     assert browser.put("/notes/today", data="buy milk").json == {"version": 1}
     assert browser.get("/notes/today").data == b"buy milk"
     assert browser.put(f"/notes/{'x' * 9000}", data="").status_code == 503
 
 
-@pytest.mark.usefixtures("client")
+@pytest.mark.usefixtures("client", "programs")
 def test_django() -> None:
     example("django_app")
     from django.test import Client as Browser  # noqa: PLC0415 - needs the settings

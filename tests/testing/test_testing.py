@@ -118,6 +118,10 @@ def test_blocking(raftkv_client, repeat):
 async def test_asyncio(raftkv_async_client):
     assert await raftkv_async_client.increment("n") == 1
 
+@pytest.mark.asyncio(loop_scope="session")
+async def test_session_loop(raftkv_async_client):
+    assert await raftkv_async_client.increment("n") == 1
+
 @pytest.mark.anyio
 async def test_anyio(raftkv_async_client):
     assert await raftkv_async_client.increment("n") == 1
@@ -142,5 +146,57 @@ def test_fixtures_in_another_project_under_xdist(tmp_path):
         text=True,
         check=False,
     )
-    assert "4 passed" in done.stdout, done.stdout + done.stderr
+    assert "5 passed" in done.stdout, done.stdout + done.stderr
     assert done.returncode == 0
+
+
+def test_client_from_before_the_fixture_cannot_write(request, monkeypatch):
+    with LocalCluster() as developers:
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", developers.url)
+        with SyncClient() as early, SyncClient(developers.url) as explicit:
+            request.getfixturevalue("raftkv_server")
+            with pytest.raises(RuntimeError, match="raftkv_session_store"):
+                early.put("a", "1")
+            for client in (early, explicit):
+                with pytest.raises(RuntimeWarning, match="before the test's store"):
+                    client.get("a")  # warnings are errors here
+        assert developers.client().count() == 0
+
+
+SESSION_TESTS = """
+import pytest
+from raftkv.client import SyncClient
+
+{setup}
+
+@pytest.mark.parametrize("repeat", range(2))
+def test_store_is_empty(client, raftkv_client, repeat):
+    assert (client.count(), client.list_locks(), client.list_leases()) == (0, [], [])
+    client.put("a", "1", ttl_seconds=600)
+    client.put("b", "1")
+    client.acquire_lock("jobs", 600, owner="me")
+    assert raftkv_client.count() == 2
+"""
+AT_IMPORT = "early = SyncClient()\nclient = pytest.fixture(lambda: early, name='client')"
+IN_A_FIXTURE = """
+@pytest.fixture(scope="session")
+def client(raftkv_session_server):
+    return SyncClient()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("setup", [AT_IMPORT, IN_A_FIXTURE], ids=["at import", "in a fixture"])
+def test_session_store_is_emptied_between_tests(tmp_path, setup, unused_tcp_port):
+    (tmp_path / "test_user.py").write_text(SESSION_TESTS.format(setup=setup))
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\nraftkv_session_store={setup is AT_IMPORT}\n")
+    developers = {"RAFTKV_ENDPOINTS": f"127.0.0.1:{unused_tcp_port}"}
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-Werror", "-praftkv.pytest_plugin"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **developers},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert "2 passed" in done.stdout, done.stdout + done.stderr

@@ -5,11 +5,11 @@ import copy
 import logging
 from collections.abc import Callable
 from math import inf
-from time import monotonic
 from types import TracebackType
 from typing import Final, Literal, Self
 
 from raftkv.client.arguments import checked_bytes, checked_number, checked_seconds
+from raftkv.client.clock import monotonic
 from raftkv.client.errors import ClientError, HistoryLostError, StaleCacheError
 from raftkv.client.home import Home, LoopBound
 from raftkv.client.model import Data, Event, Item

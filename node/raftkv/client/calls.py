@@ -89,6 +89,7 @@ class Caller:
         Raises:
             TypeError, ValueError: an argument is invalid.
         """
+        is_from_environment = endpoints is None
         if endpoints is None:
             # Credentials from the environment must not be sent to explicitly given endpoints.
             endpoints = default_endpoints()
@@ -104,6 +105,7 @@ class Caller:
             ssl=checked_ssl(ssl),
             cluster_id=None if cluster_id is None else checked_header("cluster_id", cluster_id),
             fail_fast=fail_fast,
+            is_from_environment=is_from_environment,
         )
         self._read_your_writes = read_your_writes
         self._fail_fast = fail_fast
@@ -186,7 +188,8 @@ class Caller:
         An advertised address may resolve only inside Kubernetes, so it is used only if the leader
         itself responds there.
         """
-        with suppress(ClientError, NotSentError, InterruptedRequestError, ValueError):
+        # The warning of `isolation.Guard` is an exception under `-W error`.
+        with suppress(ClientError, NotSentError, InterruptedRequestError, ValueError, Warning):
             response = await self._transport.call(Request("GET", "/v1/cluster"))
             cluster = decode(response, _ClusterBody)
             url = self._leader_url(cluster)

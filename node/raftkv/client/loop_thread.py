@@ -6,21 +6,33 @@ daemon thread, started by the first call.
 
 import asyncio
 import os
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from typing import Any, Final, Generic, ParamSpec, TypeVar
 
+from typing_extensions import override
+
 from raftkv.client.client import Client
+from raftkv.client.clock import monotonic
 from raftkv.client.errors import LeaseLostError
+from raftkv.client.threads import (
+    POLL_SECONDS,
+    Outcome,
+    native_lock,
+    start_thread,
+    unpatched,
+    wait_for,
+    waiter,
+)
 
 Result = TypeVar("Result")
 Entered = TypeVar("Entered")
 Arguments = ParamSpec("Arguments")
 
-# On Windows, Ctrl-C does not interrupt a blocked thread, so wait in short intervals.
-_POLL_SECONDS: Final = 0.2
 # Time allowed for cleanup after an interrupted call or at exit.
 _CLEANUP_SECONDS: Final = 2.0
 
@@ -41,16 +53,46 @@ class ClosedError(RuntimeError):
         super().__init__(message)
 
 
+if sys.platform == "win32":
+    _BaseLoop = asyncio.ProactorEventLoop
+else:
+    _BaseLoop = asyncio.SelectorEventLoop
+
+
+class _Loop(_BaseLoop):
+    """An event loop that ignores frozen clocks, and has no thread pool.
+
+    The pool's threads would be greenlets under gevent. Shutting it down also needs a new thread,
+    which Python 3.12 refuses to start at exit.
+    """
+
+    @override
+    def time(self) -> float:
+        return monotonic()
+
+    @override
+    async def getaddrinfo(self, *args: Any, **kwargs: Any) -> Any:
+        resolve = partial(unpatched("socket", "getaddrinfo"), *args, **kwargs)
+        return await self.run_in_executor(None, resolve)
+
+    @override
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]
+        start = partial(start_thread, name="raftkv-worker")
+        return self.create_task(call_in_thread(start, partial(func, *args)))
+
+
 class LoopThread:
     """Runs coroutines on behalf of blocking threads. Each process needs its own."""
 
     def __init__(self, client: Client) -> None:
         self.client = client
         self._process = os.getpid()
-        self._lock = threading.Lock()  # guards startup and shutdown
+        self._lock = native_lock()  # guards startup and shutdown
         self._is_closed = False
         self._thread: threading.Thread | None = None
-        self._loop: Future[asyncio.AbstractEventLoop] = Future()  # set once the client is open
+        self._thread_id = 0
+        self._loop: Future[asyncio.AbstractEventLoop] | None = None  # done once the client is open
+        self._stopped: Future[None] = Outcome()
         self._closing = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()  # accessed only in the loop
 
@@ -90,12 +132,13 @@ class LoopThread:
 
     def wait(self, task: "LoopTask[Any]", outcome: Future[Result]) -> Result:
         """Wait for ``outcome``, which ``task`` produces. Cancel the task if interrupted."""
+        wait = waiter(outcome)
         try:
-            while not _wait_done(outcome, _POLL_SECONDS) and self._is_running():
+            while not wait(POLL_SECONDS) and not self._stopped.done():
                 pass
         except BaseException:  # KeyboardInterrupt, or an exception from a signal handler
             task.cancel()
-            _wait_done(task.outcome, _CLEANUP_SECONDS)
+            waiter(task.outcome)(_CLEANUP_SECONDS)
             raise
         if not outcome.done():
             raise ClosedError
@@ -107,37 +150,41 @@ class LoopThread:
             return
         with self._lock:
             self._is_closed = True
-        if self._thread is None or not self._is_running():
+        if self._loop is None or self._stopped.done():
             return
-        with suppress(RuntimeError):  # the loop is already closed
-            self._loop.result().call_soon_threadsafe(self._closing.set)
-        if self._thread is not threading.current_thread():  # a finalizer can run in any thread
+        with suppress(Exception):  # the loop has failed to open, or is already closed
+            wait_for(self._loop).call_soon_threadsafe(self._closing.set)
+        if self._thread_id == threading.get_native_id():  # a finalizer can run in any thread
+            return
+        if waiter(self._stopped)(_CLEANUP_SECONDS) and self._thread is not None:
             self._thread.join(_CLEANUP_SECONDS)
-
-    def _is_running(self) -> bool:
-        return self._thread is not None and self._thread.is_alive()
 
     def _opened(self) -> asyncio.AbstractEventLoop:
         with self._lock:
             if self._is_closed:
                 raise ClosedError
-            if self._thread is None or (self._loop.done() and self._loop.exception()):
-                self._loop = Future()
-                self._thread = threading.Thread(target=self._main, name="raftkv", daemon=True)
-                self._thread.start()
-        return self._loop.result()
+            loop = self._loop
+            if loop is None or (loop.done() and loop.exception()):
+                loop, stopped = Outcome(), Outcome[None]()
+                self._thread = start_thread(partial(self._main, loop, stopped), "raftkv")
+                self._loop, self._stopped = loop, stopped
+        return wait_for(loop)
 
-    def _main(self) -> None:
+    def _main(self, loop: Future[asyncio.AbstractEventLoop], stopped: Future[None]) -> None:
+        self._thread_id = threading.get_native_id()
         try:
-            asyncio.run(self._serve())
+            with asyncio.Runner(loop_factory=_Loop) as runner:
+                runner.run(self._serve(loop))
         except Exception as error:
-            if self._loop.done():
+            if loop.done():
                 raise
-            self._loop.set_exception(error)  # the client could not be opened
+            loop.set_exception(error)  # the client could not be opened
+        finally:
+            stopped.set_result(None)
 
-    async def _serve(self) -> None:
+    async def _serve(self, loop: Future[asyncio.AbstractEventLoop]) -> None:
         async with self.client:
-            self._loop.set_result(asyncio.get_running_loop())
+            loop.set_result(asyncio.get_running_loop())
             await self._closing.wait()
             for task in self._tasks:
                 task.cancel()
@@ -153,7 +200,7 @@ class LoopTask(Generic[Result]):
         loop: asyncio.AbstractEventLoop,
         tasks: set[asyncio.Task[Any]],
     ) -> None:
-        self.outcome: Future[Result] = Future()
+        self.outcome: Future[Result] = Outcome()
         self._start = start
         self._loop = loop
         self._tasks = tasks
@@ -197,7 +244,7 @@ class HeldBlock(Generic[Entered]):
     def __init__(self, thread: LoopThread, block: AbstractAsyncContextManager[Entered]) -> None:
         self._thread = thread
         self._block = block
-        self._entered: Future[Entered] = Future()
+        self._entered: Future[Entered] = Outcome()
         self._exited = asyncio.Event()
         self._has_failed = False
         self._task: LoopTask[None] | None = None
@@ -259,7 +306,18 @@ def _is_in_a_loop() -> bool:
     return True
 
 
-def _wait_done(outcome: Future[Any], seconds: float) -> bool:
-    with suppress(TimeoutError):
-        outcome.exception(seconds)
-    return outcome.done()
+async def call_in_thread(
+    start: Callable[[Callable[[], None]], object], function: Callable[[], Result]
+) -> Result:
+    """Return the result of ``function``, which ``start`` runs outside the loop."""
+    outcome: Future[Result] = Outcome()
+
+    def run() -> None:
+        if outcome.set_running_or_notify_cancel():
+            try:
+                outcome.set_result(function())
+            except BaseException as error:  # noqa: BLE001 - raised in the awaiting task
+                outcome.set_exception(error)
+
+    start(run)
+    return await asyncio.wrap_future(outcome)

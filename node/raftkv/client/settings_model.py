@@ -4,42 +4,48 @@ Values are text, so each field's type decides how its value is read: a `str` fie
 as it is, and a `list` field parses JSON. msgspec or pydantic then converts and validates.
 """
 
-import dataclasses
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import PurePath
-from types import NoneType, UnionType
-from typing import (
-    Annotated,
-    Any,
-    Final,
-    Literal,
-    TypeVar,
-    Union,
-    get_args,
-    get_origin,
-    get_type_hints,
-)
+from types import NoneType
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from raftkv.client.settings_scalars import read_scalar
+from raftkv.client.settings_types import (
+    Annotation,
+    Field,
+    class_of,
+    element_options,
+    entry_options,
+    fields_of,
+    has_fields,
+    is_mapping,
+    is_model,
+    is_sequence,
+    options_of,
+    origin_of,
+)
 from raftkv.text_files import decode_text
 
 Model = TypeVar("Model")
 # Maps a path, relative to a folder, to its value.
 _Keys = Mapping[str, bytes]
 
-_BOOLEANS: Final = {
-    **dict.fromkeys(("true", "yes", "on", "1"), True),
-    **dict.fromkeys(("false", "no", "off", "0"), False),
-}
+
+class _Number(str):
+    """A number in a JSON value, as it is spelled: `1.10` in a `list[str]` must not lose its 0."""
+
+    __slots__ = ()
 
 
 def check_model(model: object) -> None:
     """Raise TypeError unless ``model`` is a dataclass or a pydantic model with usable types."""
-    if not _is_model(model):
+    if not is_model(model):
         raise TypeError(f"model must be a dataclass or a pydantic model class, not {model!r}")
-    _fields(model)
+    fields_of(model)
 
 
 def parse_settings(model: type[Model], stored: _Keys) -> tuple[Model, frozenset[str]]:
@@ -48,107 +54,209 @@ def parse_settings(model: type[Model], stored: _Keys) -> tuple[Model, frozenset[
     Raises:
         ValueError: a key is missing or invalid. The message names it.
     """
-    unknown: set[str] = set()
-    # Tools such as Consul's UI create empty keys that stand for folders.
-    keys = {key: value for key, value in stored.items() if key and not key.endswith("/")}
     try:
-        data = _read_folder(model, keys, "", unknown)
-        validator = getattr(model, "__pydantic_validator__", None)
-        if validator is not None:
-            return validator.validate_python(data), frozenset(unknown)
-        return msgspec.convert(data, model, strict=False, dec_hook=_to_path), frozenset(unknown)
+        return _parse(model, stored, _Reader(converts_numbers=True))
     except Exception as error:  # noqa: BLE001 - the model's own validators can raise anything
+        # A pydantic validator that runs before the conversion may expect text, as from a variable.
+        with suppress(Exception):
+            return _parse(model, stored, _Reader(converts_numbers=False))
         raise ValueError(_describe(error)) from None
 
 
-def _read_folder(annotation: object, keys: _Keys, path: str, unknown: set[str]) -> object:
-    """Read the keys of a folder as the fields of a model or the entries of a dict."""
-    options = _options(annotation)
-    model = next(filter(_is_model, options), None)
-    fields = {} if model is None else _fields(model)
-    entry_type = next((get_args(o)[1] for o in options if len(get_args(o)) == 2), Any)
+def _parse(model: type[Model], stored: _Keys, reader: "_Reader") -> tuple[Model, frozenset[str]]:
+    data = reader.folder(options_of(model), stored, "", None)
+    validator = getattr(model, "__pydantic_validator__", None)
+    if validator is not None:
+        return validator.validate_python(data), frozenset(reader.unknown)
+    return msgspec.convert(data, model, strict=False, dec_hook=_to_path), frozenset(reader.unknown)
 
+
+class _Reader:
+    """Turns keys into the dicts, lists and scalars that a parser would make of their file.
+
+    Throughout, ``options`` are the types that a value may have, and ``path`` is its key.
+    """
+
+    def __init__(self, *, converts_numbers: bool) -> None:
+        self._converts_numbers = converts_numbers
+        self.unknown: set[str] = set()
+
+    def folder(self, options: list[Annotation], keys: _Keys, path: str, default: object) -> object:
+        """Read keys as the fields of a model or the entries of a dict, on top of ``default``."""
+        models = [class_of(option) for option in options if has_fields(option)]
+        if models:
+            return self._model(models, keys, path, default)
+        entries = entry_options(options)
+        data = dict(default) if isinstance(default, Mapping) else {}
+        names = {str(getattr(name, "value", name)): name for name in data}
+        if Any in entries or any(map(is_mapping, entries)):
+            children = _children(keys)
+        else:  # a name such as `text/html` is not a path
+            children = {
+                key: {"": value} for key, value in keys.items() if not _is_marker(key, value)
+            }
+        for name, child in children.items():
+            entry = names.get(name, name)
+            data[entry] = self._child(entries, child, path + name, data.get(entry))
+        return data
+
+    def _model(self, models: list[type], keys: _Keys, path: str, default: object) -> object:
+        fields = [field for model in models for field in fields_of(model)]
+        names = {name for field in fields for name in field.names}
+        inherited = _given_values(default)
+        data: dict[str, object] = {}
+        for name, child in _children(_with_field_names(keys, names)).items():
+            known = name if name in names else name.replace("-", "_")
+            matching = [field for field in fields if known in field.names]
+            if not matching:
+                # Passed on as text, so that pydantic's `extra` setting applies.
+                data[name] = child.get("", b"").decode(errors="replace")
+                if getattr(models[0], "model_config", {}).get("extra") != "allow":
+                    self.unknown.add(path + name)
+                continue
+            if known in data:
+                raise ValueError(f"{path}{name} is set by more than one key")
+            field = matching[0]
+            old = next((inherited.pop(each) for each in field.names if each in inherited), ...)
+            if old is ...:
+                old = None if "" in child else field.default()
+            data[known] = self._child(_options_of_all(matching), child, path + name, old)
+        if len(models) > 1 and _selects_another_model(data, default):
+            return data
+        return inherited | data
+
+    def _child(self, options: list[Annotation], keys: _Keys, path: str, default: object) -> object:
+        """Read a key, which ``keys`` names "", or the folder of the same name."""
+        if "" not in keys:
+            return self.folder(options, keys, f"{path}/", default)
+        if len(keys) > 1:
+            raise ValueError(f"{path} is set by more than one key")
+        if bytes in options:
+            return None if NoneType in options and keys[""] in (b"null", b"~") else keys[""]
+        try:
+            return self._text(options, _decode(keys[""], is_text=str in options))
+        except ValueError as error:
+            raise ValueError(f"{path}: {error}") from None
+
+    def _text(self, options: list[Annotation], text: str) -> object:
+        is_expected = {"[": is_sequence, "{": is_mapping}.get(text.lstrip()[:1])
+        if is_expected is not None and (Any in options or any(map(is_expected, options))):
+            try:
+                return self._json(options, json.loads(text, parse_int=_Number, parse_float=_Number))
+            except ValueError:
+                if Any not in options and str not in options:
+                    raise
+        return read_scalar(options, text, converts_numbers=self._converts_numbers)
+
+    def _json(self, options: list[Annotation], value: object) -> object:
+        """Read a part of a JSON value, in which `apply` quotes whatever is not a JSON literal."""
+        match value:
+            case list():
+                return [self._json(element_options(options, at), v) for at, v in enumerate(value)]
+            case dict():
+                return {n: self._json(_member_options(options, n), v) for n, v in value.items()}
+            case None if str not in options:
+                return None
+            case _Number() | bool() | None:
+                text = str(value) if isinstance(value, str) else json.dumps(value)
+            case "~" | "Null" | "NULL" if NoneType in options:
+                return None
+            case str() if not (str in options or Any in options or bytes in options):
+                text = value
+            case _:
+                return value
+        return read_scalar(options, text, converts_numbers=self._converts_numbers)
+
+
+def _decode(value: bytes, *, is_text: bool) -> str:
+    if is_text:  # it may contain NUL, which would be taken for a sign of UTF-16
+        with suppress(UnicodeDecodeError):
+            return value.decode("utf-8-sig")
+    return decode_text(value)
+
+
+def _is_marker(key: str, value: bytes) -> bool:
+    """Tools such as Consul's UI create empty keys that stand for folders."""
+    return not value and key[-1:] in ("", "/")
+
+
+def _children(keys: _Keys) -> dict[str, dict[str, bytes]]:
+    """Group keys by their first segment: `{"db/port": v}` becomes `{"db": {"port": v}}`."""
     children: dict[str, dict[str, bytes]] = {}
     for key, value in keys.items():
-        name, _, subkey = key.partition("/")
-        children.setdefault(name, {})[subkey] = value
-    data: dict[str, object] = {}
-    for name, child in children.items():
-        field = name if model is None or name in fields else name.replace("-", "_")
-        if model is not None and field not in fields:
-            # Passed on as text, so that pydantic's `extra` setting applies.
-            data[name] = child.get("", b"").decode(errors="replace")
-            if getattr(model, "model_config", {}).get("extra") != "allow":
-                unknown.add(path + name)
-        elif field in data or ("" in child and len(child) > 1):
-            raise ValueError(f"{path}{name} is set by more than one key")
-        elif "" in child:
-            data[field] = _read_value(fields.get(field, entry_type), child[""], path + name)
-        else:
-            data[field] = _read_folder(
-                fields.get(field, entry_type), child, f"{path}{name}/", unknown
-            )
-    return data
+        name, slash, subkey = key.partition("/")
+        if key and not _is_marker(key, value) and (subkey or not slash):
+            children.setdefault(name, {})[subkey] = value
+    return children
 
 
-def _read_value(annotation: object, value: bytes, path: str) -> object:
-    options = _options(annotation)
-    if bytes in options:
-        return value
-    try:
-        text = decode_text(value)
-        if str in options or Any in options:
-            return text
-        text = text.strip()
-        if NoneType in options and text.lower() in ("", "null"):
-            return None
-        if bool in options and text.lower() in _BOOLEANS:
-            return _BOOLEANS[text.lower()]
-        if any(map(_is_structured, options)) and text.startswith(("[", "{")):
-            return json.loads(text)
-    except ValueError as error:
-        raise ValueError(f"{path}: {error}") from None
-    choices = (c for o in options if get_origin(o) is Literal for c in get_args(o))
-    return next((choice for choice in choices if str(choice) == text), text)
+def _with_field_names(keys: _Keys, names: set[str]) -> _Keys:
+    """Rename keys in the style of a `.env` file: `DB__PORT` becomes `db/PORT`.
+
+    A key that is spelled like its field takes precedence, and the other one remains unknown.
+    """
+    by_upper_case = {name.upper(): name for name in names}
+    renamed = dict(keys)
+    taken = {key.replace("-", "_") for key in keys}
+    for key, value in keys.items():
+        head = key.partition("/")[0]
+        if head in names:
+            continue
+        path = key if head in by_upper_case else key.replace("__", "/", 1)
+        head, slash, subkey = path.partition("/")
+        name = head if head in names else by_upper_case.get(head)
+        if name is not None and name + slash + subkey not in taken:
+            del renamed[key]
+            renamed[name + slash + subkey] = value
+    return renamed
 
 
-def _options(annotation: object) -> list[Any]:
-    """Return the members of a union, without `Annotated` wrappers."""
-    origin = get_origin(annotation)
-    if origin is Annotated:
-        return _options(get_args(annotation)[0])
-    if origin in (Union, UnionType):
-        return [option for member in get_args(annotation) for option in _options(member)]
-    return [annotation]
+def _given_values(default: object) -> dict[str, object]:
+    """Return the input that recreates a default such as `Database(host="db.example.com")`."""
+    if isinstance(default, Mapping):
+        return dict(default)
+    model: Annotation = type(default)
+    if not has_fields(model):
+        return {}
+    given = getattr(default, "model_fields_set", None)
+    declared = getattr(default, "__dataclass_fields__", {})
+    values = dict(getattr(default, "model_extra", None) or {})
+    for field in fields_of(model):
+        if field.attribute in declared and not declared[field.attribute].init:
+            continue
+        value = getattr(default, field.attribute)
+        # Leaving out the others keeps pydantic's validators from running on their own results.
+        if given is None or field.attribute in given or _is_literal(field):
+            values[field.names[0]] = value
+    return values
 
 
-def _is_model(annotation: object) -> bool:
-    return isinstance(annotation, type) and (
-        dataclasses.is_dataclass(annotation) or hasattr(annotation, "__pydantic_validator__")
+def _selects_another_model(data: Mapping[str, object], default: object) -> bool:
+    """Return whether a key such as `kind` selects another member of a union than the default."""
+    model: Annotation = type(default)
+    return has_fields(model) and any(
+        name in data and data[name] != getattr(default, field.attribute)
+        for field in filter(_is_literal, fields_of(model))
+        for name in field.names
     )
 
 
-def _is_structured(annotation: object) -> bool:
-    kind = get_origin(annotation) or annotation
-    if not isinstance(kind, type) or issubclass(kind, (str, bytes)):
-        return False
-    return _is_model(kind) or issubclass(kind, Collection)
+def _is_literal(field: Field) -> bool:
+    return origin_of(field.annotation) is Literal
 
 
-def _fields(model: Any) -> dict[str, object]:  # noqa: ANN401 - two unrelated kinds of classes
-    """Map each field's input name, which is its alias if it has one, to its type."""
-    if hasattr(model, "model_fields"):
-        return {
-            field.validation_alias if isinstance(field.validation_alias, str) else name: (
-                field.annotation
-            )
-            for name, field in model.model_fields.items()
-        }
-    hints = get_type_hints(model)
-    return {field.name: hints[field.name] for field in dataclasses.fields(model)}
+def _options_of_all(fields: list[Field]) -> list[Annotation]:
+    return [option for field in fields for option in options_of(field.annotation)]
+
+
+def _member_options(options: list[Annotation], name: str) -> list[Annotation]:
+    fields = (field for each in options if has_fields(each) for field in fields_of(class_of(each)))
+    return _options_of_all([f for f in fields if name in f.names]) or entry_options(options)
 
 
 def _to_path(kind: type, value: object) -> object:
+    if isinstance(value, kind):  # part of a default
+        return value
     if issubclass(kind, PurePath) and isinstance(value, str):
         return kind(value)
     raise NotImplementedError(f"fields of type {kind.__name__} are not supported")

@@ -7,10 +7,12 @@ inherits its signature and docstring, and runs it in `raftkv.client.loop_thread`
 import asyncio
 import inspect
 import os
-import threading
+import sys
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
+from contextvars import copy_context
 from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar
@@ -26,9 +28,17 @@ from raftkv.client.errors import ClientError, InvalidSettingsError
 from raftkv.client.keepalive import KeptAlive
 from raftkv.client.leases import Lease
 from raftkv.client.locks import Lock
-from raftkv.client.loop_thread import ClosedError, HeldBlock, LoopThread
+from raftkv.client.loop_thread import ClosedError, HeldBlock, LoopThread, call_in_thread
 from raftkv.client.model import Data, Fence, Item, always_true
 from raftkv.client.settings import LiveSettings, check_callback
+from raftkv.client.threads import (
+    Outcome,
+    remember_hub,
+    start_callback,
+    start_thread,
+    unpatched,
+    wait_for,
+)
 from raftkv.client.txn import TxnParts, TxnResult
 from raftkv.client.watch import Watch
 
@@ -45,6 +55,8 @@ Arguments = ParamSpec("Arguments")
 # The maximum number of range items passed from the loop to the calling thread at a time.
 _BATCH_ITEMS: Final = 100
 _BATCH_BYTES: Final = 1 << 20
+# Lets a forked process call exec, or close its inherited files, before any connection is opened.
+_RESUME_DELAY_SECONDS: Final = 0.5
 
 
 class _Wrapper(Protocol[Inner_co]):
@@ -188,8 +200,8 @@ class _CachingBlock(_Block[Cached]):
 
     def __init__(self, client: "SyncClient", inner: Cached) -> None:
         super().__init__(client, inner)
-        # One lock per PID, because a lock that is held during a fork is never released.
-        self._reopen_locks: dict[int, threading.Lock] = {}
+        # By PID, the reopening in progress. Unlike a lock, this suits threads and greenlets.
+        self._reopenings: dict[int, Future[None]] = {}
 
     def open(self) -> Self:
         """Open the cache without a ``with`` block, for example at module level."""
@@ -244,10 +256,18 @@ class _CachingBlock(_Block[Cached]):
 
     def _current(self) -> Cached:
         """Return the async cache, reopening it first if it was open in the parent process."""
-        if self._thread.is_inherited:
-            with self._reopen_locks.setdefault(os.getpid(), threading.Lock()):
-                if self._inner._is_open and self._inner._is_inherited:  # noqa: SLF001
+        while self._thread.is_inherited and self._inner._is_open:  # noqa: SLF001
+            own: Future[None] = Outcome()
+            reopening = self._reopenings.setdefault(os.getpid(), own)
+            if reopening is not own:
+                wait_for(reopening)
+                continue
+            try:
+                if self._inner._is_inherited:  # noqa: SLF001
                     self._rebind()
+            finally:
+                del self._reopenings[os.getpid()]
+                own.set_result(None)
         return self._inner
 
     def _rebind(self) -> None:
@@ -257,7 +277,7 @@ class _CachingBlock(_Block[Cached]):
         held = HeldBlock(thread, inner)
         held.enter()
         self._inner, self._held = inner, held
-        self._thread = thread  # last, because other threads check it without the lock
+        self._thread = thread  # last, because other threads check it first
 
 
 class SyncCache(_CachingBlock[Cache]):
@@ -266,6 +286,25 @@ class SyncCache(_CachingBlock[Cache]):
 
 class SyncLiveSettings(_CachingBlock[LiveSettings[Model]]):
     """Blocking `LiveSettings`: ``with client.settings("app/", Config) as settings``."""
+
+    @override
+    def __enter__(self) -> Self:
+        super().__enter__()
+        if self._inner._callback is not None:  # noqa: SLF001
+            remember_hub()
+            self._client._notifying.add(self)  # noqa: SLF001
+            _clients_with_callbacks.add(self._client)
+        return self
+
+    @override
+    def __exit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._client._notifying.discard(self)  # noqa: SLF001
+        super().__exit__(error_type, error, traceback)
 
     @property
     def value(self) -> Model:
@@ -407,6 +446,7 @@ class SyncClient:
         self._make_client = partial(Client, *args, **kwargs)
         # Keyed by PID, because a thread does not survive a fork.
         self._threads = {os.getpid(): LoopThread(self._make_client())}
+        self._notifying: set[SyncLiveSettings[Any]] = set()  # open, and with an `on_change`
         weakref.finalize(self, _close_thread, self._threads)  # also runs at exit
 
     get = _blocking(Client.get)
@@ -496,6 +536,7 @@ class SyncClient:
     def close(self) -> None:
         """Close all connections. A later call reopens them."""
         thread = self._thread
+        self._notifying.clear()
         thread.close()
         self._threads[os.getpid()] = LoopThread(thread.client)
 
@@ -522,7 +563,31 @@ class SyncClient:
 
 
 async def _call_in_thread(callback: Callable[..., object], *args: object) -> None:
-    await asyncio.to_thread(callback, *args)
+    try:
+        await call_in_thread(start_callback, partial(copy_context().run, callback, *args))
+    except RuntimeError as error:
+        if "at interpreter shutdown" not in str(error):  # Python 3.12 starts no threads then
+            raise
+
+
+def _resume_callbacks() -> None:
+    """Reopen the settings that have a callback in a forked process, which may never read them."""
+
+    def resume() -> None:
+        unpatched("time", "sleep")(_RESUME_DELAY_SECONDS)
+        for settings in inherited:
+            if settings in settings._client._notifying:  # noqa: SLF001
+                settings._current()  # noqa: SLF001
+
+    inherited = [each for client in _clients_with_callbacks for each in client._notifying]  # noqa: SLF001
+    if inherited:
+        remember_hub(is_forked=True)
+        start_thread(resume, "raftkv-resume")
+
+
+_clients_with_callbacks: Final["weakref.WeakSet[SyncClient]"] = weakref.WeakSet()
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_resume_callbacks)
 
 
 def _close_thread(threads: dict[int, LoopThread]) -> None:

@@ -31,6 +31,7 @@ from raftkv.client.endpoints import Endpoint, EndpointPool
 from raftkv.client.errors import ClientError, OutcomeUnknownError, UnreachableError
 from raftkv.client.home import Home
 from raftkv.client.identity import Identity
+from raftkv.client.isolation import Guard
 from raftkv.client.tls import ssl_context
 from raftkv.client.wire import Response, duration, failure
 
@@ -167,12 +168,14 @@ class Transport:
         fail_fast: bool,
         identity: Identity | None = None,
         random: Random | None = None,
+        is_from_environment: bool = False,
     ) -> None:
         self.urls = urls
         self.pool = EndpointPool(urls, random or SystemRandom())
         self.timeout_seconds = timeout_seconds
         # The highest revision seen in any response, for read-your-writes.
         self.revision = 0
+        self._guard = Guard(urls, is_from_environment=is_from_environment)
         self._ssl = ssl
         self._fail_fast = fail_fast
         self._headers: dict[str, str] = {}
@@ -292,6 +295,7 @@ class Transport:
         chunks: AsyncIterator[bytes] | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         self.at_home()
+        self._guard.check(is_write=request.is_write)
         assert self._session is not None
         connect_seconds = min(seconds, _CONNECT_SECONDS_MAX) if len(self.pool) > 1 else seconds
         timeout = aiohttp.ClientTimeout(timeout.total, None, timeout.sock_read, connect_seconds)

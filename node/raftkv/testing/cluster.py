@@ -9,13 +9,13 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from time import monotonic
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from raftkv.client import Client, SyncClient
+from raftkv.client import Client, NotFoundError, SyncClient
+from raftkv.client.clock import monotonic
 from raftkv.testing.launcher import launcher
 
 Found = TypeVar("Found")
@@ -140,6 +140,16 @@ class LocalCluster:
             return next((node for node in running if node._is_leader()), None)  # noqa: SLF001
 
         return _wait(running, "elect a leader", find)
+
+    def reset(self) -> None:
+        """Delete all keys, leases and locks. Clients stay connected and see the deletes."""
+        with SyncClient(self.endpoints, timeout_seconds=_WAIT_SECONDS) as client:
+            # A lock ends with its lease, and then passes to its next waiter.
+            while leases := client.list_leases():
+                for lease in leases:
+                    with suppress(NotFoundError):
+                        client.revoke_lease(lease.id)
+            client.delete_range(all_keys=True)
 
     def __enter__(self) -> Self:
         if self._nodes:

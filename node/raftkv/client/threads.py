@@ -1,0 +1,104 @@
+"""Threads, locks and waits that also work under gevent.
+
+gevent turns threads into greenlets that share one operating-system thread. asyncio records the
+running loop per such thread, so a loop in a greenlet makes all application code look asynchronous,
+and Django then refuses database queries. The loop therefore gets a native thread, and greenlets
+wait for it through their hub.
+
+gunicorn applies gevent's patches after it forks, when a preloaded client already exists. So every
+function here looks for gevent when it is called.
+"""
+
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, suppress
+from importlib import import_module
+from typing import Any, Final, TypeVar
+
+Result = TypeVar("Result")
+
+#: On Windows, Ctrl-C does not interrupt a blocked thread, so wait in short intervals.
+POLL_SECONDS: Final = 0.2
+
+_hub: Any = None  # the gevent hub in which the application runs, if known
+
+
+def unpatched(module: str, name: str) -> Any:  # noqa: ANN401 - any function or class
+    """Return an attribute of a standard module as it was before gevent replaced it."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None or not hasattr(monkey, "get_original"):  # absent, or still being imported
+        return getattr(import_module(module), name)
+    return monkey.get_original(module, name)
+
+
+def _is_patched() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return hasattr(monkey, "is_anything_patched") and bool(monkey and monkey.is_anything_patched())
+
+
+def native_lock() -> AbstractContextManager[object]:
+    """Return a lock for code that never waits while holding it."""
+    lock: AbstractContextManager[object] = unpatched("_thread", "allocate_lock")()
+    return lock
+
+
+def start_thread(
+    function: Callable[[], object], name: str, *, daemon: bool = True
+) -> threading.Thread | None:
+    """Run ``function`` in a native thread. Return the thread, if `threading` can manage it."""
+    if "gevent.monkey" in sys.modules:
+        unpatched("_thread", "start_new_thread")(function, ())
+        return None
+    thread = threading.Thread(target=function, name=name, daemon=daemon)
+    thread.start()
+    return thread
+
+
+def remember_hub(*, is_forked: bool = False) -> None:
+    """Make the calling thread the one in which `start_callback` runs greenlets."""
+    global _hub  # noqa: PLW0603
+    if _is_patched() or (is_forked and "gevent.monkey" in sys.modules):
+        _hub = sys.modules["gevent"].get_hub()
+
+
+def start_callback(function: Callable[[], object]) -> None:
+    """Run application code, whose sockets and locks may belong to the application's hub."""
+    if _hub is not None and _is_patched():
+        _hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, function)
+    else:
+        start_thread(function, "raftkv-callback", daemon=False)
+
+
+class Outcome(Future[Result]):
+    """A future that one native thread completes, and another thread or a greenlet waits for."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        if "gevent.monkey" in sys.modules:
+            self._condition = threading.Condition(unpatched("_thread", "RLock")())
+
+
+def waiter(outcome: Future[Any]) -> Callable[[float], bool]:
+    """Return a function that waits for a number of seconds, and tells if ``outcome`` is done."""
+    if _is_patched():
+        loop = sys.modules["gevent"].get_hub().loop
+        done = import_module("gevent.event").Event()
+        outcome.add_done_callback(lambda _: loop.run_callback_threadsafe(done.set))
+        return lambda seconds: bool(done.wait(seconds))
+
+    def wait(seconds: float) -> bool:
+        with suppress(TimeoutError):
+            outcome.exception(seconds)
+        return outcome.done()
+
+    return wait
+
+
+def wait_for(outcome: Future[Result]) -> Result:
+    if not outcome.done():
+        wait = waiter(outcome)
+        while not wait(POLL_SECONDS):
+            pass
+    return outcome.result()

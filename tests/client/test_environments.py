@@ -1,0 +1,103 @@
+"""`SyncClient` in the surroundings of real applications: forks, gevent, frozen clocks and exit."""
+
+import subprocess
+import sys
+
+import freezegun
+import pytest
+
+from raftkv.client import SyncClient, UnreachableError
+from tests.cli.conftest import in_a_thread
+from tests.client.contract_server import contract_server
+
+SETTINGS = """
+import os, sys, threading
+from dataclasses import dataclass
+from raftkv.client import SyncClient
+
+@dataclass
+class Config:
+    level: int = 0
+
+client = SyncClient(sys.argv[1], timeout_seconds=60)
+"""
+
+FORK = f"""{SETTINGS}
+changed = threading.Event()
+client.settings("app/", Config, on_change=lambda old, new: changed.set()).open()
+if (worker := os.fork()) == 0:
+    os._exit(0 if changed.wait(60) else 1)  # the worker never uses the client
+client.put("app/level", "1")
+sys.exit(os.waitpid(worker, 0)[1] and "on_change was not called in the worker")
+"""
+
+GEVENT = f"""
+from gevent import monkey; monkey.patch_all()
+{SETTINGS}
+import django.conf, django.db, gevent, gevent.queue
+
+django.conf.settings.configure(
+    DATABASES={{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}}}
+)
+django.setup()
+
+def query():
+    return django.db.connection.cursor().execute("select 7").fetchone()[0]
+
+seen = gevent.queue.Queue()
+client.settings(
+    "app/", Config, on_change=lambda old, new: seen.put((client.get("app/level").text, query()))
+).open()
+counts = gevent.joinall([gevent.spawn(client.increment, "n") for _ in range(5)], raise_error=True)
+assert sorted(each.value for each in counts) == [1, 2, 3, 4, 5]
+assert query() == 7
+
+# A call that waits must let other greenlets run.
+waiting = gevent.spawn(client.wait_for_change, "app/level", after=client.revision)
+gevent.sleep(0)
+client.put("app/level", "1")
+assert waiting.get(timeout=60).item.text == "1"
+assert seen.get(timeout=60) == ("1", 7)
+client.close()
+assert client.increment("n") == 6
+"""
+
+# Python 3.12.1 starts no thread once the main thread has ended. This does the same to any version.
+EXIT = f"""{SETTINGS}
+import atexit
+
+def refuse(thread):
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+
+changed = threading.Event()
+client.settings("app/", Config, on_change=lambda old, new: changed.set()).open()
+client.put("app/level", "1")
+assert changed.wait(60)
+atexit.register(setattr, threading.Thread, "start", refuse)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.parametrize("program", [FORK, GEVENT, EXIT], ids=["fork", "gevent", "exit"])
+def test_program_runs_without_errors(raftkv_server, program):
+    url = raftkv_server.url.replace("127.0.0.1", "localhost")
+    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", program, url]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_timeouts_fire_under_a_frozen_clock(unused_tcp_port):
+    client = SyncClient(f"127.0.0.1:{unused_tcp_port}", timeout_seconds=0.2)
+    with freezegun.freeze_time("2020-01-01"), client, pytest.raises(UnreachableError):
+        client.get("a")
+
+
+def test_frozen_clock_does_not_age_a_cache():
+    with (
+        in_a_thread(contract_server) as server,
+        SyncClient(server.url) as client,
+        client.cache("a/") as cache,
+        freezegun.freeze_time("2090-01-01"),
+    ):
+        assert cache.state == "live"
