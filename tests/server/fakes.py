@@ -124,5 +124,8 @@ class FakeMetrics:
     refused: list[str] = field(default_factory=list)
     etcd: EtcdMetrics = field(default_factory=EtcdMetrics)
 
+    def count_failed_write(self, *, is_refusal: bool) -> None:
+        self.etcd.proposals_failed += not is_refusal
+
     def count_peer_refused(self, reason: str) -> None:
         self.refused.append(reason)

@@ -129,7 +129,7 @@ class _Importer:
             self._revision, self._sub_revision = revision, 0
         if not key:  # `etcdutl snapshot restore --bump-revision` writes such a record
             return
-        if self._rejected and self._rejected.pop(hashlib.sha256(key).digest(), None):
+        if self._rejected and self._rejected.pop(hashlib.sha256(key).digest(), ""):
             self._compacted = max(self._compacted, revision)  # the history before it is incomplete
         is_deletion = len(position) > _REVISION_KEY_BYTES
         if not is_deletion and (reason := self._reject(key, value)) is not None:

@@ -43,6 +43,8 @@ _RPC_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
 # These calls last as long as another client holds the lock, so their duration is not a latency.
 _UNTIMED: Final = ("/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign")
 _RTT_SECONDS: Final = tuple(0.0001 * 2**power for power in range(16))  # etcd's buckets
+# Otherwise the last round trip of a member that is down would count again at every scrape.
+_RTT_AGE_SECONDS_MAX: Final = 5.0
 _WHOLE_SAMPLE: Final = re.compile(rb"^((?:etcd|grpc)_.* [0-9]+)\.0$", re.MULTILINE)
 
 #: Returns the path and the client's API version of each open call.
@@ -97,9 +99,10 @@ class EtcdMetrics:
         self._leader = leader
 
     def sample(self, members: Iterable[MemberStatus]) -> None:
-        """Record the latest round-trip time to each of ``members``."""
+        """Record the latest round-trip time to each of ``members`` that still responds."""
         for member in members:
-            if member.rtt_seconds is not None:
+            is_silent = (member.last_contact_seconds or 0) > _RTT_AGE_SECONDS_MAX
+            if member.rtt_seconds is not None and not is_silent:
                 self._rtt.labels(f"{member.id:x}").observe(member.rtt_seconds)
 
     def collect(self, own: Iterable[Metric]) -> Iterator[Metric]:

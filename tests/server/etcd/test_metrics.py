@@ -6,6 +6,8 @@ import time
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
+from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.node.events import RoleChanged
@@ -226,3 +228,11 @@ async def test_an_abandoned_write_is_a_failed_proposal(tmp_path):
                 return total(await response.text(), "etcd_server_proposals_failed_total") or None
 
         assert await wait_until("the write is counted", is_counted, 30) == 1
+
+
+def test_the_last_round_trip_of_a_silent_member_is_not_sampled_again():
+    metrics, member = Metrics(), FakeDriver().cluster().members[0]
+    for seconds in (0.1, 60.0):
+        metrics.etcd.sample([replace(member, rtt_seconds=0.4, last_contact_seconds=seconds)])
+    name, peer = "etcd_network_peer_round_trip_time_seconds_sum", f"{member.id:x}"
+    assert total(generate_latest(metrics).decode(), name, To=peer) == 0.4
