@@ -149,6 +149,8 @@ def fetches_of(part: object, swept: int = 0) -> Iterator[Fetch]:  # noqa: C901, 
             yield partial(_touch_attached, part.lease)
         case commands.Sweep() | commands.EtcdSweep():
             yield partial(_touch_swept, swept, part.records_max)
+        case _:
+            pass  # the other commands use small tables, which stay in memory
 
 
 def _bounds(
