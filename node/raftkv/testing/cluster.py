@@ -97,7 +97,7 @@ class LocalCluster:
         if not 1 <= size <= 9:
             raise ValueError(f"size must be between 1 and 9, not {size}")
         if isinstance(flags, str):
-            raise TypeError('flags must be a list such as ["--history-keep", "1m"]')
+            raise TypeError('flags must be a list such as ["--quota-bytes", "1GiB"]')
         self._size = size
         self._flags = [str(flag) for flag in flags]
         self._cleanup = ExitStack()
