@@ -1,10 +1,8 @@
 """Warming, prefetching and the time limit, against the kernel's real page cache."""
 
-import io
 import os
 import threading
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
@@ -114,18 +112,3 @@ def test_time_is_limited_only_after_a_page_fault(monkeypatch):
     assert limit.is_exceeded()
     limit.start()
     assert not limit.is_exceeded()
-
-
-def test_a_copy_reads_ahead_and_lookups_do_not(evicted, tmp_path):
-    def flags():
-        after_name = Path("/proc/self/smaps").read_text().partition(f"{tmp_path}/data.mdb")[2]
-        return after_name.partition("VmFlags:")[2].splitlines()[0].split()
-
-    class Observed(io.BytesIO):
-        def write(self, data):
-            assert "rr" not in flags()  # random reads
-            return super().write(data)
-
-    with closing(evicted.engine.start_copy()) as copy:
-        copy.write_to(Observed())
-    assert "rr" in flags()

@@ -7,7 +7,6 @@
     pages.py         verifying the records in a copy
     environment.py   the directory: reusing, rebuilding and replacing the environment
     page_cache.py    warming and prefetching, so that the event loop does not wait for the disk
-    read_ahead.py    reading ahead during a copy
     write_back.py    when the kernel writes the store's pages to the disk
     format3.py       conversion of the snapshots of earlier releases
 """

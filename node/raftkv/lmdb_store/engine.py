@@ -15,7 +15,6 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from pathlib import Path
 from typing import BinaryIO, Final
 
 import lmdb
@@ -34,7 +33,6 @@ from raftkv.kv.engine import (
 from raftkv.kv.records import FORMAT, OLD_FORMAT
 from raftkv.lmdb_store.format3 import downgraded
 from raftkv.lmdb_store.pages import verify_copy
-from raftkv.lmdb_store.read_ahead import reading_ahead
 from raftkv.lmdb_store.tables import DATABASES, LmdbTables
 
 # This reserves address space, not memory or disk space: the file grows on demand.
@@ -66,13 +64,12 @@ class _LmdbCopy:
         assert self._txn is not None, "the copy is closed"
         self._is_writing = True
         try:
-            with reading_ahead(Path(self._engine.path, "data.mdb")):
-                file.write(encode_preamble(NAME, OLD_FORMAT if self._in_format_3 else FORMAT))
-                if self._in_format_3:
-                    with downgraded(self._tables, self._engine.path, self._engine.map_bytes) as env:
-                        _copy(env, None, file)
-                else:
-                    _copy(self._env, self._txn, file)
+            file.write(encode_preamble(NAME, OLD_FORMAT if self._in_format_3 else FORMAT))
+            if self._in_format_3:
+                with downgraded(self._tables, self._engine.path, self._engine.map_bytes) as env:
+                    _copy(env, None, file)
+            else:
+                _copy(self._env, self._txn, file)
         except lmdb.Error as error:
             # LMDB's own error codes are negative, and errno values are positive.
             code = getattr(error, "code", 0)
