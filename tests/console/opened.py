@@ -61,9 +61,10 @@ async def console(
 
 
 def unexpected_errors(page: Browser) -> list[str]:
-    """Return the logged errors, except failed connections to killed nodes."""
+    """Return the logged errors, except failed connections and lookups of deleted keys."""
     return [
         message
         for message in page.errors
         if not (message.startswith("network:") and "net::ERR_CONNECTION" in message)
+        and not (message.startswith("network:") and "?after=0&wait=" in message)
     ]

@@ -1,13 +1,15 @@
 """JSON tools, rollback, search, folder deletion and the locks view in a real browser."""
 
 import asyncio
+import hashlib
 from pathlib import Path
 
 import pytest
 
-from tests.console.browser import find_chromium
+from tests.console.browser import Browser, find_chromium
 from tests.console.opened import console
 from tests.console.test_keys import open_key
+from tests.process.cluster import Cluster
 
 pytestmark = [
     pytest.mark.browser,
@@ -56,6 +58,7 @@ async def test_diff_and_rollback_keep_the_lease(tmp_path: Path) -> None:
         await keys.put("app", "same\r\nnewer", "?ttl=1h")
         lease = await keys.lease("app")
         await page.wait_text("#diff .added", "+newer")
+        await page.js("{ const now = Date.now; Date.now = () => now() + 5000; }")  # time to read it
         await page.click("#roll-back")
         await page.wait_text("#notice", "Rolled back")
         assert (await keys.get("app"), await keys.lease("app")) == (b"same\r\nold", lease)
@@ -117,3 +120,71 @@ async def test_locks_and_leases_are_listed_on_a_phone(tmp_path: Path) -> None:
         assert await page.js("document.documentElement.scrollWidth") <= 390
         await keys.ask("DELETE", f"/v1/locks/jobs?token={lock['token']}")
         await page.wait("document.querySelector('#locks-count').innerText === '0'")
+
+
+async def test_rollback_does_not_overwrite_a_change_just_before_the_click(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
+        for value in ("old", "new"):
+            await keys.put("app", value)
+        await open_key(page, "app")
+        await page.click("button[title='Show the previous version']")
+        await page.wait_text("#diff .added", "+new")
+        await page.js("{ const now = Date.now(); Date.now = () => now; }")
+        await keys.put("app", "theirs")
+        await page.wait_text("#diff .added", "+theirs")
+        await page.click("#roll-back")
+        await page.wait_text("#theirs", "theirs")
+        assert await keys.get("app") == b"theirs"
+        page.errors[:] = [error for error in page.errors if "412" not in error]
+
+
+async def test_deleted_key_is_restored_and_lists_its_versions(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
+        revisions = [await keys.put("app", f"value {number}") for number in range(12)]
+        await keys.ask("DELETE", "/v1/kv/app")
+        await page.fill("#prefix", "app")
+        await page.click("#find-deleted")
+        await page.wait_text("#last-value", "value 11")
+        await page.click("#undelete")
+        await page.wait_text("#notice", "Restored")
+        assert (await keys.get("app"), await page.js(VALUE)) == (b"value 11", "value 11")
+
+        await page.click("button[title='List the versions']")
+        await page.click("#versions .link")
+        await page.wait_text("#versions", "No earlier versions")
+        assert "deleted" in await page.text("#versions li:nth-child(2)")
+        await page.click(f"#versions [data-revision='{revisions[0]}']")
+        await page.wait_text("#diff .removed", "-value 0")
+        await page.click("#roll-back")
+        await page.wait_text("#notice", "Rolled back")
+        assert await keys.get("app") == b"value 0"
+
+
+async def test_search_finds_a_pasted_url(tmp_path: Path) -> None:
+    async with console(tmp_path, view="keys", count=1) as (page, _, _node, keys):
+        await keys.put("hook", "POST https://example.com/a?ids[]=1&b=2")
+        await keys.put("other", "POST https://example.com/a-ids[]=1&b=2")
+        await page.click("#in-values")
+        await page.fill("#search", "https://example.com/a?ids[]=1")
+        await page.wait_text("#list-count", "1 match")
+        assert "hook" in await page.text("#list")
+
+
+async def test_denied_list_is_not_shown_as_empty(tmp_path: Path) -> None:
+    tokens = tmp_path / "tokens"
+    grants = {"boss": "admin", "narrow": "read app/"}
+    tokens.write_text(
+        "".join(f"{hashlib.sha256(t.encode()).hexdigest()} {g}\n" for t, g in grants.items())
+    )
+    extra = ("--auth-token-file", str(tokens))
+    async with Cluster(tmp_path, 1, extra, token="boss") as cluster, Browser() as page:
+        await page.open(f"{(await cluster.wait_leader()).url}/#keys")
+        await page.wait("document.activeElement.id === 'token'")
+        await page.type("narrow")
+        await page.press("Enter")
+        await page.wait("!document.querySelector('#sign-in').open")
+        await page.wait_text("#list", "Access denied")
+        await page.fill("#prefix", "app/")
+        await page.wait_text("#list", "No keys start with")
+        await page.fill("#prefix", "other/")
+        await page.wait_text("#list", "Access denied")

@@ -48,6 +48,8 @@ _SECTIONS: Final = {
         "incr": "keys:incr_command",
         "ls": "ls:ls_command",
         "search": "ls:search_command",
+        "history": "history:history_command",
+        "undelete": "history:undelete_command",
         "watch": "watch:watch_command",
         "txn": "txn:txn_command",
     },

@@ -134,7 +134,10 @@ class KeyCalls(Caller):
         if response.status == 204:
             return None
         item = _item(key, response)
-        return Change(item, response.revision() if item is None else item.mod_revision)
+        if item is not None:
+            return Change(item, item.mod_revision)
+        # The header is missing if the deletion has been compacted.
+        return Change(None, int(response.headers.get("X-RaftKV-Mod-Revision", response.revision())))
 
     async def put(
         self,

@@ -10,9 +10,11 @@ const ELECTION_MS = 150; // poll interval while there is no leader
 
 /** An error response (problem+json). */
 export class ApiError extends Error {
-  constructor(status, body) {
+  constructor({ status, headers }, body) {
     super(body.detail ?? `HTTP ${status}`);
     this.status = status;
+    this.headers = headers;
+    this.oldestRevision = body.oldest_revision;
     this.code = body.code ?? "";
     this.outcome = body.outcome ?? "unknown";
   }
@@ -53,7 +55,7 @@ class Api extends EventTarget {
       // Not JSON, for example a proxy's error page.
     }
     if (response.status === 401) this.dispatchEvent(new CustomEvent("token-needed", { detail: problem.detail }));
-    throw new ApiError(response.status, problem);
+    throw new ApiError(response, problem);
   }
 
   async json(path, options) {

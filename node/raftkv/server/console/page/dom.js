@@ -125,3 +125,10 @@ export function label(bytes) {
   const text = decode(bytes);
   return text === null ? `0x${hex(bytes)}` : printable(text);
 }
+
+/** Format the start of a value on one line. */
+export function preview(bytes) {
+  const text = decode(bytes);
+  if (text === null) return `${plural(bytes.length, "byte")}: 0x${hex(bytes.subarray(0, 12))}${bytes.length > 12 ? "…" : ""}`;
+  return printable(text.length > 60 ? `${text.slice(0, 60)}…` : text);
+}

@@ -1,15 +1,18 @@
 // The editor for one key. Writes are conditional, so they never overwrite an unseen change.
 
-import { ApiError, api, errorText, withBytes } from "./api.js";
-import { base64url, decode, encode, hex, percent, same } from "./bytes.js";
-import { announce, byId, confirmed, count, duration, el, label, setAttribute, setChildren, setText, size } from "./dom.js";
+import { ApiError, api, errorText } from "./api.js";
+import { base64url, decode, encode, hex, same } from "./bytes.js";
+import { announce, byId, confirmed, count, duration, el, label, preview, setAttribute, setChildren, setText, size } from "./dom.js";
 import { asHex, asText, bestFormat, fromLine, toLine } from "./field.js";
+import { lastDeletion, readKey, versionBefore } from "./history.js";
 import { router } from "./router.js";
 import { diffLines, formatJson, isJson, jsonError } from "./values.js";
 
 const POLL_MS = 2000; // detects changes outside the watched prefix
 const SHOWN_MAX = 256 * 1024; // characters of a value shown in a conflict
 const DIFF_LINES_MAX = 2000;
+const VERSIONS_PAGE = 10;
+const ROLLBACK_DELAY_MS = 1500; // a change must be on the screen this long to count as seen
 const EMPTY = encode("");
 const INVALID_HEX = "Invalid hex: expected two digits per byte.";
 const PLAIN = { spellcheck: "false", autocapitalize: "off", autocomplete: "off" };
@@ -25,6 +28,7 @@ export class Editor {
   #format = null; // text or hex; see field.js
   #parts = null; // the form's elements, once rendered
   #notifiedRevision = null; // the newer revision that the user was notified of; undefined for a deletion
+  #unseen = null; // {item, until}: the item that was stored before a change that just arrived
   #isRefreshing = false;
   #writing = null; // promise of the write in progress
   #attempt = null; // {signature, id, value}: reuses the Idempotency-Key until the outcome is known
@@ -56,7 +60,7 @@ export class Editor {
   #close() {
     this.#generation += 1;
     this.#key = this.#item = this.#past = this.#lease = this.#format = this.#parts = null;
-    this.#notifiedRevision = this.#attempt = null;
+    this.#notifiedRevision = this.#attempt = this.#unseen = null;
     this.#isNew = false;
     this.#box.replaceChildren(el("header", {}, el("h2", { id: "detail-title" }, "No key is open")),
       el("p", { class: "muted" }, "Select a key to see its value and history, or press n to create one."));
@@ -82,10 +86,10 @@ export class Editor {
   async #load() {
     const generation = this.#generation;
     try {
-      const item = await this.#read(this.#key);
+      const item = await readKey(this.#key);
       if (generation !== this.#generation || this.#parts) return; // an earlier attempt succeeded, and the user may be editing
       this.#show(item);
-      if (item === null) this.#notify("warn", "This key does not exist. Saving will create it.");
+      if (item === null) await this.#offerRestore("This key does not exist. Saving will create it.");
       await this.#refreshLease();
     } catch (error) {
       if (generation === this.#generation) setText(byId("notice"), `Could not load the key: ${errorText(error)}. Retrying.`);
@@ -116,13 +120,6 @@ export class Editor {
     return dialog.returnValue === "save" ? this.save() : dialog.returnValue === "discard";
   }
 
-  /** Return the item or null. Uses a range read, because browsers log a 404 as an error. */
-  async #read(key, query = "") {
-    const [first] = (await api.json(`v1/kv?prefix=${percent(key)}&limit=1${query}`)).items;
-    const item = first && withBytes(first);
-    return item && same(item.key, key) ? item : null;
-  }
-
   /** Check the open key for changes. `hint` is the key of a watch event. */
   async refresh(hint = this.#key) {
     if (this.#isRefreshing || this.#writing || !this.#key || !same(hint, this.#key)) return;
@@ -139,14 +136,14 @@ export class Editor {
   async #compare() {
     const [generation, known] = [this.#generation, this.#item];
     const isStale = () => generation !== this.#generation || known !== this.#item || this.#writing;
-    const now = await this.#read(this.#key, "&keys_only=true");
+    const now = await readKey(this.#key, "&keys_only=true");
     if (isStale()) return;
     if (now?.mod_revision === known?.mod_revision) {
       if (now) known.lease = now.lease;
       return this.#refreshLease();
     }
     if (now?.mod_revision === this.#notifiedRevision) return;
-    const item = now && (await this.#read(this.#key));
+    const item = now && (await readKey(this.#key));
     // Leave a displayed conflict alone; overwriting would detect the newer change.
     if (isStale() || byId("theirs")) return;
     this.#notifiedRevision = item?.mod_revision;
@@ -162,12 +159,38 @@ export class Editor {
     }
     const text = item ? `Modified by another client at revision ${count(item.mod_revision)}.` : "The key was deleted or has expired.";
     if (this.isEdited) this.#notify("warn", `${text} Saving will show both values.`);
-    else if (!item) this.#notify("warn", text);
+    else if (!item) this.#offerRestore(text);
     else {
-      if (this.#past) (this.#item = item), this.#update();
-      else this.#show(item);
+      if (this.#past) {
+        const seen = Date.now() < this.#unseen?.until ? this.#unseen.item : this.#item;
+        this.#unseen = { item: seen, until: Date.now() + ROLLBACK_DELAY_MS };
+        this.#item = item;
+        this.#update();
+      } else this.#show(item);
       this.#notify("", text);
     }
+  }
+
+  /** Show `text` for a missing key, and offer its last value if the history has it. */
+  async #offerRestore(text) {
+    const [generation, key] = [this.#generation, this.#key];
+    this.#notify("warn", text);
+    const notice = this.#parts.notice.firstChild;
+    const deleted = await lastDeletion(key).catch(() => null);
+    const last = deleted && (await versionBefore(key, deleted).catch(() => null));
+    if (!last || generation !== this.#generation || !notice.isConnected) return;
+    const restore = async () => {
+      if (!(await this.canLeave())) return;
+      const ttl = this.#parts.ttl.value.trim();
+      this.#show(null);
+      if (!(await this.#exclusively(this.#store(key, last.value, null, ttl)))) return;
+      this.#show(this.#item);
+      this.#notify("ok", `Restored the value of revision ${count(last.mod_revision)}.`);
+    };
+    this.#notify("warn", el("p", {}, `${text} Its last value, until revision ${count(deleted.mod_revision)}:`),
+      el("pre", { id: "last-value" }, bestFormat(last.value).text.slice(0, SHOWN_MAX)),
+      el("div", { class: "actions" }, el("button", { id: "undelete", class: "primary", onclick: restore }, "Restore this value"),
+        last.lease === "0" ? null : "Its lease is not restored."));
   }
 
   /** Update the remaining TTL. Listing leases avoids fetching all keys of this one. */
@@ -202,6 +225,8 @@ export class Editor {
       rollBack: el("button", { id: "roll-back", class: "primary", onclick: () => this.#rollBack() }, "Roll back to this value"),
       formatNote: el("span", { class: "muted" }),
       older: quiet("‹ Older", () => this.#older(), "Show the previous version"),
+      list: quiet("Versions", () => (parts.versions.hidden ? this.#listVersions() : (parts.versions.hidden = true)), "List the versions"),
+      versions: el("ol", { id: "versions", class: "rows", "aria-label": "Versions, newest first", hidden: true }),
       current: quiet("Current", () => this.#show(this.#item)),
       value: el("textarea", { id: "value", "aria-label": "Value", rows: 10, ...PLAIN }),
       notice: el("div", { id: "notice", role: "status", hidden: true }),
@@ -213,8 +238,8 @@ export class Editor {
     parts.names = el("label", {}, "Key", parts.name);
     parts.ttlLabel = el("label", {}, "Expires after", parts.ttl);
     this.#box.replaceChildren(this.#header(), el("div", { class: "new-key-fields" }, parts.names, parts.ttlLabel), parts.facts, parts.pastNote, parts.diff,
-      el("div", { class: "formats", role: "group", "aria-label": "Show as" }, parts.text, parts.hex, parts.indent, parts.formatNote, el("span", { class: "spacer" }), parts.older, parts.current),
-      parts.value, parts.notice,
+      el("div", { class: "formats", role: "group", "aria-label": "Show as" }, parts.text, parts.hex, parts.indent, parts.formatNote, el("span", { class: "spacer" }), parts.list, parts.older, parts.current),
+      parts.versions, parts.value, parts.notice,
       el("div", { class: "actions" }, parts.remove, parts.restore, el("span", { class: "spacer" }), parts.rollBack, parts.save));
   }
 
@@ -248,7 +273,7 @@ export class Editor {
     parts.pastNote.hidden = parts.diff.hidden = parts.rollBack.hidden = !past;
     parts.save.hidden = past !== null;
     parts.rollBack.disabled = this.#writing !== null;
-    parts.diff.replaceChildren(...(past ? diffRows(past.value, item.value) : []));
+    parts.diff.replaceChildren(...(past ? diffRows(past.value, item?.value ?? EMPTY) : []));
     this.#updateIndent();
     setText(parts.pastNote, past ? `This is the value as of revision ${count(past.mod_revision)}, not the current one. Changes since then:` : "");
     setAttribute(parts.text, "aria-pressed", String(this.#format.name === "text"));
@@ -257,6 +282,10 @@ export class Editor {
     parts.older.hidden = parts.current.hidden = !past && (!item || item.create_revision === item.mod_revision);
     parts.older.disabled = shown?.create_revision === shown?.mod_revision;
     parts.current.disabled = !past;
+    parts.list.hidden = this.#isNew;
+    // The list starts at the version that was current when it was opened.
+    if (parts.versions.dataset.from !== String(item?.mod_revision)) parts.versions.hidden = true;
+    for (const row of parts.versions.querySelectorAll("[data-revision]")) setAttribute(row, "aria-current", String(row.dataset.revision === String(shown?.mod_revision)));
     parts.value.readOnly = past !== null;
     parts.remove.hidden = !item || past !== null;
     parts.restore.hidden = !past;
@@ -288,21 +317,55 @@ export class Editor {
     if (!this.#past) this.#show(this.#item);
     const generation = this.#generation;
     try {
-      const past = await this.#read(this.#key, `&revision=${(this.#past ?? this.#item).mod_revision - 1}`);
+      const past = await readKey(this.#key, `&revision=${(this.#past ?? this.#item).mod_revision - 1}`);
       if (generation !== this.#generation || this.isEdited) return;
       if (past === null) return this.#notify("warn", "The key did not exist before this version.");
       this.#past = past;
       this.#fill(bestFormat(past.value));
     } catch (error) {
       if (generation !== this.#generation) return;
-      this.#notify("warn", error.status === 410 ? "The history before this revision has been compacted." : errorText(error));
+      this.#notify("warn", historyError(error));
     }
+  }
+
+  /** List a page of versions: the newest ones, or those from `next` on. */
+  async #listVersions(next) {
+    const [key, item, list] = [this.#key, this.#item, this.#parts.versions];
+    const end = el("li", { class: "muted" }, "Loading…");
+    if (next) list.lastChild.replaceWith(end);
+    else list.replaceChildren(end);
+    list.dataset.from = item?.mod_revision;
+    list.hidden = false;
+    try {
+      let version = next ?? item ?? (await lastDeletion(key));
+      for (let listed = 0; version && listed < VERSIONS_PAGE && end.isConnected; listed++) {
+        end.before(this.#versionRow(version));
+        version = await versionBefore(key, version);
+      }
+      setChildren(end, version ? el("button", { class: "link", onclick: () => this.#listVersions(version) }, "Show more") : "No earlier versions are in the history.");
+    } catch (error) {
+      setText(end, historyError(error));
+    }
+  }
+
+  #versionRow(version) {
+    const show = async () => {
+      if (!(await this.canLeave())) return;
+      this.#show(this.#item);
+      if (version.mod_revision === this.#item?.mod_revision) return;
+      this.#past = version;
+      this.#fill(bestFormat(version.value));
+    };
+    return el("li", {}, el("button", { "data-revision": version.mod_revision, "aria-current": String(version === this.#item), disabled: version.isDeletion, onclick: show },
+      el("span", { class: "muted revision" }, `revision ${count(version.mod_revision)}`),
+      el("span", { class: "name" }, version.isDeletion ? el("i", {}, "deleted") : preview(version.value))));
   }
 
   async #rollBack() {
     const { value, mod_revision: revision } = this.#past;
-    this.#past = null;
-    if (await this.#exclusively(this.#store(this.#key, value, this.#item, ""))) this.#notify("ok", `Rolled back to the value of revision ${count(revision)}.`);
+    const seen = Date.now() < this.#unseen?.until ? this.#unseen.item : this.#item;
+    this.#past = this.#unseen = null;
+    if (await this.#exclusively(this.#store(this.#key, value, seen, ""))) this.#notify("ok", `Rolled back to the value of revision ${count(revision)}.`);
   }
 
   #restore() {
@@ -344,7 +407,7 @@ export class Editor {
 
   /** Replace `item` (null to create), keeping its lease unless `ttl` is given. */
   async #store(key, value, item, ttl) {
-    const lease = ttl ? null : item ? item.lease ?? (await this.#read(key, `&revision=${item.mod_revision}`).catch(() => null))?.lease : "0";
+    const lease = ttl ? null : item ? item.lease ?? (await readKey(key, `&revision=${item.mod_revision}`).catch(() => null))?.lease : "0";
     if (lease === undefined) return this.#notify("error", "Not saved: the node is not responding.");
     const expiry = ttl ? `?ttl=${encodeURIComponent(ttl)}` : lease === "0" ? "" : `?lease=${lease}`;
     const done = await this.#write("PUT", key, expiry, item, value, ttl);
@@ -414,7 +477,7 @@ export class Editor {
 
   /** Show both values of a conflict and let the user choose. */
   async #conflict(key, mine, ttl) {
-    const now = await this.#read(key).catch(() => undefined);
+    const now = await readKey(key).catch(() => undefined);
     if (now === undefined) return this.#notify("error", "Another client changed the key, and it could not be reloaded. Nothing was written.");
     const ttlInput = ttlField("ttl-again", ttl || this.#lease?.ttl);
     const put = () => this.#exclusively(this.#store(key, mine, now, now ? ttl : ttlInput.value.trim()));
@@ -441,6 +504,8 @@ export class Editor {
     setChildren(box, ...parts);
   }
 }
+
+const historyError = (error) => (error.status === 410 ? "The history before this revision has been compacted." : errorText(error));
 
 const leave = () => router.go({ key: null, isNew: false });
 

@@ -2,7 +2,7 @@
 
 import { api, errorText, withBytes } from "./api.js";
 import { SLASH, decode, encode, folderOf, fromJson, hex, percent, same, startsWith } from "./bytes.js";
-import { byId, clock, confirmed, count, el, label, plural, printable, setText, sync } from "./dom.js";
+import { byId, clock, confirmed, count, el, label, plural, preview, setChildren, setText, sync } from "./dom.js";
 import { Editor } from "./editor.js";
 import { fromLine, toLine } from "./field.js";
 import { router } from "./router.js";
@@ -78,7 +78,8 @@ class Keys {
 
   show(route) {
     const { prefix, isFlat, search, inValues } = route;
-    const glob = /[*?]/.test(search) ? search : `*${search.replaceAll("[", "[[]")}*`;
+    // Only a star makes a glob, because `?` and `[` also occur in URLs.
+    const glob = search.includes("*") ? search : `*${search.replace(/[?[]/g, "[$&]")}*`;
     const match = search && `&match=${percent(encode(glob))}&ignore_case=true&match_values=${inValues}`;
     const isSame = this.isShown && match === this.#match && isFlat === this.#isFlat && same(prefix, this.#prefix);
     this.isShown = route.view === "keys";
@@ -160,8 +161,9 @@ class Keys {
       this.#show(this.#hasMore ? `${count(this.#entries.length)}+` : page.prefixes.length ? `${folders}, ${keys}` : keys);
     } catch (error) {
       if (signal.aborted) return;
-      if (this.#match || error.status === 401 || error.status === 403) [this.#entries, this.#hasMore] = [[], false];
-      this.#show(errorText(error));
+      const isDenied = error.status === 401 || error.status === 403;
+      if (this.#match || isDenied) [this.#entries, this.#hasMore] = [[], false];
+      this.#show(errorText(error), `${isDenied ? "Access denied" : "Could not list the keys"}: ${errorText(error)}.`);
       if (error.status !== 400) this.#loadSoon(RETRY_MS);
     }
   }
@@ -190,7 +192,7 @@ class Keys {
     try {
       let [shown, total] = [null, await countKeys()];
       while (total !== shown) {
-        const text = `${shown === null ? "" : "The folder has changed. "}This deletes ${plural(total, "key")} under ${label(prefix)}, including subfolders, and cannot be undone.`;
+        const text = `${shown === null ? "" : "The folder has changed. "}This deletes ${plural(total, "key")} under ${label(prefix)}, including subfolders. They can only be restored one by one, while the history lasts.`;
         if (!(await confirmed("Delete this folder?", text, `Delete ${plural(total, "key")}`))) return;
         [shown, total] = [total, await countKeys()];
       }
@@ -211,7 +213,8 @@ class Keys {
     this.#focus(loaded);
   }
 
-  #show(text) {
+  /** Render the list. `failure` replaces the text of an empty one. */
+  #show(text, failure = null) {
     setText(byId("list-count"), text);
     const isFull = this.#match ? this.#entries.length >= ENTRIES_MAX : this.#entries.length < this.#limit || this.#limit === ENTRIES_MAX;
     byId("delete-folder").hidden = this.#prefix.at(-1) !== SLASH || Boolean(this.#match) || !this.#entries.length;
@@ -224,9 +227,13 @@ class Keys {
     const at = [...list.querySelectorAll("button")].indexOf(focused);
     const rows = this.#entries.length ? this.#entries : [{ kind: "none", id: "none" }];
     sync(list, rows, (entry) => entry.id, (entry) => this.#row(entry), (row, entry) => {
-      if (entry.kind === "none") setText(row, this.#match ? "No matches." : this.#prefix.length ? `No keys start with ${label(this.#prefix)}` : "No keys yet.");
+      if (entry.kind === "none") setChildren(row, failure ?? (this.#match ? "No matches." : this.#prefix.length ? `No keys start with ${label(this.#prefix)}` : "No keys yet."));
       else setText(row.querySelector(".name"), this.#nameOf(entry.bytes));
     });
+    // A deleted key is not listed, so offer to open the name that was typed.
+    if (!this.#entries.length && !failure && !this.#match && this.#prefix.length) {
+      list.firstChild.append(el("button", { id: "find-deleted", class: "link", onclick: () => this.#open(this.#prefix) }, "Look for a deleted key of this name"));
+    }
     this.#markOpenRow();
     // Keep keyboard focus in the list when the focused row disappears.
     if (focused && !focused.isConnected) this.#focus(focused.className === "folder" ? 0 : at);
@@ -308,12 +315,6 @@ class Keys {
         el("button", { class: "link", onclick: () => this.#open(each.key) }, label(each.key)), ` ${each.kind} `,
         el("code", {}, each.value === null ? "" : preview(each.value)), el("span", { class: "muted" }, ` revision ${count(each.revision)}`))));
   }
-}
-
-function preview(bytes) {
-  const text = decode(bytes);
-  if (text === null) return `${plural(bytes.length, "byte")}: 0x${hex(bytes.subarray(0, 12))}${bytes.length > 12 ? "…" : ""}`;
-  return printable(text.length > 60 ? `${text.slice(0, 60)}…` : text);
 }
 
 export const keys = new Keys();
