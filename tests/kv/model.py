@@ -437,7 +437,7 @@ class Model:
                 table.pop(name, None)
                 if each is not None:
                     table[name] = each
-        self.users = (revision + 1, command.are_needed, *tables)
+        self.users = (revision + 1, command.auth_enabled, *tables)
         return Applied(self.revision, 0)
 
     def _branch(self, branch: EtcdBranch, before: list[dict[bytes, Item]]) -> Branched | EtcdReason:

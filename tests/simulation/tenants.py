@@ -23,7 +23,7 @@ TIMEOUT_SECONDS = 3.0
 
 
 def is_allowed(name: str, users: Users) -> bool:
-    return not users.are_needed or name in users.users
+    return not users.auth_enabled or name in users.users
 
 
 def authorize(name: str, users: Users) -> Failure | None:
@@ -101,7 +101,7 @@ class Tenants:
             users = Users(*self._oracle.model.users)
             if users.revision == len(self._history):
                 self._history.append(
-                    Users(users.revision, users.are_needed, dict(users.users), dict(users.roles))
+                    Users(users.revision, users.auth_enabled, dict(users.users), dict(users.roles))
                 )
         elif isinstance(command, Put) and command.key.startswith(PREFIX):
             name = command.key.removeprefix(PREFIX).decode()
@@ -128,7 +128,7 @@ class Tenants:
             recovered = process.node.recovered
             if not recovered.entries and not recovered.base.index:
                 oldest = max(oldest, self._at_start[process])
-            was_open = any(not users.are_needed for users in self._history[oldest:])
+            was_open = any(not users.auth_enabled for users in self._history[oldest:])
             assert consistency is Consistency.LOCAL and was_open, (  # noqa: PT018
                 f"authorization: {machine.name} served a {consistency.name} read of {name}"
             )

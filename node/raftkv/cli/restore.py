@@ -297,7 +297,7 @@ def to_etcd_command(source: str, file: Path) -> None:
             with opened_store(data) as store, open(temporary, "w+b", opener=private) as target:
                 etcd_export.write(store, target)
                 publish(target, temporary, file)
-                has_authentication = store.users.are_needed
+                has_authentication = store.users.auth_enabled
     except RESTORE_ERRORS as error:
         raise CommandError(f"cannot convert {source} into {file}: {error}") from None
     if has_authentication:

@@ -346,7 +346,7 @@ class ChangeUsers(msgspec.Struct, frozen=True, array_like=True, tag=35):
     """
 
     revision: int
-    are_needed: bool
+    auth_enabled: bool
     users: dict[str, User | None] = msgspec.field(default_factory=dict)
     roles: dict[str, RolePermissions | None] = msgspec.field(default_factory=dict)
 

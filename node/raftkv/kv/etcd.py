@@ -121,7 +121,7 @@ def change_users(slice_: Slice, command: ChangeUsers) -> Applied | EtcdRefused:
     users, roles = before.users | command.users, before.roles | command.roles
     slice_.users = Users(
         before.revision + 1,
-        command.are_needed,
+        command.auth_enabled,
         {name: user for name, user in users.items() if user is not None},
         {name: role for name, role in roles.items() if role is not None},
     )

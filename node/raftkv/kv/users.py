@@ -36,7 +36,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True):
     """All users and roles, by name."""
 
     revision: int = 1  # incremented by every change
-    are_needed: bool = False  # whether authentication is enabled
+    auth_enabled: bool = False
     users: dict[str, User] = msgspec.field(default_factory=dict)
     roles: dict[str, RolePermissions] = msgspec.field(default_factory=dict)
 

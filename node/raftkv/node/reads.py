@@ -208,11 +208,11 @@ class Reads:
         if store.is_paused:
             ready = self._postpone(ready, self._unconfirmed)
         has_clients = any(request.authorize is not None for request in ready) if ready else False
-        if has_clients and (users.are_needed or not self._knows_users()):
+        if has_clients and (users.auth_enabled or not self._knows_users()):
             # Client reads wait for a read index, or until authentication is known to be disabled.
             for request in ready:
                 if request.authorize is not None:
-                    self._put(request, self.waiting if users.are_needed else self._unconfirmed)
+                    self._put(request, self.waiting if users.auth_enabled else self._unconfirmed)
             ready = [request for request in ready if request.authorize is None]
         if ready:
             found = run_queries(store, [request.query for request in ready])

@@ -159,7 +159,7 @@ class Security:
             self._ca is not None
             and self._rules.clients is not TlsMode.REQUIRED
             and self.tokens is not None
-            and self.tokens.are_needed
+            and self.tokens.auth_enabled
         ):
             warnings += ("clients may connect without TLS, which exposes their tokens",)
         return warnings + self._expiry_warnings()

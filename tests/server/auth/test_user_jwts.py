@@ -16,7 +16,7 @@ from raftkv.server.etcd import errors
 from raftkv.server.tls.certificates import write_ca
 
 KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
-USERS = Users(revision=5, are_needed=True, users={"ann": User(("root",))})
+USERS = Users(revision=5, auth_enabled=True, users={"ann": User(("root",))})
 NOW = 1000.0
 
 

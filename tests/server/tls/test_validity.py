@@ -141,7 +141,7 @@ def test_grants_are_revoked_after_the_ca_expired(tmp_path: Path) -> None:
     node.days = 4000
     node.write_access(grants=[])
     node.security.poll()
-    assert node.security.tokens.are_needed
+    assert node.security.tokens.auth_enabled
 
 
 def test_status_names_the_access_file_in_force(tmp_path: Path) -> None:

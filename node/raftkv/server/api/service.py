@@ -332,7 +332,7 @@ class Service:
         driver = self.driver
         if caller.is_exempt:
             return False
-        return driver.users is None or driver.users.are_needed or not driver.knows_users()
+        return driver.users is None or driver.users.auth_enabled or not driver.knows_users()
 
     async def confirm_users(
         self, caller: Caller, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT

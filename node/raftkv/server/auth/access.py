@@ -253,7 +253,7 @@ class Caller:
 
 
 def _authorize_anonymous(users: Users) -> Failure | None:
-    return Failure(FailureCode.UNAUTHENTICATED, USER_NEEDED) if users.are_needed else None
+    return Failure(FailureCode.UNAUTHENTICATED, USER_NEEDED) if users.auth_enabled else None
 
 
 class _Anonymous(Caller):

@@ -66,13 +66,13 @@ class Callers:
         self._refresh()
 
     def _refresh(self) -> None:
-        self.is_open = not (self.users.are_needed or self._needs_token())
+        self.is_open = not (self.users.auth_enabled or self._needs_token())
 
     def _needs_token(self) -> bool:
         tokens = self._tokens
         if tokens is None:
             return False
-        return tokens.are_needed_by_administrators if self._is_admin_port else tokens.are_needed
+        return tokens.admin_auth_enabled if self._is_admin_port else tokens.auth_enabled
 
     def attach(self, caller: Caller, lines: Sequence[str], common_name: str | None) -> None:
         """Give ``caller`` its credentials: Authorization ``lines`` and a certificate's name."""
@@ -90,17 +90,17 @@ class Callers:
         Expiry is checked at ``arrived_at`` only, so a stream outlives a user's token, as in etcd.
         """
         users = users or self.users
-        if not (users.are_needed or self._needs_token()):
+        if not (users.auth_enabled or self._needs_token()):
             return _ANYONE
         if not lines:
             if common_name is not None and (principal := self._of_certificate(users, common_name)):
                 return principal
-            return unauthenticated(USER_NEEDED if users.are_needed else TOKEN_NEEDED)
+            return unauthenticated(USER_NEEDED if users.auth_enabled else TOKEN_NEEDED)
         match = _TOKEN.fullmatch(lines[0])
         if len(lines) > 1 or match is None or len(match[1]) > TOKEN_BYTES_MAX:
             return unauthenticated("Authorization must be given once, with one bearer token")
         token = match[1]
-        if users.are_needed and (user := self._user_of_token(users, token, arrived_at)):
+        if users.auth_enabled and (user := self._user_of_token(users, token, arrived_at)):
             return user
         if self._tokens is not None:
             return self._tokens.identify(token, is_admin_port=self._is_admin_port)
@@ -116,7 +116,7 @@ class Callers:
         listed = None
         if self._tokens is not None and not self._is_admin_port:
             listed = self._tokens.identify_certificate(common_name)
-        if users.are_needed and (listed is None or listed.problem is not None):
+        if users.auth_enabled and (listed is None or listed.problem is not None):
             return self._user(users, common_name)
         return listed
 

@@ -150,18 +150,18 @@ class Tokens:
                 self._grants[digest] = (*self._grants.get(digest, ()), *grants)
 
     @property
-    def are_needed(self) -> bool:
+    def auth_enabled(self) -> bool:
         """Whether requests to the client port need a token."""
         return self.path is not None or self._rules.needs_token
 
     @property
-    def are_needed_by_administrators(self) -> bool:
+    def admin_auth_enabled(self) -> bool:
         """Whether requests to the admin port need a token."""
         rules = self._rules
         if self.path is None and rules.operator is not None and rules.step >= Step.CONNECTS_BY_TLS:
             # The operator sends its token only over TLS, and at step 2 it may still use plain text.
             return rules.step is Step.TLS
-        return self.are_needed
+        return self.auth_enabled
 
     def identify(self, token: str, *, is_admin_port: bool) -> Principal:
         """Return the name and grants of a token.

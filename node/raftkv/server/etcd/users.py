@@ -64,11 +64,11 @@ class Accounts:
         callers, users = self._etcd.callers, await self._users(NODE)
         if callers.is_open:
             raise EtcdError(errors.AUTH_NOT_ENABLED)
-        user = users.users.get(request.name) if users.are_needed else None
+        user = users.users.get(request.name) if users.auth_enabled else None
         if user is not None:  # an unknown name may be a mistyped password, so it is not logged
             call.caller = Caller(who=f"user {request.name}")
         proof = None
-        if users.are_needed:
+        if users.auth_enabled:
             # Rejecting an unknown user takes as long as checking a known one.
             proof = await self._hash(partial(check_password, user or User(), request.password))
         if proof is not None:
@@ -117,9 +117,9 @@ class Accounts:
         users = await self._users(NODE)
         return rpc.AuthStatusResponse(
             header=self._etcd.header(0) if is_anonymous else self._header(),
-            enabled=users.are_needed,
+            enabled=users.auth_enabled,
             # In etcd, enabling takes no revision, so a JWT that was signed before it stays valid.
-            authRevision=users.revision if users.are_needed else users.revision + 1,
+            authRevision=users.revision if users.auth_enabled else users.revision + 1,
         )
 
     async def get_user(
@@ -179,7 +179,7 @@ class Accounts:
                 raise EtcdError(errors.USER_EMPTY)
             if request.name in users.users:
                 raise EtcdError(errors.USER_EXISTS)
-            return ChangeUsers(users.revision, users.are_needed, {request.name: user})
+            return ChangeUsers(users.revision, users.auth_enabled, {request.name: user})
 
         return await self._change(add, caller, request)
 
@@ -196,7 +196,7 @@ class Accounts:
             if not user.proof_digest:
                 raise _invalid("the user was added with no_password, and cannot get a password")
             user = replace(result, roles=user.roles)
-            return ChangeUsers(users.revision, users.are_needed, {request.name: user})
+            return ChangeUsers(users.revision, users.auth_enabled, {request.name: user})
 
         return await self._change(change, caller, request)
 
@@ -254,24 +254,24 @@ def _role(users: Users, name: str) -> RolePermissions:
 
 
 def _enable(users: Users, _: rpc.AuthEnableRequest) -> ChangeUsers | None:
-    if users.are_needed:
+    if users.auth_enabled:
         return None
     if ROOT not in users.users:
         raise EtcdError(errors.NO_ROOT_USER)
     if ROOT not in users.users[ROOT].roles:
         raise EtcdError(errors.NO_ROOT_ROLE)
-    return ChangeUsers(users.revision, are_needed=True)
+    return ChangeUsers(users.revision, auth_enabled=True)
 
 
 def _disable(users: Users, _: rpc.AuthDisableRequest) -> ChangeUsers | None:
-    return ChangeUsers(users.revision, are_needed=False) if users.are_needed else None
+    return ChangeUsers(users.revision, auth_enabled=False) if users.auth_enabled else None
 
 
 def _delete_user(users: Users, request: rpc.AuthUserDeleteRequest) -> ChangeUsers:
-    if users.are_needed and request.name == ROOT:
+    if users.auth_enabled and request.name == ROOT:
         raise EtcdError(errors.INVALID_MANAGEMENT)
     _user(users, request.name)
-    return ChangeUsers(users.revision, users.are_needed, {request.name: None})
+    return ChangeUsers(users.revision, users.auth_enabled, {request.name: None})
 
 
 def _grant_role(users: Users, request: rpc.AuthUserGrantRoleRequest) -> ChangeUsers | None:
@@ -281,17 +281,17 @@ def _grant_role(users: Users, request: rpc.AuthUserGrantRoleRequest) -> ChangeUs
     if request.role in user.roles:
         return None
     given = replace(user, roles=tuple(sorted((*user.roles, request.role))))
-    return ChangeUsers(users.revision, users.are_needed, {request.user: given})
+    return ChangeUsers(users.revision, users.auth_enabled, {request.user: given})
 
 
 def _revoke_role(users: Users, request: rpc.AuthUserRevokeRoleRequest) -> ChangeUsers:
-    if users.are_needed and request.name == request.role == ROOT:
+    if users.auth_enabled and request.name == request.role == ROOT:
         raise EtcdError(errors.INVALID_MANAGEMENT)
     user = _user(users, request.name)
     if request.role not in user.roles:
         raise EtcdError(errors.ROLE_NOT_GRANTED)
     remaining = _without(user, request.role)
-    return ChangeUsers(users.revision, users.are_needed, {request.name: remaining})
+    return ChangeUsers(users.revision, users.auth_enabled, {request.name: remaining})
 
 
 def _without(user: User, role: str) -> User:
@@ -303,18 +303,18 @@ def _add_role(users: Users, request: rpc.AuthRoleAddRequest) -> ChangeUsers:
         raise EtcdError(errors.ROLE_EMPTY)
     if request.name in users.roles:
         raise EtcdError(errors.ROLE_EXISTS)
-    return ChangeUsers(users.revision, users.are_needed, {}, {request.name: ()})
+    return ChangeUsers(users.revision, users.auth_enabled, {}, {request.name: ()})
 
 
 def _delete_role(users: Users, request: rpc.AuthRoleDeleteRequest) -> ChangeUsers:
     role = request.role
-    if users.are_needed and role == ROOT:
+    if users.auth_enabled and role == ROOT:
         raise EtcdError(errors.INVALID_MANAGEMENT)
     _role(users, role)
     holders: dict[str, User | None] = {
         name: _without(u, role) for name, u in users.users.items() if role in u.roles
     }
-    return ChangeUsers(users.revision, users.are_needed, holders, {role: None})
+    return ChangeUsers(users.revision, users.auth_enabled, holders, {role: None})
 
 
 def _grant_permission(users: Users, request: rpc.AuthRoleGrantPermissionRequest) -> ChangeUsers:
@@ -327,7 +327,7 @@ def _grant_permission(users: Users, request: rpc.AuthRoleGrantPermissionRequest)
         raise EtcdError(errors.INVALID_MANAGEMENT)
     others = [p for p in _role(users, request.name) if (p.start, p.end) != (given.start, given.end)]
     role = tuple(sorted((*others, given), key=lambda each: each.start))
-    return ChangeUsers(users.revision, users.are_needed, {}, {request.name: role})
+    return ChangeUsers(users.revision, users.auth_enabled, {}, {request.name: role})
 
 
 def _revoke_permission(users: Users, request: rpc.AuthRoleRevokePermissionRequest) -> ChangeUsers:
@@ -336,7 +336,7 @@ def _revoke_permission(users: Users, request: rpc.AuthRoleRevokePermissionReques
     remaining = tuple(p for p in role if (p.start, p.end) != (revoked.start, revoked.end))
     if len(remaining) == len(role):
         raise EtcdError(errors.PERMISSION_NOT_GRANTED)
-    return ChangeUsers(users.revision, users.are_needed, {}, {request.role: remaining})
+    return ChangeUsers(users.revision, users.auth_enabled, {}, {request.role: remaining})
 
 
 def _permission(permission: rpc.Permission) -> Permission:
