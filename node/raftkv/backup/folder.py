@@ -11,7 +11,7 @@ from shutil import copyfileobj
 from typing import BinaryIO, Final
 
 from raftkv.backup.errors import BackupError
-from raftkv.fsync import sync_directory
+from raftkv.fsync import sync_directory, sync_file
 
 # The second pattern matches files left by earlier releases.
 _TEMPORARY: Final = re.compile(r"\d{8}T[\d.]+Z-r.*\.(backup|json|changes)(\.part|#\d+)")
@@ -126,6 +126,6 @@ def temporary_file(file: Path) -> Iterator[tuple[Path, BinaryIO]]:
 def publish(content: BinaryIO, temporary: Path, file: Path) -> None:
     """Give a temporary file its final name, durably."""
     content.flush()
-    os.fsync(content.fileno())
+    sync_file(content.fileno())
     temporary.replace(file)
     sync_directory(file.parent)

@@ -25,7 +25,7 @@ import msgspec
 
 from raftkv.backup import etcd_files, etcd_snapshot
 from raftkv.backup.times import now_ms
-from raftkv.fsync import sync_directory
+from raftkv.fsync import sync_directory, sync_file
 from raftkv.kv import restoring
 from raftkv.kv.archive import MAGIC, Segment, read_segments
 from raftkv.kv.engine import Engine, EngineCopy, StoreError
@@ -392,7 +392,7 @@ def schedule(data: Path, cluster_id: str, backup: Path | None = None) -> None:
     with temporary.open("w") as file:
         file.write(cluster_id)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     temporary.rename(data / _REQUEST)
     sync_directory(data)
 

@@ -21,7 +21,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from raftkv.fsync import sync_directory
+from raftkv.fsync import sync_directory, sync_file
 from raftkv.kv.copies import read_preamble
 from raftkv.kv.engine import Engine, EngineError
 from raftkv.kv.environment import (
@@ -66,7 +66,7 @@ class Files:
         with path.open("wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
     def rename(self, source: Path, target: Path) -> None:
         """Rename atomically. The new name is durable after `sync_directory`."""

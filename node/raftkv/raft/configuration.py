@@ -64,10 +64,11 @@ class LeaveJoint(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class UpdateMember(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Change the address at which the other members reach a member."""
+    """Change the address at which the other members reach a member, or its URL for clients."""
 
     id: NodeId
     peer_url: str
+    client_url: str | None = None  # None keeps it. A leader of release 0.2 always keeps it.
 
 
 class ReserveMember(msgspec.Struct, frozen=True, array_like=True, tag=7):
@@ -148,9 +149,13 @@ def next_conf_state(conf: ConfState, change: ConfigChange, index: Index) -> Conf
                     learners=_without(conf.learners, node_id),
                 )
             )
-        case UpdateMember(id=node_id, peer_url=peer_url):
+        case UpdateMember(id=node_id, peer_url=peer_url, client_url=client_url):
             members = tuple(
-                msgspec.structs.replace(known, peer_url=peer_url) if known.id == node_id else known
+                msgspec.structs.replace(
+                    known, peer_url=peer_url, client_url=client_url or known.client_url
+                )
+                if known.id == node_id
+                else known
                 for known in conf.members
             )
             reservations = tuple(

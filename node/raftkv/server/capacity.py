@@ -43,6 +43,7 @@ _WATCHERS_MIN: Final = 10_000
 WATCHERS_MAX_MAX: Final = 1_000_000
 _WAIT_SECONDS: Final = 0.05
 _LOG_INTERVAL_SECONDS: Final = 30.0
+_MACOS_OPEN_MAX: Final = 10_240  # the default limit there is only 256
 
 
 def raise_open_files() -> int:
@@ -55,6 +56,10 @@ def raise_open_files() -> int:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         except (OSError, ValueError):  # macOS reports "unlimited" but rejects it
+            if soft < _MACOS_OPEN_MAX:
+                with suppress(OSError, ValueError):
+                    resource.setrlimit(resource.RLIMIT_NOFILE, (_MACOS_OPEN_MAX, hard))
+                    return _MACOS_OPEN_MAX
             return soft
     return sys.maxsize if hard == resource.RLIM_INFINITY else hard
 

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 from raftkv.node.events import Bootstrapped, BootstrapRequest, ConfigChangeRequest
 from raftkv.node.messages import Failure
 from raftkv.node.status import Unstarted
-from raftkv.raft.configuration import AddLearner
+from raftkv.raft.configuration import AddLearner, UpdateMember
 from raftkv.raft.messages import Member, NodeId
 from raftkv.server.driver import Driver
 from raftkv.server.peers.connection import ProbeReply, probe
@@ -200,6 +200,29 @@ async def admit_reserved(node: Driver) -> None:
             for reason in filter(None, reasons - logged):
                 _LOG.info("waiting for an added member: %s", reason)
             logged = reasons
+
+
+async def publish_client_url(node: Driver, client_url: str) -> None:
+    """Put the URL that this process advertises into the member list, unless it is there."""
+    ignored_in_term = None
+    while True:
+        cluster, own = node.cluster(), node.identity
+        listed = next((each for each in cluster.members if own and each.id == own.member_id), None)
+        if listed is not None and node.is_caught_up:
+            if listed.client_url == client_url:
+                return
+            if cluster.term != ignored_in_term:
+                # The index keeps this from undoing a concurrent change of the peer address.
+                change = UpdateMember(listed.id, listed.peer_url, client_url)
+                deadline = node.deadline(_ADMIT_SECONDS)
+                request = ConfigChangeRequest(
+                    node.next_id(), change, cluster.config_index, deadline
+                )
+                if not isinstance(await node.ask(request), Failure):
+                    _LOG.info("asked the leader to list this member at %s", client_url)
+                    # A leader of an earlier release accepts the request but ignores the URL.
+                    ignored_in_term = cluster.term
+        await asyncio.sleep(PROBE_INTERVAL_SECONDS)
 
 
 async def _admit(node: Driver, own: Identity, reserved: Unstarted) -> str | None:

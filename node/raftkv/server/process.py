@@ -43,7 +43,7 @@ from raftkv.server.capacity import (
 )
 from raftkv.server.drain import ForcedExit, drain
 from raftkv.server.driver import Driver
-from raftkv.server.formation import admit_reserved, form_cluster
+from raftkv.server.formation import admit_reserved, form_cluster, publish_client_url
 from raftkv.server.http.calls import Listener
 from raftkv.server.listener import ApiServer, create_server
 from raftkv.server.listening import ListeningSockets, listen
@@ -191,6 +191,8 @@ class NodeProcess:
             async with asyncio.TaskGroup() as group:
                 starting = group.create_task(self._start())
                 admitting = group.create_task(admit_reserved(self._driver))
+                client_url = self._settings.advertise_client
+                publishing = group.create_task(publish_client_url(self._driver, client_url))
                 checking_removal = group.create_task(self._removal_check.run())
                 await asyncio.wait((self._shutdown, stopped), return_when=asyncio.FIRST_COMPLETED)
                 if not stopped.done():
@@ -198,6 +200,7 @@ class NodeProcess:
                     await drain(self._driver, self._listeners, seconds, self._forced_exit)
                 starting.cancel()
                 admitting.cancel()
+                publishing.cancel()
                 checking_removal.cancel()
         finally:
             await self._close()

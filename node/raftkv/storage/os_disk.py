@@ -20,7 +20,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
-from raftkv.fsync import sync_directory
+from raftkv.fsync import sync_data, sync_directory
 from raftkv.pacing import Pacer
 from raftkv.storage.disk import (
     NO_DESCRIPTOR,
@@ -249,7 +249,7 @@ class OsDisk:
             case Pwrite(handle, offset, chunks):
                 _write_all(handle, offset, chunks)
             case Fdatasync(handle):
-                os.fdatasync(handle)
+                sync_data(handle)
             case Pread(handle, offset, size):
                 with self._pacer.step():
                     return _read_all(handle, offset, size)
@@ -269,7 +269,7 @@ class OsDisk:
                 # Reserve the blocks, so that a full disk fails here and not in a later write. They
                 # remain marked as unwritten; see `wal.ZERO_AHEAD_BYTES`.
                 if size > os.fstat(handle).st_size:
-                    os.posix_fallocate(handle, 0, size)
+                    _allocate(handle, size)
             case Truncate(handle, size):
                 os.ftruncate(handle, size)
             case Rename(source, target):
@@ -295,6 +295,13 @@ def _waits_for_descriptor(failure: DiskError) -> bool:
         return False
     op = failure.op
     return isinstance(op, Listdir | FsyncDir) or (isinstance(op, Open) and not op.is_optional)
+
+
+def _allocate(handle: Handle, size_bytes: int) -> None:
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(handle, 0, size_bytes)
+    else:  # macOS, whose file system copies on write, and so cannot reserve blocks
+        os.ftruncate(handle, size_bytes)
 
 
 def _write_all(handle: Handle, offset: int, chunks: Sequence[bytes]) -> None:

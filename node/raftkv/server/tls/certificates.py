@@ -22,6 +22,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from raftkv.fsync import sync_file
+
 CERTIFICATE_FILE: Final = "ca.crt"
 KEY_FILE: Final = "ca.key"
 FILE_BYTES_MAX: Final = 1 << 20
@@ -240,7 +242,7 @@ def extend_ca(directory: Path, hosts: Iterable[str]) -> None:
     with temporary.open("wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     temporary.chmod(0o644)
     temporary.replace(directory / CERTIFICATE_FILE)
 
