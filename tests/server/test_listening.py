@@ -309,3 +309,20 @@ async def test_an_occupied_port_is_an_error_and_leaves_nothing_open() -> None:
         with pytest.raises(OSError) as caught:  # noqa: PT011 errno is checked below
             await listen(Address("127.0.0.1", found.port), lambda _: Echo())
         assert caught.value.errno == errno.EADDRINUSE
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "::"])
+@pytest.mark.parametrize("has_ipv6", [True, False])
+async def test_a_wildcard_stands_for_both_families(host, has_ipv6, monkeypatch) -> None:
+    create_server, bound = socket.create_server, []
+
+    def on_loopback(address, *, family, **options):
+        if family == socket.AF_INET6 and not has_ipv6:
+            raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+        bound.append((family, address))
+        return create_server(("127.0.0.1", 0), **options)
+
+    monkeypatch.setattr(socket, "create_server", on_loopback)
+    (await listen(Address(host, 7400), lambda _: None)).close()
+    families = [socket.AF_INET, socket.AF_INET6] if has_ipv6 else [socket.AF_INET]
+    assert bound == [(family, ("", 7400)) for family in families]

@@ -7,13 +7,15 @@ that order. `raftkv.server.settings` validates the result.
 import os
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
 from click.core import ParameterSource
+from typing_extensions import override
 
 from raftkv.cli.quantity_types import Quantity
 from raftkv.server.api.settings import TXN_OPS_DEFAULT
@@ -25,6 +27,7 @@ from raftkv.server.config_file import (
     parse_config,
     write_config,
 )
+from raftkv.server.exit_reason import ExitReason, report_exit
 from raftkv.server.logs import FORMATS, LEVELS
 from raftkv.server.process import StartError, run
 from raftkv.server.settings import (
@@ -136,7 +139,37 @@ def _effective(
     return effective
 
 
-@click.command("node", epilog=_EPILOG)
+@contextmanager
+def _reporting_exit() -> Iterator[None]:
+    """Leave the reason for a failure where the operator finds it."""
+    try:
+        yield
+    except click.UsageError as error:
+        report_exit(ExitReason.INVALID_SETTINGS, error.format_message())
+        raise
+    except StartError as error:
+        report_exit(error.reason, str(error))
+        raise click.ClickException(str(error)) from None
+    except click.exceptions.Exit:  # after --help
+        raise
+    except Exception as error:
+        report_exit(ExitReason.NODE_FAILED, f"internal error: {error!r}")
+        raise
+
+
+class _NodeCommand(click.Command):
+    @override
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        with _reporting_exit():
+            return super().parse_args(ctx, args)
+
+    @override
+    def invoke(self, ctx: click.Context) -> object:
+        with _reporting_exit():
+            return super().invoke(ctx)
+
+
+@click.command("node", cls=_NodeCommand, epilog=_EPILOG)
 @_flag(
     "--config",
     metavar="FILE",
@@ -353,7 +386,4 @@ def node_command(
     if print_config:
         click.echo(write_config(_effective(ctx, flags, settings)), nl=False)
         return
-    try:
-        sys.exit(run(settings))
-    except StartError as error:
-        raise click.ClickException(str(error)) from None
+    sys.exit(run(settings))

@@ -52,10 +52,18 @@ def status_command(session: Session) -> None:
             pass  # the error is raised below
     if session.form is not OutputFormat.JSON:
         for status in statuses:
-            for warning in cast("list[str]", status.get("warnings", [])):
-                click.echo(one_line(f"Warning: {status['name']}: {warning}"), err=True)
+            for severity, message in _problems(status):
+                click.echo(one_line(f"{severity.title()}: {status['name']}: {message}"), err=True)
     if all("error" in status for status in statuses):
         raise CommandError(f"{statuses[0]['error']}{session.hint()}")
+
+
+def _problems(status: JsonObject) -> list[tuple[str, str]]:
+    """Return the severity and message of each problem. Earlier releases report only warnings."""
+    if "problems" not in status:
+        return [("warning", each) for each in cast("list[str]", status.get("warnings", []))]
+    problems = cast("list[dict[str, str]]", status["problems"])
+    return [(each["severity"], each["message"]) for each in problems]
 
 
 async def _fetch_status(client: Client, index: int) -> JsonObject:

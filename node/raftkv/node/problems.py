@@ -38,6 +38,6 @@ class ProblemCode(StrEnum):
 class NodeProblem(msgspec.Struct, frozen=True):
     """Something that is wrong with this node or its cluster now."""
 
-    code: ProblemCode
+    code: str  # a `ProblemCode`; not an enum in the schema, because later releases add codes
     severity: Severity
     message: str

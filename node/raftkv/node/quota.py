@@ -8,6 +8,8 @@ admitted, and so are keepalives and releases. Commands are not decoded while the
 A write that does not fit waits if compaction can make room for it (`raftkv.node.retention`).
 """
 
+from typing import Final
+
 from raftkv.kv import idempotency
 from raftkv.kv.commands import (
     AcquireLock,
@@ -32,6 +34,8 @@ from raftkv.kv.store import Store
 from raftkv.node.messages import FailureCode
 from raftkv.node.settings import NodeSettings
 
+_SMALL_WRITE_BYTES: Final = 256
+
 
 class Quota:
     """The limits on the store's size and on its idempotency records."""
@@ -41,6 +45,7 @@ class Quota:
         self.limit_bytes = settings.quota_bytes
         #: Whether a volume lacks free space for now. Writes then wait, and nothing is compacted.
         self.is_short = False
+        self._refused_bytes = _SMALL_WRITE_BYTES  # the size of the last write that did not fit
         self._compacts_for_space = settings.compacts_for_space
         self._once_count_max = settings.once_count_max
         self._once_bytes_max = settings.once_bytes_max
@@ -62,7 +67,17 @@ class Quota:
         command = decode_command(data)
         if isinstance(command, Once) and self._is_once_refused(store, command):
             return FailureCode.IDEMPOTENCY_FULL
-        return FailureCode.QUOTA if not has_space and _needs_space(command) else None
+        if has_space or not _needs_space(command):
+            return None
+        # A write that is larger than all the stored data says nothing about the others.
+        if not self.fits(store, len(data)) and len(data) < store.logical_bytes:
+            self._refused_bytes = max(_SMALL_WRITE_BYTES, len(data))
+        return FailureCode.QUOTA
+
+    def is_exhausted(self, store: Store) -> bool:
+        """Return whether writes like the last refused one fail until a client frees space."""
+        size_bytes = self._refused_bytes
+        return not (self.fits(store, size_bytes) or self.may_fit_later(store, size_bytes))
 
     def fits(self, store: Store, size_bytes: int) -> bool:
         return store.logical_bytes + size_bytes <= self.limit_bytes

@@ -1,11 +1,13 @@
 """A node's status as plain values, for `/v1/status`, `/v1/cluster`, probes and metrics."""
 
+from collections.abc import Iterator
 from enum import StrEnum
 from functools import partial
 
 import msgspec
 
 from raftkv.node.node import Node
+from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.node.reports import MemberReport, RoleChange
 from raftkv.raft import ConfState, Member, NodeId, Role
 
@@ -172,6 +174,30 @@ def status_of(node: Node, now: float) -> Status:
         last_log_term=raft.last_term,
         known_commit_index=max(raft.commit_index, raft.leader_commit),
     )
+
+
+def problems_of(node: Node) -> Iterator[NodeProblem]:
+    """Yield what is wrong with the node's store. The server adds the problems of its files."""
+    if node.core is None:
+        return
+    store, quota = node.core.store, node.writes.quota
+    if store.alarms:
+        message = "writes are refused until the NOSPACE alarm is cleared: `etcdctl alarm disarm`"
+        yield NodeProblem(ProblemCode.NO_SPACE_ALARM, Severity.ERROR, message)
+    elif not store.is_paused and quota.is_exhausted(store):
+        message = (
+            f"writes are refused, because the store has reached its quota of {quota.limit_bytes} "
+            "bytes: delete keys, compact the history, or raise the quota and enlarge the volume"
+        )
+        yield NodeProblem(ProblemCode.QUOTA_EXCEEDED, Severity.ERROR, message)
+    yield from node.space.problems(store.logical_bytes)
+    if node.snapshots.last_refusal:
+        message = f"the last snapshot failed: {node.snapshots.last_refusal}"
+        yield NodeProblem(ProblemCode.SNAPSHOT_FAILED, Severity.WARNING, message)
+    members = node.core.raft.conf_state.members
+    if names := [member.name for member in members if node.hash_check.differs_from(member.id)]:
+        message = f"this member's data differs from that of {', '.join(names)}"
+        yield NodeProblem(ProblemCode.STATE_DIVERGED, Severity.WARNING, message)
 
 
 def _starting(node: Node) -> Status:

@@ -57,7 +57,8 @@ from raftkv.node.events import (
 )
 from raftkv.node.messages import Failure, FailureCode, RequestId
 from raftkv.node.node import Node
-from raftkv.node.status import ClusterStatus, Status, cluster_of, status_of
+from raftkv.node.problems import NodeProblem
+from raftkv.node.status import ClusterStatus, Status, cluster_of, problems_of, status_of
 from raftkv.node.versions import UpgradeStatus
 from raftkv.raft.messages import NodeId
 from raftkv.server.disk_lanes import DiskLanes
@@ -322,6 +323,9 @@ class Driver:
     def status(self) -> Status:
         """Return the status of this node."""
         return status_of(self._node, self._loop.time())
+
+    def problems(self) -> tuple[NodeProblem, ...]:
+        return tuple(problems_of(self._node))
 
     def cluster(self) -> ClusterStatus:
         """Return the configuration and the status of its members."""

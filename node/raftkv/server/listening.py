@@ -175,13 +175,29 @@ class ListeningSockets:
 async def listen(
     address: Address, admit: Admit, tls: LiveContext | None = None
 ) -> ListeningSockets:
-    """Listen on every address that ``address`` resolves to. Raises OSError."""
+    """Listen on every address that ``address`` resolves to. Raises OSError.
+
+    As in Go, and so in etcd, both wildcards stand for all addresses of both families.
+    """
+    if address.is_wildcard:
+        return ListeningSockets(_bind_wildcards(address), admit, tls)
     resolved = await asyncio.get_running_loop().getaddrinfo(
         address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )
     return ListeningSockets(
         bind((family, sockaddr) for family, *_, sockaddr in resolved), admit, tls
     )
+
+
+def _bind_wildcards(address: Address) -> list[socket.socket]:
+    """Bind both families. The one that ``address`` does not name may be in use by others."""
+    ipv4, ipv6 = (socket.AF_INET, ("", address.port)), (socket.AF_INET6, ("", address.port))
+    try:
+        return bind([ipv4, ipv6])
+    except OSError as error:
+        sockets = bind([ipv6 if ":" in address.host else ipv4])
+        _LOG.warning("listening at %s with only one IP version: %s", address, error)
+        return sockets
 
 
 def bind(addresses: Iterable[tuple[int, Any]]) -> list[socket.socket]:

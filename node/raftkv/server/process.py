@@ -43,6 +43,7 @@ from raftkv.server.capacity import (
 )
 from raftkv.server.drain import ForcedExit, drain
 from raftkv.server.driver import Driver
+from raftkv.server.exit_reason import ExitReason, report_exit
 from raftkv.server.formation import admit_reserved, form_cluster, publish_client_url
 from raftkv.server.http.calls import Listener
 from raftkv.server.listener import ApiServer, create_server
@@ -57,8 +58,10 @@ from raftkv.server.settings import ServerSettings
 from raftkv.server.tls.contexts import LiveContext
 from raftkv.server.volume import VolumeMonitor, make_room_to_start, unsafe_file_system
 from raftkv.server.watchdog import BEAT_SECONDS, Watchdog
-from raftkv.storage.errors import StorageError
+from raftkv.storage.errors import DataTooNewError, StorageError
+from raftkv.storage.layout import WAL
 from raftkv.storage.os_disk import OsDisk
+from raftkv.storage.upgrade_files import refuse_later_levels
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -84,6 +87,10 @@ else:
 class StartError(Exception):
     """The node cannot start. The message is meant for the user."""
 
+    def __init__(self, message: str, reason: ExitReason = ExitReason.CANNOT_START) -> None:
+        super().__init__(message)
+        self.reason = reason
+
 
 def run(settings: ServerSettings) -> int:
     """Run a node until it shuts down, and return the exit code. Raises StartError."""
@@ -91,7 +98,10 @@ def run(settings: ServerSettings) -> int:
     configure_logging(context, settings.log_format, settings.log_level)
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     try:
+        refuse_later_levels(path.name for path in (settings.data / WAL).glob("*"))
         restore.finish_pending(settings.data, settings.node_settings(version("raftkv")))
+    except DataTooNewError as error:
+        raise StartError(str(error), ExitReason.DATA_TOO_NEW) from None
     except restore.RESTORE_ERRORS as error:
         raise StartError(f"cannot create a new cluster from {settings.data}: {error}") from None
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
@@ -106,7 +116,9 @@ def _restart() -> None:
     """Replace this process with a new one, unless the last repair was only a moment ago."""
     now = time.monotonic()
     if now - float(os.environ.get(_REPAIRED_AT, "-inf")) < _REPAIR_PAUSE_SECONDS:
-        _LOG.error("the store is damaged again after a repair: check the disk and the memory")
+        message = "the store is damaged again after a repair: check the disk and the memory"
+        _LOG.error(message)
+        report_exit(ExitReason.NODE_FAILED, message)
         return
     _LOG.warning("restarting, to rebuild the store from the snapshot and the log")
     logging.shutdown()
@@ -206,7 +218,10 @@ class NodeProcess:
             await self._close()
         if stopped.done():
             _LOG.error("the node cannot continue: %s", stopped.result())
-            return _REPAIR if self._driver.is_repairable and not self._shutdown.done() else 1
+            if self._driver.is_repairable and not self._shutdown.done():
+                return _REPAIR
+            report_exit(ExitReason.NODE_FAILED, stopped.result())
+            return 1
         _LOG.info("stopped")
         return 0
 
@@ -275,7 +290,7 @@ class NodeProcess:
         is_for_clients = Listener.CLIENT in listener
         settings = replace(
             self._settings.api_settings(),
-            more_warnings=security.warnings,
+            file_problems=security.problems,
             connections_max=connections_max,
             plain_clients=self._plain_clients if is_for_clients else None,
             tls_status=self._tls_status,

@@ -11,11 +11,22 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.server.metrics import Metrics
 
 _LOG: Final = logging.getLogger(__name__)
 
 POLL_SECONDS: Final = 1.0
+
+_PROBLEM_CODES: Final = {
+    "tls": ProblemCode.CERTIFICATE_REJECTED,
+    "peer_tls": ProblemCode.CERTIFICATE_REJECTED,
+    "authority": ProblemCode.CA_REJECTED,
+    "client_ca": ProblemCode.CA_REJECTED,
+    "access": ProblemCode.ACCESS_FILE_REJECTED,
+    "tokens": ProblemCode.TOKEN_FILE_REJECTED,
+    "jwt_key": ProblemCode.JWT_KEY_REJECTED,
+}
 
 _Signature = tuple[int, int, int, int, int] | None
 
@@ -27,6 +38,7 @@ class WatchedFiles:
         """``load`` applies the files or raises OSError or ValueError. ``name`` labels metrics."""
         self.name = name
         self.error: str | None = None  # why the current content is not in use
+        self.has_loaded = False  # whether any content is in use
         self._paths = tuple(paths)
         self._load = load
         self._loaded: list[_Signature] = []
@@ -36,7 +48,7 @@ class WatchedFiles:
         # Stat the files first, so that the next poll detects a write during the load.
         signatures = self._signatures()
         self._load()
-        self._loaded = signatures
+        self._loaded, self.has_loaded = signatures, True
 
     def poll(self) -> bool:
         """Reload the files if they changed, and return whether new content is in use."""
@@ -91,10 +103,14 @@ class Reloader:
                 files.name, loaded=loaded, is_failing=files.error is not None
             )
 
-    def warnings(self) -> tuple[str, ...]:
-        """Return a warning for each group that changed and could not be loaded."""
+    def problems(self) -> tuple[NodeProblem, ...]:
+        """Return a problem for each group whose current content could not be loaded."""
         return tuple(
-            f"{files.name}: cannot use the changed files: {files.error}"
+            NodeProblem(
+                _PROBLEM_CODES[files.name],
+                Severity.WARNING if files.has_loaded else Severity.ERROR,
+                f"{files.name}: cannot use the changed files: {files.error}",
+            )
             for files in self._watched
             if files.error is not None
         )

@@ -9,12 +9,13 @@ import asyncio
 import hashlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftkv.node.problems import NodeProblem, ProblemCode, Severity
 from raftkv.server.api.settings import CertificateStatus, TlsStatus
 from raftkv.server.auth.access_file import FILE_BYTES_MAX, AccessRules, Step, parse_access
 from raftkv.server.auth.tokens import Tokens
@@ -151,18 +152,23 @@ class Security:
     # ---- status -----------------------------------------------------------------------------
 
     def warnings(self) -> tuple[str, ...]:
-        """Return the current warnings for `/v1/status`."""
-        warnings = self._reloader.warnings()
+        return tuple(problem.message for problem in self.problems())
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield the current problems for `/v1/status`."""
+        yield from self._reloader.problems()
         if self._renewal_error:
-            warnings += (f"this node's certificate cannot be renewed: {self._renewal_error}",)
+            message = f"this node's certificate cannot be renewed: {self._renewal_error}"
+            yield NodeProblem(ProblemCode.CERTIFICATE_RENEWAL_FAILED, Severity.WARNING, message)
         if (
             self._ca is not None
             and self._rules.clients is not TlsMode.REQUIRED
             and self.tokens is not None
             and self.tokens.auth_enabled
         ):
-            warnings += ("clients may connect without TLS, which exposes their tokens",)
-        return warnings + self._expiry_warnings()
+            message = "clients may connect without TLS, which exposes their tokens"
+            yield NodeProblem(ProblemCode.TOKENS_EXPOSED, Severity.WARNING, message)
+        yield from self._expiry_problems()
 
     @property
     def clients_need_tls(self) -> bool:
@@ -209,17 +215,17 @@ class Security:
             if group
         }
 
-    def _expiry_warnings(self) -> tuple[str, ...]:
+    def _expiry_problems(self) -> Iterator[NodeProblem]:
         now = self._clock()
-        return tuple(
-            f"{use}: "
-            + (
-                first.error(now)
-                or f"certificate {first.subject!r} expires at {rfc3339(first.not_after)}"
-            )
-            for use, first in self._most_urgent(now).items()
-            if first.is_expiring(now) or first.error(now)
-        )
+        for use, first in self._most_urgent(now).items():
+            if error := first.error(now):
+                # A bundle of CAs may have others that are still valid.
+                severity = Severity.WARNING if use.endswith("_ca") else Severity.ERROR
+                yield NodeProblem(ProblemCode.CERTIFICATE_INVALID, severity, f"{use}: {error}")
+            elif first.is_expiring(now):
+                expiry = rfc3339(first.not_after)
+                message = f"{use}: certificate {first.subject!r} expires at {expiry}"
+                yield NodeProblem(ProblemCode.CERTIFICATE_EXPIRING, Severity.WARNING, message)
 
     def _report_expiry(self) -> None:
         now = self._clock()
@@ -227,7 +233,7 @@ class Security:
             (use, first.not_after, first.is_expiring(now))
             for use, first in self._most_urgent(now).items()
         )
-        warnings = self._expiry_warnings()
+        warnings = tuple(problem.message for problem in self._expiry_problems())
         for warning in warnings:
             if warning not in self._logged_expiry:
                 _LOG.warning("%s", warning)

@@ -14,6 +14,8 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.server.exit_reason import ExitReason, report_exit
+
 _LOG: Final = logging.getLogger(__name__)
 
 BEAT_SECONDS: Final = 1.0
@@ -21,6 +23,7 @@ BEAT_SECONDS: Final = 1.0
 
 def end_process() -> None:
     """Exit immediately, skipping cleanup that could hang too."""
+    report_exit(ExitReason.NODE_FAILED, "the event loop hung, probably on an unresponsive disk")
     os._exit(1)
 
 

@@ -148,7 +148,7 @@ def test_invalid_file_keeps_the_old_tokens_and_is_logged_once(
     assert "secret-that" not in caplog.text
     assert value("raftkv_reload_failing", {"files": "tokens"}) == 1
     assert value("raftkv_reloads_total", {"files": "tokens"}) == 0
-    [warning] = reloader.warnings()
+    [warning] = (problem.message for problem in reloader.problems())
     assert "line 2" in warning
     authenticate(tokens, ["Bearer secret"])
 
@@ -157,7 +157,7 @@ def test_invalid_file_keeps_the_old_tokens_and_is_logged_once(
     authenticate(tokens, ["Bearer other"])
     assert value("raftkv_reload_failing", {"files": "tokens"}) == 0
     assert value("raftkv_reloads_total", {"files": "tokens"}) == 1
-    assert reloader.warnings() == ()
+    assert reloader.problems() == ()
 
 
 def test_restoring_the_original_file_clears_the_warning(tokens: Tokens) -> None:
@@ -166,10 +166,10 @@ def test_restoring_the_original_file_clears_the_warning(tokens: Tokens) -> None:
     kept = tokens.path.with_name("kept")
     tokens.path.rename(kept)
     reloader.poll()
-    assert len(reloader.warnings()) == 1
+    assert len(reloader.problems()) == 1
     kept.rename(tokens.path)
     reloader.poll()
-    assert reloader.warnings() == ()
+    assert reloader.problems() == ()
 
 
 def test_swapped_symlink_is_reloaded(tmp_path: Path) -> None:

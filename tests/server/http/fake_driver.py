@@ -119,6 +119,9 @@ def store_at(revision: int) -> Store:
     return Store(engine)
 
 
+PENDING_UPGRADE = UpgradeStatus(UpgradeState.PENDING, 2, 3, True, "0.2", False, 60.0)
+
+
 @dataclass
 class FakeDriver:
     """Keeps values in memory, and records the requests."""
@@ -150,9 +153,7 @@ class FakeDriver:
     backups_ended: int = 0
     piece_failure: Failure | None = None
     knows_etcd: bool = True  # and so do all members
-    upgrade_status: UpgradeStatus = UpgradeStatus(
-        UpgradeState.PENDING, 2, 3, True, "0.2", False, 60.0
-    )
+    upgrade_status: UpgradeStatus = PENDING_UPGRADE
     is_swept: bool = True
     is_last_sweep_due: bool = False
     client_compaction: int = 0
@@ -308,6 +309,9 @@ class FakeDriver:
     @property
     def command_level(self) -> int:
         return self.store.command_level
+
+    def problems(self) -> tuple:
+        return ()
 
     def upgrade(self) -> UpgradeStatus | None:
         return self.upgrade_status

@@ -225,7 +225,7 @@ def test_old_pair_stays_in_use_until_both_files_are_replaced(
     [record] = caplog.records
     assert "tls.pem and " in record.getMessage()
     assert "key values mismatch" in record.getMessage()
-    [warning] = listener.reloader.warnings()
+    [warning] = (problem.message for problem in listener.reloader.problems())
     assert "tls.pem" in warning
     value = listener.metrics.registry.get_sample_value
     assert value("raftkv_reload_failing", {"files": "tls"}) == 1
@@ -234,7 +234,7 @@ def test_old_pair_stays_in_use_until_both_files_are_replaced(
 
     shutil.copy(second.key, listener.files.key)
     listener.reloader.poll()
-    assert listener.reloader.warnings() == ()
+    assert listener.reloader.problems() == ()
     assert value("raftkv_reload_failing", {"files": "tls"}) == 0
     assert value("raftkv_reloads_total", {"files": "tls"}) == 1
     _, there = shake(listener.tls.context, listener.client_context())

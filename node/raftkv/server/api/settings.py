@@ -1,10 +1,11 @@
 """The limits of a node's API, and the parts of its status that come from the process."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import msgspec
 
+from raftkv.node.problems import NodeProblem
 from raftkv.server.api.plain_clients import PlainClients
 
 # etcd's defaults.
@@ -47,9 +48,9 @@ class ApiSettings:
     strict_etcd: bool = False  # see `raftkv.server.etcd.strict`
     watch_progress_seconds: float = 8.0  # the API guarantees at most 10 s
     etcd_progress_seconds: float = 5.0  # for etcd watches that request progress notifications
-    # Warnings for `/v1/status`: the permanent ones, and a callback for transient ones.
+    # For `/v1/status`: the warnings about insecure listeners, and the problems of watched files.
     warnings: tuple[str, ...] = ()
-    more_warnings: Callable[[], tuple[str, ...]] = tuple
+    file_problems: Callable[[], Iterable[NodeProblem]] = tuple
     insecure_listeners: tuple[str, ...] = ()  # plain-text listeners on non-loopback addresses
 
     #: Returns whether the node's peers say that it is not a member: see `raftkv.server.removal`.

@@ -12,6 +12,7 @@ import msgspec
 
 import raftkv
 from raftkv.kv.engine import KEY_BYTES_MAX
+from raftkv.node.problems import NodeProblem
 from raftkv.node.status import ClusterStatus, MemberStatus, Status
 from raftkv.quantities import TIME_PATTERN
 from raftkv.server.api import problems
@@ -373,7 +374,7 @@ def _schemas(routes: Iterable[Route]) -> Json:
         if isinstance(shape, type)
     }
     by_name = sorted(shapes, key=lambda shape: shape.__name__)
-    types = [*by_name, CertificateStatus, TlsStatus, Status, ClusterStatus]
+    types = [*by_name, NodeProblem, CertificateStatus, TlsStatus, Status, ClusterStatus]
     _, schemas = msgspec.json.schema_components(types, ref_template=_REF)
     schemas["Problem"] = _problem_schema()
     _describe_ids(schemas)
@@ -407,6 +408,7 @@ def _describe_ids(schemas: Json) -> None:
         "uptime_seconds": {"type": "number"},
         "warnings": {"type": "array", "items": _TEXT},
         "upgrade": {"anyOf": [{"$ref": _REF.format(name="UpgradeStatus")}, {"type": "null"}]},
+        "problems": {"type": "array", "items": {"$ref": _REF.format(name="NodeProblem")}},
         "insecure_listeners": {"type": "array", "items": _TEXT},
         "certificates": {"type": "array", "items": {"$ref": _REF.format(name="CertificateStatus")}},
         "tls": {"$ref": _REF.format(name="TlsStatus")},
