@@ -255,6 +255,7 @@ def test_snapshots_that_wait_for_a_slow_log_do_not_accumulate(
 
     with monkeypatch.context() as hanging:
         hanging.setattr(script.cluster, "_submit", hang)
+        hanging.setattr(snapshots_of(leader).catch_up, "start", lambda *_: False)  # only snapshots
         put(script, leader, 1, [])
         script.until(lambda: bool(held), "a write that hangs")
         taken = set()

@@ -471,6 +471,8 @@ class Node:
                 self.hash_check.received(core.store, frame.sender, message)
             elif isinstance(message, ReportRequest | Report):
                 self.versions.received(frame.sender, message, core.raft, self._now)
+                if isinstance(message, Report):
+                    self.snapshots.catch_up.on_report(core.raft, frame.sender, message)
                 self.reports.received(frame.sender, message, core.raft, core.store, self._now)
             elif isinstance(message, SpaceReport | SpaceTurn):
                 self.space.reports.received(frame.sender, message, self._now)
@@ -486,6 +488,8 @@ class Node:
             return  # the sender will try another voter, or remain leader
         self.round_trips.received(message, self._now)
         core.raft.step(message)
+        if self.snapshots.catch_up.streams and type(message) is AppendResp:
+            self.snapshots.catch_up.on_response(core.raft, message)
 
     def _on_peer_up(self, event: PeerUp) -> None:
         self.writes.pending.peer_up(event.peer)

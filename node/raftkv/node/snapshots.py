@@ -11,8 +11,9 @@ when the log is long enough for one.
 
 The log has two separate bounds. On disk it reaches back to the latest snapshot, because a restart
 needs that. In memory it only serves slightly lagging followers, so it is trimmed to
-`NodeSettings.log_bytes_max` regardless of snapshots. A follower that is further behind waits for a
-new snapshot.
+`NodeSettings.log_bytes_max` regardless of snapshots. A follower that is further behind gets a
+snapshot, the log on disk (`raftkv.node.catch_up`), or first one and then the other. The log on disk
+is kept longer for it, as long as the volume has room.
 """
 
 from collections.abc import Callable
@@ -22,6 +23,7 @@ from raftkv.kv.commands import LEVEL_WITHOUT_LIMITS
 from raftkv.kv.engine import CopyReads, DamagedError, Engine
 from raftkv.kv.environment import EngineFactory
 from raftkv.kv.store import Store
+from raftkv.node.catch_up import SILENT_TIMEOUTS, CatchUp
 from raftkv.node.disk_tasks import DiskTasks, Refusal, WalWrites
 from raftkv.node.events import (
     BackupChunk,
@@ -36,6 +38,7 @@ from raftkv.node.events import (
 from raftkv.node.messages import (
     Failure,
     FailureCode,
+    PeerMessage,
     RequestId,
     SnapshotAck,
     SnapshotChunk,
@@ -67,11 +70,8 @@ RETRY_SECONDS: Final = 30.0
 _SOON_SECONDS: Final = 1.0
 # Backoff after a follower refused a snapshot.
 REFUSED_SECONDS: Final = 5.0
-# The in-memory log may be this many times longer while a follower catches up. It must cover the
-# time from creating that follower's snapshot to installing it, or the follower would need another.
+# The in-memory log may be this many times longer while a follower catches up.
 CATCH_UP_FACTOR: Final = 4
-# Stop waiting for a follower that needs a snapshot after this many election timeouts of silence.
-_SILENT_TIMEOUTS: Final = 10
 
 
 class Snapshots:
@@ -87,7 +87,7 @@ class Snapshots:
         *,
         clock: Callable[[], float],
         respond: Callable[[RequestId, Result], None],
-        send: Callable[[NodeId, SnapshotMessage], None],
+        send: Callable[[NodeId, PeerMessage], None],
     ) -> None:
         self.newest: SnapshotInfo | None = None
         # For status and metrics.
@@ -101,6 +101,9 @@ class Snapshots:
         self.has_allocated = False  # the snapshot being created has its space on the volume
         #: The disk space that a snapshot must leave for the log.
         self.keep_free_bytes = settings.snapshot_keep_free_bytes
+        #: Whether the volume has room for log that only a lagging follower needs.
+        self.may_keep_log = True
+        self.catch_up = CatchUp(disk, send)
         self._settings = settings
         self._disk = disk
         self._wal_writes = wal_writes
@@ -110,7 +113,6 @@ class Snapshots:
         self._respond = respond
         self._send = send
         self._is_replacement_due = False  # the latest snapshot is damaged
-        self._is_dropping = False  # log segments are being removed
         self._not_before = float("-inf")
         # Requests for the next snapshot, which will include everything applied before they arrived.
         self._requests: list[SnapshotRequest | BackupRequest] = []
@@ -140,6 +142,8 @@ class Snapshots:
         for transfer in list(self.sending.values()):
             if core.raft.role.kind is not Role.LEADER or not transfer.tick(now):
                 self._end_outgoing(core, transfer)
+        self.catch_up.tick(core.raft)
+        self._drop_segments(core)
         for peer, retry_at in list(self._retry_at.items()):
             if core.raft.role.kind is not Role.LEADER or now >= retry_at:
                 del self._retry_at[peer]
@@ -296,21 +300,31 @@ class Snapshots:
 
     def _remove_older(self, core: Core, info: SnapshotInfo) -> None:
         self._disk.start(remove_older_than(info.name), lambda _: None, lane=Lane.BULK)
-        if not self._is_dropping:
-            self._is_dropping = True
+        self._drop_segments(core)
 
-            def dropped(_: int) -> None:
-                self._is_dropping = False
-
-            self._disk.start(core.wal.drop_before(info.meta.last.index), dropped, lane=Lane.BULK)
+    def _drop_segments(self, core: Core) -> None:
+        """Remove the log's segments that neither a restart nor a follower needs."""
+        wal, index = core.wal, core.wal.base_index
+        if self.is_installing or not wal.can_drop_before(index):
+            return
+        if self.may_keep_log:
+            sending = {peer: each.offer.info.meta.last.index for peer, each in self.sending.items()}
+            needed_after = self.catch_up.needed_after(core, sending)
+            if needed_after is not None:
+                index = needed_after - 1  # the entry itself is needed for its term
+        if wal.can_drop_before(index):
+            self._disk.start(wal.drop_before(index), lambda _: None, lane=Lane.BULK)
 
     # ---- sending -------------------------------------------------------------------------------
 
     def on_needed(self, core: Core, need: SnapshotNeeded) -> None:
-        """Send a follower a snapshot that reaches ``need.min_index``, creating one if necessary."""
+        """Send a follower the log on disk, or a snapshot that reaches ``need.min_index``."""
         before = self.sending.pop(need.peer, None)
         if before is not None:
             before.end()
+        if self.catch_up.start(core, need):
+            self._waiting.pop(need.peer, None)
+            return
         newest = self.newest
         if newest is None or newest.meta.last.index < need.min_index:
             self._waiting[need.peer] = need
@@ -343,10 +357,14 @@ class Snapshots:
         if transfer.is_complete:
             del self.sending[sender]
             transfer.end()
-            core.raft.snapshot_sent(sender, transfer.offer.info.meta.last.index)
+            last = transfer.offer.info.meta.last
+            core.raft.snapshot_sent(sender, last.index)
+            if transfer.offer.term == core.raft.term:
+                self.catch_up.snapshot_delivered(core.raft, sender, last)
 
     def on_peer_down(self, core: Core, peer: NodeId) -> None:
         """End the transfer to ``peer``. It resumes with a new offer once the link is back."""
+        self.catch_up.abort(core.raft, peer)
         transfer = self.sending.get(peer)
         if transfer is not None:
             self._end_outgoing(core, transfer)
@@ -496,7 +514,7 @@ class Snapshots:
 
 def _is_any_catching_up(raft: RawNode) -> bool:
     """Return whether this node leads a lagging follower that a longer log could help."""
-    silent_ticks_max = _SILENT_TIMEOUTS * raft.config.election_ticks
+    silent_ticks_max = SILENT_TIMEOUTS * raft.config.election_ticks
     return any(
         each.match + 1 >= raft.first_index or each.is_heard(silent_ticks_max)
         for peer, each in raft.progress.items()

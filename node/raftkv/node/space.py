@@ -116,6 +116,7 @@ class Space:
         self._is_tight = is_tight = room_bytes < self._keep_free_bytes
         if is_tight and self._fits(core, self._used[1]):
             snapshots.retry_soon()
+        snapshots.may_keep_log = not is_tight
         if store.rewrite is not None and self._free_bytes(core) < snapshots.keep_free_bytes // 2:
             self.reclaiming.cancel(store)
 

@@ -468,6 +468,15 @@ class RawNode(RaftState):
         """Compact the log until it uses about ``bytes_max`` of memory."""
         self.compact(self.log.trim(bytes_max))
 
+    def send_compacted(self, peer: NodeId, prev: EntryId, entries: tuple[Entry, ...]) -> None:
+        """Send a peer that needs a snapshot the entries after ``prev``, from the host's disk.
+
+        Ordinary replication resumes once the peer has reached the entries in memory. If the host
+        gives up before that, it must call `snapshot_failed`.
+        """
+        replication.send_compacted(self, peer, prev, entries)
+        self._check()
+
     def snapshot_sent(self, peer: NodeId, index: Index) -> None:
         """Record that ``peer``'s host has a verified, durable snapshot up to ``index``.
 

@@ -10,6 +10,8 @@ only requests the transfer and tracks its result:
     leader    SnapshotNeeded ─ host sends a file ─ snapshot_sent ── AppendResp ─ Appends resume
     follower  host verifies the file, syncs it ─── InstallSnapshot ─ Write.snapshot ─┘
 
+A host that still has the compacted entries on its disk may send them instead (`send_compacted`).
+
 Committed entries are never rolled back. A snapshot at or below the commit index changes nothing, so
 it is harmless if it arrives late, twice, or from a leader whose snapshot is older.
 """
@@ -19,6 +21,7 @@ from raftkv.raft.messages import (
     Append,
     AppendResp,
     Entry,
+    EntryId,
     Heartbeat,
     HeartbeatResp,
     Index,
@@ -177,6 +180,18 @@ def _request_snapshot(raft: RaftState, peer: NodeId, progress: Progress) -> None
         progress.become_probe(progress.next)
     progress.become_snapshot()
     raft.snapshots_needed.append(SnapshotNeeded(peer, progress.session, raft.log.base.index))
+
+
+def send_compacted(
+    raft: RaftState, peer: NodeId, prev: EntryId, entries: tuple[Entry, ...]
+) -> None:
+    assert isinstance(raft.role, Leader)
+    progress = raft.role.progress[peer]
+    assert progress.state is ProgressState.SNAPSHOT, "the core is replicating to this peer itself"
+    # These may reach beyond the commit index, but must not include the entry that removes the peer.
+    if progress.leaves_at is None:
+        session, commit = progress.session, raft.log.commit
+        raft.send(Append(raft.id, peer, raft.term, session, prev.term, prev.index, commit, entries))
 
 
 def snapshot_sent(raft: RaftState, peer: NodeId, index: Index) -> None:

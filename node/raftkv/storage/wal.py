@@ -272,14 +272,44 @@ class Wal:
         self._segment = segment
         self._tail = tail
         self._sealed = deque(sealed)  # oldest first
+        self._start_index = tail.base_index  # all entries after it are in the segments
         # Both flags stay set after a failed operation, so that any further use fails an assertion.
         self._is_writing = False
         self._is_dropping = False
+        self._is_rolling = False
 
     @property
     def base_index(self) -> Index:
         """The last index of the latest snapshot recorded in the log, or 0 without one."""
         return self._tail.base_index
+
+    def continues_from(self, index: Index) -> bool:
+        """Return whether the segments hold all entries after ``index``."""
+        return index >= self._start_index
+
+    def segment_of(self, index: Index) -> int:
+        """Return the number of the first segment that may hold the entry at ``index``."""
+        numbers = (sealed.number for sealed in self._sealed if sealed.last_index >= index)
+        # During a roll, the full segment is neither the active one nor listed as sealed.
+        return next(numbers, self._segment.number - self._is_rolling)
+
+    def bytes_from(self, index: Index) -> int:
+        """Estimate the size of the log from the entry at ``index`` on, in whole segments."""
+        sealed_count = self._segment.number - self.segment_of(index)
+        return sealed_count * self._segment_bytes + self._segment.end
+
+    def durable_end(self, number: int) -> int | None:
+        """Return where the durable frames of a segment end, or None if it is complete."""
+        return self._segment.end if number == self._segment.number else None
+
+    def can_drop_before(self, index: Index) -> bool:
+        """Return whether `drop_before` may start, and would remove a segment."""
+        return (
+            not self._is_dropping
+            and self._tail.snapshot is not None
+            and bool(self._sealed)
+            and self._sealed[0].last_index <= min(index, self.base_index)
+        )
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> DiskTask[None]:
         """Durably write new entries and, unless it is None, a new hard state.
@@ -345,6 +375,7 @@ class Wal:
         tail.snapshot, tail.hard_state, tail.last = ref, state, after.last
         if installs:
             mark_obsolete(self._sealed, ref.last.index)
+            self._start_index = ref.last.index
         self.bytes_since_snapshot = 0
         if entries:
             yield from self._append(after.hard_state, entries)
@@ -364,6 +395,7 @@ class Wal:
         count = 0
         while self._sealed and self._sealed[0].last_index <= min(index, self.base_index):
             name = segment_name(self._sealed[0].number, SegmentState.SEALED)
+            self._start_index = max(self._start_index, self._sealed[0].last_index)
             yield (Unlink(f"{WAL}/{name}"), FsyncDir(WAL))
             self._sealed.popleft()
             count += 1
@@ -425,7 +457,9 @@ class Wal:
             tail=self._tail,
         )
         self._count(self._segment.end)
+        self._is_rolling = True
         yield (Close(full.handle), *seal(full.number))
+        self._is_rolling = False
         self._sealed.append(SealedSegment(full.number, self._tail.last.index))
 
     def _count(self, size_bytes: int) -> None:
