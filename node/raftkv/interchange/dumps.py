@@ -175,6 +175,8 @@ def is_etcd(file: BinaryIO) -> bool | None:
                 break
         else:
             is_complete = True
+    if not (is_complete or top):  # the error is in the first field, which may be etcd's header
+        return None
     header = top.get("header")
     header_fields = set(header) if isinstance(header, dict) else set()
     has_other_fields = not (

@@ -22,7 +22,7 @@ _LIBYAML: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
 _PYTHON_PARSER_CHARACTERS_MAX: Final = 256 << 10
 # Text that is pasted from a web page may be indented with these. To YAML, they are letters.
 _FALSE_SPACE: Final = re.compile("[\u00a0\u2000-\u200b\u202f\u205f\u3000\ufeff]")
-_FALSE_INDENTATION: Final = re.compile(rf"(?m)^ *({_FALSE_SPACE.pattern})")
+_MISPLACED_SPACE: Final = re.compile(rf"(?m)^ *(?:[\w.-]+:|-)?({_FALSE_SPACE.pattern})")
 _NODE_BYTES: Final = 16  # what a node counts toward the limit on aliases, besides its text
 
 
@@ -44,15 +44,17 @@ def _describe(error: yaml.YAMLError, text: str) -> str:
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return str(error).partition("\n")[0]
     line = min(error.problem_mark.line, text.count("\n")) + 1  # libyaml adds a final line break
-    if found := _FALSE_INDENTATION.search(text):
-        indented_line = text.count("\n", 0, found.start()) + 1
-        if indented_line <= line:
-            return f"line {indented_line}: {_false_space(found[1])}"
+    if found := _MISPLACED_SPACE.search(text):
+        found_line = text.count("\n", 0, found.start()) + 1
+        if found_line <= line:
+            return f"line {found_line}: {_false_space(found[1])}"
+    if re.match(r" *\t", text.split("\n", line)[line - 1]):
+        return f"line {line}: YAML cannot be indented with tabs; use spaces"
     return f"line {line}: {error.problem} {error.context or ''}".rstrip()
 
 
 def _false_space(character: str) -> str:
-    return f"indented with U+{ord(character):04X}, which is not a space in YAML; use plain spaces"
+    return f"U+{ord(character):04X} looks like a space, but is not one in YAML; use plain spaces"
 
 
 def _error(event: Any, problem: str) -> FormatError:  # noqa: ANN401 - PyYAML's events are untyped

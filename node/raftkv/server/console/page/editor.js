@@ -180,7 +180,7 @@ export class Editor {
     const last = deleted && (await versionBefore(key, deleted).catch(() => null));
     if (!last || generation !== this.#generation || !notice.isConnected) return;
     const restore = async () => {
-      if (!(await this.canLeave())) return;
+      if (this.isEdited && !(await this.canLeave())) return;
       const ttl = this.#parts.ttl.value.trim();
       this.#show(null);
       if (!(await this.#exclusively(this.#store(key, last.value, null, ttl)))) return;
