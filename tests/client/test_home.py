@@ -60,6 +60,9 @@ CALLS: dict[str, Callable[[Client], Any]] = {
     "transfer_leader": lambda c: c.transfer_leader(),
     "snapshot": lambda c: c.snapshot(c.endpoints[0]),
     "compact": lambda c: c.compact(1),
+    "hold_upgrade": lambda c: c.hold_upgrade(),
+    "resume_upgrade": lambda c: c.resume_upgrade(),
+    "finalize_upgrade": lambda c: c.finalize_upgrade(),
     "backup": lambda c: c.backup(),
     "restore": lambda c: c.restore(c.endpoints[0], io.BytesIO(b"a backup"), cluster_id="c2"),
 }
