@@ -266,13 +266,15 @@ async def test_watchers_resume_unless_they_saw_a_lost_write(etcd: str, tmp_path:
         await asyncio.sleep(1)  # several checks for a due compaction must leave the history
         first_revision = everything(url)["header"]["revision"] - 1
         assert first_revision > 10**9
-        for start in range(4, taken_at + 2):
+        for start in range(6, taken_at + 2):
             *events, _ = await watch_until_last(url, start)
             assert events == (await watch_until_last(etcd, start))[:-1]
-        for revision in range(4, taken_at + 1):
+        for revision in range(5, taken_at + 1):
             at = f"--rev={revision}"
             assert everything(url, at).get("kvs") == everything(etcd, at).get("kvs")
-        assert await watch_until_last(url, 3) == 4
+        # The snapshot lacks the value that revision 4 deleted, so the history starts after it.
+        assert await watch_until_last(url, 4) == 5
+        assert len(await watch_until_last(url, 5)) == len(await watch_until_last(etcd, 5))
         assert await watch_until_last(url, taken_at + 2) == first_revision
         assert "compacted" in etcdctl(url, "get", "a", f"--rev={taken_at + 1}", check=False)
         assert len(await watch_until_last(url, first_revision)) == 1

@@ -69,6 +69,7 @@ class _Importer:
         # A compaction that was only scheduled may have removed records too.
         meta = dict(database.items(b"meta"))
         self._compacted = max(int.from_bytes(meta.get(name, b"")[:8]) for name in _COMPACTIONS)
+        self._oldest_complete = self._compacted  # from here on, the history lacks nothing
         self._key_count = 0
         self._logical_bytes = 0
         # Unsupported keys, indexed by hash. They are an error only if they are never deleted.
@@ -113,7 +114,7 @@ class _Importer:
         return Meta(
             # Compaction may have removed the records of the last revisions. etcd starts at 1.
             revision=max(self._revision, self._compacted, 1),
-            compacted_revision=self._compacted,
+            compacted_revision=self._oldest_complete,
             key_count=self._key_count,
             logical_bytes=self._logical_bytes,
             lease_count=len(self._ttls),
@@ -130,7 +131,7 @@ class _Importer:
         if not key:  # `etcdutl snapshot restore --bump-revision` writes such a record
             return
         if self._rejected and self._rejected.pop(hashlib.sha256(key).digest(), ""):
-            self._compacted = max(self._compacted, revision)  # the history before it is incomplete
+            self._oldest_complete = max(self._oldest_complete, revision)
         is_deletion = len(position) > _REVISION_KEY_BYTES
         if not is_deletion and (reason := self._reject(key, value)) is not None:
             self._rejected[hashlib.sha256(key).digest()] = f"{key[:60]!r} ({reason})"
@@ -140,6 +141,10 @@ class _Importer:
         at = records.rev_key(revision, self._sub_revision)
         self._sub_revision += 1
         if is_deletion:
+            if writer.get(Table.CUR, key) is None:
+                # etcd keeps a deletion at its compacted revision, but not the deleted value. A
+                # watch finds deletions through their values, so it would silently miss this one.
+                self._oldest_complete = max(self._oldest_complete, revision + 1)
             record = records.encode_tombstone(key)
             self._supersede(writer, key, Table.DELETED, at)
             writer.delete(Table.CUR, (key,))
