@@ -125,7 +125,7 @@ def test_host_outside_the_ca_constraints_stops_the_start(
         {"advertise_client": "http://n2.example:7400"},
         {"tls_names": "n1.example, n2.example"},
     ):
-        with pytest.raises(SecurityError, match=r"raftkv certs DIR n2.example"):
+        with pytest.raises(SecurityError, match=r"raftkv certs --extend DIR n2.example"):
             security(**flags)
 
 
