@@ -144,11 +144,13 @@ async def test_real_cluster_exports_the_metrics_and_lists_safe_urls(tmp_path):
     write_ca(tmp_path / "ca", (), time.time())
     context = ssl.create_default_context(cafile=tmp_path / "ca" / "ca.crt")
     context.set_alpn_protocols(["h2"])
+    # Only the leader measures round trips, so it must stay the same on a busy machine.
+    flags = ("--ca-dir", str(tmp_path / "ca"), "--election-ms", "5000")
     async with (
-        Cluster(tmp_path, extra=("--ca-dir", str(tmp_path / "ca"))) as cluster,
+        Cluster(tmp_path, extra=flags) as cluster,
         aiohttp.ClientSession() as session,
     ):
-        leader = await cluster.wait_leader()
+        leader = await cluster.wait_leader(60)
         transport, secure = await asyncio.get_running_loop().create_connection(
             Client, "127.0.0.1", leader.port, ssl=context
         )
