@@ -103,6 +103,9 @@ test-stable: $(DEV) ## check that CPU and disk load cause no election (needs roo
 endurance: $(DEV) ## drive three nodes to their quota and back (needs root): ENDURANCE_SECONDS=3600
 	ENDURANCE_SECONDS=$(ENDURANCE_SECONDS) $(UNSHARE) $(BIN)/python -m pytest --some-must-run -s -m slow tests/endurance
 
+test-go-client: $(DEV) ## change a cluster in every way under etcd's Go client (needs Go): one minute
+	$(BIN)/python -m pytest --some-must-run -m slow tests/compatibility/test_go_client.py
+
 test-operator: $(DEV) ## crash the operator before and after each action of each change
 	$(BIN)/python -m pytest -n auto -m slow tests/operator
 
