@@ -33,6 +33,8 @@ from raftkv.kv.engine import (
 _NAME: Final = "memory"  # the engine's name in its copies
 _UNCOMMITTED_CHANGES: Final = 100  # a write that exceeds this commits when it ends
 
+_NUMBERS = range(max(Table) + 1)  # of the tables, with any gaps between them
+
 
 def _set(table: "SortedDict[bytes, bytes]", key: bytes, value: bytes | None) -> None:
     if value is None:
@@ -45,7 +47,7 @@ class Tables:
     """The stored data. Committed data outlives the engine, like data in the page cache."""
 
     def __init__(self) -> None:
-        self.tables: tuple[SortedDict[bytes, bytes], ...] = tuple(SortedDict() for _ in Table)
+        self.tables: tuple[SortedDict[bytes, bytes], ...] = tuple(SortedDict() for _ in _NUMBERS)
         self._replaced: list[Callable[[], None]] = []  # undo log since the last commit
 
     def change(
@@ -125,7 +127,7 @@ class _View:
         self._engine = engine
         self._tables = engine.tables.tables
         # The changed keys of each table. None marks a deletion.
-        self._changes: tuple[dict[bytes, bytes | None], ...] = tuple({} for _ in Table)
+        self._changes: tuple[dict[bytes, bytes | None], ...] = tuple({} for _ in _NUMBERS)
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         _check_key(key)

@@ -6,9 +6,8 @@ consume no revision and may have client-chosen IDs; and compacting to a revision
 compacted is an error.
 """
 
-import heapq
 from collections.abc import Callable, Iterator, Sequence
-from itertools import groupby, islice
+from itertools import islice
 from math import inf
 from operator import attrgetter
 from typing import Final, TypeVar
@@ -37,7 +36,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.compaction import compact as compact_history
 from raftkv.kv.engine import Table
-from raftkv.kv.history import deleted_keys, item_before, item_of
+from raftkv.kv.history import item_of
 from raftkv.kv.outcomes import (
     Applied,
     Branched,
@@ -63,7 +62,6 @@ from raftkv.kv.records import (
     decode_current,
     decode_number,
     encode_number,
-    rev_key,
 )
 from raftkv.kv.slice import TIME_MS_MAX, Slice, Steps
 from raftkv.kv.txn import compares, number_of
@@ -149,7 +147,7 @@ def decode_alarms(data: bytes) -> tuple[int, ...]:
 # ---- transactions ---------------------------------------------------------------------------
 
 
-class _TxnAbortedError(Exception):
+class TxnAbortedError(Exception):
     """An operation failed, which aborts the whole transaction."""
 
     def __init__(self, reason: EtcdReason) -> None:
@@ -157,48 +155,44 @@ class _TxnAbortedError(Exception):
         self.reason = reason
 
 
-class _TooLargeError(_TxnAbortedError):
+class TooLargeError(TxnAbortedError):
     """An operation exceeds the limits on scanned keys or returned bytes."""
 
 
-def transact(slice_: Slice, txn: EtcdTxn) -> Steps[Branched | EtcdRefused]:
-    """Evaluate the comparisons and execute the selected operations atomically."""
-    transaction = _Transaction(slice_, txn)
-    has_savepoint = False
-    try:
-        yield from transaction.choose(txn.branch)
-        # A single operation fails before it changes anything, so it needs no savepoint.
-        has_savepoint = transaction.op_count > 1
-        if has_savepoint:
-            slice_.set_savepoint()
-        outcome = yield from transaction.execute(txn.branch)
-    except _TxnAbortedError as error:
-        if has_savepoint:
-            yield from slice_.roll_back()
-        return EtcdRefused(slice_.revision, error.reason)
-    if has_savepoint:
-        yield from slice_.release()
-    return outcome
-
-
-class _Transaction:
+class Transaction:
     """The state of an `EtcdTxn` during its execution."""
 
     def __init__(self, slice_: Slice, txn: EtcdTxn) -> None:
         self._slice = slice_
         self._revision = slice_.revision  # before the transaction
-        self._has_limits = slice_.has_key_limits
-        self._keys_max = txn.keys_max
+        self._branch = txn.branch
+        self._store = slice_.store
         self._scans_left = txn.scans_max
         self._bytes_left = txn.result_bytes_max
         self._path: list[bool] = []  # whether the comparisons succeeded, for each selected branch
-        # Below command level 2: for each read of an earlier revision, the keys that it scans.
-        self._past_keys: list[list[bytes]] = []
-        self.op_count = 0  # in the selected branches
+        self._op_count = 0  # in the selected branches
+
+    def run(self) -> Steps[Branched | EtcdRefused]:
+        """Evaluate the comparisons and execute the selected operations atomically."""
+        slice_, has_savepoint = self._slice, False
+        try:
+            yield from self._choose(self._branch)
+            # A single operation fails before it changes anything, so it needs no savepoint.
+            has_savepoint = self._op_count > 1
+            if has_savepoint:
+                slice_.set_savepoint()
+            outcome = yield from self._execute(self._branch)
+        except TxnAbortedError as error:
+            if has_savepoint:
+                yield from slice_.roll_back()
+            return EtcdRefused(slice_.revision, error.reason)
+        if has_savepoint:
+            yield from slice_.release()
+        return outcome
 
     # ---- comparisons ------------------------------------------------------------------------
 
-    def choose(self, branch: EtcdBranch) -> Steps[None]:
+    def _choose(self, branch: EtcdBranch) -> Steps[None]:
         """Evaluate the comparisons of ``branch``, and of each nested branch that they select."""
         succeeded = True
         for compare in branch.compares:
@@ -210,16 +204,14 @@ class _Transaction:
                 break
         self._path.append(succeeded)
         for op in branch.success if succeeded else branch.failure:
-            self.op_count += 1
+            self._op_count += 1
             if type(op) is EtcdBranch:
-                yield from self.choose(op)
+                yield from self._choose(op)
                 yield
-            elif type(op) is EtcdRange and op.revision > 0 and self._has_limits:
-                self._past_keys.append(self._keys_to_scan(op))
+            elif type(op) is EtcdRange and op.revision > 0:
+                self._prepare_past(op)
 
     def _holds_in_range(self, compare: EtcdCompare) -> Steps[bool]:
-        if self._has_limits:
-            self._count(compare.start, compare.end)
         is_empty = True
         for _, versions in self._slice.chunks(Table.CUR, compare.start, compare.end):
             is_empty = False
@@ -244,8 +236,8 @@ class _Transaction:
 
     # ---- operations -------------------------------------------------------------------------
 
-    def execute(self, branch: EtcdBranch) -> Steps[Branched]:
-        """Execute the branches that `choose` has selected."""
+    def _execute(self, branch: EtcdBranch) -> Steps[Branched]:
+        """Execute the branches that `_choose` has selected."""
         succeeded = self._path.pop(0)
         results: list[EtcdOutcome] = []
         for op in branch.success if succeeded else branch.failure:
@@ -259,14 +251,14 @@ class _Transaction:
                 case EtcdDelete():
                     results.append((yield from self._delete(op)))
                 case EtcdBranch():
-                    results.append((yield from self.execute(op)))
+                    results.append((yield from self._execute(op)))
         return Branched(self._slice.revision, succeeded, tuple(results))
 
     def _put(self, op: EtcdPut) -> Written | Returned | Deferred:
         slice_, key = self._slice, op.key
         current = slice_.look_up(key)
         if current is None and (op.value is None or op.lease is None):
-            raise _TxnAbortedError(EtcdReason.KEY_NOT_FOUND)
+            raise TxnAbortedError(EtcdReason.KEY_NOT_FOUND)
         previous = (
             self._unless_too_large(self._gather, key, SINGLE_KEY) if op.with_previous else None
         )
@@ -276,16 +268,14 @@ class _Transaction:
         elif lease:
             known = slice_.lease(lease)
             if known is None:
-                raise _TxnAbortedError(EtcdReason.LEASE_NOT_FOUND)
+                raise TxnAbortedError(EtcdReason.LEASE_NOT_FOUND)
             is_attached = current is not None and current.lease == lease
             if slice_.is_full(known) and not is_attached:
-                raise _TxnAbortedError(EtcdReason.LEASE_FULL)
+                raise TxnAbortedError(EtcdReason.LEASE_FULL)
         value = op.value
         if value is None:
             value = b"" if current is None else slice_.value(current)
-        if self._has_limits and slice_.sub_revision >= self._keys_max:
-            raise _TxnAbortedError(EtcdReason.TOO_MANY_KEYS)
-        written = slice_.store(key, value, current, lease)
+        written = self._store(key, value, current, lease)
         if not op.with_previous:
             return written
         if previous is None:
@@ -295,7 +285,7 @@ class _Transaction:
     def _delete(self, op: EtcdDelete) -> Steps[Removed | Deferred]:
         slice_, sub_revision = self._slice, self._slice.sub_revision
         previous: list[Item] | None = []
-        if self._has_limits or op.with_previous:
+        if op.with_previous:
             previous = self._unless_too_large(self._gather_previous, op)
         if op.end != SINGLE_KEY:
             count = yield from slice_.remove_range(op.start, op.end)
@@ -311,15 +301,15 @@ class _Transaction:
         slice_ = self._slice
         slice_.work += 1
         if op.revision > self._revision:
-            raise _TxnAbortedError(EtcdReason.FUTURE_REVISION)
+            raise TxnAbortedError(EtcdReason.FUTURE_REVISION)
         # As in etcd, a negative revision means "current" until the first compaction.
         if op.revision and op.revision < (slice_.compacted_revision or -1):
-            raise _TxnAbortedError(EtcdReason.COMPACTED)
+            raise TxnAbortedError(EtcdReason.COMPACTED)
         if op.revision <= 0:
             found = self._unless_too_large(self._gather_selected, op)
             point = self._revision, slice_.sub_revision
         else:
-            found = self._gather_past(op) if self._has_limits else None
+            found = self._gather_past(op)
             point = op.revision, 0
         if found is None:
             return self._defer(*point, Selected(slice_.revision, (), 0, is_cut=False))
@@ -339,16 +329,13 @@ class _Transaction:
         """Call ``gather``. Return None if the result is too large, and so must be deferred."""
         try:
             return gather(*arguments)
-        except _TooLargeError:
-            if self._has_limits:
-                raise
+        except TooLargeError:
             self._scans_left = 0  # so that each further attempt fails immediately
             return None
 
     def _gather_previous(self, op: EtcdDelete) -> list[Item]:
-        keys_left = self._keys_max - self._slice.sub_revision if self._has_limits else None
-        self._count(op.start, op.end, keys_left)
-        return self._gather(op.start, op.end) if op.with_previous else []
+        self._count(op.start, op.end)
+        return self._gather(op.start, op.end)
 
     def _gather_selected(self, op: EtcdRange) -> tuple[list[Item], int]:
         """Return the items that `select` needs, and the number of keys in the range."""
@@ -362,7 +349,7 @@ class _Transaction:
         limit = self._scans_left if count_max is None else min(self._scans_left, count_max)
         count = self._slice.count(start, end, limit)
         if count > limit:
-            raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
+            raise TooLargeError(EtcdReason.TOO_MANY_KEYS)
         self._scans_left -= count
         return count
 
@@ -379,34 +366,15 @@ class _Transaction:
     def _charge(self, item: Item) -> Item:
         self._bytes_left -= len(item.key) + len(item.value)
         if self._bytes_left < 0:
-            raise _TooLargeError(EtcdReason.TOO_LARGE)
+            raise TooLargeError(EtcdReason.TOO_LARGE)
         return item
 
-    # Below command level 2, a read of an earlier revision must be refused in exactly the cases in
-    # which released versions refuse it. They also count the deleted keys that they scan.
+    def _prepare_past(self, op: EtcdRange) -> None:
+        """Prepare a read of an earlier revision, before any operation has run."""
 
-    def _keys_to_scan(self, op: EtcdRange) -> list[bytes]:
-        reader = self._slice.write()
-        end = op.start + b"\0" if op.end == SINGLE_KEY else op.end
-        keys = (key for key, _ in reader.scan(Table.CUR, op.start, end))
-        deleted = deleted_keys(reader, op.start, end) if op.revision < self._revision else ()
-        distinct = (key for key, _ in groupby(heapq.merge(keys, deleted)))
-        return list(islice(distinct, min(self._scans_left, 1 << 62) + 2))
-
-    def _gather_past(self, op: EtcdRange) -> tuple[list[Item], int]:
-        reader, before = self._slice.write(), rev_key(op.revision + 1, 0)
-        items: list[Item] = []
-        for scanned, key in enumerate(self._past_keys.pop(0)):
-            if scanned > self._scans_left:
-                raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
-            if (item := item_before(reader, key, before)) is not None:
-                if items and len(key) + len(item.value) > self._bytes_left + 1:
-                    raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
-                items.append(self._charge(item))
-        if len(items) > self._scans_left:
-            raise _TooLargeError(EtcdReason.TOO_MANY_KEYS)
-        self._scans_left -= len(items)
-        return items[: items_needed(op)], len(items)
+    def _gather_past(self, op: EtcdRange) -> tuple[list[Item], int] | None:
+        """Like `_gather_selected`, for an earlier revision. None defers the read."""
+        return None
 
 
 # ---- filtering and sorting ------------------------------------------------------------------

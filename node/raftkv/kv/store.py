@@ -59,6 +59,7 @@ from raftkv.kv.commands import (
     decode_batch,
 )
 from raftkv.kv.engine import Engine, EngineReader, EngineWriter, StoreError, Table
+from raftkv.kv.etcd_level0 import LimitedTransaction
 from raftkv.kv.history import RevisionCompacted, check_not_compacted, item_before
 from raftkv.kv.outcomes import (
     Applied,
@@ -418,7 +419,7 @@ class Store:
             # The cast is safe because a read-only transaction never writes. Nor does it reach other
             # members, so their command level does not matter.
             slice_ = self._start_slice(cast("EngineWriter", reader), COMMAND_LEVEL)
-            outcome = _run(slice_, etcd.transact(slice_, txn), _READ_WORK_MAX)
+            outcome = _run(slice_, etcd.Transaction(slice_, txn).run(), _READ_WORK_MAX)
         if outcome is _PAUSED:
             return EtcdRefused(self.revision, EtcdReason.TOO_MANY_KEYS)
         return outcome
@@ -537,7 +538,8 @@ def _do(slice_: Slice, command: Command) -> Steps[PlainOutcome]:
     """Apply a command. Those that may touch any number of keys do so in steps."""
     match command:
         case EtcdTxn():
-            return (yield from etcd.transact(slice_, command))
+            kind = LimitedTransaction if slice_.has_key_limits else etcd.Transaction
+            return (yield from kind(slice_, command).run())
         case Txn():
             return (yield from transact(slice_, command))
         case DeleteRange():
