@@ -1,0 +1,136 @@
+"""When committed entries are applied, and how many of them in one turn."""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.kv.commands import count_commands
+from raftkv.kv.prefetch import Residency, Urgency, fetch_entries
+from raftkv.node.opening import Core
+from raftkv.node.prefetches import Prefetches
+from raftkv.node.reads import Reads
+from raftkv.node.writes import Writes
+from raftkv.raft import (
+    Entry,
+    EntryType,
+    RawNode,
+    Role,
+)
+
+# Applying this many at once delays a follower's next acknowledgment by one or two milliseconds.
+_GATHERED_ENTRIES_MAX: Final = 16
+# After a compaction, the next entries wait at most this long for watches to read the history.
+_WATCH_WAIT_SECONDS_MAX: Final = 1.0
+
+
+class Applying:
+    """Applies committed entries to the state machine, one slice per turn.
+
+    Slices are short because they run on the event loop. The remainder waits for the next turn.
+    """
+
+    def __init__(
+        self, slice_commands_max: int, reads: Reads, writes: Writes, prefetches: Prefetches
+    ) -> None:
+        self._prefetches = prefetches
+        self._is_prefetching = False
+        self._prefetched_index = 0  # a cold store applies entries only up to here
+        self._slice_commands_max = slice_commands_max
+        self._reads = reads
+        self._writes = writes
+        self._waiting: list[Entry] = []  # handed out by the core
+        self._goal = 0  # apply without deferring until this index is reached
+        #: Whether this node has watchers.
+        self.is_watched = False
+        #: Returns whether watches are still reading the changes up to a revision.
+        self.is_being_read: Callable[[int], bool] = lambda _: False
+        self._compacted_at: float | None = None  # set from a compaction until the next slice
+
+    @property
+    def has_any(self) -> bool:
+        return bool(self._waiting)
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether another turn would make progress without a further event."""
+        return bool(self._waiting) and (
+            not self._is_prefetching or self._waiting[0].index <= self._prefetched_index
+        )
+
+    def add(self, entries: list[Entry]) -> None:
+        self._waiting += entries
+
+    def clear(self) -> None:
+        """Drop the unapplied entries, which a snapshot replaces."""
+        self._waiting.clear()
+
+    def should_defer(self, raft: RawNode, *, is_ticking: bool, is_writing: bool) -> bool:
+        """Return whether to defer applying the committed entries to a later turn.
+
+        A client waits for a follower to apply only if it reads, watches or awaits a lock there.
+        Applying in bulk is cheaper, so entries accumulate until a tick or until there are many.
+        Even then a running WAL write goes first, because the leader awaits its acknowledgment.
+        """
+        if (
+            not self._waiting
+            or raft.role.kind is Role.LEADER
+            or self._reads.count
+            or self._writes.locks
+            or raft.applied_index < self._goal
+        ):
+            return False
+        gathered = raft.commit_index - raft.applied_index
+        if not (is_ticking or self.is_watched or gathered >= _GATHERED_ENTRIES_MAX):
+            return True
+        self._goal = raft.commit_index
+        return is_writing
+
+    def slice(self, core: Core, now: float) -> None:
+        """Apply one slice of entries, and respond to the writes that waited for them."""
+        if not self._waiting:
+            return
+        store = core.store
+        compacted_revision = store.compacted_revision
+        if self._compacted_at is not None:
+            # The next entry may be a sweep. Watches are always a little behind the store, and
+            # would be canceled if it removed changes that they have not been matched with.
+            is_late = now - self._compacted_at >= _WATCH_WAIT_SECONDS_MAX
+            if not is_late and self.is_being_read(compacted_revision):
+                return
+            self._compacted_at = None
+        entries = self._next_slice()
+        if self._prefetches.is_cold or self._is_prefetching:
+            entries = self._prefetched(core, entries)
+            if not entries:
+                return
+        is_warm = self._prefetches.residency is Residency.WARM
+        applied_entries = store.apply(entries, stops_at_compaction=True, is_warm=is_warm)
+        if store.compacted_revision != compacted_revision:
+            self._compacted_at = now
+        for applied in applied_entries:
+            self._writes.settle_entry(applied)
+        del self._waiting[: len(applied_entries)]
+        core.raft.applied(core.store.applied_index)
+        self._writes.upkeep.applied(core.store)
+
+    def _prefetched(self, core: Core, entries: list[Entry]) -> list[Entry]:
+        """Return the ``entries`` whose pages are in memory, and start to prefetch the others."""
+        if core.store.is_paused:
+            self._prefetched_index = max(self._prefetched_index, entries[0].index)
+        count = max(self._prefetched_index + 1 - entries[0].index, 0)
+        if count < len(entries) and not self._is_prefetching:
+
+            def done() -> None:
+                self._is_prefetching, self._prefetched_index = False, entries[-1].index
+
+            self._is_prefetching = True
+            fetch = fetch_entries(entries[count:], core.store.swept_revision)
+            self._prefetches.start(fetch, Urgency.APPLY, done)
+        return entries[:count]
+
+    def _next_slice(self) -> list[Entry]:
+        commands, end = 0, 0
+        while end < len(self._waiting) and commands < self._slice_commands_max:
+            entry = self._waiting[end]
+            commands += count_commands(entry.data) if entry.type is EntryType.NORMAL else 1
+            end += 1
+        return self._waiting[:end]
