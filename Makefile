@@ -97,6 +97,9 @@ chaos: $(DEV) ## inject faults into real nodes and check all histories: CHAOS_SE
 test-disk: $(DEV) ## test full, hanging and failing disks (needs root): three minutes
 	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m slow tests/process/test_disk.py
 
+test-rollback: $(DEV) ## upgrade from every release, roll back and finalize, under load
+	$(BIN)/python -m pytest -m "" tests/process/test_rollback.py
+
 test-stable: $(DEV) ## check that CPU and disk load cause no election (needs root): STABLE_SECONDS=600
 	$(UNSHARE) $(BIN)/python -m pytest --some-must-run -m slow tests/process/test_stable.py
 

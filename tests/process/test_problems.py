@@ -46,7 +46,7 @@ async def test_a_full_quota_is_an_error_until_keys_are_deleted(tmp_path, value_b
 
 async def test_a_rejected_file_is_a_problem_and_still_a_warning(tmp_path):
     access = tmp_path / "access.json"
-    access.write_text("{}")
+    access.write_text('{"tls": {"step": 0, "clients": "Disabled"}}')
     async with Cluster(tmp_path, 1, ("--access-file", str(access))) as cluster:
         access.write_text("{")
         status = await wait_for_problems(cluster, ("AccessFileRejected", "warning"))

@@ -12,9 +12,9 @@ from raftkv.client import Client, RequestFailedError
 from raftkv.kv.commands import COMMAND_LEVEL
 from tests.process.cluster import COMMAND, Cluster, wait_until
 from tests.process.test_rolling_upgrade import assert_same_state, released_cluster
-from tests.releases import LATEST, each_release
+from tests.releases import LATEST, RELEASES
 
-pytestmark = [pytest.mark.long, pytest.mark.process]
+pytestmark = pytest.mark.process
 
 
 async def restart(cluster, node, command, *flags):
@@ -83,7 +83,15 @@ async def load(cluster):
     await assert_same_state(cluster)
 
 
-@each_release
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(each, marks=pytest.mark.long if each is LATEST else pytest.mark.slow)
+        for each in RELEASES
+    ],
+    ids=str,
+)
 async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, release):
     async with released_cluster(release, tmp_path) as cluster, load(cluster):
         released = cluster.nodes[0].command
@@ -128,6 +136,7 @@ async def test_upgrade_hold_roll_back_upgrade_and_finalize_under_load(tmp_path, 
         await cluster.wait_ready()
 
 
+@pytest.mark.long
 async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_path):
     async with released_cluster(LATEST, tmp_path, count=1) as cluster:
         (node,) = cluster.nodes
@@ -147,6 +156,7 @@ async def test_an_upgrade_is_finalized_after_the_period_unless_it_is_held(tmp_pa
                 await client.hold_upgrade()
 
 
+@pytest.mark.long
 async def test_a_new_cluster_has_no_upgrade_to_wait_for(tmp_path):
     async with Cluster(tmp_path, 3, ("--finalize-after", "never")) as cluster:
         assert (await wait_for_state(cluster, "finalized"))["level"] == COMMAND_LEVEL

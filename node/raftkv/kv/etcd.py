@@ -166,7 +166,7 @@ class Transaction:
         self._slice = slice_
         self._revision = slice_.revision  # before the transaction
         self._branch = txn.branch
-        self._store = slice_.store
+        self._store: Callable[[bytes, bytes, Current | None, int], Written] = slice_.store
         self._scans_left = txn.scans_max
         self._bytes_left = txn.result_bytes_max
         self._path: list[bool] = []  # whether the comparisons succeeded, for each selected branch
