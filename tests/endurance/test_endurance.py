@@ -32,6 +32,9 @@ SECONDS = float(os.environ.get("ENDURANCE_SECONDS", "3600"))
 SEED = int(os.environ.get("ENDURANCE_SEED", "1"))
 BATCH_KEYS_MAX = 128
 BATCH_BYTES_MAX = 512 << 10
+# The store fills slowly enough for snapshots, compactions and expiries to happen at every level.
+# Overwrites run at full speed.
+FILL_BYTES_PER_SECOND = 1.5 * MIB
 RESUME_SECONDS_MAX = 30.0
 # Whatever the sizes are, this much of the quota can be used for keys, values and their metadata.
 USABLE_PART_MIN = 0.25
@@ -75,9 +78,13 @@ SHAPES = (
 
 async def fill(members: Members, shape: Shape) -> int:
     """Write batches until one is refused, and return how many were stored."""
+    started_at = monotonic()
     for number in count():
+        request = shape.batch(number)
+        due_at = started_at + number * request.ByteSize() / FILL_BYTES_PER_SECOND
+        await asyncio.sleep(max(0.0, due_at - monotonic()))
         try:
-            await members.call("KV/Txn", shape.batch(number))
+            await members.call("KV/Txn", request)
         except NoSpaceError:
             break
     status = await members.status(members.oldest)
