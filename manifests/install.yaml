@@ -1,5 +1,5 @@
 # charts/raftkv-operator with its default values, rendered by `make manifests`.
-# Digest of the chart's sources: cc270dec13610da92b7345d52b6e5e843df3717b77e337b963b18fdc31325cc6
+# Digest of the chart's sources: d3f09c79a1eded503d78bf7c073cd3e417fdcf7cb5050b81e26df08941eea451
 ---
 apiVersion: v1
 kind: Namespace
@@ -17,7 +17,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -1338,7 +1338,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
 rules:
@@ -1365,7 +1365,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
     rbac.authorization.k8s.io/aggregate-to-view: 'true'
 rules:
 - apiGroups:
@@ -1386,7 +1386,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
 - apiGroups:
   - raftkv.io
@@ -1536,7 +1536,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -1555,7 +1555,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 rules:
 - apiGroups:
   - coordination.k8s.io
@@ -1591,7 +1591,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -1610,7 +1610,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   selector:
     app.kubernetes.io/name: raftkv-operator
@@ -1629,7 +1629,7 @@ metadata:
     app.kubernetes.io/instance: raftkv
     app.kubernetes.io/managed-by: kubectl
     app.kubernetes.io/name: raftkv-operator
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
 spec:
   replicas: 1
   strategy:
@@ -1644,7 +1644,7 @@ spec:
         app.kubernetes.io/instance: raftkv
         app.kubernetes.io/managed-by: kubectl
         app.kubernetes.io/name: raftkv-operator
-        app.kubernetes.io/version: 0.2.0
+        app.kubernetes.io/version: 0.3.0
     spec:
       serviceAccountName: raftkv-operator
       enableServiceLinks: false
