@@ -1,7 +1,8 @@
 """A run that checks progress while the load continues, with a quota and volumes of finite size.
 
-Writers keep filling the store, and a janitor empties it whenever it is full. At first, large
-commands follow each other. Later a follower is down for a while. These rules hold all the time:
+Writers keep filling the store, and a janitor empties it whenever it is full. Before that, all disks
+stall once. Then large commands follow each other, and later a follower is down for a while. These
+rules hold all the time:
 
 - expiry: a lease that nobody renews ends within a bound.
 - renewal: a lease that is renewed survives, and no renewal waits for space.
@@ -28,6 +29,7 @@ from tests.simulation.run import BROKEN
 from tests.simulation.scenarios import Script
 from tests.simulation.volumes import Volumes
 
+STALL_SECONDS = 1.0
 LARGE_SECONDS = 8.0  # how long large commands follow each other
 RUN_SECONDS = 24.0
 VOLUME_BYTES = 8 << 20
@@ -100,10 +102,11 @@ class _Run(Script):
         self._start(self._prepare(), is_check=True)
         while self.running_checks:
             self.world.step()
-        self.began = self.world.now
+        self.began = self.world.now + 2 * STALL_SECONDS
         stops = [self.random.uniform(0, seconds) for seconds in (2, LARGE_SECONDS, RUN_SECONDS - 8)]
         for number, seconds in enumerate((*stops, RUN_SECONDS, RUN_SECONDS)):
             self._start(self._holder(number + 1, seconds), is_check=True)
+        self._stall_disks()
         for number in range(3):
             self._start(self._writer(number))
             self._start(self._large_commands())
@@ -153,6 +156,17 @@ class _Run(Script):
         return self.random.choice(self.steady)
 
     # ---- the load -----------------------------------------------------------------------------
+
+    def _stall_disks(self) -> None:
+        """Delay the renewals for longer than their TTL, and run until the load begins."""
+        self.world.run_until(self.world.now + TTL_SECONDS / 2)
+        for machine in self.voters:
+            self.cluster.hang_disk(machine)
+        self.world.run_until(self.world.now + STALL_SECONDS)
+        for machine in self.voters:
+            self.cluster.free_disk(machine)
+        self.world.run_until(self.began)
+        self.delay = 0.0  # the stall must not loosen the bound on later expiries
 
     def _prepare(self) -> Client:
         puts = tuple(c.Put(b"compared/%d" % number, b"") for number in range(COMPARED_KEYS))

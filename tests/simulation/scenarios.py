@@ -496,11 +496,27 @@ def rollback_after_a_pause(seed: int) -> None:
     _check_all_stores(script)
 
 
+def lease_across_an_election(seed: int) -> None:
+    """A new leader does not count the time before its election against a lease."""
+    script = Script(seed, 3)
+    script.world.run_until(script.world.now + 2.5)
+    leader = script.elected(script.voters)
+    grant = encode_command(GrantLease(2000, 1))
+    script.call(leader, lambda rid, until: WriteRequest(rid, grant, until))
+    successor = next(machine for machine in script.voters if machine is not leader)
+    script.transfer(leader, member_id(successor))
+    script.world.run_until(script.world.now + 1.0)
+    assert script.leader() is successor
+    if not _store(successor).lease_count:
+        raise InvariantError(f"seed {seed}: a lease of 2 s ended after one second")
+
+
 SCENARIOS: dict[str, Callable[[int], None]] = {
     "change_that_is_lost": change_that_is_lost,
     "crash_amid_an_entry": crash_amid_an_entry,
     "figure_8": figure_8,
     "learner_that_was_away": learner_that_was_away,
+    "lease_across_an_election": lease_across_an_election,
     "member_of_an_older_version": member_of_an_older_version,
     "older_member_holds_the_level": older_member_holds_the_level,
     "paused_leader": paused_leader,
