@@ -8,9 +8,9 @@ from multidict import CIMultiDict
 
 from raftkv.server.api.service import Service
 from raftkv.server.api.settings import ApiSettings
+from raftkv.server.api_server import create_server
 from raftkv.server.http.calls import Listener, Request
 from raftkv.server.http.routes import ROUTES, Api
-from raftkv.server.listener import create_server
 from raftkv.server.metrics import Metrics
 from tests.fuzz.support import Sink, Taken, must
 from tests.server.http.fake_driver import FakeDriver

@@ -11,7 +11,7 @@ from raftkv.node.settings import NodeSettings
 from raftkv.node.status import ClusterStatus, State, Status
 from raftkv.raft import Positions
 from raftkv.raft.messages import Member
-from raftkv.server.etcd_metrics import EtcdMetrics
+from raftkv.server.metrics.etcd import EtcdMetrics
 from raftkv.storage.disk import DiskOps, DiskResult
 from raftkv.storage.os_disk import KernelSync
 

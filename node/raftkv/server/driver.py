@@ -62,7 +62,8 @@ from raftkv.node.status import ClusterStatus, Status, cluster_of, problems_of, s
 from raftkv.node.versions import UpgradeStatus
 from raftkv.raft.messages import NodeId
 from raftkv.server.disk_lanes import DiskLanes
-from raftkv.server.metrics import LogTimes, Metrics
+from raftkv.server.metrics import Metrics
+from raftkv.server.metrics.timers import LogTimes
 from raftkv.server.peers.transport import PeerTransport
 from raftkv.server.tls.contexts import PeerTls
 from raftkv.storage.disk import Lane

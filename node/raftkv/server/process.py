@@ -32,6 +32,7 @@ from raftkv.raft.messages import NodeId
 from raftkv.server.addresses import Address
 from raftkv.server.api.plain_clients import PlainClients
 from raftkv.server.api.settings import TlsStatus
+from raftkv.server.api_server import ApiServer, create_server
 from raftkv.server.auth.audit import Audit
 from raftkv.server.capacity import (
     DescriptorWait,
@@ -46,10 +47,10 @@ from raftkv.server.driver import Driver
 from raftkv.server.exit_reason import ExitReason, report_exit
 from raftkv.server.formation import admit_reserved, form_cluster, publish_client_url
 from raftkv.server.http.calls import Listener
-from raftkv.server.listener import ApiServer, create_server
 from raftkv.server.listening import ListeningSockets, listen
 from raftkv.server.logs import LogContext, configure_logging
-from raftkv.server.metrics import Metrics, TimedEngineFactory
+from raftkv.server.metrics import Metrics
+from raftkv.server.metrics.timers import TimedEngineFactory
 from raftkv.server.peers.connection import ProbeReply, probe
 from raftkv.server.recovery import Recovery
 from raftkv.server.removal import RemovalCheck

@@ -18,8 +18,8 @@ from raftkv.server.api.settings import ApiSettings, TlsStatus
 from raftkv.server.etcd import rpc_pb2 as rpc
 from raftkv.server.etcd.methods import RPCS
 from raftkv.server.etcd.rpc_pb2 import RangeRequest
-from raftkv.server.etcd_metrics import ALIASES
 from raftkv.server.metrics import Metrics
+from raftkv.server.metrics.etcd import ALIASES
 from raftkv.server.tls.certificates import write_ca
 from tests.process.cluster import Cluster, wait_until
 from tests.server.etcd.client import Client, RpcError, connected, etcd

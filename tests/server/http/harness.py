@@ -12,10 +12,10 @@ from multidict import CIMultiDict
 from raftkv.server.addresses import Address
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.api.watches import WatchHub
+from raftkv.server.api_server import ApiServer, create_server
 from raftkv.server.auth.audit import Audit
 from raftkv.server.auth.tokens import Tokens
 from raftkv.server.http.calls import Listener
-from raftkv.server.listener import ApiServer, create_server
 from raftkv.server.listening import listen
 from raftkv.server.metrics import Metrics
 from tests.server.http.fake_driver import FakeDriver

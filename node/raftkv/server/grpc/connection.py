@@ -22,7 +22,6 @@ from typing_extensions import override
 from raftkv.server.api.plain_clients import PlainClient
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Turns
-from raftkv.server.etcd_metrics import Traffic
 from raftkv.server.grpc.call import Code, Method
 from raftkv.server.grpc.deadlines import Deadlines, NewCalls
 from raftkv.server.grpc.frames import (
@@ -44,6 +43,7 @@ from raftkv.server.grpc.frames import (
 )
 from raftkv.server.grpc.headers import CompressionError, HeaderCache, MalformedError
 from raftkv.server.grpc.stream import GrpcCall, IncomingMessages
+from raftkv.server.metrics.etcd import Traffic
 from raftkv.server.sockets import common_name, is_plain, keep_alive, limit_unread
 
 _LOG: Final = logging.getLogger(__name__)

@@ -7,11 +7,11 @@ from typing import Final
 
 from raftkv.server.api.settings import ApiSettings
 from raftkv.server.driver import Turns
-from raftkv.server.etcd_metrics import Traffic
 from raftkv.server.grpc.call import Method
 from raftkv.server.grpc.connection import GrpcConnection
 from raftkv.server.grpc.deadlines import Deadlines
 from raftkv.server.grpc.stream import GrpcCall
+from raftkv.server.metrics.etcd import Traffic
 
 _SWEEP_SECONDS: Final = 1.0
 

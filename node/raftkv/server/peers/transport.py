@@ -26,8 +26,8 @@ from raftkv.node.events import FrameReceived, IdAssigned, PeerDown, PeerUp
 from raftkv.node.messages import Channel, PeerFrame
 from raftkv.raft.messages import Member, NodeId
 from raftkv.server.addresses import Address, parse_address
-from raftkv.server.etcd_metrics import Traffic
 from raftkv.server.listening import ListeningSockets, listen
+from raftkv.server.metrics.etcd import Traffic
 from raftkv.server.peers.address_book import AddressBook, Caller
 from raftkv.server.peers.connection import (
     BODY_BYTES_MAX,

@@ -1,7 +1,7 @@
-"""How long entries wait for the disk and for a quorum (`raftkv.server.metrics`)."""
+"""How long entries wait for the disk and for a quorum."""
 
 from raftkv.raft import Positions
-from raftkv.server.metrics import LogTimes
+from raftkv.server.metrics.timers import LogTimes
 
 
 class Timed:

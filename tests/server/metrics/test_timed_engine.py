@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.kv.engine import Table
-from raftkv.server.metrics import TimedEngineFactory
+from raftkv.server.metrics.timers import TimedEngineFactory
 from tests.kv.memory_engine import MemoryEngineFactory
 
 

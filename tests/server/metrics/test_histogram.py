@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 
-from raftkv.server.metrics import Histogram
+from raftkv.server.metrics.collectors import Histogram
 
 BOUNDS = (0.001, 0.5, 1.0, 20.0)
 

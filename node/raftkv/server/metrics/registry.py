@@ -1,22 +1,8 @@
-"""The node's Prometheus metrics.
-
-Counters and histograms are updated where the event happens. Gauges are read from the node's status
-at scrape time. Label values come from fixed sets and never from keys, so the number of series is
-bounded. Dashboards and alerts depend on the names.
-
-This module also has lock-free collectors for the hot paths, and timers for the node and the store,
-which read no clock themselves.
-"""
+"""The name and help text of each metric, and the rendering of a scrape."""
 
 import math
-import time
-from bisect import bisect_left
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
-from itertools import accumulate
-from types import TracebackType
-from typing import BinaryIO, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final
 
 from prometheus_client import (
     CollectorRegistry,
@@ -25,30 +11,20 @@ from prometheus_client import (
     disable_created_metrics,
     generate_latest,
 )
-from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, Metric
 from prometheus_client.process_collector import ProcessCollector
-from prometheus_client.utils import floatToGoString
 
-from raftkv.kv.engine import Engine, EngineCopy, EngineReader, EngineWriter
-from raftkv.kv.environment import EngineFactory, EngineInstall
 from raftkv.node.events import RoleChanged
 from raftkv.node.status import ClusterStatus, State, Status
-from raftkv.raft import Positions
 from raftkv.raft.messages import NodeId
-from raftkv.server.etcd_metrics import EtcdMetrics, with_integers
+from raftkv.server.metrics.collectors import REQUEST_SECONDS, Histogram, RequestMetrics, Tally
+from raftkv.server.metrics.etcd import EtcdMetrics, with_integers
 
 # The buckets range from a cached write to a disk so slow that the leader steps down.
 _DISK_SECONDS: Final = (
     0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 3.0, 20.0,
 )  # fmt: skip
-_REQUEST_SECONDS: Final = (
-    0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.0, 2.0, 5.0,
-)  # fmt: skip
 _LOOP_SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.3, 1.0, 10.0)
-
-_METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "gRPC"})
-# The maximum number of entries being timed. Reached only when the disk or the quorum is stalled.
-_TIMED_MAX: Final = 1024
 
 _ROLES: Final = ("leader", "follower", "learner", "pre_candidate", "candidate")
 
@@ -152,7 +128,7 @@ class Metrics:
         self.watch_lag_seconds = histogram(
             "raftkv_watch_lag_seconds",
             "Time from a change in the store until all live watches were notified",
-            _REQUEST_SECONDS,
+            REQUEST_SECONDS,
         )
         self.watches_cut = counter(
             "raftkv_watches_cut_total", "Watches ended because their client read too slowly"
@@ -359,249 +335,3 @@ _GAUGES: Final[Mapping[str, tuple[str, Callable[[Status, ClusterStatus], float]]
         lambda s, _: _or_nan(s.snapshot_duration_seconds),
     ),
 }
-
-
-# ---- collectors ------------------------------------------------------------------------------
-
-
-class Buckets:
-    """The bucket counts and sum of one histogram series. Not thread-safe.
-
-    An observation costs one binary search and two additions. prometheus_client takes three locks
-    and scans the buckets linearly, which cost 3 % of a write.
-    """
-
-    __slots__ = ("_bounds", "_counts", "_sum")
-
-    def __init__(self, bounds: Sequence[float]) -> None:
-        """``bounds`` are ascending; the +Inf bucket is implied."""
-        self._bounds = bounds
-        self._counts = [0] * (len(bounds) + 1)  # not cumulative
-        self._sum = 0.0
-
-    def observe(self, value: float) -> None:
-        self._counts[bisect_left(self._bounds, value)] += 1
-        self._sum += value
-
-    def add_to(self, family: HistogramMetricFamily, labels: Sequence[str] = ()) -> None:
-        """Add this series to ``family``."""
-        names = (*map(floatToGoString, self._bounds), "+Inf")
-        counts = list(zip(names, accumulate(self._counts), strict=True))
-        family.add_metric(list(labels), counts, self._sum)
-
-
-class Tally:
-    """An unlabeled counter that avoids prometheus_client's lock, for the write hot path."""
-
-    def __init__(self, name: str, text: str) -> None:
-        self._name = name
-        self._text = text
-        self._count = 0
-
-    def inc(self) -> None:
-        self._count += 1
-
-    def collect(self) -> Iterator[CounterMetricFamily]:
-        yield CounterMetricFamily(self._name, self._text, self._count)
-
-
-class Histogram:
-    """An unlabeled histogram built on `Buckets`."""
-
-    def __init__(self, name: str, text: str, bounds: Sequence[float]) -> None:
-        self._name = name
-        self._text = text
-        self._buckets = Buckets(bounds)
-        self.observe = self._buckets.observe
-
-    def collect(self) -> Iterator[HistogramMetricFamily]:
-        family = HistogramMetricFamily(self._name, self._text)
-        self._buckets.add_to(family)
-        yield family
-
-
-class _Series:
-    """The count for a route, method and status. ``latency`` is shared across statuses."""
-
-    __slots__ = ("count", "latency")
-
-    def __init__(self, latency: Buckets) -> None:
-        self.count = 0
-        self.latency = latency
-
-
-class RequestMetrics:
-    """Request counts and latencies. An observation is one lookup and three additions."""
-
-    def __init__(self) -> None:
-        self._series: dict[tuple[str, str, int], _Series] = {}
-        self._latencies: dict[tuple[str, str], Buckets] = {}
-
-    def observe(self, route: str, method: str, code: int, seconds: float) -> None:
-        """Count a completed request. ``route`` is a route template, never a concrete path."""
-        series = self._series.get((route, method, code))
-        if series is None:
-            series = self._create_series(route, method if method in _METHODS else "other", code)
-        series.count += 1
-        series.latency.observe(seconds)
-
-    def _create_series(self, route: str, method: str, code: int) -> _Series:
-        latency = self._latencies.setdefault((route, method), Buckets(_REQUEST_SECONDS))
-        return self._series.setdefault((route, method, code), _Series(latency))
-
-    def collect(self) -> Iterator[CounterMetricFamily | HistogramMetricFamily]:
-        requests = CounterMetricFamily(
-            "raftkv_http_requests", "Completed requests", labels=["route", "method", "code"]
-        )
-        for (route, method, code), series in self._series.items():
-            requests.add_metric([route, method, str(code)], series.count)
-        yield requests
-        seconds = HistogramMetricFamily(
-            "raftkv_http_request_seconds",
-            "Time from a request's headers to its response",
-            labels=["route", "method"],
-        )
-        for labels, latency in self._latencies.items():
-            latency.add_to(seconds, labels)
-        yield seconds
-
-
-# ---- times -----------------------------------------------------------------------------------
-
-
-class LogTimes:
-    """Measures how long log entries wait for their write to start, and for their commit.
-
-    The driver passes in the log positions after every turn. This class uses its own clock, because
-    uvloop's has only millisecond resolution, which is too coarse for a fast disk. Times are
-    measured per entry, and one entry holds all commands of a turn.
-    """
-
-    def __init__(
-        self,
-        queued: Callable[[float], None],
-        committed: Callable[[float], None],
-        clock: Callable[[], float] = time.perf_counter,
-    ) -> None:
-        """Report queue times to ``queued``, and commit times (leader only) to ``committed``."""
-        self._queued = queued
-        self._committed = committed
-        self._clock = clock
-        self._last_index: int | None = None  # None before the first turn
-        # Last index of a turn's entries, and when that turn ended.
-        self._unwritten: deque[tuple[int, float]] = deque()
-        self._uncommitted: deque[tuple[int, float]] = deque()
-
-    def turn(self, positions: Positions | None) -> None:
-        """Record the positions after a turn. They are None during recovery."""
-        if positions is None:
-            return
-        is_leader, last_index, handed_out_index, commit_index = positions
-        unwritten, uncommitted = self._unwritten, self._uncommitted
-        if not is_leader:
-            uncommitted.clear()  # a new leader decides whether and when they commit
-        if last_index == self._last_index and not unwritten and not uncommitted:
-            return
-        now = self._clock()
-        if self._last_index is None:
-            self._last_index = last_index  # recovered entries were proposed long ago
-        elif last_index > self._last_index:
-            if len(unwritten) < _TIMED_MAX:
-                unwritten.append((last_index, now))
-            if is_leader and len(uncommitted) < _TIMED_MAX:
-                uncommitted.append((last_index, now))
-        elif last_index < self._last_index:
-            # The log was truncated, so these indexes now refer to other entries.
-            unwritten.clear()
-            uncommitted.clear()
-        self._last_index = last_index
-        while unwritten and unwritten[0][0] <= handed_out_index:
-            self._queued(now - unwritten.popleft()[1])
-        while uncommitted and uncommitted[0][0] <= commit_index:
-            self._committed(now - uncommitted.popleft()[1])
-
-
-class TimedEngine:
-    """An `Engine` that times each write transaction. Each one applies a slice of entries."""
-
-    def __init__(self, engine: Engine, observe: Callable[[float], None]) -> None:
-        self.engine = engine
-        self._observe = observe
-        self.read: Callable[[], AbstractContextManager[EngineReader]] = engine.read
-        self.start_copy: Callable[..., EngineCopy] = engine.start_copy
-        self.size_bytes: Callable[[], int] = engine.size_bytes
-        self.used_bytes: Callable[[], int] = engine.used_bytes
-        self.close: Callable[[], None] = engine.close
-        self.time_limit = engine.time_limit
-
-    def write(self) -> AbstractContextManager[EngineWriter]:
-        return _TimedWrite(self.engine.write(), self._observe)
-
-
-class _TimedWrite:
-    """A write transaction that reports its duration if it commits."""
-
-    __slots__ = ("_observe", "_started_at", "_write")
-
-    def __init__(
-        self, write: AbstractContextManager[EngineWriter], observe: Callable[[float], None]
-    ) -> None:
-        self._write = write
-        self._observe = observe
-
-    def __enter__(self) -> EngineWriter:
-        self._started_at = time.perf_counter()
-        return self._write.__enter__()
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self._write.__exit__(kind, error, traceback)
-        if kind is None:
-            self._observe(time.perf_counter() - self._started_at)
-
-
-class TimedEngineFactory:
-    """An `EngineFactory` whose engines are timed."""
-
-    def __init__(self, factory: EngineFactory, observe: Callable[[float], None]) -> None:
-        self._factory = factory
-        self._observe = observe
-        self.check_written: Callable[[], None] = factory.check_written
-        self.distrust: Callable[[], None] = factory.distrust
-        self.prepare_rewrite: Callable[[], None] = factory.prepare_rewrite
-        self.open_rewrite: Callable[[], Engine] = factory.open_rewrite
-        self.abort_rewrite: Callable[[], None] = factory.abort_rewrite
-        self.clean_up_rewrite: Callable[[], None] = factory.clean_up_rewrite
-
-    def open(self) -> Engine:
-        return TimedEngine(self._factory.open(), self._observe)
-
-    def rebuild(self, reason: str) -> Engine:
-        return TimedEngine(self._factory.rebuild(reason), self._observe)
-
-    def start_install(self) -> EngineInstall:
-        return _TimedInstall(self._factory.start_install(), self._observe)
-
-    def finish_rewrite(self) -> Engine:
-        return TimedEngine(self._factory.finish_rewrite(), self._observe)
-
-    def close_clean(self, engine: Engine) -> None:
-        assert isinstance(engine, TimedEngine), "not an engine of this factory"
-        self._factory.close_clean(engine.engine)
-
-
-class _TimedInstall:
-    """An `EngineInstall` whose engine is timed."""
-
-    def __init__(self, install: EngineInstall, observe: Callable[[float], None]) -> None:
-        self._install = install
-        self._observe = observe
-        self.read_from: Callable[[BinaryIO, int], None] = install.read_from
-        self.abort: Callable[[], None] = install.abort
-
-    def finish(self) -> Engine:
-        return TimedEngine(self._install.finish(), self._observe)
