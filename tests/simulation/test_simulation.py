@@ -51,7 +51,7 @@ def test_seed_with_a_cold_store_holds_every_invariant(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [60, 64, 72, 84])
+@pytest.mark.parametrize("seed", [60, 76, 81, 84])
 def test_seed_with_paused_entries_holds_every_invariant(seed: int) -> None:
     reached = run(seed, SHORT).reached
     assert reached["read amid an entry"]
