@@ -1,6 +1,8 @@
 """Everything that the documentation mentions exists, and every metric is documented."""
 
+import ast
 import re
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,11 +14,13 @@ ROOT = Path(__file__).parent.parent
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
 MONITORING = ROOT / "docs" / "monitoring.md"
 CLI = ROOT / "docs" / "cli.md"
+TOUR = ROOT / "docs" / "tour.md"
 PAGES = (
     ROOT / "README.md",
     ARCHITECTURE,
     ROOT / "CONTRIBUTING.md",
     ROOT / "CHANGELOG.md",
+    ROOT / "SECURITY.md",
     *sorted((ROOT / "docs").rglob("*.md")),
 )
 # ARCHITECTURE.md names the package roots once, and its tables omit them.
@@ -30,6 +34,9 @@ FOREIGN_FLAGS = {
 }
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
+_PYTHON = re.compile(r"```python\n(.*?)\n *```", re.DOTALL)
+# Matches "`Class.method` in [file](path)".
+_DEFINITION = re.compile(r"`([\w.]+)`\s+in\s+\[[^]]+\]\(([^)]+)\)")
 _CODE = re.compile(r"`([^`\n]+)`")
 _PATH = re.compile(r"[\w.*-]+(/[\w.*-]+)*(/|\.(py|md|txt|yaml|toml))|[\w.*-]+(/[\w.*-]+)+")
 _FLAG = re.compile(r"--[a-z][a-z-]*[a-z]")
@@ -58,7 +65,7 @@ def anchors_of(page: Path) -> set[str]:
 
 @by_page
 def test_every_relative_link_resolves(page: Path) -> None:
-    for link in _LINK.findall(page.read_text()):
+    for link in _LINK.findall(_PYTHON.sub("", page.read_text())):
         if re.match(r"[a-z]+:", link):
             continue
         path, _, anchor = link.partition("#")
@@ -116,14 +123,33 @@ def test_paths_in_the_tables_of_the_architecture_exist() -> None:
     assert missing == []
 
 
+def lines_of(name: str, link: str) -> list[str]:
+    """Return the source of the class or function that the tour names, such as `Store.apply`."""
+    source = (TOUR.parent / link).read_text()
+    node = ast.parse(source)
+    for part in name.split("."):
+        node = next((child for child in node.body if getattr(child, "name", None) == part), None)
+        assert node is not None, f"{name} is not in {link}"
+    return source.splitlines()[node.lineno - 1 : node.end_lineno]
+
+
 def test_every_name_in_the_tour_is_defined_in_the_linked_file() -> None:
-    tour = ROOT / "docs" / "tour.md"
-    steps = re.findall(r"`([\w.]+)`\s+(?:in|from)\s+\[[^]]+\]\(([^)]+)\)", tour.read_text())
-    assert len(steps) > 15
-    for name, link in steps:
-        source = (tour.parent / link).read_text()
-        for part in name.split("."):
-            assert re.search(rf"(def|class) {part}\b", source), f"{name} is not in {link}"
+    definitions = _DEFINITION.findall(TOUR.read_text())
+    assert len(definitions) > 25
+    assert all(lines_of(name, link) for name, link in definitions)
+
+
+def test_every_step_of_the_tour_quotes_the_current_code() -> None:
+    """A step quotes consecutive lines of the last class or function that it names."""
+    steps = re.findall(r"^\d+\. .*\n(?:   .*\n|\n)*", TOUR.read_text(), re.MULTILINE)
+    assert len(steps) > 25
+    for step in steps:
+        (quotation,) = map(textwrap.dedent, _PYTHON.findall(step))
+        name, link = _DEFINITION.findall(step)[-1]
+        lines, count = lines_of(name, link), len(quotation.splitlines())
+        excerpts = [textwrap.dedent("\n".join(lines[at : at + count])) for at in range(len(lines))]
+        assert 5 <= count <= 10, name
+        assert quotation in excerpts, f"docs/tour.md quotes an outdated version of {name}"
 
 
 def test_the_readme_lists_every_page() -> None:
