@@ -2,7 +2,7 @@
 
 A cloud volume limits operations and bytes per second, and queues whatever exceeds that. Every write
 waits for the log, so a snapshot that kept this queue full would slow down all of them. Background
-I/O therefore proceeds in small steps, and while the log is in use, it rests after each.
+I/O therefore proceeds in small steps, and while the log is in use, it pauses after each.
 """
 
 import ctypes
@@ -78,7 +78,7 @@ class Pacer:
     def step(self, *, is_urgent: bool = False) -> Iterator[None]:
         """Time a step of blocking I/O, and then leave the disk to the log if that is in use.
 
-        Background I/O gets a third of the time. Beside a busy log it gets half, or all of it if the
+        Background I/O gets a third of the time. While the log is busy it gets half, or all if the
         step ``is_urgent``.
         """
         started_at = time.monotonic() - time.thread_time()

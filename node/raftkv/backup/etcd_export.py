@@ -2,7 +2,7 @@
 
 This is the reverse of `raftkv.backup.etcd_snapshot`. The snapshot has no history. It also has no
 passwords, because the store does not keep them in a form that etcd could verify. So authentication
-is disabled in it: nobody could log in.
+is disabled in it: no user could log in.
 """
 
 import math

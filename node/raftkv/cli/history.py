@@ -116,7 +116,7 @@ async def _versions(client: Client, key: bytes) -> AsyncGenerator[_Version, None
 
 
 async def _latest(client: Client, key: bytes) -> _Version | None:
-    """Return the key's last change, which a long poll from the beginning reports at once."""
+    """Return the key's last change, which a long poll from the beginning reports immediately."""
     change = await client.wait_for_change(key, after=0, wait_seconds=0.001)
     if change is None:
         return None

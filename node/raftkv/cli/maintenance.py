@@ -49,7 +49,7 @@ def compact_command(session: Session, *, revision: int) -> None:
     """Permanently discard the history before REVISION. Current values are kept.
 
     Earlier revisions can then no longer be read, and a watch or `raftkv backup follow` that has not
-    reached REVISION cannot resume. Nodes also compact by themselves: see --history-retention.
+    reached REVISION cannot resume. Nodes also compact automatically: see --history-retention.
     """
 
     async def call(client: Client) -> JsonObject:

@@ -16,8 +16,8 @@ def upgrade_group() -> None:
     """Show, hold or finalize an upgrade.
 
     Until an upgrade is finalized, every member can return to the previous release with its data.
-    The cluster finalizes it by itself once all members have run the new release for 24 hours, or
-    for the time given by `raftkv node --finalize-after`.
+    The cluster finalizes it automatically once all members have run the new release for 24 hours,
+    or for the time given by `raftkv node --finalize-after`.
     """
 
 

@@ -81,7 +81,7 @@ class Outcome(Future[Result]):
 
 
 def waiter(outcome: Future[Any]) -> Callable[[float], bool]:
-    """Return a function that waits for a number of seconds, and tells if ``outcome`` is done."""
+    """Return a function that waits for some seconds, and returns whether ``outcome`` is done."""
     if _is_patched():
         loop = sys.modules["gevent"].get_hub().loop
         done = import_module("gevent.event").Event()

@@ -164,7 +164,7 @@ def is_certainly_listing(file: BinaryIO) -> bool:
 
 
 def is_etcd(file: BinaryIO) -> bool | None:
-    """Tell etcd's output from a tree with a `header` or `kvs`. Return None if it may be either."""
+    """Distinguish etcd's output from a tree with a `header` or `kvs`. Return None if unsure."""
     top: Fields = {}
     entry_fields: set[str] = set()
     is_complete = False

@@ -67,14 +67,14 @@ class Chunk(NamedTuple):
 
 
 class TimeLimit:
-    """Ends a piece of work early if it waits for the disk. This default never does.
+    """Ends a turn's work early if it waits for the disk. This default never does.
 
     Counts bound the work of a turn, but not its time: any record may be on a page that is not in
     memory. The limit affects only how work is split among turns, never a result.
     """
 
     def start(self) -> None:
-        """Start timing a new piece of work."""
+        """Start timing the next unit of work."""
 
     def is_exceeded(self) -> bool:
         """Return whether the work should continue in a later turn. It stays so until `start`."""

@@ -77,7 +77,7 @@ class EngineFactory(Protocol):
     # and the last wait for the disk, and may run in any thread.
 
     def prepare_rewrite(self) -> None:
-        """Create an empty engine beside the current one."""
+        """Create an empty engine alongside the current one."""
         ...
 
     def open_rewrite(self) -> Engine:

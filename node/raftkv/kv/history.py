@@ -76,7 +76,7 @@ def check_changes_available(reader: EngineReader, revision: int) -> None:
     oldest = meta.compacted_revision
     if revision < oldest and meta.swept > rev_key_last(revision):
         raise RevisionCompacted(oldest)
-    # A client that is told the oldest revision starts its next watch at that one, not after it.
+    # A client that receives the oldest revision starts its next watch at that one, not after it.
     if revision in (skipped := skipped_revisions(reader))[:-1]:
         raise RevisionCompacted(max(oldest, skipped.stop))
 

@@ -39,7 +39,7 @@ _AFTER_ALL: Final = b"\xff"  # greater than every position
 
 
 class Residency(Enum):
-    """How much of the store is in memory, judging by recent page faults."""
+    """How much of the store is in memory, estimated from recent page faults."""
 
     WARM = auto()  # all of it
     PARTIAL = auto()  # what requests need, but not what the scrub reads

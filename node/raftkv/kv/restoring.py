@@ -5,7 +5,7 @@ Nothing else that clients hold from the old cluster may remain valid by accident
 
 - The revision jumps beyond that of every earlier cluster, and all history is compacted. So no ETag,
   watch position or fencing token is issued twice. A migration from etcd keeps the history, because
-  etcd's clients often stop watching for good when it is compacted.
+  etcd's clients often stop watching permanently when it is compacted.
 - Leases get their full TTL, which gives live holders time to renew and lets dead ones expire.
 - A lock stays held for one TTL, because its holder may still be working. It gets a new token,
   because the old one may have been superseded after the backup. Its queue is dropped.

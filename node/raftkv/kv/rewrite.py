@@ -10,7 +10,7 @@ to both engines:
 
 A put of `b` in CUR is mirrored. A put of `e` is not, because a later step will copy its new value.
 After the last step both engines are equal, and stay so until the caller switches to the new one.
-Nothing is pinned or queued meanwhile, so a rewrite may take as long as it needs.
+Nothing is pinned or queued during a rewrite, so it may take as long as it needs.
 """
 
 from collections.abc import Iterator, Sequence

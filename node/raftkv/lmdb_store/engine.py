@@ -162,7 +162,7 @@ class LmdbEngine:
     """
 
     def __init__(self, path: str, *, map_bytes: int = MAP_BYTES_DEFAULT) -> None:
-        self.path = path  # whoever renames the directory updates this
+        self.path = path  # updated by the code that renames the directory
         self.time_limit: TimeLimit = NO_TIME_LIMIT
         self._other_threads = _OtherThreads()
         try:

@@ -36,7 +36,7 @@ _LOG: Final = logging.getLogger(__name__)
 _TURN_SECONDS: Final = 0.005  # for each of: applying, reading, the scrub
 
 # Each tick keeps this share of the page faults so far, and the store is cold above a threshold. So
-# it becomes cold after five faults at once or ten per second, and warm again a second or two later.
+# it becomes cold after a burst of five faults or ten per second, and warm a second or two later.
 _FAULTS_KEPT: Final = 0.95
 _COLD_FAULTS: Final = 4
 _PARTIAL_SECONDS: Final = 10.0  # after any fault
@@ -138,7 +138,7 @@ class PageCache:
         return self._warmed_at is None and self._warming is not None
 
     def residency(self) -> Residency:
-        """Judge the store by the recent page faults. Call this once per tick."""
+        """Classify the store by the recent page faults. Call this once per tick."""
         now, faults = monotonic(), self.time_limit.take_faults()
         with self._lock:
             self._faults = self._faults * _FAULTS_KEPT + faults

@@ -16,7 +16,7 @@ from raftkv.raft import (
     Role,
 )
 
-# Applying this many at once delays a follower's next acknowledgment by one or two milliseconds.
+# Applying this many together delays a follower's next acknowledgment by one or two milliseconds.
 _GATHERED_ENTRIES_MAX: Final = 16
 # After a compaction, the next entries wait at most this long for watches to read the history.
 _WATCH_WAIT_SECONDS_MAX: Final = 1.0

@@ -197,7 +197,7 @@ class LogStream:
         self.unapplied_bytes += size_bytes
 
     def applied(self, index: Index) -> bool:
-        """Record the follower's applied index, and return whether that made room in the window."""
+        """Record the follower's applied index, and return whether that opened the window."""
         before = self.unapplied_bytes
         while self._unapplied and self._unapplied[0][0] <= index:
             self.unapplied_bytes -= self._unapplied.popleft()[1]

@@ -71,7 +71,7 @@ class Delays:
 
     An overdue lease is therefore spared until it is overdue by twice the delay, or until it has had
     a full TTL without delays. The grace does not add up: under a constant delay, a lease that
-    nobody renews still ends a constant time after its TTL.
+    is not renewed still ends a constant time after its TTL.
     """
 
     def __init__(self) -> None:

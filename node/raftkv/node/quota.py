@@ -5,7 +5,7 @@ therefore enforced here, before proposing. It is measured by the store's replica
 unapplied proposals. Commands that free space (deletes, revocations, compaction) are always
 admitted, and so are keepalives and releases. Commands are not decoded while there is space.
 
-A write that does not fit waits if compaction can make room for it (`raftkv.node.retention`).
+A write that does not fit waits if compaction can free enough space (`raftkv.node.retention`).
 """
 
 from typing import Final

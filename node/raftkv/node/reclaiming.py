@@ -27,7 +27,7 @@ class Reclaiming:
         self._done: Callable[[bool], None] = lambda _: None
 
     def start(self, store: Store, done: Callable[[bool], None]) -> None:
-        """Start a rewrite. ``done`` is told whether it was completed."""
+        """Start a rewrite. ``done`` receives True if it was completed."""
 
         def prepared(_: None) -> None:
             if self._is_canceled:

@@ -13,7 +13,7 @@ The log has two separate bounds. On disk it reaches back to the latest snapshot,
 needs that. In memory it only serves slightly lagging followers, so it is trimmed to
 `NodeSettings.log_bytes_max` regardless of snapshots. A follower that is further behind gets a
 snapshot, the log on disk (`raftkv.node.catch_up`), or first one and then the other. The log on disk
-is kept longer for it, as long as the volume has room.
+is kept longer for it, as long as the volume has space.
 """
 
 from collections.abc import Callable
@@ -101,7 +101,7 @@ class Snapshots:
         self.has_allocated = False  # the snapshot being created has its space on the volume
         #: The disk space that a snapshot must leave for the log.
         self.keep_free_bytes = settings.snapshot_keep_free_bytes
-        #: Whether the volume has room for log that only a lagging follower needs.
+        #: Whether the volume has space for log that only a lagging follower needs.
         self.may_keep_log = True
         self.catch_up = CatchUp(disk, send)
         self._settings = settings
@@ -487,7 +487,7 @@ class Snapshots:
         self.is_installing = True
 
         def recorded(_: None) -> None:
-            # Make room: the old store, this snapshot and the new store are on the volume together.
+            # Free space: the old store, this snapshot and the new store are on the volume together.
             self._disk.start(remove_older_than(info.name), lambda _: None, lane=Lane.BULK)
             install = self._engines.start_install()
             self._disk.start(

@@ -98,7 +98,7 @@ class Space:
         self._requests.append(request.id)
 
     def on_cancel(self, request: RequestId) -> None:
-        """Forget an abandoned request. A rewrite that has started continues."""
+        """Discard an abandoned request. A rewrite that has started continues."""
         for requests in (self._requests, self._served):
             if request in requests:
                 requests.remove(request)
@@ -146,7 +146,7 @@ class Space:
             self._is_snapshot_wanted = self._is_snapshot_wanted and store.is_paused
 
     def continue_rewrite(self, core: Core, *, is_ticking: bool, is_writing: bool) -> bool:
-        """Take a step of the running rewrite if one is due. Return whether to come back at once.
+        """Take a step of the running rewrite if one is due. Return whether to ask for another turn.
 
         One step per tick copies up to 25 MB a second. If a client is waiting or space is tight,
         the rewrite also gets the turns in which the log is idle.

@@ -1,7 +1,7 @@
 """What the leader knows about the other members' volumes, and whose turn it is to use the disk.
 
 A follower applies whatever is committed, so the leader must stop writes before any voter's volume
-is full. Followers therefore send a `SpaceReport` twice a second, and at once when it matters.
+is full. Followers therefore send a `SpaceReport` twice a second, and immediately when it matters.
 
 A snapshot or a rewrite slows a member's log. That delays no commit while the other members are
 fast, so they take turns:
@@ -35,7 +35,7 @@ class SpaceReports:
         self._wants_turn = False
         self._reports: dict[NodeId, tuple[float, SpaceReport]] = {}  # with their time of arrival
         self._queue: list[NodeId] = []  # the first member has the turn
-        self._granted: tuple[NodeId, float] | None = None  # to whom, and for which report
+        self._granted: tuple[NodeId, float] | None = None  # the member, and its report
 
     def received(self, sender: NodeId, message: SpaceReport | SpaceTurn, now: float) -> None:
         if isinstance(message, SpaceTurn):

@@ -1,7 +1,7 @@
 """Upgrades: which release each member runs, and when the cluster starts to use what is new.
 
 The store has a *command level*, which says what may be logged, stored and sent. A node behaves like
-the release of its store's level, so it can serve beside that release and be replaced by it again.
+the release of its store's level, so it can serve alongside that release and be replaced by it.
 *Finalizing* an upgrade raises the level, and ends the way back:
 
     upgrading    some member is silent, or runs an earlier release

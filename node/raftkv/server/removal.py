@@ -2,7 +2,7 @@
 
 Such a member never receives the entry that removes it, and would wait for a leader forever. So a
 member without a leader asks its peers whether they still list it. A peer that lags may not list a
-new member yet, so the answer only sends clients elsewhere, and is dropped once there is a leader.
+new member yet, so the result only sends clients elsewhere, and is dropped once there is a leader.
 """
 
 import asyncio

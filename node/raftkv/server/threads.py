@@ -12,8 +12,8 @@ T = TypeVar("T")
 async def finish_in_thread(work: Callable[[], T], executor: Executor | None = None) -> T:
     """Like `asyncio.to_thread`, but a cancellation takes effect only when ``work`` has ended.
 
-    A thread cannot be interrupted. If its caller left at once, it would release the semaphore or
-    delete the file that the thread still uses.
+    A thread cannot be interrupted. If its caller left immediately, it would release the semaphore
+    or delete the file that the thread still uses.
     """
     future = asyncio.get_running_loop().run_in_executor(executor, work)
     try:
@@ -22,5 +22,5 @@ async def finish_in_thread(work: Callable[[], T], executor: Executor | None = No
         while not future.done():
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([future])
-        future.exception()  # nobody is left to report it to
+        future.exception()  # no caller is left to report it to
         raise

@@ -103,7 +103,7 @@ class VolumeMonitor:
 
 
 def _tree_bytes(directory: Path | str) -> int:
-    """Return the space that the files below ``directory`` occupy. They may vanish meanwhile."""
+    """Return the space that the files below ``directory`` occupy. Deleted files are skipped."""
     size_bytes = 0
     with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
         for entry in entries:

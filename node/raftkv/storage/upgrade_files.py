@@ -4,10 +4,10 @@ Both are in the log's directory, because of what earlier releases do there when 
 
     wal/upgrade-to-3.tmp
         The `Progress` of an upgrade that is not finalized. Earlier releases remove every `*.tmp`,
-        so a member that is rolled back and upgraded again starts to wait anew.
+        so a member that is rolled back and upgraded again restarts its waiting period.
     wal/level-3.needs-raftkv-0.3-or-later.do-not-remove
         An empty file that is created when the upgrade is finalized. Earlier releases refuse to
-        start beside a file that they do not know, change nothing, and print its name.
+        start if they find a file that they do not know, change nothing, and print its name.
 """
 
 import errno

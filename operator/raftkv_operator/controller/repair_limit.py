@@ -43,7 +43,7 @@ class RepairLimit:
         return True
 
     def forget(self, repair: Apply) -> None:
-        """Forget a repair that failed: the object differs again without anyone's help."""
+        """Do not count a failed repair: the object still differs, but nothing has changed it."""
         self._last.pop(repair.live_uid or "", None)
 
     def _seconds_since(self, repair: Apply) -> float | None:

@@ -1,6 +1,6 @@
 """Try a new pod template on one pod, the canary, before any other pod can get it.
 
-Kubernetes recreates a deleted pod from the StatefulSet's template, whoever deleted it. So the
+Kubernetes recreates any deleted pod from the StatefulSet's current template. So the
 StatefulSet holds the last working template, which `status.template` records, except as follows:
 
     pods with the new template    the StatefulSet has
@@ -174,7 +174,7 @@ def _restarting(observed: Observed, voters: list[str]) -> list[str]:
 
 def _can_spare_a_voter(led: LedCluster) -> bool:
     down = _down(led)
-    # The rolling restart begins with a member that runs but does not serve.
+    # The rolling restart starts with a member that runs but does not serve.
     running = [member.name for member in led.voters if led.pod_of(member) is not None]
     return not down or (len(down) == 1 and down[0] in running)
 

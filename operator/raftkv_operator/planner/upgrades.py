@@ -1,6 +1,6 @@
 """Hold or finalize an upgrade as `spec.upgrade` requests, and report whether it can be undone.
 
-The nodes finalize an upgrade by themselves, a day after the last of them was upgraded.
+The nodes finalize an upgrade automatically, a day after the last of them was upgraded.
 """
 
 from msgspec import structs

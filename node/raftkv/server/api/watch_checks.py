@@ -1,7 +1,7 @@
 """What the hub does about once a second: it checks permissions and the node, and reports progress.
 
 Permissions can change at any time, so `is_allowed` also precedes every event. It repeats a watch's
-check only if the users have changed since the last one, or a periodic check has begun.
+check only if the users have changed since the last one, or a periodic check has started.
 """
 
 import asyncio

@@ -21,11 +21,11 @@ When revision 101 has an event for it, the hub drops the event and holds the wat
 which costs nothing while the store moves on to 5,000. Once the client has read, the watch moves to
 a lagging feed at 100, and reads 101 again. It may be held and released many more times. When the
 feed reaches the live one, the watch is live again. If its next changes are swept first, it ends as
-compacted. An HTTP watch that was live is disconnected instead of held, and resumes by itself.
+compacted. An HTTP watch that was live is disconnected instead of held; its client resumes it.
 
 **A slow hub.** If a feed stays behind the store, the watches that cause the work move to a *busy*
 lagging feed, so that the others need not wait for them. If a feed still loses ground, the hub is
-*overloaded*, and has the node slow the writers. A held watch is in no feed, and slows nobody.
+*overloaded*, and has the node slow the writers. A held watch is in no feed, and slows no writer.
 
 One task runs all feeds, in slices of a millisecond. Only that task moves watches into and out of
 feeds, so that no change is missed or repeated. It also runs the periodic checks (`watch_checks`).
@@ -163,7 +163,7 @@ class WatchHub:
             self.move(watch)
 
     def end(self, watch: Watch, error: Exception) -> None:
-        """Remove ``watch``, and tell it why."""
+        """Remove ``watch``, and pass it the reason."""
         self.remove(watch)
         if isinstance(error, RevisionCompacted):
             watch.on_compacted(error.oldest)

@@ -253,7 +253,7 @@ class Concurrency:
             _ = self._in_background(self._leave(own))
             raise
         except (Refused, EtcdError):
-            # Respond only afterward. Clients log in and call again at once, and that call would
+            # Respond only afterward. Clients log in and call again immediately, and that call would
             # find the old key and then lose it.
             await asyncio.shield(self._in_background(self._leave(own)))
             raise

@@ -315,7 +315,7 @@ class Keys:
         except EtcdError as error:
             if status_of(error) is not errors.COMPACTED:
                 raise
-            # etcd does not compact by itself, so its clients expect this error only if another
+            # etcd does not compact by default, so its clients expect this error only if another
             # client was faster. The procedure for a full store would otherwise fail at this step.
             current = await self._service.barrier(TIMEOUT_SECONDS)
             if revision <= max(driver.client_compaction, self._compacted_again):

@@ -115,7 +115,7 @@ class Maintenance:
         return True
 
     async def defragment(self, caller: Caller, _request: DefragmentRequest) -> DefragmentResponse:
-        """Rewrite this member's store, which keeps serving meanwhile."""
+        """Rewrite this member's store while the member keeps serving."""
         caller.must_be_allowed(Admin())
         driver = self._driver
         if driver.status().leader is not None:

@@ -1,7 +1,7 @@
 """Every status with which a Watch, LeaseKeepAlive or Observe stream can end.
 
 etcd's Go client reopens a watch stream, and logs in again, only after `UNAVAILABLE` or `INTERNAL`.
-After any other status it closes all watches of the stream for good, and most programs never notice.
+After any other status it permanently closes the stream's watches, and most programs never notice.
 A stream may therefore end with a final status only if trying again cannot help.
 
 A single watch ends without its stream: with `canceled` in a response, if its client cancels it, its
@@ -50,6 +50,6 @@ STREAM_ENDS: Final = (
 
 
 def status_of_stream(error: BaseException) -> RpcStatus | None:
-    """Like `errors.status_of`, but a stream does not end for good because of an overload."""
+    """Like `errors.status_of`, but an overload does not end a stream permanently."""
     status = errors.status_of(error)
     return OVERLOADED if status == errors.TOO_MANY_REQUESTS else status

@@ -96,7 +96,7 @@ class Accounts:
             raise _invalid(f"hashedPassword must be a bcrypt hash in base64: {error}") from None
 
     async def _hash(self, work: Callable[[], T]) -> T:
-        # Logins wait at the semaphore, where an abandoned one frees its memory at once.
+        # Logins wait at the semaphore, where an abandoned one frees its memory immediately.
         async with self._hashing:
             return await finish_in_thread(work, _HASHERS)
 

@@ -182,7 +182,7 @@ class _Watch(Watch):
             self._stream.reply(self.revision, self.id)
 
     def send_last_progress(self) -> None:
-        """Tell the client where to resume, since its last event may have been compacted."""
+        """Send the revision to resume from, since the last event may have been compacted."""
         if self.revision > self._resumes_after:
             self._resumes_after = self.revision
             self._stream.reply(self.revision, self.id)
@@ -287,7 +287,7 @@ class WatchStream:
         return ""
 
     def revoke(self, watch: _Watch, refused: Refused) -> None:
-        """End a watch that is no longer permitted, without ending the others for good."""
+        """End a watch that is no longer permitted, without permanently ending the others."""
         self.etcd.record(self.call, self.caller, refused.problem.kind.status)
         if refused.problem.kind is UNAUTHENTICATED:
             if self.has(watch):  # report it now: its feed moves on without it

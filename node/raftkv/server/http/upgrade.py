@@ -50,7 +50,7 @@ async def set_hold(service: Service, request: Request, *, is_held: bool) -> Resp
     await _check_request(request)
     driver, started_at = service.driver, time.monotonic()
     while _known_status(service).rollback_possible:
-        # This is repeated, because the node may learn of a later hold or its end meanwhile.
+        # This is repeated, because the node may still learn of a later hold or its end.
         driver.post(HoldUpgrade(is_held))
         await asyncio.sleep(_POLL_SECONDS)
         elapsed = time.monotonic() - started_at
