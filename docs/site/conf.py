@@ -14,7 +14,9 @@ html_title = "RaftKV"
 
 root_doc = "README"
 extensions = ["myst_parser", "sphinx_copybutton", "sphinxcontrib.mermaid"]
-include_patterns = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "docs/**.md"]
+include_patterns = [
+    "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "docs/**.md",
+]  # fmt: skip
 
 myst_heading_anchors = 3
 myst_fence_as_directive = ["mermaid"]

@@ -145,7 +145,7 @@ def _set_image(cluster: RaftCluster, image: str) -> None:
 
 
 def _roll_operator_back(suite: Suite, cluster: RaftCluster, source: Path, image: str) -> None:
-    """Follow the steps in docs/kubernetes.md for the charts whose CRD prunes newer fields."""
+    """Follow the steps in docs/upgrades.md for the charts whose CRD prunes newer fields."""
     pods = pod_uids(cluster)
     cluster.patch_spec(paused=True)
     spec = cluster.object()["spec"]
